@@ -41,6 +41,20 @@ clusterDomain: cluster.local
 # Jobs avoid nodes with recent failures for a few hours. Nodes in this list are exempt, and ["*"] exempts all.
 trustedNodes: []
 
+# Workers move off nodes that have one of these. With two empty lists, the operator gets no access to nodes.
+unhealthyNodes:
+  conditions:  # Type, which means Type=True, or Type=False.
+    - KernelDeadlock  # node-problem-detector
+    - ReadonlyFilesystem
+    - AcceleratedHardwareReady=False  # Amazon EKS
+    - GPUMissing  # AKS. Its XIDErrors is left out, because programs cause Xid errors too.
+    - NVLinkStatusInactive
+    - IBLinkFlapping
+    - NebiusGPUError
+  taints:  # key or key=value, with any effect.
+    - disttrain.dev/unhealthy
+    - sagemaker.amazonaws.com/node-health-status=Unschedulable  # HyperPod
+
 # Allows jobs to inject faults into themselves (spec.drill). Enable it only on clusters where recovery is tested.
 allowDrills: false
 

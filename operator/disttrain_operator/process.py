@@ -30,6 +30,7 @@ from disttrain_operator.kube.kinds import DISRUPTION_BUDGETS, NETWORK_POLICIES, 
 from disttrain_operator.kube.leader import Leader
 from disttrain_operator.kube.lookups import Lookups
 from disttrain_operator.kube.metrics import Metrics
+from disttrain_operator.kube.nodes import NodeWatch
 from disttrain_operator.kube.owned import OwnedKind, OwnedObjects
 from disttrain_operator.kube.recorder import Recorder
 from disttrain_operator.kube.resync import Resync
@@ -89,6 +90,7 @@ class Operator:
         )
         self._now = now
         self.workloads = Workloads(cluster, self.discovery, self._add_job, self._get_agent_endpoint, self._check_pod)
+        self.nodes = NodeWatch(cluster, settings, self._on_node_change)
         self.reconciler = self._build_reconciler(priority_api, now)
         self.queue: WorkQueue[Key] = WorkQueue(
             self.reconciler.reconcile,
@@ -130,6 +132,7 @@ class Operator:
             workloads=self.workloads,
             gang=self.settings.gang,
             trusted_nodes=self.settings.trusted_nodes,
+            unhealthy_nodes=self.nodes.problems,
             may_drill=self.settings.allow_drills,
         )
 
@@ -163,6 +166,7 @@ class Operator:
         watching = asyncio.create_task(self._watch(started), name="watch")
         workers = [
             asyncio.create_task(self.resync.run(), name="resync"),
+            asyncio.create_task(self.nodes.run(), name="nodes"),
             asyncio.create_task(self._lead(), name="lead"),
             asyncio.create_task(self._renew_certificates(), name="certificates"),
         ]
@@ -254,6 +258,12 @@ class Operator:
     def _on_agent_change(self, pod: PodIdentity) -> None:
         if (key := self.cache.key_of_pod(pod.uid)) is not None:
             self.queue.add(key)
+
+    def _on_node_change(self, node: str) -> None:
+        for cached in self.cache.jobs():
+            key = (cached.job.namespace, cached.job.name)
+            if any(node == pod.node or node in pod.excluded_nodes for pod in self.cache.pods(key, cached.job.uid)):
+                self.queue.add(key)
 
     def _on_watch_event(self, resource: str) -> None:
         self.metrics.count("watch_events", resource)

@@ -100,6 +100,7 @@ class Reconciler:
         workloads: The connection to Kueue, or None without a cluster.
         gang: How jobs get all their pods or none.
         trusted_nodes: Nodes that are never avoided.
+        unhealthy_nodes: `NodeWatch.problems`, which the watch keeps up to date.
         may_drill: Whether jobs may use `spec.drill`.
         is_local: Whether this is `disttrain run --local`.
         paces_writes: Whether status writes that only record observations are delayed, to protect the API server.
@@ -120,6 +121,7 @@ class Reconciler:
     workloads: Workloads | None = None
     gang: GangPolicy = field(default_factory=GangPolicy)
     trusted_nodes: frozenset[str] = frozenset()
+    unhealthy_nodes: dict[str, str] = field(default_factory=dict)
     may_drill: bool = False
     is_local: bool = False
     paces_writes: bool = True
@@ -281,6 +283,7 @@ class Reconciler:
             other_node_failures=self.cache.node_failures(exclude_uid=job.uid),
             gang=self.gang,
             trusted_nodes=self.trusted_nodes,
+            unhealthy_nodes=dict(self.unhealthy_nodes),
             may_drill=self.may_drill,
             is_local=self.is_local,
             steps_per_second=memory.steps_per_second,

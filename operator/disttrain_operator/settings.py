@@ -43,6 +43,10 @@ class Settings:
     lease_name: str = "disttrain-operator"
     trusted_nodes: frozenset[str] = frozenset()
     """Nodes that are never avoided, whatever has failed on them. "*" means all."""
+    unhealthy_conditions: tuple[str, ...] = ()
+    """The node conditions that workers move away from, each as `Type`, which means True, or as `Type=Status`."""
+    unhealthy_taints: tuple[str, ...] = ()
+    """The same for taints, each as `key` or `key=value`."""
     allow_drills: bool = False
     """Whether jobs may inject faults with `spec.drill`. Intended for test clusters."""
     job_ingress: tuple[dict[str, Any], ...] | None = ()
@@ -88,6 +92,8 @@ class Settings:
             tls_dir=Path(read("TLS_DIR")) if url.startswith("wss://") else None,
             watch_namespaces=_parse_names(env, "WATCH_NAMESPACES"),
             trusted_nodes=frozenset(_parse_names(env, "TRUSTED_NODES")),
+            unhealthy_conditions=_parse_names(env, "UNHEALTHY_CONDITIONS"),
+            unhealthy_taints=_parse_names(env, "UNHEALTHY_TAINTS"),
             allow_drills=_parse_choice("ALLOW_DRILLS", read("ALLOW_DRILLS", "false").lower(), ("true", "false"))
             == "true",
             job_ingress=_parse_rules("JOB_INGRESS", read("JOB_INGRESS", "[]")),

@@ -21,6 +21,8 @@ JOB_UID = f"{GROUP}/job-uid"
 """Annotation that distinguishes a job's children from those of a deleted job with the same name."""
 SPEC_GENERATION = f"{GROUP}/generation"
 """Annotation with the generation of the job spec from which a pod was built."""
+EXCLUDED_NODES = f"{GROUP}/excluded-nodes"
+"""Annotation with the unhealthy nodes that a pod may not use, separated by spaces."""
 
 DRILL = f"{GROUP}/drill"
 """Job annotation with the `DrillMarker` of a running drill, or with the result of a completed one."""

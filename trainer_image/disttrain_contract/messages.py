@@ -421,6 +421,8 @@ class Assignment:
     """Ranks in mode InProcess keep running, and new ranks join them. Otherwise all ranks of a command restart."""
     restarts_task: bool = False
     """The ranks of a task restart, because a recovery has failed. Otherwise they join every group."""
+    replaces_failed_rank: bool = False
+    """The rank whose failure this pod has reported is restarted, even if it waits for the next group with its state."""
     stop_ranks: bool = False
     """Another pod is terminating: stop the ranks with the full grace period, then wait for the next incarnation."""
     finished_launches: int = 0

@@ -14,6 +14,7 @@ from typing import ClassVar
 from disttrain_contract.exits import ExitCode
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import MAX_TRACEBACK
+from disttrain_runtime.system.gpu_errors import GpuError, find_gpu_error
 from disttrain_runtime.system.outages import classify_external_error
 
 FAILED = 1
@@ -168,11 +169,8 @@ class ClassifiedFailure:
 PEER_FAILURE_TYPES = frozenset({"DistNetworkError", "DistBackendError", "DistStoreError"})
 """torch.distributed raises these when a peer, the store or the network is gone."""
 
-NCCL_PEER_FAILURE_TEXTS = (
-    "ncclRemoteError", "NCCL communicator was aborted", "NCCL Async Error", "NCCL operation failed",
-    "remote process exited",
-)  # fmt: skip
-"""What NCCL and torch report in a rank that has lost a peer."""
+NCCL_PEER_FAILURE_TEXTS = ("NCCL Async Error", "NCCL operation failed")
+"""What torch reports in a rank that has lost a peer, unless `gpu_errors` finds another cause in the message."""
 
 GLOO_CLOSED_AFTER_TIMEOUT = "Application timeout caused pair closure"
 """What gloo raises, without its source path, for every other operation on a group in which one has timed out."""
@@ -196,6 +194,10 @@ def classify_failure(error: BaseException) -> ClassifiedFailure:
         fenced_by = error.fenced_by if isinstance(error, FencedError) else None
         return ClassifiedFailure(failure_class, exit_code, str(error), "", fenced_by)
     message = str(error) if isinstance(error, WorkerError) else _format_last_line(error)
+    if (gpu := _find_gpu_error(error)) is not None:
+        failure_class = gpu.kind.failure_class
+        exit_code = FAILED
+        message = gpu.message
     # An error from a loader process has that process's traceback before its message.
     if isinstance(error, WorkerError) and message.startswith("Caught "):
         message = message.rpartition(f"{type(error).__name__}: ")[2].strip()
@@ -206,6 +208,8 @@ def classify_failure(error: BaseException) -> ClassifiedFailure:
 
 def is_peer_failure(error: BaseException) -> bool:
     """Return whether a peer or the network caused the error. Causes are followed, because torch wraps errors."""
+    if (gpu := _find_gpu_error(error)) is not None:
+        return gpu.kind.failure_class is FailureClass.NETWORK
     if not isinstance(error, WorkerError) and error.__cause__ is not None and is_peer_failure(error.__cause__):
         return True
     if isinstance(error, (PeerGoneError, TransferError, PeerStoppedError)):
@@ -214,6 +218,28 @@ def is_peer_failure(error: BaseException) -> bool:
     return bool(names & PEER_FAILURE_TYPES) or (
         isinstance(error, RuntimeError) and any(t in str(error) for t in PEER_FAILURE_TEXTS)
     )
+
+
+def is_device_lost(error: BaseException) -> bool:
+    """Return whether the error leaves this process without a usable GPU."""
+    gpu = _find_gpu_error(error)
+    return isinstance(error, HardwareError) or (gpu is not None and gpu.kind.is_sticky)
+
+
+def is_device_failure(error: BaseException) -> bool:
+    """Return whether CUDA or NCCL has failed in this process, so that it cannot continue in its group."""
+    gpu = _find_gpu_error(error)
+    return is_device_lost(error) or (gpu is not None and gpu.kind.failure_class is FailureClass.DEVICE)
+
+
+def _find_gpu_error(error: BaseException) -> GpuError | None:
+    """Search the error and its causes. Only a sticky cause overrides the class of one of the runtime's own errors."""
+    cause = _find_gpu_error(error.__cause__) if error.__cause__ is not None else None
+    if cause is not None and cause.kind.is_sticky and not isinstance(error, HardwareError):
+        return cause
+    if isinstance(error, WorkerError):
+        return None
+    return find_gpu_error("".join(traceback.format_exception_only(error))) or cause
 
 
 def _needs_traceback(error: WorkerError) -> bool:

@@ -73,6 +73,10 @@ spec:
               value: {{ join "," .Values.watchNamespaces | quote }}
             - name: DISTTRAIN_TRUSTED_NODES
               value: {{ join "," .Values.trustedNodes | quote }}
+            - name: DISTTRAIN_UNHEALTHY_CONDITIONS
+              value: {{ join "," (.Values.unhealthyNodes).conditions | quote }}
+            - name: DISTTRAIN_UNHEALTHY_TAINTS
+              value: {{ join "," (.Values.unhealthyNodes).taints | quote }}
             - name: DISTTRAIN_ALLOW_DRILLS
               value: {{ .Values.allowDrills | quote }}
             - name: DISTTRAIN_GANG_SCHEDULER

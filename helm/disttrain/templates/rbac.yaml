@@ -1,4 +1,4 @@
-{{- /* The operator's minimal permissions. They exclude Secrets, exec, nodes, roles and webhooks. */}}
+{{- /* The operator's minimal permissions. They exclude Secrets, exec, changes to nodes, roles and webhooks. */}}
 {{- define "disttrain.rules" -}}
 # Read jobs, delete them after ttlSecondsAfterFinished, and write their status.
 - apiGroups: [disttrain.dev]
@@ -110,6 +110,33 @@ roleRef:
   name: {{ $global }}-runtimes
 subjects:
   - {{- toYaml $account | nindent 4 }}
+{{- if or (.Values.unhealthyNodes).conditions (.Values.unhealthyNodes).taints }}
+---
+# Workers move off nodes that have a condition or taint in unhealthyNodes.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: {{ $global }}-nodes
+  labels:
+    {{- $labels | nindent 4 }}
+rules:
+  - apiGroups: [""]
+    resources: [nodes]
+    verbs: [watch]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: {{ $global }}-nodes
+  labels:
+    {{- $labels | nindent 4 }}
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: ClusterRole
+  name: {{ $global }}-nodes
+subjects:
+  - {{- toYaml $account | nindent 4 }}
+{{- end }}
 ---
 # A Workload needs the value of its priority class, and its pods need the node labels of its flavors.
 apiVersion: rbac.authorization.k8s.io/v1

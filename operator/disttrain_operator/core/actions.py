@@ -29,7 +29,7 @@ class CreateClaim:
 
 @dataclass(frozen=True, slots=True)
 class CreatePod:
-    """Create the pod of worker `index`, preferably not on the nodes in `avoid`."""
+    """Create the pod of worker `index`, preferably not on the nodes in `avoid`, and never on those in `excluded`."""
 
     index: int
     incarnation: int
@@ -37,6 +37,7 @@ class CreatePod:
     gang: GangPolicy | None = None
     """Set by the reconciler if the pod joins the job's PodGroup."""
     placement: Placement | None = None
+    excluded: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

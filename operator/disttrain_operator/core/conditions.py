@@ -20,6 +20,8 @@ class ConditionType(StrEnum):
     WORKERS_READY = "WorkersReady"
     STANDBY_READY = "StandbyReady"
     """Present only if the job requests standbys."""
+    NODES_HEALTHY = "NodesHealthy"
+    """Present, and False, only while a worker is on a node that has a configured condition or taint."""
     RUNNING = "Running"
     RESTARTING = "Restarting"
     FAST_RESTART = "FastRestart"
@@ -92,6 +94,6 @@ def set_condition(
     return tuple(by_type[t] for t in ConditionType if t in by_type)
 
 
-def remove_condition(conditions: Conditions, kind: ConditionType) -> Conditions:
-    """Return the conditions without the one of the given type."""
-    return tuple(c for c in conditions if c.type != kind)
+def remove_condition(conditions: Conditions, *kinds: ConditionType) -> Conditions:
+    """Return the conditions without those of the given types."""
+    return tuple(c for c in conditions if c.type not in kinds)

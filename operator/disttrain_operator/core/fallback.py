@@ -70,6 +70,8 @@ def find_failed_method(snapshot: JobSnapshot, status: Status, cause: MemberFailu
         # The ranks reject a checkpoint that fails their checks, so the next attempt takes an older one.
         has_attempts = status.incarnation - last.incarnation < MAX_ATTEMPTS
         return method if has_attempts and last.failure_class is not FailureClass.RECOVERY else None
+    if cause.failure_class is FailureClass.DEVICE:  # Replacing the ranks one by one would lose the last copy.
+        return method if method is RecoveryMode.IN_PROCESS else None
     if snapshot.job.spec.runs_task and method is RecoveryMode.IN_PROCESS:
         return None  # A task's rank starts in the same way with any method, so it is enough to replace that rank.
     is_crash = cause.failure_class is FailureClass.SIGNAL and cause.exit_code not in _EXTERNAL_SIGNAL_CODES

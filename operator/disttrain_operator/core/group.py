@@ -16,7 +16,7 @@ from math import gcd
 from disttrain_contract import topology
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import FIRST_VERSION_WITH_SECRET, AgentState, Assignment, Membership, RecoveryMode
-from disttrain_operator.core import admission, node_health, timing
+from disttrain_operator.core import admission, node_health, relocation, timing
 from disttrain_operator.core.actions import Assign, CreatePod, DeletePod
 from disttrain_operator.core.conditions import ConditionType, find, is_true
 from disttrain_operator.core.model import Job, JobSnapshot, Pod, Status
@@ -37,8 +37,21 @@ def member_indices(job: Job) -> tuple[int, ...]:
 def desired_indices(snapshot: JobSnapshot) -> tuple[int, ...]:
     """Return the worker indices that should have a pod: those of the members, then the lowest free ones."""
     spec, members = snapshot.job.spec, member_indices(snapshot.job)
-    extra = spec.workers + spec.standby - len(members)
+    extra = spec.workers + spec.standby + _needs_move_target(snapshot) - len(members)
     return (*members, *islice(free_indices(snapshot), max(0, extra)))
+
+
+def _needs_move_target(snapshot: JobSnapshot) -> bool:
+    """Return whether the job gets one more pod, to which a member on an unhealthy node can move."""
+    job = snapshot.job
+    if not snapshot.unhealthy_nodes or job.spec.queue is not None or job.status.finished:
+        return False
+    if len(member_indices(job)) > job.spec.workers:
+        return False  # The group shrinks first.
+    # The pod is still needed if the member has gone before the operator saw it terminate.
+    is_missing = len(all_member_pods(snapshot)) < len(member_indices(job))
+    has_left = is_missing and is_true(job.status.conditions, ConditionType.RUNNING)
+    return bool(has_left or find_leaving_members(snapshot)) and relocation.describe_obstacle(snapshot) is None
 
 
 def free_indices(snapshot: JobSnapshot) -> Iterator[int]:
@@ -107,6 +120,12 @@ def standby_pods(snapshot: JobSnapshot) -> list[Pod]:
 def ready_standbys(snapshot: JobSnapshot) -> list[Pod]:
     """Return the standbys that can join the group now."""
     return [pod for pod in standby_pods(snapshot) if is_ready(pod)]
+
+
+def find_leaving_members(snapshot: JobSnapshot) -> list[Pod]:
+    """Return the members that must leave their nodes."""
+    pods = member_pods(snapshot).values() if snapshot.unhealthy_nodes else ()
+    return [pod for pod in pods if relocation.describe_reason_to_leave(snapshot, pod)]
 
 
 def find_pod_of_rank(snapshot: JobSnapshot, rank: int) -> Pod | None:
@@ -276,12 +295,16 @@ def reconcile_pods(snapshot: JobSnapshot, now: datetime) -> Iterator[CreatePod |
     """
     job, desired = snapshot.job, frozenset(desired_indices(snapshot))
     backing_off = timing.is_backing_off(job.status, now)
+    target = desired_indices(snapshot)[-1] if _needs_move_target(snapshot) else None
     for pod in snapshot.pods:
         if pod.foreign or (pod.deleting and not is_unreachable(pod)):
             continue
         if backing_off and pod.is_dead and pod.lost is None:
             continue
-        if pod.uid in job.status.replacing or pod.index not in desired or is_outdated(pod, job):
+        is_misplaced = pod.index == target and pod.node in snapshot.unhealthy_nodes
+        excludes_healthy = pod.node is None and any(n not in snapshot.unhealthy_nodes for n in pod.excluded_nodes)
+        is_surplus = pod.index not in desired or is_misplaced or excludes_healthy
+        if pod.uid in job.status.replacing or is_surplus or is_outdated(pod, job):
             yield DeletePod(pod.name, pod.uid, force=is_unreachable(pod) or pod.exit is not None)
     if backing_off or _is_leaving_shared_node(snapshot):
         return
@@ -289,7 +312,8 @@ def reconcile_pods(snapshot: JobSnapshot, now: datetime) -> Iterator[CreatePod |
     avoid = node_health.find_nodes_to_avoid(snapshot, now) if missing else ()
     for index in missing:
         if index in members or not timing.is_standby_backing_off(job.status, now):
-            yield CreatePod(index, job.status.incarnation, avoid)
+            excluded = tuple(sorted(snapshot.unhealthy_nodes)) if index == target else ()
+            yield CreatePod(index, job.status.incarnation, avoid, excluded=excluded)
 
 
 def _is_leaving_shared_node(snapshot: JobSnapshot) -> bool:
@@ -319,7 +343,8 @@ def assign_agents(snapshot: JobSnapshot, membership: Membership | None) -> Itera
     )
     for group_rank, pod in member_pods(snapshot).items():
         if is_ready(pod) and not is_active(pod, wait.incarnation):
-            yield Assign(pod.uid, replace(wait, membership=membership, group_rank=group_rank))
+            own = replace(wait, group_rank=group_rank, replaces_failed_rank=_has_broken_rank(snapshot, pod))
+            yield Assign(pod.uid, replace(own, membership=membership))
     for pod in ready_standbys(snapshot):
         if not has_state(pod, wait.incarnation, AgentState.IDLE):
             yield Assign(pod.uid, wait)
@@ -341,6 +366,15 @@ def announce_transfers(snapshot: JobSnapshot) -> Iterator[Assign]:
         is_waiting = pod.report is not None and (pod.report.waiting or pod.report.is_idle)
         if is_waiting and is_ready(pod) and is_active(pod, notice.incarnation):
             yield Assign(pod.uid, replace(notice, group_rank=group_rank))
+
+
+def _has_broken_rank(snapshot: JobSnapshot, pod: Pod) -> bool:
+    """Return whether a device error in this pod was the root cause, and another rank also has the state."""
+    last = snapshot.job.status.last_recovery
+    if last is None or last.failure_class is not FailureClass.DEVICE or last.pod != pod.name:
+        return False
+    survivors = sum(p.report.in_process_ranks for p in member_pods(snapshot).values() if p.report is not None)
+    return survivors > 1 and has_state(pod, last.incarnation, AgentState.FAILED)
 
 
 def stop_agents(job: Job, pods: Iterable[Pod], reason: str) -> Iterator[Assign]:

@@ -9,9 +9,10 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable
 
+from disttrain_contract.messages import RecoveryMode
 from disttrain_contract.names import pod_name
-from disttrain_operator.core import failure, group
-from disttrain_operator.core.model import JobSnapshot, Pod
+from disttrain_operator.core import failure, group, program, progress, relocation
+from disttrain_operator.core.model import JobSnapshot, Pod, Status
 
 WARM_UP_SECONDS = 10.0
 """How long a new pod is assumed to need to pre-start its ranks. If it joined earlier, the group would wait for it."""
@@ -79,12 +80,31 @@ def _find_stateless_workers(snapshot: JobSnapshot) -> set[int]:
 def list_compatible_standbys(snapshot: JobSnapshot, members: Iterable[Pod]) -> list[int]:
     """Return the worker indices of the ready standbys that run as many ranks as `members`.
 
-    Standbys that have warmed up come first. Otherwise the order is by index.
+    Standbys on healthy nodes come first, and then those that have warmed up. Otherwise the order is by index.
     """
     counts = {pod.report.processes for pod in members if pod.report is not None}
     pods = [p for p in group.ready_standbys(snapshot) if not counts or (p.report and p.report.processes in counts)]
     pods.sort(key=lambda pod: pod.agent is not None and pod.agent.known_seconds < WARM_UP_SECONDS)
+    pods.sort(key=lambda pod: pod.node in snapshot.unhealthy_nodes)
     return [pod.index for pod in pods]
+
+
+def find_member_to_move(snapshot: JobSnapshot, status: Status) -> Pod | None:
+    """Return a member that must leave its node, if the group is training and a pod is ready to take its place."""
+    leaving = group.find_leaving_members(snapshot)
+    if not leaving or relocation.describe_obstacle(snapshot) is not None:
+        return None
+    pods = group.member_pods(snapshot).values()
+    active = sum(group.is_ready(pod) and group.is_active(pod, status.incarnation) for pod in pods)
+    has_trained = progress.find_progress(snapshot) is not None and program.has_resumed(snapshot.job.spec, status)
+    if active < len(group.member_indices(snapshot.job)) or not has_trained:
+        return None
+    is_in_process = status.instrumentation is not None and status.instrumentation.recovery is RecoveryMode.IN_PROCESS
+    if is_in_process and not all(pod.report is not None and pod.report.in_process_ranks for pod in pods):
+        return None  # The script is outside its training loop.
+    standbys = list_compatible_standbys(snapshot, pods)
+    has_target = any(pod.index in standbys and pod.node not in snapshot.unhealthy_nodes for pod in snapshot.pods)
+    return leaving[0] if has_target else None
 
 
 def may_reconnect(pod: Pod) -> bool:

@@ -468,6 +468,8 @@ class Pod:
     """The incarnation for which the pod was created. The pod can take part in later ones."""
     ip: str | None = None
     node: str | None = None
+    excluded_nodes: tuple[str, ...] = ()
+    """The nodes that the pod may not use, because they were unhealthy when it was created."""
     created: datetime | None = None
     """Recorded only for the pods of a PodGroup."""
     gang: str | None = None
@@ -550,6 +552,8 @@ class JobSnapshot:
     gang: GangPolicy = GangPolicy()
     trusted_nodes: frozenset[str] = frozenset()
     """Nodes that the administrator has exempted from being avoided."""
+    unhealthy_nodes: Mapping[str, str] = field(default_factory=dict)
+    """The nodes that have a configured condition or taint, each with a phrase that names it."""
     is_local: bool = False
     """Whether the job runs under `disttrain run --local`, which changes only the advice in messages."""
     may_drill: bool = True

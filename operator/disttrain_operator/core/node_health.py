@@ -113,7 +113,8 @@ def find_nodes_to_avoid(snapshot: JobSnapshot, now: datetime) -> tuple[str, ...]
     """Return the names of the nodes that the job's new pods should avoid, worst first."""
     if not snapshot.job.spec.avoid_unhealthy_nodes:
         return ()
-    return tuple(s.node for s in list_avoided_scores(snapshot, snapshot.job.status.node_failures, now)[:MAX_AVOIDED])
+    scored = (score.node for score in list_avoided_scores(snapshot, snapshot.job.status.node_failures, now))
+    return tuple(dict.fromkeys((*scored, *sorted(snapshot.unhealthy_nodes))))[:MAX_AVOIDED]
 
 
 def _score_one_job(failures: tuple[NodeFailure, ...], now: datetime) -> dict[str, float]:

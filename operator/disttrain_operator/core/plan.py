@@ -38,6 +38,7 @@ from disttrain_operator.core import (
     graceful_stop,
     group,
     launch,
+    membership,
     program,
     progress,
     queueing,
@@ -49,7 +50,7 @@ from disttrain_operator.core import (
     timing,
     waiting,
 )
-from disttrain_operator.core.actions import Action, Assign, CreateClaim, CreateService, Plan
+from disttrain_operator.core.actions import Action, Assign, CreateClaim, CreateService, DeletePod, Plan
 from disttrain_operator.core.conditions import ConditionType
 from disttrain_operator.core.failure import MemberFailure
 from disttrain_operator.core.model import JobSnapshot, Pod, Status, TimeBucket
@@ -198,6 +199,8 @@ def _reconcile_group(snapshot: JobSnapshot, now: datetime, *, observe_only: bool
         actions += group.assign_agents(snapshot, members)
         actions += launch.release_launchers(snapshot)
         actions += drill.inject_fault(snapshot)
+        if (leaving := membership.find_member_to_move(snapshot, status)) is not None:
+            actions.append(DeletePod(leaving.name, leaving.uid))
     actions += graceful_stop.request_stops(snapshot)
     if not any(isinstance(action, Assign) for action in actions):  # An agent keeps only its latest assignment.
         actions += group.announce_transfers(snapshot)

@@ -27,6 +27,7 @@ from disttrain_operator.core import (
     node_health,
     program,
     progress,
+    relocation,
     timing,
 )
 from disttrain_operator.core.actions import Event, Plan
@@ -68,6 +69,7 @@ def restart_or_fail(
         pods_to_replace: The UIDs of the members that cannot be reused.
         now: The current time.
     """
+    cause = _explain_move(snapshot, cause)
     status = progress.apply_reports(snapshot, now)
     if (last := status.last_recovery) is not None and _explains_deadlock(cause, last):
         return _replace_stuck_rank(snapshot, status, last, cause, pods_to_replace, now)
@@ -118,6 +120,22 @@ def _replace_stuck_rank(
             message += f"; it has hung before, so pod {cause.pod} is replaced"
     plan = _start_next_incarnation(snapshot, status, FailureClass.HANG, message, pods_to_replace, timedelta(0), now)
     return replace(plan, events=tuple(_list_node_avoided_events(snapshot, plan.status, now)))
+
+
+def _explain_move(snapshot: JobSnapshot, cause: MemberFailure) -> MemberFailure:
+    """Attribute a failure to the member that is leaving its node, however its ranks and their peers have ended."""
+    pod = next((pod for pod in group.find_leaving_members(snapshot) if pod.deleting), None)
+    if pod is None or not (cause.is_secondary or cause.pod_uid == pod.uid) or cause.node_at_fault:
+        return cause
+    return MemberFailure(
+        index=pod.index,
+        pod=pod.name,
+        pod_uid=pod.uid,
+        node=pod.node,
+        failure_class=FailureClass.NODE,
+        message=f"the worker was moved, because {relocation.describe_reason_to_leave(snapshot, pod)}",
+        step=cause.step,
+    )
 
 
 def _is_repeated_error(job: Job, status: Status, cause: MemberFailure, now: datetime) -> bool:

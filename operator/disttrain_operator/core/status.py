@@ -12,7 +12,17 @@ from dataclasses import replace
 from datetime import datetime, timedelta
 
 from disttrain_contract.messages import AgentState, Restore
-from disttrain_operator.core import admission, group, program, progress, restore_check, script_health, standby, timing
+from disttrain_operator.core import (
+    admission,
+    group,
+    program,
+    progress,
+    relocation,
+    restore_check,
+    script_health,
+    standby,
+    timing,
+)
 from disttrain_operator.core.actions import Event
 from disttrain_operator.core.conditions import Condition, ConditionType, find, is_true, remove_condition, set_condition
 from disttrain_operator.core.model import JobSnapshot, Pod, Status
@@ -43,6 +53,7 @@ _WARNING_TRANSITIONS = frozenset(
         (ConditionType.ADMITTED, "False"),
         (ConditionType.WORKERS_READY, "False"),
         (ConditionType.STANDBY_READY, "False"),
+        (ConditionType.NODES_HEALTHY, "False"),
         (ConditionType.RESTARTING, "True"),
         (ConditionType.FAST_RESTART, "False"),
         (ConditionType.CHECKPOINTED, "False"),
@@ -96,6 +107,7 @@ def update_conditions(snapshot: JobSnapshot, status: Status, now: datetime) -> S
     """Update all conditions that follow from the observed pods and reports."""
     status = _update_workers_ready(snapshot, status, now)
     status = _update_standby_ready(snapshot, status, now)
+    status = _update_nodes_healthy(snapshot, status, now)
     status = _update_running(snapshot, status, now)
     status = _update_restart_outcome(snapshot, status, now)
     status = _update_fast_restart(snapshot, status, now)
@@ -203,6 +215,16 @@ def _update_standby_ready(snapshot: JobSnapshot, status: Status, now: datetime) 
         return set_job_condition(snapshot, status, kind, True, "StandbyReady", message, now)
     reason, message = _check_standbys(snapshot, status, now) or ("WaitingForStandby", message)
     return set_job_condition(snapshot, status, kind, False, reason, message, now)
+
+
+def _update_nodes_healthy(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
+    kind = ConditionType.NODES_HEALTHY
+    if not (leaving := group.find_leaving_members(snapshot)):
+        return replace(status, conditions=remove_condition(status.conditions, kind))
+    obstacle = relocation.describe_obstacle(snapshot)
+    outcome = f"stays, because {obstacle}" if obstacle else "moves once a pod is ready on a healthy node"
+    message = f"{relocation.describe_reason_to_leave(snapshot, leaving[0])}. The worker {outcome}"
+    return set_job_condition(snapshot, status, kind, False, "NodeUnhealthy", message, now)
 
 
 def _describe_shrunk_group(snapshot: JobSnapshot, status: Status, now: datetime) -> str:

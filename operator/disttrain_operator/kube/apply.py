@@ -177,6 +177,7 @@ class Applier:
         try:
             body = pod.build_pod(job, index, request.incarnation, self.get_endpoint(), request.avoid)
             body = workload.place_pod(body, request.placement) if request.placement is not None else body
+            body = pod.exclude_nodes(body, request.excluded) if request.excluded else body
             if request.gang is not None:
                 body = pod_group.add_to_group(body, job, request.gang)
             check_permissions(body, self.pod_permissions)

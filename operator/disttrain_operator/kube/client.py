@@ -151,7 +151,14 @@ class KubeClient:
             token = response.get("metadata", {}).get("continue") or None
 
     async def watch_metadata(self, kind: Kind, namespace: str | None, selector: str) -> AsyncIterator[Raw | None]:
-        """Yield None once the watch has started, and then the metadata of each existing, changed or deleted object.
+        """Yield None once the watch has started, then the metadata of each existing, changed or deleted object."""
+        async for _, metadata in self.watch(kind, namespace, selector, WATCH_MEDIA_TYPE):
+            yield metadata
+
+    async def watch(
+        self, kind: Kind, namespace: str | None = None, selector: str = "", accept: str = "application/json"
+    ) -> AsyncIterator[tuple[str, Raw | None]]:
+        """Yield `("STARTED", None)`, and then the event type with each existing, changed or deleted object.
 
         The iterator ends when the server closes the watch. It has its own connection, so it delays no other request.
         """
@@ -160,15 +167,15 @@ class KubeClient:
         url = f"{self._configuration.host}{kind.path(namespace)}?{query}"
         try:
             token = (await self.credentials()).token
-            headers = {"Accept": WATCH_MEDIA_TYPE} | ({"Authorization": f"Bearer {token}"} if token else {})
+            headers = {"Accept": accept} | ({"Authorization": f"Bearer {token}"} if token else {})
             reply = (await rest.request("GET", url, headers, _request_timeout=WATCH_TIMEOUT)).response  # type: ignore[no-untyped-call]
             if reply.status >= 400:
                 _parse_response(reply.status, await reply.read(), None, description)
-            yield None
+            yield "STARTED", None
             async for line in reply.content:
                 event = json.loads(line)
                 if event["type"] in ("ADDED", "MODIFIED", "DELETED"):
-                    yield event["object"]
+                    yield event["type"], event["object"]
         except (aiohttp.ClientError, HttpProcessingError, TimeoutError, OSError, ValueError) as error:
             raise errors.NoResponse(f"{description}: {str(error) or type(error).__name__}") from error
         finally:

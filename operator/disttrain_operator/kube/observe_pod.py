@@ -47,6 +47,7 @@ def parse_pod(obj: Raw) -> Pod:
         incarnation=_parse_number(pod_labels.get(labels.INCARNATION)) or 0,
         ip=raw.text(status, "podIP"),
         node=raw.text(raw.obj(obj, "spec"), "nodeName"),
+        excluded_nodes=tuple((raw.text(raw.obj(meta, "annotations"), labels.EXCLUDED_NODES) or "").split()),
         created=parse_time(meta.get("creationTimestamp")) if gang is not None else None,
         gang=gang,
         deleting="deletionTimestamp" in meta,

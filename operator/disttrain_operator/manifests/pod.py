@@ -233,10 +233,28 @@ def _add_node_avoidance(requested: Mapping[str, Any], avoid: Sequence[str]) -> M
         return dict(requested)
     nodes = raw.obj(requested, "nodeAffinity")
     preferred = "preferredDuringSchedulingIgnoredDuringExecution"
-    # The hostname label may differ from the node's name. The API server allows one name per entry and ANDs them.
-    exclusions = [{"key": "metadata.name", "operator": "NotIn", "values": [node]} for node in avoid]
-    term = {"weight": MAX_WEIGHT, "preference": {"matchFields": exclusions}}
+    term = {"weight": MAX_WEIGHT, "preference": {"matchFields": _build_exclusions(avoid)}}
     return {**requested, "nodeAffinity": {**nodes, preferred: [*raw.items(nodes, preferred), term]}}
+
+
+def exclude_nodes(pod: Manifest, excluded: Sequence[str]) -> Manifest:
+    """Return the pod with a requirement against these nodes. Use it only for a pod that the job does not wait for."""
+    affinity = raw.obj(pod["spec"], "affinity")
+    nodes = raw.obj(affinity, "nodeAffinity")
+    required = "requiredDuringSchedulingIgnoredDuringExecution"
+    terms = [
+        {**term, "matchFields": [*raw.items(term, "matchFields"), *_build_exclusions(excluded)]}
+        for term in raw.items(raw.obj(nodes, required), "nodeSelectorTerms") or [{}]
+    ]
+    affinity = {**affinity, "nodeAffinity": {**nodes, required: {"nodeSelectorTerms": terms}}}
+    annotations = pod["metadata"]["annotations"] | {labels.EXCLUDED_NODES: " ".join(excluded)}
+    metadata = pod["metadata"] | {"annotations": annotations}
+    return {**pod, "metadata": metadata, "spec": pod["spec"] | {"affinity": affinity}}
+
+
+def _build_exclusions(nodes: Sequence[str]) -> list[Manifest]:
+    # The hostname label may differ from the node's name. The API server allows one name per entry and ANDs them.
+    return [{"key": "metadata.name", "operator": "NotIn", "values": [node]} for node in nodes]
 
 
 def _build_init_container(

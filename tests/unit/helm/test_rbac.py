@@ -31,6 +31,7 @@ QUEUEING: Grants = {
     *(("scheduling.k8s.io", "priorityclasses", verb) for verb in ("get", "list")),
 }
 RUNTIMES: Grants = {("disttrain.dev", "clustertrainruntimes", "get")}
+NODES: Grants = {("", "nodes", "watch")}
 LEASE: Grants = {("coordination.k8s.io", "leases", verb) for verb in ("create", "get", "update")}
 
 
@@ -64,14 +65,14 @@ def collect_bound_grants(objects: Objects) -> dict[tuple[str, str], Grants]:
 
 def test_cluster_wide_permissions(render: Render) -> None:
     assert collect_bound_grants(render()) == {
-        ("ClusterRoleBinding", ""): OPERATOR | TOKENS | RUNTIMES | QUEUEING,
+        ("ClusterRoleBinding", ""): OPERATOR | TOKENS | RUNTIMES | QUEUEING | NODES,
         ("RoleBinding", "disttrain-system"): LEASE,
     }
 
 
 def test_namespaced_permissions(render: Render) -> None:
     assert collect_bound_grants(render(watchNamespaces=["team-a", "team-b"])) == {
-        ("ClusterRoleBinding", ""): TOKENS | RUNTIMES | QUEUEING,
+        ("ClusterRoleBinding", ""): TOKENS | RUNTIMES | QUEUEING | NODES,
         ("RoleBinding", "disttrain-system"): LEASE,
         ("RoleBinding", "team-a"): OPERATOR,
         ("RoleBinding", "team-b"): OPERATOR,
@@ -80,9 +81,14 @@ def test_namespaced_permissions(render: Render) -> None:
 
 def test_operator_namespace_can_be_watched(render: Render) -> None:
     assert collect_bound_grants(render(watchNamespaces=["disttrain-system"])) == {
-        ("ClusterRoleBinding", ""): TOKENS | RUNTIMES | QUEUEING,
+        ("ClusterRoleBinding", ""): TOKENS | RUNTIMES | QUEUEING | NODES,
         ("RoleBinding", "disttrain-system"): LEASE | OPERATOR,
     }
+
+
+def test_node_access_can_be_turned_off(render: Render) -> None:
+    objects = render(**{"unhealthyNodes.conditions": [], "unhealthyNodes.taints": []})
+    assert not NODES & collect_bound_grants(objects)["ClusterRoleBinding", ""]
 
 
 def test_lease_access_is_limited_by_name(render: Render) -> None:

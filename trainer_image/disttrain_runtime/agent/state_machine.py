@@ -400,6 +400,8 @@ def _reconcile(config: AgentConfig, agent: AgentSnapshot, now: float) -> Transit
                 agent, actions = _stop_ranks(agent, StopReason.ABANDON, now + config.stop_seconds)
                 return agent, (AbortGroup(assignment.incarnation, must_restart=True), *actions)
             return _stop_ranks(agent, StopReason.ABANDON, now + ABANDON_SECONDS)
+        if assignment.replaces_failed_rank and agent.failure is not None:
+            agent = replace(agent, in_process=agent.in_process - {agent.failure.local_rank})
         abort = (AbortGroup(assignment.incarnation),) if agent.live else ()
         agent = replace(
             agent,
@@ -411,7 +413,7 @@ def _reconcile(config: AgentConfig, agent: AgentSnapshot, now: float) -> Transit
             kept=agent.survivors,
         )
     if agent.incarnation > agent.started_incarnation and (unable := agent.live - agent.in_process - agent.failing):
-        # These ranks are before or past their training loop, so only a new process can join the survivors.
+        # These ranks are broken or outside their training loop, so only a new process can join the survivors.
         agent = replace(agent, failing=agent.failing | unable, kept=agent.kept - unable)
         agent = replace(agent, kill_at=now + UNKILLABLE_SECONDS, killed=True)
         return agent, (*abort, KillRanks(agent.failing))

@@ -37,6 +37,7 @@ from disttrain_runtime.errors import (
     TrainingStopped,
     UsageError,
     WorkerError,
+    is_device_failure,
     is_peer_failure,
 )
 from disttrain_runtime.rank.connection import AgentConnection, connect
@@ -499,6 +500,8 @@ class _StepScope(AbstractContextManager[None]):
             self._interruption = TrainingStopped
         elif is_peer_failure(error):
             self._interruption = lambda: PeerGoneError(description)
+        elif is_device_failure(error):
+            self._interruption = lambda: RuntimeError(description)
         else:
             self._interruption = lambda: UsageError(
                 f"the loop continued after a step failed with {description}. The ranks may now differ, so let the "

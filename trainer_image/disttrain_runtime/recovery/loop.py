@@ -23,6 +23,8 @@ from disttrain_runtime.errors import (
     TrainingStopped,
     UsageError,
     WorkerError,
+    is_device_failure,
+    is_device_lost,
     is_peer_failure,
 )
 from disttrain_runtime.rank.runtime import RankRuntime
@@ -92,8 +94,10 @@ def _retry(runtime: RankRuntime, client: GroupClient, train: Callable[[], T]) ->
 def _can_survive(runtime: RankRuntime, client: GroupClient, error: Exception, interrupted_step: int) -> bool:
     """Return whether this rank's state is still of use. `interrupted_step` is where it left the previous group."""
     mode = client.recovery_mode
-    if mode not in (RecoveryMode.IN_PROCESS, RecoveryMode.SURVIVOR_CHECKPOINT):
+    if mode not in (RecoveryMode.IN_PROCESS, RecoveryMode.SURVIVOR_CHECKPOINT) or is_device_lost(error):
         return False
+    if is_device_failure(error):
+        return True  # All ranks may have this error. The operator has only the one replaced that it blames.
     if isinstance(error, PeerStoppedError):
         return mode is RecoveryMode.IN_PROCESS  # The group has saved this step.
     if is_peer_failure(error) or is_group_aborted():
@@ -109,7 +113,8 @@ def _can_survive(runtime: RankRuntime, client: GroupClient, error: Exception, in
 def _leave_group(runtime: RankRuntime, client: GroupClient, error: Exception) -> int:
     """Abort the group, tell the agent, and return the last step whose state is intact, or NO_STATE."""
     if not (is_peer_failure(error) or is_group_aborted() or runtime.must_restart):
-        logger.warning("this rank failed before its first step after the recovery", exc_info=error)
+        where = "in NCCL" if is_device_failure(error) else "before its first step after the recovery"
+        logger.warning("this rank failed %s", where, exc_info=error)
         # The cause must reach the agent before the errors that the abort raises on the other ranks.
         runtime.report_group_aborted(error, to_optional_step(client.step), None)
         runtime.leave_failed_group()

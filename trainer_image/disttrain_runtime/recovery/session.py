@@ -48,6 +48,7 @@ from disttrain_runtime.errors import (
     StateMismatchError,
     TrainingStopped,
     WorkerError,
+    is_device_failure,
     is_peer_failure,
 )
 from disttrain_runtime.rank.checks import Check
@@ -386,9 +387,9 @@ class TrainingSession:
         return point.step
 
     def handle_failure(self, error: BaseException) -> None:
-        """Report an error of the runtime. The script may handle any other, and go on using the group."""
+        """Report an error of the runtime or the GPU. The script may handle any other, and go on using the group."""
         self._wait_for_writes()
-        if isinstance(error, WorkerError):
+        if isinstance(error, WorkerError) or is_device_failure(error):
             self._runtime.report_failure(error, self.step)
 
     def save_without_group(self, *, is_awaited: bool) -> None:
@@ -727,7 +728,7 @@ class TrainingSession:
         try:
             yield
         except Exception as error:
-            if is_peer_failure(error):
+            if is_peer_failure(error) or is_device_failure(error):
                 raise
             logger.warning("this rank's files of step %d were not saved: %s", self.step, error)
             self._write_error = error
@@ -739,7 +740,7 @@ def convert_to_recovery_error(problem: str) -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        if isinstance(error, RecoveryError) or is_peer_failure(error):
+        if isinstance(error, RecoveryError) or is_peer_failure(error) or is_device_failure(error):
             raise
         raise RecoveryError(f"{problem}: {type(error).__name__}: {error}") from error
 

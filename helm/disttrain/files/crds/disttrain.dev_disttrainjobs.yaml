@@ -1899,8 +1899,9 @@ spec:
                   type: object
                   properties:
                     type:
-                      description: Admitted, WorkersReady, StandbyReady, Running, Restarting, FastRestart, Checkpointed, RemoteCopied,
-                        RestoreSourceValid, RecoveryExact, Stalled, Straggler, Learning, Suspended, Succeeded or Failed.
+                      description: Admitted, WorkersReady, StandbyReady, NodesHealthy, Running, Restarting, FastRestart, Checkpointed,
+                        RemoteCopied, RestoreSourceValid, RecoveryExact, Stalled, Straggler, Learning, Suspended, Succeeded
+                        or Failed.
                       maxLength: 316
                       type: string
                     status:

@@ -18,6 +18,7 @@ from disttrain_runtime.agent.diagnosis.torchrun import PEER_FAILURE, find_first_
 from disttrain_runtime.agent.diagnosis.tracebacks import ParsedTraceback, find_last_traceback, strip_progress_bars
 from disttrain_runtime.errors import FAILED
 from disttrain_runtime.rank.heartbeat import LAST_STACK_SIGNAL, ExitState
+from disttrain_runtime.system.gpu_errors import GpuError, find_gpu_error
 from disttrain_runtime.system.outages import classify_external_error
 from disttrain_runtime.system.wording import choose_wording
 
@@ -145,8 +146,26 @@ def _infer_failure(rank_exit: RankExit, trace: ParsedTraceback | None) -> Failur
         return _build_failure(rank_exit, int(ExitCode.USER_ERROR), FailureClass.LAUNCH, trace.message + _SIZE_FIX, text)
     last_line = trace.message if trace else "" if rank_exit.status in _SILENT_STATUSES else _last_line(rank_exit.stderr)
     kind = _infer_class(rank_exit, code, last_line)
+    if (gpu := _find_gpu_error(rank_exit, trace, last_line)) is not None:
+        return _build_failure(rank_exit, code, gpu.kind.failure_class, gpu.message, text)
     message = f"{describe(code)}: {last_line}" if last_line and (trace is None or rank_exit.status < 0) else last_line
     return _build_failure(rank_exit, code, kind, message or describe(code), text)
+
+
+def _find_gpu_error(rank_exit: RankExit, trace: ParsedTraceback | None, last_line: str) -> GpuError | None:
+    """Return the GPU error that ended the program, but none that it has logged and survived."""
+    if rank_exit.status in _SILENT_STATUSES:
+        return None
+    last = find_gpu_error(trace.full_message if trace else last_line)
+    is_aborted = _exit_code(rank_exit.status) == from_signal(signal.SIGABRT)
+    if is_aborted:  # torch's NCCL watchdog ends the process with an uncaught C++ exception.
+        last = find_gpu_error(rank_exit.stderr.partition("terminate called")[2]) or last
+    if last is not None and last.kind.is_sticky:
+        return last
+    if last is None and trace is not None and not is_aborted and not PEER_FAILURE.search(last_line):
+        return None
+    earlier = find_gpu_error(rank_exit.stderr)
+    return earlier if earlier is not None and earlier.kind.is_sticky else last
 
 
 def _infer_class(rank_exit: RankExit, code: int, last_line: str) -> FailureClass:

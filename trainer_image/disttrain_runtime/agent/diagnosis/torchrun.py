@@ -10,11 +10,13 @@ import re
 import signal
 from dataclasses import dataclass
 
-from disttrain_runtime.agent.diagnosis.tracebacks import HEADER, parse_tracebacks
+from disttrain_contract.failures import FailureClass
+from disttrain_runtime.agent.diagnosis.tracebacks import HEADER, ParsedTraceback, parse_tracebacks
 from disttrain_runtime.errors import GLOO_CLOSED_AFTER_TIMEOUT, NCCL_PEER_FAILURE_TEXTS
+from disttrain_runtime.system.gpu_errors import find_gpu_error
 
 PEER_FAILURE = re.compile(
-    r"Connection (closed|reset) by peer|Broken pipe|DistNetworkError|DistStoreError|ncclSystemError"
+    r"Connection (closed|reset) by peer|Broken pipe|DistNetworkError|DistStoreError"
     r"|NCCL watchdog|Socket Timeout"
     r"|gloo.*(Timed out|timeout|unreachable|refused)|The client socket has (failed|timed out)|"
     + "|".join((GLOO_CLOSED_AFTER_TIMEOUT, *NCCL_PEER_FAILURE_TEXTS))
@@ -62,10 +64,14 @@ def find_first_failure(stderr: str) -> FirstFailure | None:
     ]
     if not matches:
         return FirstFailure(status, "\n".join(lines), rank)
-    source, trace = next(
-        ((source, t) for source, t in reversed(matches) if not PEER_FAILURE.search(t.message)), matches[-1]
-    )
+    source, trace = next(((source, t) for source, t in reversed(matches) if not _is_peer_failure(t)), matches[-1])
     return FirstFailure(_EXCEPTION, trace.text, source)
+
+
+def _is_peer_failure(trace: ParsedTraceback) -> bool:
+    if (gpu := find_gpu_error(trace.full_message)) is not None:
+        return gpu.kind.failure_class in (FailureClass.NETWORK, FailureClass.DEVICE)
+    return PEER_FAILURE.search(trace.message) is not None
 
 
 def _group_by_rank(lines: list[str], first: int) -> list[tuple[int, list[str]]]:

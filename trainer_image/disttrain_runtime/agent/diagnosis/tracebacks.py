@@ -10,6 +10,8 @@ HEADER = "Traceback (most recent call last):"
 _RANK_PREFIX = re.compile(r"^(?:\[(?:default|rank)?\d+\]: ?)+")
 """torch's exception hook prefixes each traceback line with `[rank0]: `, and torchrun's tee adds `[default0]:`."""
 _OPEN_LINE = re.compile(r"^.*?((?:\[(?:default|rank)?\d+\]: ?)*Traceback \(most recent call last\):)$", re.MULTILINE)
+_NCCL_DETAILS = re.compile(r"(?:\nnccl[A-Z]\w+: .*)?(?:\nLast error:\n.*)?")
+"""The further lines of an NCCL error's message, which have its cause."""
 _FATAL = "Fatal Python error: "
 _SYNTAX_ERROR = re.compile(r"^(SyntaxError|IndentationError|TabError): ")
 
@@ -20,6 +22,11 @@ class ParsedTraceback:
 
     text: str
     message: str
+
+    @property
+    def full_message(self) -> str:
+        """The message and the lines of the text that follow it."""
+        return self.text[self.text.rfind(self.message) :]
 
 
 def strip_progress_bars(stderr: str) -> str:
@@ -51,7 +58,8 @@ def _parse_traceback(lines: list[str]) -> ParsedTraceback | None:
     """Parse one traceback. Frames are indented, and the first line that is not is the exception."""
     for i, line in enumerate(lines[1:], start=1):
         if line and not line.startswith(" "):
-            return ParsedTraceback("\n".join(lines[: i + 1]), line)
+            details = _NCCL_DETAILS.match("\n".join(["", *lines[i + 1 : i + 4]]))
+            return ParsedTraceback("\n".join(lines[: i + 1]) + (details[0] if details else ""), line)
     return None
 
 

@@ -1,0 +1,74 @@
+"""Tests that workers leave a node after a hardware fault and because of a condition. This needs two nodes."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from support.harness.cluster import SLOW_HANG_DETECTION, Cluster, job, python
+
+pytestmark = [pytest.mark.cluster, pytest.mark.disruptive, pytest.mark.more, pytest.mark.timeout(900)]
+
+SCRIPT = """
+import os, time, torch
+from disttrain_runtime import TrainingContext
+
+model = torch.nn.Linear(4, 1)
+optimizer = torch.optim.SGD(model.parameters(), 0.01)
+
+def train(ctx):
+    ddp = ctx.ddp(model)
+    for _ in ctx.epochs(10000):
+        for inputs in ctx.batches([torch.ones(2, 4)] * 10):
+            with ctx.step():
+                if os.path.exists("/dev/shm/faulty"):
+                    raise RuntimeError("CUDA error: uncorrectable ECC error encountered")
+                time.sleep(0.1)
+                optimizer.zero_grad()
+                ddp(inputs).square().mean().backward()
+                optimizer.step()
+
+TrainingContext({"model": model, "optimizer": optimizer}).run(train)
+"""
+
+
+def test_workers_leave_faulty_nodes(cluster: Cluster) -> None:
+    if len(cluster.kubectl("get", "nodes", "-o", "name").stdout.split()) < 2:
+        pytest.skip("two nodes are needed: make cluster-up NODES=2")
+    cluster.apply(job("train", workers=2, command=python(SCRIPT), recovery=SLOW_HANG_DETECTION))
+    train = cluster.job("train")
+
+    def get_nodes() -> dict[str, str | None]:
+        return {name: pod["spec"].get("nodeName") for name, pod in train.pods().items()}
+
+    def wait_for_recoveries(count: int, failure_class: str) -> None:
+        def has_recovered() -> bool:
+            recovery = train.status.get("recovery", {})
+            return recovery.get("count") == count and "recoverSeconds" in recovery["last"]
+
+        cluster.until(f"{count} recoveries", has_recovered, timeout=300)
+        status = train.status
+        last = status["recovery"]["last"]
+        assert (last["class"], last["source"], last["lostSteps"]) == (failure_class, "survivor", 0)
+        assert status["attempts"] == 0
+
+    def set_condition(node: str | None, value: str) -> None:
+        patch = {"status": {"conditions": [{"type": "GPUMissing", "status": value}]}}
+        cluster.kubectl("patch", f"node/{node}", "--subresource=status", "-p", json.dumps(patch))
+
+    train.wait_step(5)
+    faulty = get_nodes()["train-1"]
+    train.sh(1, "touch /dev/shm/faulty")
+    wait_for_recoveries(1, "Hardware")
+    node = get_nodes()["train-1"]
+    assert node != faulty
+
+    moves = list(get_nodes().values()).count(node)
+    set_condition(node, "True")
+    try:
+        wait_for_recoveries(1 + moves, "Node")
+        cluster.until("the node has no worker", lambda: node not in get_nodes().values(), timeout=60)
+        assert not train.condition("NodesHealthy")
+    finally:
+        set_condition(node, "False")

@@ -1,0 +1,72 @@
+"""Tests moves off unhealthy nodes with the real scheduler and the chart's permissions."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from disttrain_contract.messages import AgentState, Instrumentation, Progress, RecoveryMode, Report
+from disttrain_operator.kube.kinds import PODS
+from support.harness.control_plane import create_node, run_scheduler
+from support.harness.operator_harness import OperatorHarness
+from support.harness.operator_process import SimulatedAgent
+
+pytestmark = [pytest.mark.server, pytest.mark.timeout(600)]
+
+TRAINING = Report(
+    incarnation=1,
+    state=AgentState.RUNNING,
+    progress=Progress(step=2),
+    in_process_ranks=1,
+    instrumentation=Instrumentation(integration="Trainer", recovery=RecoveryMode.IN_PROCESS),
+)
+
+
+async def test_worker_moves_once_there_is_room(
+    harness: OperatorHarness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    kubectl = harness.server.kubectl
+    driver = harness.driver
+
+    async def wait_for_pods(*expected: str) -> None:
+        async def poll() -> bool:
+            pods = (pod for pod in await driver.pods("mnist") if "deletionTimestamp" not in pod["metadata"])
+            return tuple(pod["spec"].get("nodeName", "pending") for pod in pods) == expected
+
+        await driver.until(poll)
+
+    monkeypatch.setenv("DISTTRAIN_UNHEALTHY_CONDITIONS", "KernelDeadlock,AcceleratedHardwareReady=False")
+    monkeypatch.setenv("DISTTRAIN_UNHEALTHY_TAINTS", "gpu=broken")
+    harness.start_operator()
+    create_node(harness.server, "node-1", cpu="8")
+    try:
+        for agent in await harness.run_job("mnist"):
+            agent.send_report(TRAINING)
+        kubectl("taint", "node", "node-1", "gpu=broken:NoSchedule")
+        await wait_for_pods("node-1", "node-1", "pending")
+        assert "the taint gpu=broken" in (await harness.condition("mnist", "NodesHealthy", "False"))["message"]
+        kubectl("taint", "node", "node-1", "gpu-")
+        await wait_for_pods("node-1", "node-1")
+
+        conditions = [{"type": kind, "status": "False"} for kind in ("KernelDeadlock", "AcceleratedHardwareReady")]
+        kubectl(
+            "patch", "node/node-1", "--subresource=status", "-p", json.dumps({"status": {"conditions": conditions}})
+        )
+        with run_scheduler(harness.server, tmp_path):
+            await driver.until(lambda: "Unschedulable" in kubectl("get", "pods", "-n", "team", "-o", "json"))
+            create_node(harness.server, "node-2", cpu="8")
+            await wait_for_pods("node-1", "node-1", "node-2")
+        token = await driver.token(await driver.start_pod("mnist-2", bind=False))
+        harness.agents.append(SimulatedAgent(lambda: [o.stream_port for o in harness.operators], token))
+        await wait_for_pods("node-1", "node-2")
+        await driver.terminate_pod("mnist-0", 143)
+
+        restarting = await harness.condition("mnist", "Restarting", "True")
+        status = (await driver.job("mnist"))["status"]
+        assert (restarting["reason"], status["members"], status["attempts"]) == ("Node", [2, 1], 0)
+        assert "AcceleratedHardwareReady=False" in restarting["message"]
+        assert "deletionTimestamp" not in (await driver.api.get(PODS, "team", "mnist-1"))["metadata"]
+    finally:
+        kubectl("delete", "nodes", "--all")

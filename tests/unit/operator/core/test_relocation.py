@@ -1,0 +1,110 @@
+"""Tests how workers leave a node after a hardware fault, or because of its conditions and taints."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from disttrain_contract.failures import FailureClass
+from disttrain_operator.core import node_health
+from disttrain_operator.core.actions import DeletePod, Plan
+from disttrain_operator.core.conditions import ConditionType
+from disttrain_operator.core.model import ClaimSpec, NodeFailure, Pod
+from support.snapshots import (
+    NOW,
+    CommandJob,
+    active,
+    condition,
+    crashed,
+    created_indices,
+    failed,
+    idle,
+    make_job,
+    make_pod,
+    make_report,
+    run_plan,
+    running,
+)
+
+SINGLE_NODE_CLAIM = ClaimSpec(name="data", access_modes=("ReadWriteOnce",))
+MEMBERS = [make_pod(i, make_report(step=5, in_process_ranks=1), node=node) for i, node in enumerate(["good", "bad"])]
+
+
+def report_fault(job: CommandJob, step: int) -> Plan:
+    number = job.status.incarnation
+    fault = replace(failed(kind=FailureClass.HARDWARE, rank=1), step=step)
+    return job.plan(1000 * number, active(0, number), crashed(1, number, fault, uid=f"faulty-{number}", node="bad"))
+
+
+def test_hardware_fault_replaces_pod_without_charge() -> None:
+    job = CommandJob(max_failures=0)
+    report_fault(job, 5)
+    assert (job.status.replacing, job.status.attempts) == (("faulty-1",), 0)
+    assert job.plan(1001, idle(0)).actions[0].avoid == ("bad",)
+
+
+@pytest.mark.parametrize(("steps", "has_failed"), [((5, 5, 5, 0), True), ((5, 6, 7, 8, 9), False)])
+def test_recurring_hardware_fault_is_charged(steps: tuple[int, ...], has_failed: bool) -> None:
+    job = CommandJob(max_failures=0)
+    for step in steps:
+        assert job.status.state != "Failed"
+        report_fault(job, step)
+    assert (job.status.state == "Failed") == has_failed
+
+
+def test_pods_of_single_node_volume_move_together_after_second_fault() -> None:
+    job = CommandJob(claim=SINGLE_NODE_CLAIM)
+    report_fault(job, 5)
+    assert "uid-0" not in job.status.replacing
+    report_fault(job, 5)
+    assert created_indices(job.plan(2100, idle(0, deleting=True))) == []
+    assert created_indices(job.plan(2101)) == [0, 1]
+
+
+def test_one_job_blames_few_nodes() -> None:
+    faults = tuple(NodeFailure(f"n{n}", FailureClass.HARDWARE, NOW) for n in range(9))
+    assert [score.node for score in node_health.score_nodes([faults], NOW)] == ["n6", "n7", "n8"]
+
+
+@pytest.mark.parametrize(("other", "blamed"), [(FailureClass.NETWORK, 0), (FailureClass.SIGNAL, 1)])
+def test_device_error_is_blamed_unless_peer_died(other: FailureClass, blamed: int) -> None:
+    job = CommandJob()
+    job.plan(
+        9,
+        crashed(0, 1, failed(kind=FailureClass.DEVICE, ago=blamed)),
+        crashed(1, 1, failed(kind=other, rank=1, ago=0.5)),
+    )
+    assert job.recovery.rank == blamed
+
+
+def plan_move(*pods: Pod, **spec: Any) -> Plan:
+    job = make_job(workers=2, status=running(members=(0, 1)), **spec)
+    return run_plan(job, *pods, unhealthy_nodes={"bad": "the condition GPUMissing"})
+
+
+@pytest.mark.parametrize(
+    ("target", "deleted"),
+    [
+        (make_pod(2, node=None, excluded_nodes=("bad",)), []),
+        (make_pod(2, node=None, excluded_nodes=("bad", "repaired")), ["mnist-2"]),
+        (idle(2, node="bad"), ["mnist-2"]),
+        (idle(2, node="good"), ["mnist-1"]),
+    ],
+)
+def test_worker_leaves_only_for_ready_pod_on_healthy_node(target: Pod, deleted: list[str]) -> None:
+    assert [a.name for a in plan_move(*MEMBERS, target).actions if isinstance(a, DeletePod)] == deleted
+
+
+def test_target_replaces_worker_that_is_already_gone() -> None:
+    assert plan_move(MEMBERS[0], idle(2)).status.members == (0, 2)
+
+
+@pytest.mark.parametrize(
+    "spec", [{"claim": SINGLE_NODE_CLAIM}, {"runs_task": False}, {"resize_needs_checkpoint": True}]
+)
+def test_worker_stays_if_move_would_harm_job(spec: dict[str, Any]) -> None:
+    decision = plan_move(*MEMBERS, **spec)
+    assert not decision.actions
+    assert "The worker stays" in condition(decision, ConditionType.NODES_HEALTHY).message

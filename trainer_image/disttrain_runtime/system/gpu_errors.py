@@ -1,0 +1,102 @@
+"""Classifies the messages of CUDA, NCCL and NVIDIA's driver, for a rank's exceptions and for a script's output. Pure.
+
+Only errors that a program cannot normally cause blame the hardware. The sources are `cudaError_t` in the CUDA Runtime
+API, `ncclResult_t` in NCCL's user guide, and https://docs.nvidia.com/deploy/xid-errors/.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+
+from disttrain_contract.failures import FailureClass
+
+
+@dataclass(frozen=True, slots=True)
+class GpuErrorKind:
+    """The meaning of the lines that match a regular expression."""
+
+    failure_class: FailureClass
+    pattern: str
+    advice: str = ""
+    is_sticky: bool = False
+    """The process cannot use its GPU any more, so its state is lost."""
+
+
+@dataclass(frozen=True, slots=True)
+class GpuError:
+    """A recognized error, and the line that shows it."""
+
+    kind: GpuErrorKind
+    line: str
+
+    @property
+    def message(self) -> str:
+        """The line, shortened to leave room for the advice."""
+        return "; ".join(filter(None, (self.line[:_MAX_LINE].rstrip(". "), self.kind.advice)))
+
+
+_MAX_LINE = 600
+_CUDA = r"(?i:\bcuda (?:\w+ )?(?:error|failure)\b|Error \[CUDA\]|CUDA_ERROR_).{0,80}"
+_XID = r"\bXid \([\w:.]+\): "
+_KINDS = (
+    GpuErrorKind(
+        FailureClass.HARDWARE,
+        r"uncorrectable ECC error encountered|uncorrectable NVLink error detected"
+        r"|CUDA_ERROR_(?:ECC|NVLINK)_UNCORRECTABLE|cudaError(?:ECC|Nvlink)Uncorrectable"
+        r"|fallen off the bus|GPU is lost|GPU requires reset|Unable to determine the device handle for GPU"
+        # Memory (48, 64, 94, 95, 140), firmware (62, 119, 120, 143), NVLink (74) and PCIe (79).
+        rf"|{_XID}(?:48|62|64|74|79|94|95|119|120|140|143)\b|SXid \([\w:.]+\): \d+, Fatal",
+        is_sticky=True,
+    ),
+    GpuErrorKind(
+        FailureClass.CODE,
+        rf"{_CUDA}(?:device-side assert|illegal memory access|illegal instruction|misaligned address"
+        rf"|hardware stack error|invalid program counter)|{_XID}(?:13|31|43)\b",
+        "this is usually a bug, such as an index out of range. Set CUDA_LAUNCH_BLOCKING=1 to find the operation",
+        is_sticky=True,
+    ),
+    GpuErrorKind(
+        FailureClass.DEVICE,
+        rf"{_CUDA}(?:unspecified launch failure|unknown error|launch timed out|busy or unavailable"
+        r"|Invalid access of peer GPU memory)",  # The last one can also follow the death of a peer.
+        is_sticky=True,
+    ),
+    GpuErrorKind(
+        FailureClass.OOM,
+        rf"CUDA out of memory|{_CUDA}out of memory|CU(?:BLAS|DNN)_STATUS_ALLOC_FAILED|Failed to CUDA calloc",
+        "lower the batch size and accumulate gradients, or use mixed precision, activation checkpointing or sharding",
+    ),
+    GpuErrorKind(
+        FailureClass.CODE,
+        r"CUDA driver version is insufficient|NVIDIA driver on your system is too old|no kernel image is available",
+        "use a build of torch that supports this GPU and its driver",
+    ),
+    GpuErrorKind(
+        FailureClass.CODE,
+        r"Error while creating shared memory segment|failed to extend /dev/shm/nccl",
+        "/dev/shm is too small for NCCL. Raise spec.sharedMemory",
+    ),
+    GpuErrorKind(FailureClass.CODE, r"Duplicate GPU detected", "give each rank the GPU of its LOCAL_RANK"),
+    GpuErrorKind(
+        FailureClass.NETWORK,  # NCCL also reports the loss of a peer as a system error or an internal error.
+        r"ncclRemoteError|remote process exited|NCCL communicator was aborted|Watchdog caught collective operation"
+        r"|Connection closed by remote peer \S+<\d+>|NET/IB ?: Got completion|Socket recv failed while polling"
+        r"|(?:\bsocket[A-Z]\w+|\bNet ?:|NET/Socket|Call to (?:recv|connect)).*"
+        r"(?:Connection (?:refused|reset|timed out)|connection abort|Broken pipe|No route to host)",
+    ),
+    GpuErrorKind(FailureClass.CODE, r"NCCL.*invalid (?:usage|argument)|ncclInvalid(?:Usage|Argument)"),
+    GpuErrorKind(
+        FailureClass.DEVICE,
+        r"NCCL.*(?:unhandled (?:cuda|system)|internal) error|nccl(?:UnhandledCuda|System|Internal)Error",
+    ),
+    GpuErrorKind(FailureClass.CODE, r"\bCUDA error: "),  # torch ends these messages with lines of general hints.
+)
+"""The first kind that matches any line applies, so causes come before the errors that wrap or follow them."""
+_HARMLESS = re.compile(r"NCCL INFO|^\s+raise ")
+
+
+def find_gpu_error(text: str) -> GpuError | None:
+    """Return the most specific GPU error in a message or in the output that ended a program."""
+    lines = [line.strip() for line in text.splitlines() if not _HARMLESS.search(line)]
+    return next((GpuError(kind, line) for kind in _KINDS for line in lines if re.search(kind.pattern, line)), None)
