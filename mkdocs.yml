@@ -80,6 +80,7 @@ nav:
           - Failure recovery: guides/recovery.md
           - Verify your script: guides/verify.md
           - Tested libraries: compatibility.md
+          - Preflight checks: guides/preflight.md
           - Exact recovery: guides/exact-recovery.md
           - Drills: guides/drills.md
       - Examples:

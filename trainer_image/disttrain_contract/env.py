@@ -193,6 +193,8 @@ class RunConfig:
     """Whether surviving ranks may keep their process. Each rank reports whether it is able to."""
     require_exact: bool = False
     """Whether the job fails if a recovery leaves state unrestored."""
+    preflight: bool = False
+    """Whether a preflight check may need GPU memory while the ranks wait for their next group."""
     spares: bool = True
     """Whether the agent starts processes in advance to replace ranks that recover in process."""
     instrumentation: str = InstrumentationLevel.FULL

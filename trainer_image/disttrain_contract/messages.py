@@ -20,6 +20,7 @@ from disttrain_contract.compat import StrEnum
 from disttrain_contract.decode import build, parse_object
 from disttrain_contract.drill import DrillReport, DrillRequest
 from disttrain_contract.failures import FailureClass
+from disttrain_contract.preflight import MAX_ROUNDS, PreflightReport, PreflightRequest
 from disttrain_contract.stall import Stall
 
 VERSION = 2
@@ -376,6 +377,7 @@ class Report:
     source: SourceVersion | None = None
     port_block: int | None = None
     """The first of the ports that a pod with host networking has reserved on its node."""
+    preflight: PreflightReport | None = None
     version: int = VERSION
 
 
@@ -431,6 +433,8 @@ class Assignment:
     """The sum of the pods' `Report.transfer_seconds`. While it changes, a rank may wait for others without limit."""
     drill: DrillRequest | None = None
     """A fault from `spec.drill` to inject in this pod during this incarnation."""
+    preflight: PreflightRequest | None = None
+    """A round of `spec.preflight` to run while the pod waits for its group."""
     version: int = VERSION
 
 
@@ -590,6 +594,10 @@ def _truncate_agent_errors(report: Report) -> Report:
     if (source := report.source) is not None:
         source = SourceVersion(digest=source.digest[:MAX_DIGEST], commit=source.commit[:MAX_DIGEST])
         report = replace(report, source=source)
+    if (preflight := report.preflight) is not None:
+        results = preflight.results[:MAX_ROUNDS]
+        results = tuple(replace(r, message=r.message[:MAX_FINDING], model=r.model[:MAX_METRIC_NAME]) for r in results)
+        report = replace(report, preflight=replace(preflight, check=preflight.check[:MAX_DIGEST], results=results))
     if drill is not None and drill.error is not None:
         drill = replace(drill, error=drill.error[:MAX_AGENT_ERROR])
     return replace(report, drill=drill, fork_server_error=error and error[:MAX_AGENT_ERROR])

@@ -29,6 +29,7 @@ from disttrain.api.strategy import Strategy
 from disttrain_contract import env
 from disttrain_contract.combinations import NO_REPLICAS, TOO_MANY_SERVERS
 from disttrain_contract.drill import Fault
+from disttrain_contract.preflight import DEFAULT_SLOWDOWN_FACTOR, DEFAULT_TIMEOUT_SECONDS
 from disttrain_contract.remote import URL_PATTERN
 
 MAX_PROCESSES = 64
@@ -44,6 +45,22 @@ class Elastic(ApiModel):
         description="Training continues with at least this many workers while lost pods are replaced.",
     )
     max_workers: int = Field(ge=1, le=MAX_WORKERS, description="The highest value that spec.workers may be set to.")
+
+
+class Preflight(ApiModel):
+    """The limits of the preflight check."""
+
+    timeout_seconds: int = Field(
+        DEFAULT_TIMEOUT_SECONDS,
+        ge=10,
+        le=3600,
+        description="The limit for one round of the check, which includes importing torch and connecting NCCL.",
+    )
+    slowdown_factor: float = Field(
+        DEFAULT_SLOWDOWN_FACTOR,
+        ge=1.5,
+        description="A pod is slow if its best time in three rounds exceeds this multiple of the median pod's.",
+    )
 
 
 class CheckpointVolume(ApiModel):
@@ -618,6 +635,13 @@ class DistTrainJobSpec(ApiModel):
     )
     evaluation: Evaluation | None = Field(
         None, description="Evaluation during training (entrypoint jobs).", json_schema_extra=immutable()
+    )
+    preflight: Preflight | None = Field(
+        None,
+        description="Checks each device with a known computation, and pairs of pods with an all-reduce, before "
+        "training and after a hardware fault. A pod that is wrong, hangs or is slow moves to another node. An empty "
+        "object turns the check on.",
+        json_schema_extra=editable_while_suspended(),
     )
     drill: list[PlannedDrill] | None = Field(
         None,

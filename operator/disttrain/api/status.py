@@ -20,9 +20,9 @@ class Condition(ApiModel):
     """A standard Kubernetes condition (metav1.Condition)."""
 
     type: Annotated[str, Field(max_length=316)] = Field(
-        description="Admitted, WorkersReady, StandbyReady, NodesHealthy, Running, Restarting, FastRestart, "
-        "Checkpointed, RemoteCopied, RestoreSourceValid, RecoveryExact, Stalled, Straggler, Learning, Suspended, "
-        "Succeeded or Failed."
+        description="Admitted, WorkersReady, StandbyReady, NodesHealthy, PreflightPassed, Running, Restarting, "
+        "FastRestart, Checkpointed, RemoteCopied, RestoreSourceValid, RecoveryExact, Stalled, Straggler, Learning, "
+        "Suspended, Succeeded or Failed."
     )
     status: Literal["True", "False", "Unknown"] = Field(description="True, False or Unknown.")
     observed_generation: int | None = Field(

@@ -101,6 +101,13 @@ Format = Annotated[
     RunOutput | None,
     _option("--output", "-o", metavar="json|yaml|name", help="Print the job on stdout, and the logs on stderr."),
 ]
+Preflight = Annotated[
+    bool | None,
+    _option(
+        "--preflight/--no-preflight",
+        help="Check the devices and the network before training, and replace workers that are faulty or slow.",
+    ),
+]
 Gpus = Annotated[int | None, _option("--gpus", metavar="N", help="NVIDIA GPUs of each worker.")]
 Runtime = Annotated[
     str | None,
@@ -212,6 +219,7 @@ def run(
     resume: ResumeOption = None,
     fresh: Fresh = False,
     require_exact: RequireExact = None,
+    preflight: Preflight = None,
     namespace: options.Namespace = None,
     context: options.Context = None,
     kubeconfig: options.Kubeconfig = None,
@@ -266,6 +274,7 @@ def run(
         resume_job=resume_job,
         resume=Resume.NEVER.value if fresh else resume and resume.value,
         require_exact=require_exact,
+        preflight=preflight,
     )
     if local and not list_files:
         from disttrain.cli.local_run import run_locally

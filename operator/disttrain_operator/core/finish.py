@@ -242,6 +242,7 @@ def was_suspended(status: Status) -> bool:
 def resume(snapshot: JobSnapshot, status: Status, now: datetime) -> Plan:
     """Record a new incarnation with new pods and the default members. The budget is not charged."""
     message = "resumed"
+    status = replace(status, conditions=remove_condition(status.conditions, ConditionType.PREFLIGHT_PASSED))
     if was_suspended(status):
         status = set_job_condition(snapshot, status, ConditionType.SUSPENDED, False, "Resumed", message, now)
         status = replace(status, start_time=None)

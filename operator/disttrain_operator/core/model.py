@@ -98,6 +98,14 @@ class PlannedDrill:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class PreflightSpec:
+    """The contents of `spec.preflight`."""
+
+    timeout_seconds: float
+    slowdown_factor: float
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class ClaimSpec:
     """The requested checkpoint PersistentVolumeClaim. The operator creates it if `size` is set."""
 
@@ -183,6 +191,7 @@ class Spec:
     resize_needs_checkpoint: bool = False
     """Whether a resized group resumes from a checkpoint because the model is sharded over all ranks (`shard: full`)."""
     drills: tuple[PlannedDrill, ...] = ()
+    preflight: PreflightSpec | None = None
 
     def has_rule_for(self, failure_class: FailureClass) -> bool:
         """Return whether a recovery rule names this class."""

@@ -39,6 +39,7 @@ from disttrain_operator.core import (
     group,
     launch,
     membership,
+    preflight,
     program,
     progress,
     queueing,
@@ -175,6 +176,8 @@ def _reconcile_group(snapshot: JobSnapshot, now: datetime, *, observe_only: bool
 
     if len(status.finished) == len(group.member_indices(job)):
         return finish.succeed(snapshot, status, now)
+    if not observe_only and (verdict := preflight.find_verdict(snapshot, now)) is not None:
+        return preflight.continue_check(snapshot, status, verdict, now)
     startup_deadline = None if progress.has_run(status) else timing.startup_deadline(job)
     if startup_deadline is not None and startup_deadline <= now:
         return finish.fail(snapshot, status, now, "StartupDeadlineExceeded", _describe_slow_start(snapshot, status))
@@ -192,7 +195,7 @@ def _reconcile_group(snapshot: JobSnapshot, now: datetime, *, observe_only: bool
     actions: list[Action] = []
     if not observe_only:
         # Agents start their ranks when an assignment contains a membership. Until then they wait.
-        must_wait = backing_off or saving or group.describe_process_mismatch(snapshot)
+        must_wait = backing_off or saving or preflight.is_due(snapshot) or group.describe_process_mismatch(snapshot)
         actions += _create_service_and_claim(snapshot)
         actions += group.reconcile_pods(snapshot, now)
         members = None if must_wait else group.build_membership(snapshot, launch.count_completed_launches(snapshot))

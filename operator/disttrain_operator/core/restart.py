@@ -31,7 +31,7 @@ from disttrain_operator.core import (
     timing,
 )
 from disttrain_operator.core.actions import Event, Plan
-from disttrain_operator.core.conditions import ConditionType
+from disttrain_operator.core.conditions import ConditionType, remove_condition
 from disttrain_operator.core.failure import MemberFailure
 from disttrain_operator.core.model import (
     MAX_CAUSE_LENGTH,
@@ -229,6 +229,8 @@ def _start_next_incarnation(
     is_state_usable = failure_class is not FailureClass.NON_FINITE
     may_join = is_state_usable and failure_class is not FailureClass.RECOVERY
     joins_survivors = may_join and in_process.can_join_survivors(snapshot, status, members, pods_to_replace)
+    if failure_class is FailureClass.HARDWARE:
+        status = replace(status, conditions=remove_condition(status.conditions, ConditionType.PREFLIGHT_PASSED))
     reason = "GracefulRestart" if graceful_stop.is_restart_graceful(snapshot) else "Restarting"
     status = set_job_condition(snapshot, status, ConditionType.RUNNING, False, reason, message, now)
     status = set_job_condition(snapshot, status, ConditionType.RESTARTING, True, failure_class, message, now)

@@ -41,12 +41,13 @@ SCHEDULER_RESPONSE_TIME = timedelta(seconds=30)
 """How long a gang scheduler may say nothing about a job's pods before that is reported."""
 
 CHECKS_PENDING = "ChecksPending"
+PREFLIGHT_RUNNING = "PreflightRunning"
 STARTED_OVER = "StartedOver"
 NON_FINITE_WEIGHTS = "NonFiniteWeights"
 MAX_STACK_LENGTH = 2500
 """The number of characters at the end of a stack that the Stalled condition shows."""
 
-_WARNING_REASONS = frozenset({STARTED_OVER, NON_FINITE_WEIGHTS, "SkippedCorrupt"})
+_WARNING_REASONS = frozenset({STARTED_OVER, NON_FINITE_WEIGHTS, "SkippedCorrupt", "PreflightInconclusive"})
 """Reasons that cause a warning although the status of their condition is the normal one."""
 _WARNING_TRANSITIONS = frozenset(
     {
@@ -54,6 +55,7 @@ _WARNING_TRANSITIONS = frozenset(
         (ConditionType.WORKERS_READY, "False"),
         (ConditionType.STANDBY_READY, "False"),
         (ConditionType.NODES_HEALTHY, "False"),
+        (ConditionType.PREFLIGHT_PASSED, "False"),
         (ConditionType.RESTARTING, "True"),
         (ConditionType.FAST_RESTART, "False"),
         (ConditionType.CHECKPOINTED, "False"),
@@ -170,6 +172,8 @@ def _needs_event(old: Condition | None, new: Condition) -> bool:
     if new.reason in _REASONS_WITHOUT_EVENT:
         return False
     if new.reason in _SUSPEND_REASONS and new.type is not ConditionType.SUSPENDED:
+        return False
+    if new.reason == "PreflightFailed" and new.type is not ConditionType.PREFLIGHT_PASSED:
         return False
     if new.reason == "Stopped" and new.type is not ConditionType.RUNNING:
         return False

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from datetime import datetime, timedelta
 
+from disttrain_operator.core.conditions import ConditionType, find
 from disttrain_operator.core.model import Job, Status
 
 BACKOFF = tuple(timedelta(seconds=s) for s in (0, 1, 10, 100, 300))
@@ -69,8 +70,10 @@ def active_deadline(job: Job) -> datetime | None:
 
 
 def startup_deadline(job: Job) -> datetime | None:
-    """Return when `spec.startupDeadlineSeconds` expires."""
+    """Return when `spec.startupDeadlineSeconds` expires. It starts again after a preflight check."""
     start, limit = job.status.start_time, job.spec.startup_deadline
+    if start is not None and (checked := find(job.status.conditions, ConditionType.PREFLIGHT_PASSED)) is not None:
+        start = max(start, checked.since)
     return start + limit if start is not None and limit is not None else None
 
 

@@ -22,6 +22,7 @@ from disttrain_contract.drill import Fault, parse_drill_marker
 from disttrain_contract.env import ResumePolicy
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.launch_line import count_line_processes, find_spec_problem
+from disttrain_contract.preflight import DEFAULT_SLOWDOWN_FACTOR, DEFAULT_TIMEOUT_SECONDS
 from disttrain_operator.core.model import (
     Claim,
     ClaimSpec,
@@ -29,6 +30,7 @@ from disttrain_operator.core.model import (
     DrillRecord,
     Job,
     PlannedDrill,
+    PreflightSpec,
     Rule,
     RuleAction,
     Spec,
@@ -213,6 +215,14 @@ def _parse_spec(spec: Raw, name: str) -> Spec:
         syncs_periodically=_get_sync_method(spec) not in (None, "allReduce"),
         resize_needs_checkpoint=parallelism.get("shard") == "full",
         drills=tuple(_parse_drills(spec)),
+        preflight=_parse_preflight(raw.obj(spec, "preflight")) if spec.get("preflight") is not None else None,
+    )
+
+
+def _parse_preflight(preflight: Raw) -> PreflightSpec:
+    return PreflightSpec(
+        timeout_seconds=raw.integer(preflight, "timeoutSeconds") or DEFAULT_TIMEOUT_SECONDS,
+        slowdown_factor=raw.number(preflight, "slowdownFactor") or DEFAULT_SLOWDOWN_FACTOR,
     )
 
 

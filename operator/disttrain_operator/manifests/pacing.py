@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 
 from disttrain_operator.core import program, waiting
+from disttrain_operator.core.conditions import ConditionType, find
 from disttrain_operator.core.model import GangStatus, Status
 from disttrain_operator.manifests.status import to_wire
 
@@ -43,7 +44,9 @@ def has_same_intent(old: Status, new: Status) -> bool:
 
 def _get_intent(status: Status) -> tuple[object, ...]:
     counters = status.incarnation, status.attempts, status.gang.releases
-    return counters, status.members, status.replacing, status.completion_time, waiting.is_waiting(status)
+    preflight = find(status.conditions, ConditionType.PREFLIGHT_PASSED)
+    gates = waiting.is_waiting(status), preflight and preflight.reason
+    return counters, status.members, status.replacing, status.completion_time, gates
 
 
 def _is_recovering(status: Status) -> bool:

@@ -79,6 +79,7 @@ def build_run_config(job: Job) -> RunConfig:
         grace_seconds=float(grace_seconds(job)),
         in_process_recovery=raw.obj(spec, "recovery").get("inProcess") is not False,
         require_exact=raw.obj(spec, "recovery").get("requireExact") is True,
+        preflight=spec.get("preflight") is not None,
         spares=raw.obj(spec, "recovery").get("spares") is not False,
         instrumentation=raw.text(spec, "instrumentation") or InstrumentationLevel.FULL,
         fails_on_hang=job.spec.has_rule_for(FailureClass.HANG),

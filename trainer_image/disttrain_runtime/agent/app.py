@@ -54,9 +54,17 @@ from disttrain_runtime.agent.diagnosis.classify import RankExit, classify_exit
 from disttrain_runtime.agent.forkserver.client import ForkServerClient
 from disttrain_runtime.agent.history import HistoryWriter
 from disttrain_runtime.agent.host_network import build_interface_env, reserve_port_block
-from disttrain_runtime.agent.launch import SPARE, RankSpec, build_script_spare_spec, build_spare_spec, get_job_directory
+from disttrain_runtime.agent.launch import (
+    SPARE,
+    RankSpec,
+    build_script_spare_spec,
+    build_spare_spec,
+    find_interpreter,
+    get_job_directory,
+)
 from disttrain_runtime.agent.memory import MemoryMonitor, find_memory_cgroup
 from disttrain_runtime.agent.output import PodOutput
+from disttrain_runtime.agent.preflight import PreflightRunner
 from disttrain_runtime.agent.rank_process import RankListener, RankProcess
 from disttrain_runtime.agent.rank_starter import RankStarter, create_fork_server
 from disttrain_runtime.agent.reports import RankReports, apply_opt_out, build_report
@@ -139,6 +147,8 @@ class App:
         )
         self._command = CommandController(worker, environment, self._processes, self._supervisor, command_callbacks)
         self._processes = self._command.program.processes  # A torchrun command may ask for another number.
+        interpreter = find_interpreter(self._command.program.worker.run)
+        self._preflight = PreflightRunner(interpreter, environment, self._memory, self._notify_operator)
         self._stop_deadline = 0.0
         self._spares = SparePool(self._supervisor, self._memory, self._is_stopping)
         self._fork_server: ForkServerClient | None = None
@@ -157,6 +167,7 @@ class App:
         port_block = self._port_lock.getsockname()[1] if self._port_lock is not None else None
         report = replace(report, source=self._source, port_block=port_block, is_idle=self._watchdog.is_idle)
         report = replace(report, transfer_seconds=int(self._watchdog.transfer_seconds))
+        report = replace(report, preflight=self._preflight.report)
         return replace(report, drill=self._drill, launch=self._command.state, fork_server_error=fork_server_error)
 
     async def run(self, early_signals: Sequence[int] = ()) -> int:
@@ -207,6 +218,7 @@ class App:
             self._loop.call_soon(self._handle, sm.Assigned(assignment))
             self._loop.call_soon(self._command.on_assignment, assignment)
             self._watchdog.record_group_transfer(assignment.transfer_minutes)
+            self._loop.call_soon(self._update_preflight)
 
         def on_connection_change(connected: bool) -> None:
             self._loop.call_soon(self._handle, sm.ConnectionChanged(connected))
@@ -286,6 +298,10 @@ class App:
             case sm.ExitAgent(code):
                 if not self._exit_code.done():
                     self._exit_code.set_result(code)
+
+    def _update_preflight(self) -> None:
+        if self._agent.assignment is not None:
+            self._preflight.on_assignment(self._agent.assignment, has_ranks=bool(self._agent.live))
 
     def _schedule_tick(self) -> None:
         if self._timer is not None:

@@ -98,7 +98,13 @@ def build_base_environment(worker: WorkerEnv, processes: int, base: Mapping[str,
     The fork server starts with it.
     """
     specific = NCCL_RECOVERY_ENV if worker.run.entrypoint is not None else _launcher_defaults(worker.run)
-    return _default_env(processes) | specific | dict(base) | _instrumentation_env(worker.run, base) | worker.to_env()
+    return (
+        build_default_environment(processes)
+        | specific
+        | dict(base)
+        | _instrumentation_env(worker.run, base)
+        | worker.to_env()
+    )
 
 
 def _instrumentation_env(run: RunConfig, base: Mapping[str, str]) -> dict[str, str]:
@@ -246,7 +252,7 @@ def _job_directory_env(worker: WorkerEnv) -> dict[str, str]:
     return {env.JOB_DIR: str(directory)} if directory else {}
 
 
-def _default_env(processes: int) -> dict[str, str]:
+def build_default_environment(processes: int) -> dict[str, str]:
     """Return the variables that the user may override."""
     return {
         "LD_LIBRARY_PATH": "/usr/local/nvidia/lib64",  # GKE mounts the driver here, but does not set the path.

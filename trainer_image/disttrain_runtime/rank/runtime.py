@@ -196,6 +196,9 @@ class RankRuntime:
         """
         assert self._control is not None, "only an agent can assign a rank"
         self.heartbeat.enter(Phase.RECONFIGURING)
+        if self.config.run.preflight:
+            with suppress(RuntimeError):  # A faulty device is for the check to report.
+                torch.cuda.empty_cache()  # This does nothing in a spare, which has not initialized CUDA.
         incarnation = 0 if self.config.spare else self.config.identity.incarnation
         environment = self._control.wait_for_environment(incarnation, lambda: self.stop_requested)
         if environment is None:

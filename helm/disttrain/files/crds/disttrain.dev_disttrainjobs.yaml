@@ -371,6 +371,11 @@ spec:
               message: spec.evaluation cannot be changed after creation. Delete the job and apply it again; its checkpoints
                 are kept (see spec.checkpoint.resume).
               fieldPath: .evaluation
+            - rule: oldSelf.suspend || (has(self.preflight) == has(oldSelf.preflight) && (!has(self.preflight) || self.preflight
+                == oldSelf.preflight))
+              message: spec.preflight can be changed only while the job is suspended. Set spec.suspend to true, change the
+                field, and resume the job. If it has finished, delete it and create it again.
+              fieldPath: .preflight
             - rule: has(self.drill) == has(oldSelf.drill) && (!has(self.drill) || self.drill == oldSelf.drill)
               message: spec.drill cannot be changed after creation. Delete the job and apply it again; its checkpoints are
                 kept (see spec.checkpoint.resume).
@@ -1800,6 +1805,23 @@ spec:
                         description: The smallest change of the metric that counts as an improvement.
                         minimum: 0
                         type: number
+              preflight:
+                description: Checks each device with a known computation, and pairs of pods with an all-reduce, before training
+                  and after a hardware fault. A pod that is wrong, hangs or is slow moves to another node. An empty object
+                  turns the check on.
+                type: object
+                properties:
+                  timeoutSeconds:
+                    default: 120
+                    description: The limit for one round of the check, which includes importing torch and connecting NCCL.
+                    maximum: 3600
+                    minimum: 10
+                    type: integer
+                  slowdownFactor:
+                    default: 3.0
+                    description: A pod is slow if its best time in three rounds exceeds this multiple of the median pod's.
+                    minimum: 1.5
+                    type: number
               drill:
                 maxItems: 16
                 type: array
@@ -1899,9 +1921,9 @@ spec:
                   type: object
                   properties:
                     type:
-                      description: Admitted, WorkersReady, StandbyReady, NodesHealthy, Running, Restarting, FastRestart, Checkpointed,
-                        RemoteCopied, RestoreSourceValid, RecoveryExact, Stalled, Straggler, Learning, Suspended, Succeeded
-                        or Failed.
+                      description: Admitted, WorkersReady, StandbyReady, NodesHealthy, PreflightPassed, Running, Restarting,
+                        FastRestart, Checkpointed, RemoteCopied, RestoreSourceValid, RecoveryExact, Stalled, Straggler, Learning,
+                        Suspended, Succeeded or Failed.
                       maxLength: 316
                       type: string
                     status:
@@ -2611,7 +2633,8 @@ spec:
             && (!has(self.spec.tolerations) || self.spec.tolerations == oldSelf.spec.tolerations)) && (has(self.spec.priorityClassName)
             == has(oldSelf.spec.priorityClassName) && (!has(self.spec.priorityClassName) || self.spec.priorityClassName ==
             oldSelf.spec.priorityClassName)) && (has(self.spec.template) == has(oldSelf.spec.template) && (!has(self.spec.template)
-            || self.spec.template == oldSelf.spec.template)) && (has(self.spec.queueName) == has(oldSelf.spec.queueName) &&
-            (!has(self.spec.queueName) || self.spec.queueName == oldSelf.spec.queueName)))'
+            || self.spec.template == oldSelf.spec.template)) && (has(self.spec.preflight) == has(oldSelf.spec.preflight) &&
+            (!has(self.spec.preflight) || self.spec.preflight == oldSelf.spec.preflight)) && (has(self.spec.queueName) ==
+            has(oldSelf.spec.queueName) && (!has(self.spec.queueName) || self.spec.queueName == oldSelf.spec.queueName)))'
           message: the job can be edited only in the state Suspending or Suspended. Wait until `kubectl get dtj` shows one
             of them. If the job has finished, delete it and create it again.

@@ -27,6 +27,7 @@ ORDER = (
     "Straggler",
     "Learning",
     "WorkersReady",
+    "PreflightPassed",
     "Running",
 )
 """If several conditions have the same message, it is printed for the one that comes first here."""
@@ -43,12 +44,13 @@ BAD = frozenset(
         ("RecoveryExact", "False"),
         ("FastRestart", "False"),
         ("NodesHealthy", "False"),
+        ("PreflightPassed", "False"),
         ("Stalled", "True"),
         ("Straggler", "True"),
         ("Learning", "False"),
     }
 )
-BAD_REASONS = frozenset({"StartedOver", "NonFiniteWeights", "SkippedCorrupt"})
+BAD_REASONS = frozenset({"StartedOver", "NonFiniteWeights", "SkippedCorrupt", "PreflightInconclusive"})
 """Reasons that are bad news whatever the status of their condition."""
 GOOD = frozenset({("Succeeded", "True"), ("Running", "True"), ("RecoveryExact", "True")})
 REPEATED_EVENTS = frozenset({"FailedScheduling"})

@@ -61,6 +61,7 @@ class JobOptions:
         resume_job: An earlier job whose name, folder and checkpoints this run takes over.
         resume: The value of `spec.checkpoint.resume`.
         require_exact: Whether the job fails if a recovery does not restore some state.
+        preflight: Whether the devices and the network are checked before training and after a hardware fault.
     """
 
     filename: str | None = None
@@ -98,6 +99,7 @@ class JobOptions:
     resume_job: str | None = None
     resume: str | None = None
     require_exact: bool | None = None
+    preflight: bool | None = None
 
 
 def build_base_job(options: JobOptions) -> Manifest:
@@ -133,6 +135,9 @@ def apply_options(job: Manifest, options: JobOptions) -> Manifest:
     spec |= _without_none(runtimeRef={"name": options.runtime} if options.runtime else None, queueName=options.queue)
     if options.require_exact is not None and isinstance(recovery := spec.get("recovery") or {}, Mapping):
         spec["recovery"] = {**recovery, "requireExact": options.require_exact}
+    if options.preflight is not None:
+        limits = spec.pop("preflight", None) or {}
+        spec |= {"preflight": limits} if options.preflight else {}
     variables = [variable for secret in options.secrets for variable in _refer_to_secret(secret)]
     variables += [{"name": name, "value": value} for name, value in _parse_env(options.env).items()]
     spec = _merge_list(spec, "env", variables, key="name")

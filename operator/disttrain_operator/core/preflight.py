@@ -1,0 +1,131 @@
+"""`spec.preflight`: checks the members before they get their group, and replaces those that are faulty.
+
+A check is due until the condition PreflightPassed has a final reason. A hardware fault and a resume remove that
+condition. Meanwhile the group is not running, so none of its timeouts has started.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from datetime import datetime
+
+from disttrain_contract.failures import FailureClass
+from disttrain_contract.preflight import PreflightOutcome
+from disttrain_operator.core import budget, finish, group, node_health, progress, restart, timing
+from disttrain_operator.core.actions import Assign, Plan
+from disttrain_operator.core.conditions import ConditionType, find, remove_condition
+from disttrain_operator.core.failure import MemberFailure
+from disttrain_operator.core.model import JobSnapshot, NodeFailure, Status
+from disttrain_operator.core.preflight_rounds import Verdict, judge_pods
+from disttrain_operator.core.status import PREFLIGHT_RUNNING, set_job_condition
+
+_FAILED = "PreflightFailed"
+_MAX_NAMED_PODS = 4
+
+
+def is_due(snapshot: JobSnapshot) -> bool:
+    """Return whether the group must wait for a check."""
+    condition = find(snapshot.job.status.conditions, ConditionType.PREFLIGHT_PASSED)
+    is_open = condition is None or condition.reason in (PREFLIGHT_RUNNING, _FAILED)
+    return snapshot.job.spec.preflight is not None and is_open
+
+
+def find_verdict(snapshot: JobSnapshot, now: datetime) -> Verdict | None:
+    """Return the state of the check, or None if none is due or a member is missing or still stops its old ranks."""
+    job = snapshot.job
+    if job.spec.preflight is None or not is_due(snapshot) or timing.is_backing_off(job.status, now):
+        return None
+    pods = group.member_pods(snapshot)
+    reports = [pod.report for pod in pods.values() if group.is_ready(pod) and pod.report is not None]
+    if sum(report.incarnation == job.status.incarnation for report in reports) < len(group.member_indices(job)):
+        return None
+    return judge_pods(job.spec.preflight, job.status.incarnation, pods)
+
+
+def continue_check(snapshot: JobSnapshot, status: Status, verdict: Verdict, now: datetime) -> Plan:
+    """Request the current round, or record the final verdict."""
+    if not verdict.requests:
+        return _conclude(snapshot, status, verdict, now)
+    message = "checking the devices and the links between the pods"
+    status = set_job_condition(snapshot, status, ConditionType.PREFLIGHT_PASSED, None, PREFLIGHT_RUNNING, message, now)
+    actions = (*group.reconcile_pods(snapshot, now), *_assign_round(snapshot, verdict))
+    return Plan(status=status, actions=actions, requeue_at=timing.active_deadline(snapshot.job), reason=message)
+
+
+def _assign_round(snapshot: JobSnapshot, verdict: Verdict) -> Iterator[Assign]:
+    for action in group.assign_agents(snapshot, None):
+        rank = action.assignment.group_rank
+        request = verdict.requests.get(rank) if rank is not None else None
+        yield Assign(action.pod_uid, replace(action.assignment, preflight=request))
+
+
+def _conclude(snapshot: JobSnapshot, status: Status, verdict: Verdict, now: datetime) -> Plan:
+    def record(decision: Plan, value: bool | None, reason: str, message: str) -> Plan:
+        kind = ConditionType.PREFLIGHT_PASSED
+        # The startup deadline needs a new transition time even if the status stays Unknown.
+        cleared = replace(decision.status, conditions=remove_condition(decision.status.conditions, kind))
+        return replace(decision, status=set_job_condition(snapshot, cleared, kind, value, reason, message, now))
+
+    if message := _describe_fatal_result(snapshot, status, verdict):
+        return record(finish.fail(snapshot, status, now, _FAILED, message), False, _FAILED, message)
+    findings = verdict.slow | verdict.faulty
+    if findings and not budget.is_hardware_fault_recurring(status, None):
+        return record(_replace_pods(snapshot, findings, now), False, _FAILED, _describe_pods(snapshot, findings))
+    start = Plan(status=status, requeue_at=now, reason="the preflight check has ended")
+    if findings:
+        message = f"{_describe_pods(snapshot, findings)}; replacing pods has not helped, so training starts anyway"
+        return record(start, False, "SlowNodeKept", message)
+    if verdict.unknown:
+        message = f"{_describe_pods(snapshot, verdict.unknown)}; {verdict.summary}"
+        return record(start, None, "PreflightInconclusive", message)
+    return record(start, True, "PreflightPassed", verdict.summary)
+
+
+def _describe_fatal_result(snapshot: JobSnapshot, status: Status, verdict: Verdict) -> str | None:
+    """Return why the job must fail, or None if it can start or replacing pods may help."""
+    pods = group.member_pods(snapshot)
+    faults = _describe_pods(snapshot, verdict.faulty)
+    if len(verdict.faulty) == len(pods) and len({pod.node or pod.name for pod in pods.values()}) > 1:
+        return f"all pods failed the preflight check: {faults}. Check the image, the GPU driver and spec.env"
+    if verdict.faulty and budget.is_hardware_fault_recurring(status, None):
+        return f"replacing pods has not helped, and the preflight check failed: {faults}. Repair or cordon the node"
+    result = verdict.network_failure
+    # The settings of a job that has run are right, so its own recovery can deal with an outage.
+    if result is not None and (result.outcome is PreflightOutcome.WRONG or not progress.has_run(status)):
+        return (
+            f"no pair of pods passed the preflight check, so it cannot tell which node is at fault: {result.message}. "
+            "Check the network between the pods, and set the NCCL or gloo variables that it needs in spec.env"
+        )
+    return None
+
+
+def _replace_pods(snapshot: JobSnapshot, findings: Mapping[int, str], now: datetime) -> Plan:
+    """Record one hardware fault that replaces all these pods and counts against each of their nodes."""
+    members = group.member_pods(snapshot)
+    first, *others = (members[rank] for rank in findings)
+    status = snapshot.job.status
+    for node in sorted({pod.node for pod in others if pod.node is not None and pod.node != first.node}):
+        failures = node_health.record_failure(status.node_failures, NodeFailure(node, FailureClass.HARDWARE, now), now)
+        status = replace(status, node_failures=failures)
+    cause = MemberFailure(
+        index=first.index,
+        pod=first.name,
+        pod_uid=first.uid,
+        node=first.node,
+        failure_class=FailureClass.HARDWARE,
+        message=f"the preflight check failed: {_describe_pods(snapshot, findings)}",
+        node_at_fault=True,
+    )
+    snapshot = replace(snapshot, job=replace(snapshot.job, status=status))
+    return restart.restart_or_fail(snapshot, cause, tuple(pod.uid for pod in others), now)
+
+
+def _describe_pods(snapshot: JobSnapshot, findings: Mapping[int, str]) -> str:
+    pods = group.member_pods(snapshot)
+    texts = []
+    for rank, finding in sorted(findings.items())[:_MAX_NAMED_PODS]:
+        node = f" on node {pods[rank].node}" if pods[rank].node else ""
+        texts.append(f"pod {pods[rank].name}{node}: {finding}")
+    more = len(findings) - len(texts)
+    return "; ".join(texts) + (f"; and {more} more" if more else "")

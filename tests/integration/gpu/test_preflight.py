@@ -1,0 +1,81 @@
+"""The preflight check replaces a pod with a faulty simulated GPU or a throttled link."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+
+import pytest
+
+from tests.support.gpu.jobs import PROGRAMS, build_gpu_environment, parse_results, simulator_only
+from tests.support.harness.local_run import LocalRun, build_environment
+
+pytestmark = [pytest.mark.torch, simulator_only, pytest.mark.timeout(400)]
+
+
+def with_node_faults(env, folder, faults):
+    path = f"{PROGRAMS.with_name('faulty_node')}{os.pathsep}{env['PYTHONPATH']}"
+    return env | {"PYTHONPATH": path, "TEST_NODE_FOLDER": str(folder), "TEST_NODE_FAULTS": faults}
+
+
+def assert_replaced(run, finding):
+    status = run.wait(300)["status"]
+    assert status["state"] == "Succeeded" and not status.get("attempts")
+    assert run.condition("PreflightPassed")["status"] == "True"
+    (message,) = (event["message"] for event in run.events if event["reason"] == "PreflightFailed")
+    assert re.fullmatch(f"pod job-1: {finding}[^;]*", message)
+
+
+@pytest.fixture
+def network():
+    """Return the prefix of the namespaces 0, 1, 2 and slow, which share a bridge. The last one sends 40 Mbit/s."""
+    if os.geteuid() != 0 or not shutil.which("tc"):
+        pytest.skip("needs root and tc")
+    prefix = f"preflight-{os.getpid()}"
+    names = ("0", "1", "2", "slow")
+    commands = [f"ip netns add {prefix}-hub", f"ip -n {prefix}-hub link add name br0 up type bridge"]
+    for number, name in enumerate(names, 1):
+        commands += [
+            f"ip netns add {prefix}-{name}",
+            f"ip -n {prefix}-hub link add name v{number} up master br0 type veth peer name eth0 netns {prefix}-{name}",
+            f"ip -n {prefix}-{name} address add 192.0.2.{number}/24 dev eth0",
+            f"ip -n {prefix}-{name} link set eth0 up",
+        ]
+    commands.append(f"tc -n {prefix}-slow qdisc add dev eth0 root tbf rate 40mbit burst 128k latency 1s")
+    try:
+        for command in commands:
+            subprocess.run(command.split(), check=True)
+        yield prefix
+    finally:
+        for name in (*names, "hub"):
+            subprocess.run(["ip", "netns", "delete", f"{prefix}-{name}"], check=False)
+
+
+@pytest.mark.parametrize("devices", [1, pytest.param(2, marks=pytest.mark.more)])
+def test_wrong_device_is_replaced(tmp_path, devices):
+    env = with_node_faults(build_gpu_environment(2 * devices), tmp_path, "wrong none")
+    with LocalRun(tmp_path, env=env, cli=["--preflight", "--name", "job", "--workers", "2", "--", "true"]) as run:
+        assert_replaced(run, f"GPU {devices - 1}: a matrix product had a wrong result")
+
+
+@pytest.mark.more
+def test_slow_link_is_replaced(tmp_path, network):
+    env = with_node_faults(build_environment({"TEST_NETWORK": network}), tmp_path, "slow-link none")
+    with LocalRun(tmp_path, ["true"], env=env, workers=3, preflight={}) as run:
+        assert_replaced(run, "the all-reduce with healthy pods took")
+
+
+@pytest.mark.more
+@pytest.mark.parametrize(
+    ("program", "fault", "finding"),
+    [("own_loop", "hang", "the device check failed in 2 rounds: no result"), ("hf_trainer", "wrong", "GPU 0")],
+)
+def test_survivor_keeps_state_during_checks(gpus, tmp_path, program, fault, finding):
+    env = with_node_faults(build_gpu_environment(), tmp_path, f"none {fault} none")
+    recovery = {"inProcessTimeoutSeconds": 45, "hangTimeoutSeconds": 45}  # Shorter than two rounds that hang.
+    with gpus.start(program, "ecc", env=env, preflight={"timeoutSeconds": 25}, recovery=recovery) as run:
+        assert_replaced(run, finding)
+    assert run.status["recovery"]["last"]["source"] == "survivor"
+    assert parse_results(run.log) == parse_results(gpus.run_undisturbed(program))
