@@ -106,8 +106,8 @@ docs-serve: .venv/.docs-ready ## serve the documentation site on this machine, a
 	@$(PY) -m mkdocs serve --no-strict
 
 .PHONY: test-local
-test-local: setup ## run test-fast and test-torch together
-	$(STEP) "unit tests and tests with real gloo processes"
+test-local: setup simulator ## run test-fast and test-torch together
+	$(STEP) "unit tests and tests with real gloo processes and a simulated GPU"
 	@$(PYTEST) --dist worksteal -m 'not server and not cluster and not accuracy and ($(CASES))'
 
 .PHONY: test-fast
@@ -125,8 +125,16 @@ explore-meshes: setup ## test 10 times as many random device meshes (15 minutes;
 	DISTTRAIN_MESHES=10 DISTTRAIN_MESHES_SEED=$(or $(SEED),$(shell date +%s)) $(PY) -m pytest -q -m torch tests/integration/gloo/strategies/test_matrix.py -k mesh
 
 .PHONY: test-torch
-test-torch: setup ## run the tests that use torch and real gloo processes
+test-torch: setup simulator ## run the tests that use torch and real gloo processes
 	@$(PYTEST) -m 'torch and not accuracy and ($(CASES))'
+
+.PHONY: simulator
+simulator: setup ## build the simulated GPU for the tests; as root, this installs g++ if it is missing
+	@$(PY) -m tests.support.gpu.simulator
+
+.PHONY: test-gpu
+test-gpu: setup ## run the tests of the simulated GPU on real ones (needs two NVIDIA GPUs, and four for all cases)
+	@TEST_GPUS=real $(PY) -m pytest -q $(PYTEST_OPTIONS) tests/integration/gpu
 
 .PHONY: test-torch-versions
 test-torch-versions: .venv/bin/uv ## test recovery and the main strategies on the oldest and newest supported torch

@@ -134,5 +134,6 @@ nav:
       - Security: repository/SECURITY.md
       - Contributing: repository/CONTRIBUTING.md
       - guides/local-cluster.md
+      - guides/simulated-gpu.md
       - guides/releasing.md
       - Changelog: repository/CHANGELOG.md

@@ -2,12 +2,36 @@
 
 from __future__ import annotations
 
+import multiprocessing
 import os
+from collections.abc import Callable, Iterator
+from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
+from typing import Any
+from unittest import mock
 
 import pytest
 
-from tests.support.gpu.jobs import GpuJobs
+from disttrain.local.environment import list_gpus
+from tests.support.gpu.jobs import USES_REAL_GPUS, GpuJobs, build_gpu_environment
+from tests.support.harness.local_run import build_environment
+
+
+def pytest_configure() -> None:
+    if USES_REAL_GPUS and (count := len(list_gpus(os.environ))) < 2:
+        raise pytest.UsageError(
+            f"no tests ran: they need at least two NVIDIA GPUs, and this machine has {count or 'none'}. "
+            "Check nvidia-smi and CUDA_VISIBLE_DEVICES, or use the simulated GPU with make test-torch."
+        )
+
+
+@pytest.fixture(scope="session")
+def call_on_gpus() -> Iterator[Callable[..., Any]]:
+    """Return `call(function, *args)`, which runs in a process whose fork server starts ranks that see two GPUs."""
+    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as executor:
+        with mock.patch.dict(os.environ, build_environment(build_gpu_environment())):
+            executor.submit(os.getpid).result()  # The first call starts the process.
+        yield lambda function, *args: executor.submit(function, *args).result()
 
 
 @pytest.fixture

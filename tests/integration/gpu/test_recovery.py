@@ -2,16 +2,92 @@
 
 from __future__ import annotations
 
+import os
+import random
+
 import pytest
 
-from tests.support.gpu.jobs import parse_evaluations, parse_results
+from tests.support.gpu.jobs import USES_REAL_GPUS, parse_evaluations, parse_results
 
 pytestmark = pytest.mark.torch
 
+PROGRAMS = ["own_loop", "task", "hf_trainer", "lightning_fit"]
 
-@pytest.mark.parametrize("program", ["own_loop", "hf_trainer", "lightning_fit"])
+
+def assert_exact_recovery(run, undisturbed: str) -> None:
+    assert parse_results(run.log) == parse_results(undisturbed)
+    assert parse_evaluations(run.log) == parse_evaluations(undisturbed) != set()
+    assert run.status["recovery"]["last"]["source"] == "survivor"
+    assert run.condition("RecoveryExact")["status"] == "True", run.condition("RecoveryExact")
+
+
+@pytest.mark.parametrize("program", PROGRAMS)
 def test_killed_rank_recovers_exactly(gpus, program):
     run = gpus.run(program, "kill")
-    expected = gpus.run_undisturbed(program)
-    assert parse_results(run.log) == parse_results(expected)
-    assert parse_evaluations(run.log) == parse_evaluations(expected)
+    assert_exact_recovery(run, gpus.run_undisturbed(program))
+    assert run.status["attempts"] == 1
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("program", PROGRAMS)
+def test_three_ranks_recover_exactly(gpus, program):
+    layout = {"workers": 1, "processesPerWorker": 3}
+    run = gpus.run(program, "kill:2:3 kill-rank-zero:0:6", **layout)
+    assert_exact_recovery(run, gpus.run_undisturbed(program, **layout))
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("program", ["own_loop", "task"])
+def test_two_ranks_per_pod_recover_exactly(gpus, program):
+    run = gpus.run(program, "kill:3:3 kill-rank-zero:0:6", processesPerWorker=2)
+    assert_exact_recovery(run, gpus.run_undisturbed(program, processesPerWorker=2))
+
+
+@pytest.mark.more
+def test_shrinking_and_growing_keeps_result(gpus):
+    options = {"args": ["--dropout=0"], "env": {"TEST_STEPS": "200"}}
+    with gpus.start("task", "paced", workers=3, elastic={"minWorkers": 2}, **options) as run:
+        run.wait_for_step(2)
+        run.wait_for_log("with 3 ranks")
+        run.kill_worker(1)
+        run.wait_for_log("(?s)with 3 ranks.*with 2 ranks.*with 3 ranks")
+        (run.job_dir / "fast").touch()
+        assert run.wait()["status"]["state"] == "Succeeded"
+
+    assert run.status["recovery"]["last"]["source"] == "survivor"
+    results = parse_results(run.log)
+    assert results[0] == results[1] == results[2]
+    (actual,) = parse_evaluations(run.log)
+    (expected,) = parse_evaluations(gpus.run_undisturbed("task", workers=1, **options))
+    # The number of ranks changes the order of sums.
+    assert float(actual.split()[-1]) == pytest.approx(float(expected.split()[-1]), rel=1e-4)
+
+
+def draw_faults(seed: int, interval: int) -> list[str]:
+    """Return fifty faults, one near each multiple of `interval` steps. The program must validate at those multiples."""
+    generator = random.Random(seed)
+    names = ["kill", "kill-in-validation"]
+    if not USES_REAL_GPUS:
+        names += ["kill-in-collective", "kill-in-validation-collective"]
+    names = ["freeze"] * 3 + ["kill-rank-zero"] * 3 + generator.choices(names, k=44)
+    generator.shuffle(names)
+    faults = []
+    for index, name in enumerate(names, 1):
+        rank = 0 if name == "kill-rank-zero" else generator.randrange(2)
+        step = index * interval + (0 if "validation" in name else generator.randint(-2, 1))
+        skipped = f":{generator.randrange(3)}" if "collective" in name else ""
+        faults.append(f"{name}:{rank}:{step}{skipped}")
+    return faults
+
+
+@pytest.mark.more
+@pytest.mark.timeout(1500)
+@pytest.mark.parametrize(("program", "interval"), [("own_loop", 15), ("hf_trainer", 8), ("lightning_fit", 8)])
+def test_fifty_random_faults_keep_result(gpus, program, interval):
+    faults = draw_faults(int(os.environ.get("TEST_SEED", 0)), interval)
+    # Ranks in one pod share their imports.
+    options = {"workers": 1, "processesPerWorker": 2, "env": {"TEST_STEPS": str(51 * interval)}}
+    recovery = {"budget": {"failures": len(faults)}}
+    run = gpus.run(program, " ".join(["keep-last", *faults]), timeout=1200, recovery=recovery, **options)
+    assert_exact_recovery(run, gpus.run_undisturbed(program, "keep-last", **options))
+    assert run.status["attempts"] == len(faults)

@@ -13,6 +13,8 @@ import tempfile
 from importlib import metadata
 from pathlib import Path
 
+from dev.cluster.command import ClusterError
+from dev.cluster.prerequisites import Prerequisite, ensure_packages
 from tests.support.harness.local_run import build_environment
 
 SITE = Path(__file__).with_name("site")
@@ -40,6 +42,8 @@ def build_simulator() -> Path:
 
 def _compile_device(source: Path, output: Path) -> None:
     compiler = os.environ.get("CXX", "g++")
+    if compiler == "g++" and os.geteuid() == 0:
+        ensure_packages([Prerequisite("g++", "g++")], os.environ)
     if not shutil.which(compiler):
         raise RuntimeError(
             f"the simulated GPU needs a C++20 compiler, but {compiler} is missing: run apt-get install g++, or set CXX"
@@ -56,3 +60,10 @@ def build_simulator_environment(devices: int = 2) -> dict[str, str]:
         "PYTHONPATH": f"{SITE}{os.pathsep}{build_environment()['PYTHONPATH']}",
         "CUDA_VISIBLE_DEVICES": ",".join(map(str, range(devices))),
     }
+
+
+if __name__ == "__main__":
+    try:
+        build_simulator()
+    except (ClusterError, RuntimeError) as error:
+        sys.exit(str(error))

@@ -1,10 +1,12 @@
 """The faults and the output that the programs share.
 
 TEST_CASES holds words that are either options of a program or faults. A fault is `NAME` or `NAME:RANK:STEP`, where STEP
-counts completed steps, and happens once per job. TEST_STEPS changes the length of a program.
+counts completed steps, and happens once per job. Further fields are arguments of the fault's action.
+TEST_STEPS changes the length of a program.
 """
 
 import hashlib
+import itertools
 import os
 import signal
 import time
@@ -24,6 +26,17 @@ def kill(model):
 def kill_after_pause(model):
     time.sleep(0.5)  # The peers reach their next collective, such as DDP's broadcast of the buffers.
     kill(model)
+
+
+def kill_in_collective(model, skipped="0"):
+    """Die during a later operation of the simulated NCCL, which the peer may or may not complete."""
+    counter = itertools.count()
+
+    def count_operation():
+        if next(counter) == int(skipped):
+            kill(model)
+
+    torch.simgpu.nccl.operation_hooks.append(count_operation)
 
 
 def freeze(model):
@@ -48,6 +61,8 @@ FAULTS = {
     "kill": ("forward", kill),
     "kill-rank-zero": ("start", kill_after_pause),
     "kill-in-validation": ("validation", kill),
+    "kill-in-collective": ("start", kill_in_collective),
+    "kill-in-validation-collective": ("validation", kill_in_collective),
     "freeze": ("forward", freeze),
     "stuck-device": ("forward", block_backward),
     "link-error": ("validation", break_link),
@@ -65,7 +80,7 @@ def plan_faults(default_step, default_steps=None):
         name, *position = case.split(":")
         if name in FAULTS:
             default = (0 if name == "kill-rank-zero" else 1, (default_steps or {}).get(name, default_step))
-            rank, step = position or default
+            rank, step = position[:2] or default
             place, action = FAULTS[name]
             plan.append(((place, int(rank), int(step)), case, action))
     print(*(f"planned fault {case}" for _, case, _ in plan), flush=True)
@@ -75,7 +90,7 @@ def plan_faults(default_step, default_steps=None):
             if trigger == (place, dist.get_rank(), step) and not (JOB / case).exists():
                 (JOB / case).touch()
                 print(f"fault: {case}", flush=True)
-                action(model)
+                action(model, *case.split(":")[3:])
         if place == "forward":
             raise_lasting_error()
 

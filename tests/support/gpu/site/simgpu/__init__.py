@@ -15,12 +15,13 @@ stuck = set()
 """The communicators with a collective that will never end. Waits for the device block until they are aborted."""
 host_waits = collections.Counter()
 """How often each line outside torch has made the host wait for the device."""
-_owner = None
+_initialized_pid = None
 _deferred = []
 
 
 @ctypes.CFUNCTYPE(None)
 def _wait_for_device():
+    """Count one wait, and block as CUDA would behind a failed collective. device.cpp calls this too."""
     frame = sys._getframe()
     while frame and frame.f_globals.get("__name__", "").partition(".")[0] in ("torch", NAME):
         frame = frame.f_back
@@ -36,19 +37,22 @@ def device_count():
 
 
 def _lazy_init():
-    global _owner
+    global _initialized_pid
     if _is_in_bad_fork():
         raise RuntimeError("Cannot re-initialize the device in a forked subprocess")
-    _owner = os.getpid()
+    _initialized_pid = os.getpid()
     while _deferred:
         _deferred.pop(0)()
 
 
 def _lazy_call(function):
-    function() if is_initialized() else _deferred.append(function)
+    if is_initialized():
+        function()
+    else:
+        _deferred.append(function)
 
 
-def _index(where):
+def _resolve_index(where):
     index = where if where is None or isinstance(where, int) else torch.device(where).index
     return current_device() if index is None else index
 
@@ -58,11 +62,11 @@ def _constant(value):
 
 
 def _is_in_bad_fork():
-    return _owner not in (None, os.getpid())
+    return _initialized_pid not in (None, os.getpid())
 
 
 def is_initialized():
-    return _owner == os.getpid()
+    return _initialized_pid == os.getpid()
 
 
 def is_available():
@@ -74,11 +78,11 @@ def current_device():
 
 
 def set_device(where):
-    torch.accelerator.set_device_index(_index(where))
+    torch.accelerator.set_device_index(_resolve_index(where))
 
 
 def current_stream(device=None):
-    return torch.accelerator.current_stream(_index(device))
+    return torch.accelerator.current_stream(_resolve_index(device))
 
 
 def synchronize(device=None):
@@ -114,7 +118,7 @@ def __getattr__(name):
 
 class device(torch.accelerator.device_index):
     def __init__(self, where):
-        super().__init__(_index(where))
+        super().__init__(_resolve_index(where))
 
 
 init = _lazy_init

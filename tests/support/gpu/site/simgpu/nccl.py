@@ -21,6 +21,9 @@ from torch.utils._pytree import tree_leaves, tree_map
 
 import simgpu
 
+operation_hooks = []
+"""Functions that are called while each operation is under way, so that a test can inject a fault there."""
+
 
 def _make_arbitrary_data(like):
     """Return what a failed operation leaves: mostly small, finite values that no check for zero or NaN would notice."""
@@ -32,6 +35,8 @@ def _make_arbitrary_data(like):
 
 
 class Work(c10d.Work):
+    """One operation. gloo writes to the CPU tensors in `staged`, and `wait` copies them to `outputs`."""
+
     def __init__(self, backend, outputs, staged):
         super().__init__()
         self.backend = backend
@@ -46,7 +51,7 @@ class Work(c10d.Work):
             pass
         staged = self.staged
         self.staged = []
-        for output, value in zip(self.outputs, staged):
+        for output, value in zip(self.outputs, staged, strict=False):
             output.data.copy_(value if self.succeeded else _make_arbitrary_data(value), non_blocking=True)
         return True
 
@@ -57,7 +62,7 @@ class Work(c10d.Work):
         return future
 
 
-def _collective(name, tensor_arguments):
+def _wrap_collective(name, tensor_arguments):
     """Return a method that passes CPU copies to gloo's method `name`. The first argument receives the result."""
 
     def method(self, *args):
@@ -75,6 +80,8 @@ def _collective(name, tensor_arguments):
 
 
 class StrictBackend(c10d.Backend):
+    """One communicator. A thread takes the place of its CUDA stream."""
+
     supports_coalescing = True
     supports_splitting = True
     supports_shrinking = False
@@ -102,20 +109,20 @@ class StrictBackend(c10d.Backend):
         _backends.append(self)
 
     options = property(lambda self: c10d.Backend.Options("nccl"))
-    _allreduce = _collective("allreduce", 1)
-    allreduce_coalesced = _collective("allreduce_coalesced", 1)
-    broadcast = _collective("broadcast", 1)
-    reduce = _collective("reduce", 1)
-    gather = _collective("gather", 2)
-    scatter = _collective("scatter", 2)
-    allgather = _collective("allgather", 2)
-    all_gather_single = _collective("all_gather_single", 2)
-    all_gather_single_coalesced = _collective("all_gather_single_coalesced", 2)
-    reduce_scatter = _collective("reduce_scatter", 2)
-    reduce_scatter_single = _collective("reduce_scatter_single", 2)
-    reduce_scatter_single_coalesced = _collective("reduce_scatter_single_coalesced", 2)
-    alltoall = _collective("alltoall", 2)
-    all_to_all_single = _collective("all_to_all_single", 2)
+    _allreduce = _wrap_collective("allreduce", 1)
+    allreduce_coalesced = _wrap_collective("allreduce_coalesced", 1)
+    broadcast = _wrap_collective("broadcast", 1)
+    reduce = _wrap_collective("reduce", 1)
+    gather = _wrap_collective("gather", 2)
+    scatter = _wrap_collective("scatter", 2)
+    allgather = _wrap_collective("allgather", 2)
+    all_gather_single = _wrap_collective("all_gather_single", 2)
+    all_gather_single_coalesced = _wrap_collective("all_gather_single_coalesced", 2)
+    reduce_scatter = _wrap_collective("reduce_scatter", 2)
+    reduce_scatter_single = _wrap_collective("reduce_scatter_single", 2)
+    reduce_scatter_single_coalesced = _wrap_collective("reduce_scatter_single_coalesced", 2)
+    alltoall = _wrap_collective("alltoall", 2)
+    all_to_all_single = _wrap_collective("all_to_all_single", 2)
 
     def allreduce(self, tensors, options):
         if options.reduceOp != dist.ReduceOp.AVG or tensors[0].is_floating_point():
@@ -157,7 +164,9 @@ class StrictBackend(c10d.Backend):
         with _lock:
             self._has_failed = True
             if not self.aborted:
-                os._exit(134) if self._exits else simgpu.stuck.add(self)
+                if self._exits:
+                    os._exit(134)  # torch's watchdog would end the process with SIGABRT.
+                simgpu.stuck.add(self)
 
     def abort(self):
         if not self.aborted:
@@ -196,7 +205,7 @@ class StrictBackend(c10d.Backend):
         if self.aborted:
             raise dist.DistBackendError("NCCL communicator was aborted")
         if self._batch is not None:
-            for collected, added in zip(self._batch, (starts, outputs, staged)):
+            for collected, added in zip(self._batch, (starts, outputs, staged), strict=True):
                 collected.extend(added)
             starts = []
             outputs = []
@@ -209,6 +218,8 @@ class StrictBackend(c10d.Backend):
         for starts, work in iter(self._queue.get, None):
             try:
                 for pending in [start(gloo) for start in starts if not self._has_failed]:
+                    for hook in operation_hooks:
+                        hook()
                     pending.wait()
                 work.succeeded = not self._has_failed
             except Exception as error:
@@ -216,7 +227,7 @@ class StrictBackend(c10d.Backend):
             work.done.set()
 
 
-def _create(options, _):
+def _create_backend(options, _):
     group = options.process_group
     index = int(os.environ.get("LOCAL_RANK", options.group_rank)) % simgpu.device_count()
     group.bound_device_id = group.bound_device_id or torch.device(simgpu.NAME, index)
@@ -227,7 +238,7 @@ def _create(options, _):
 _backends = []
 _lock = threading.Lock()
 dist.Backend.register_backend(
-    "nccl", _create, extended_api=True, devices=[simgpu.NAME], _backend_type=dist.ProcessGroup.BackendType.NCCL
+    "nccl", _create_backend, extended_api=True, devices=[simgpu.NAME], _backend_type=dist.ProcessGroup.BackendType.NCCL
 )
 # As for CUDA. A subgroup asks for the bound device's backend.
 dist.Backend.backend_capability["gloo"].append(simgpu.NAME)

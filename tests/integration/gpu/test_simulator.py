@@ -1,0 +1,159 @@
+"""The simulator follows the rules of CUDA and NCCL that the other tests rely on. Each check runs on two ranks."""
+
+from __future__ import annotations
+
+import copy
+import io
+import os
+import signal
+import threading
+from unittest import mock
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed import checkpoint
+from torch.distributed.fsdp import fully_shard
+
+from support.harness.gloo_ranks import DEADLINE, MP_CONTEXT
+from tests.support.gpu.jobs import simulator_only
+
+pytestmark = [pytest.mark.torch, simulator_only]
+
+GPU = "simgpu"
+
+
+def train(device, wrap=None):
+    """Return a trained model and its outputs. With `wrap`, each rank trains on half of the batch."""
+    torch.manual_seed(0)
+    encoder = nn.TransformerEncoderLayer(8, 2, 16, 0.0, batch_first=True)
+    model = nn.Sequential(nn.Conv1d(4, 4, 1), encoder, nn.Linear(8, 2)).to(device)
+    inputs = torch.randn(4, 4, 8).to(device)
+    batch = inputs
+    if wrap:
+        model = wrap(model)
+        batch = inputs[dist.get_rank() :: 2]
+    optimizer = torch.optim.SGD(model.parameters(), 0.1, momentum=0.9)
+    for _ in range(3):
+        optimizer.zero_grad()
+        model(batch).square().mean().backward()
+        optimizer.step()
+    return model, model(inputs).detach().cpu()
+
+
+def check_mixed_devices_raise():
+    x = torch.ones(2, device=f"{GPU}:0")
+    for other in ("cpu", f"{GPU}:1"):
+        with pytest.raises(RuntimeError, match="same device"):
+            x.add(x.to(other))
+    with pytest.raises(TypeError, match="convert"):
+        x.numpy()
+    with pytest.raises(RuntimeError, match="generator"):
+        x.normal_(generator=torch.Generator())
+    assert (x * torch.tensor(2.0))[torch.tensor([0])].item() == 2
+
+
+def check_device_has_own_generator():
+    host_state = torch.get_rng_state()
+    state = torch.simgpu.get_rng_state()
+    first = torch.rand(4, device=GPU)
+    assert host_state.equal(torch.get_rng_state())
+    assert not first.equal(torch.rand(4, device=GPU))
+    torch.simgpu.set_rng_state(state)
+    assert first.equal(torch.rand(4, device=GPU))
+
+
+def check_save_and_copy():
+    x = torch.arange(4, device=GPU)
+    file = io.BytesIO()
+    torch.save(x, file)
+    assert torch.load(io.BytesIO(file.getvalue())).equal(copy.deepcopy(x))
+
+
+def check_move_keeps_parameters():
+    layer = nn.Linear(2, 2)
+    weight = layer.weight
+    assert layer.to(GPU).weight is weight
+    assert weight.is_simgpu
+    assert layer.cpu().weight is weight
+
+
+def check_autocast():
+    with torch.autocast(GPU, torch.bfloat16):
+        assert nn.Linear(2, 2).to(GPU)(torch.ones(1, 2, device=GPU)).dtype == torch.bfloat16
+
+
+def check_cpu_tensor_and_any_source_raise():
+    with pytest.raises(RuntimeError, match="cpu"):
+        dist.all_reduce(torch.ones(1))
+    with pytest.raises(RuntimeError, match="(?i)any_?source"):
+        dist.recv(torch.ones(1, device=GPU))
+
+
+def check_tags_are_ignored():
+    x = torch.full((1,), dist.get_rank(), device=GPU)
+    if dist.get_rank() == 1:
+        dist.send(x, 0, tag=1)
+    else:
+        dist.recv(x, 1, tag=2)
+    assert x.item() == 1
+
+
+def check_ddp_matches_cpu():
+    torch.testing.assert_close(train(GPU, nn.parallel.DistributedDataParallel)[1], train("cpu")[1])
+
+
+def check_fsdp_matches_cpu_and_saves():
+    model, outputs = train(GPU, fully_shard)
+    torch.testing.assert_close(outputs, train("cpu")[1])
+    checkpoint.save(model.state_dict(), checkpoint_id="checkpoint")
+    checkpoint.load(model.state_dict(), checkpoint_id="checkpoint")
+
+
+def check_lost_peer_blocks_and_leaves_arbitrary_data():
+    if dist.get_rank() == 1:
+        os._exit(0)
+    results = [torch.ones(1, device=GPU) for _ in range(50)]
+    for result in results:
+        dist.all_reduce(result)
+    reader = threading.Thread(target=results[0].item, daemon=True)
+    reader.start()
+    reader.join(0.2)
+    assert reader.is_alive()
+    dist.group.WORLD.abort()
+    reader.join()
+    assert len({result.item() for result in results if 0 < result < 1}) > 10
+    with pytest.raises(dist.DistBackendError, match="aborted"):
+        dist.all_reduce(results[0])
+    os._exit(0)
+
+
+def check_connect_and_abort_take_configured_time():
+    os.environ.update(SIMGPU_CONNECT_SECONDS="35", SIMGPU_ABORT_SECONDS="3")
+    with mock.patch("time.sleep") as sleep:
+        group = dist.new_group()
+        sleep.assert_any_call(35)
+        dist.barrier()
+        group.abort()
+        sleep.assert_any_call(3)
+
+
+def run_rank(rank, check, folder):
+    signal.alarm(int(DEADLINE))
+    os.chdir(folder)
+    os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"] = "0"
+    torch.accelerator.set_device_index(rank)
+    dist.init_process_group("nccl", store=dist.FileStore("store"), rank=rank, world_size=2)
+    dist.barrier()
+    check()
+    dist.barrier()
+
+
+def run_check(check, folder):
+    torch.multiprocessing.start_processes(run_rank, (check, folder), 2, start_method=MP_CONTEXT.get_start_method())
+
+
+@pytest.mark.parametrize("check", [value for name, value in globals().items() if name.startswith("check_")])
+def test_simulator(call_on_gpus, check, tmp_path):
+    call_on_gpus(run_check, check, tmp_path)
