@@ -65,6 +65,7 @@ FAULTS = {
     "kill-in-validation-collective": ("validation", kill_in_collective),
     "freeze": ("forward", freeze),
     "stuck-device": ("forward", block_backward),
+    "block-connect": ("forward", lambda _: os.environ.update(SIMGPU_BLOCK_CONNECT="1")),
     "link-error": ("validation", break_link),
     "die-on-sigterm": ("forward", die_on_sigterm),
     "ecc": ("forward", lambda _: (JOB / f"broken-pod-{os.getppid()}").touch()),

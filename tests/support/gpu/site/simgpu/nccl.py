@@ -99,6 +99,9 @@ class StrictBackend(c10d.Backend):
         self._batch = None
         self._queue = queue.SimpleQueue()
         self._exits = os.environ.get("TORCH_NCCL_ASYNC_ERROR_HANDLING") != "0"
+        if os.environ.pop("SIMGPU_BLOCK_CONNECT", None):  # NCCL does not notice a peer that dies while it connects.
+            os.write(2, b"simgpu: connecting forever\n")
+            threading.Event().wait()
         time.sleep(float(os.environ.get("SIMGPU_CONNECT_SECONDS", 0)) if size > 1 else 0)
         gloo = dist.ProcessGroup(store, rank, size)
         kind = dist.ProcessGroup.BackendType.GLOO
