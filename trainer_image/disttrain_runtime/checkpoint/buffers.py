@@ -7,6 +7,7 @@ while the next step computes gradients. `Saver` passes the resulting `Snapshot` 
 from __future__ import annotations
 
 import json
+import logging
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -23,6 +24,8 @@ from disttrain_runtime.checkpoint.snapshot import STRUCTURE, SharedMemory, Snaps
 from disttrain_runtime.serialization.frozen import FrozenTensors, digest_each
 from disttrain_runtime.serialization.structure import flatten_state
 from disttrain_runtime.serialization.tensor_file import FileLayout, compute_layout
+
+logger = logging.getLogger(__name__)
 
 TensorCopy = tuple[Tensor, Tensor]
 """A (destination, source) pair."""
@@ -97,7 +100,8 @@ class SnapshotBuffers:
             self._buffers.pop(name).close()
         if on_gpu:
             _copy(immediate)
-            torch.cuda.synchronize()
+            for device in {tensor.device for _, tensor in immediate if tensor.is_cuda}:
+                torch.cuda.synchronize(device)
         else:
             _copy_in_parallel(immediate)
         return Capture(Snapshot(files), deferred)
@@ -196,15 +200,22 @@ class _Buffer:
         self.flat = torch.frombuffer(self.memory.map, dtype=torch.uint8).zero_()
         self.version = ""
         """The version of the shared file that this buffer holds, if it holds one."""
-        self._pinned = pinned
-        if pinned:  # Pinned memory lets the GPU copy by DMA.
-            torch.cuda.check_error(_cuda().cudaHostRegister(self.flat.data_ptr(), size, 0))
+        self._pinned = pinned and _try_pin(self.flat)
 
     def close(self) -> None:
         if self._pinned:
             torch.cuda.check_error(_cuda().cudaHostUnregister(self.flat.data_ptr()))
         del self.flat
         self.memory.close()
+
+
+def _try_pin(flat: Tensor) -> bool:
+    """Pin memory, which lets a GPU copy into it faster, and return whether that was possible."""
+    if code := int(_cuda().cudaHostRegister(flat.data_ptr(), flat.nbytes, 0)):
+        logger.warning("a checkpoint buffer cannot be pinned (CUDA error %d), so saving takes longer", code)
+        with suppress(RuntimeError):  # The next kernel raises the same error, which torch cannot clear otherwise.
+            torch.ones(1, device="cuda")
+    return not code
 
 
 def _cuda() -> Any:

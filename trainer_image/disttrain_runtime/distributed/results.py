@@ -30,6 +30,7 @@ from torch._C._distributed_c10d import ProcessGroupGloo
 from torch._utils import _flatten_dense_tensors, _take_tensors, _unflatten_dense_tensors
 
 from disttrain_runtime.errors import PeerGoneError
+from disttrain_runtime.serialization.host_copy import wait_for_stream
 
 PEER_LOST = "a peer has closed its connection during a collective on the GPU"
 _COLLECTIVES = (
@@ -125,7 +126,7 @@ class ResultGuard:
 
     def confirm(self, device: torch.device) -> None:
         """Wait for the current stream of a GPU, and raise `PeerGoneError` unless its collectives have succeeded."""
-        torch.cuda.current_stream(device).synchronize()  # Other streams may still communicate.
+        wait_for_stream(torch.cuda.current_stream(device))  # Other streams may still communicate.
         # The kernels of a peer that has aborted can complete those of this rank with undefined data.
         if self.abort_reason or (self.has_unconfirmed() and self._has_lost_peer()):
             raise PeerGoneError(self.abort_reason or PEER_LOST)

@@ -7,10 +7,10 @@ ranks combine their values only when a report is due.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 
-import torch
 from torch import Tensor
 
 from disttrain_contract.messages import PROGRESS_SECONDS, Progress
@@ -18,20 +18,25 @@ from disttrain_runtime.distributed.abort import SENT_BYTES_METRIC, GroupSockets
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.rank.heartbeat import Heartbeat
 from disttrain_runtime.rank.straggler import StragglerState, update_straggler_state
+from disttrain_runtime.serialization.host_copy import HostCopy
 from disttrain_runtime.system.schedule import PeriodicSchedule, StepTime
 
 MAX_REPORT_FRACTION = 0.02
 """The fraction of the time that reports may take. On a link with a long round trip they become less frequent."""
+_MAX_UNREAD = 1024
+"""Bounds the copies that no step waits for, such as those on another stream."""
 _REPORT_SCHEDULE = PeriodicSchedule(every_seconds=PROGRESS_SECONDS)
 
 
 class ProgressTracker:
-    """Accumulates one rank's measurements. The loss stays on the device, so that no step waits for a GPU."""
+    """Accumulates one rank's measurements. Values on a GPU count from the next wait for it, so they add none."""
 
     def __init__(self, group: Group, heartbeat: Heartbeat, clock: Callable[[], float]) -> None:
         self._group, self._heartbeat, self._clock = group, heartbeat, clock
         self._interval_start = clock()
-        self._loss_sum = torch.zeros((), dtype=torch.float64, device=group.device)
+        self._loss_sum = 0.0
+        self._unread: deque[tuple[HostCopy, Callable[[], None]]] = deque()
+        self._has_reported = False
         self._loss_weight, self._samples = 0.0, 0
         self._last_report, self._report_seconds = StepTime(0, -math.inf), 0.0
         self._stragglers = StragglerState()
@@ -40,8 +45,30 @@ class ProgressTracker:
 
     def add_loss(self, loss: Tensor | float, weight: float) -> None:
         """Add this rank's mean loss, a detached scalar, weighted by the samples or tokens that it averages over."""
-        self._loss_sum.add_(loss, alpha=weight)
-        self._loss_weight += weight
+
+        def add(values: dict[str, float]) -> None:
+            self._loss_sum += values["loss"] * weight
+            self._loss_weight += weight
+
+        self.read_later({"loss": loss}, add)
+
+    def read_later(self, scalars: Mapping[str, Tensor | float], use: Callable[[dict[str, float]], None]) -> None:
+        """Pass the present values of scalars to `use` when they have reached the host, in the order of the calls."""
+        remote = {name: value for name, value in scalars.items() if isinstance(value, Tensor) and value.is_cuda}
+        remote = {name: value for name, value in remote.items() if type(value.detach()) is Tensor}
+        values = {
+            name: math.nan if name in remote else float(value.detach() if isinstance(value, Tensor) else value)
+            for name, value in scalars.items()
+        }
+        names = list(remote)
+        copy = HostCopy(list(remote.values()))
+        self._unread.append((copy, lambda: use(values | dict(zip(names, map(float, copy.read()), strict=True)))))
+        self._read_scalars(waits=False)
+
+    def _read_scalars(self, *, waits: bool) -> None:
+        while self._unread and (waits or self._unread[0][0].is_complete or len(self._unread) > _MAX_UNREAD):
+            _, read = self._unread.popleft()
+            read()
 
     def add_samples(self, samples: int) -> None:
         """Add the size of a global batch."""
@@ -69,14 +96,19 @@ class ProgressTracker:
         yield
         self._last_report, self._report_seconds = StepTime(step, now), self._clock() - start
 
-    def collect(self, step: int) -> Progress:
-        """Return the group's mean loss, throughput and straggler since the last call. Collective."""
+    def collect(self, step: int, *, waits: bool = True) -> Progress:
+        """Return the group's mean loss, throughput and straggler since the last call. Collective.
+
+        Without `waits`, values that are still on a GPU are left to the next report, unless this is the first.
+        """
+        self._read_scalars(waits=waits or not self._has_reported)
+        self._has_reported = True
         compute_seconds = self._heartbeat.pop_mean_compute_seconds()
-        rows = self._group.all_gather_floats([float(self._loss_sum), self._loss_weight, compute_seconds])
+        rows = self._group.all_gather_floats([self._loss_sum, self._loss_weight, compute_seconds])
         loss_sum, loss_weight, _ = rows.sum(0).tolist()
         now = self._clock()
         speed = self._samples / max(now - self._interval_start, 1e-9)
-        self._loss_sum.zero_()
+        self._loss_sum = 0.0
         self._loss_weight, self._samples, self._interval_start = 0.0, 0, now
         self._stragglers = update_straggler_state(self._stragglers, rows[:, 2].tolist())
         return Progress(

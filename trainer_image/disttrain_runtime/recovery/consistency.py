@@ -16,6 +16,8 @@ from torch import Tensor
 from disttrain_contract.messages import UNCHANGED_STEPS_THRESHOLD
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import DivergedError, NonFiniteError
+from disttrain_runtime.serialization.digests import split_into_chunks
+from disttrain_runtime.serialization.host_copy import HostCopy
 
 FIRST_CHECK_DELAY_SECONDS = 1.0
 """The delay of the first check after a recovery. The transfer has just verified the state, and training is waiting."""
@@ -116,16 +118,15 @@ def digest_tensors(tensors: Sequence[Tensor]) -> tuple[int, bool]:
     sums: list[Tensor] = []
     totals: list[Tensor] = []
     for tensor in tensors:
-        if tensor.numel():
-            flat = _flatten_to_real(tensor.detach())
+        for chunk in split_into_chunks(tensor.detach()) if tensor.numel() else ():
+            flat = _flatten_to_real(chunk)
             sums.append(_sum_bits(flat))
             if flat.is_floating_point():
-                totals.append(flat.sum(dtype=torch.promote_types(flat.dtype, torch.float32)).double())
-    if not sums:
-        return 0, True
-    host_sums = torch.stack(sums).tolist()  # One copy from the device for all tensors.
-    digest = sum((i + 1) * int(value) for i, value in enumerate(host_sums)) % _PRIME
-    return digest, not totals or bool(torch.isfinite(torch.stack(totals)).all())
+                flat = flat.bfloat16() if flat.element_size() == 1 else flat  # float8 has no sum.
+                totals.append(flat.sum(dtype=torch.promote_types(flat.dtype, torch.float32)))
+    values = [value.item() for value in HostCopy([*sums, *totals]).read()]
+    digest = sum((i + 1) * int(value) for i, value in enumerate(values[: len(sums)])) % _PRIME
+    return digest, all(map(math.isfinite, values[len(sums) :]))
 
 
 def find_minority(digests: Sequence[int]) -> frozenset[int] | None:

@@ -165,7 +165,7 @@ class TrainingContext:
             self.device = torch.device("cuda", torch.cuda.current_device())  # The script has chosen its GPU.
         elif self.device.type == "cuda":
             torch.cuda.set_device(self.device)
-        self._metrics: dict[str, float | Tensor] = {}
+        self._metrics: dict[str, float] = {}
         hooks = hooks or _ScriptHooks(self._objects, self._position, self._metrics)
         self.engine = RecoveryEngine(runtime, state, hooks, total_steps)
         self._step_scope = _StepScope(self.engine)
@@ -280,6 +280,8 @@ class TrainingContext:
     def log(self, loss: Tensor | float | None = None, **metrics: Tensor | float) -> None:
         """Record scalars for the job's status and the log. This does not communicate or wait for the GPU.
 
+        A value on a GPU can therefore appear one step later.
+
         Args:
             loss: Reported as the mean over all ranks and all calls since the last report.
             **metrics: Reported as the latest values of rank zero.
@@ -287,8 +289,7 @@ class TrainingContext:
         self._require_training("log")
         if loss is not None:
             self.engine.progress.add_loss(loss.detach().reshape(()) if isinstance(loss, Tensor) else loss, 1)
-        for name, value in metrics.items():
-            self._metrics[name] = value.detach() if isinstance(value, Tensor) else value
+        self.engine.progress.read_later(metrics, self._metrics.update)
 
     def _adopt_script_group(self) -> str:
         """Take over the script's process group and DDP wrappers. Return what keeps them from recovering, if any."""
@@ -512,6 +513,8 @@ class _StepScope(AbstractContextManager[None]):
 class _ScriptHooks(TrainingHooks):
     """Adds the epoch and the values of `TrainingContext.log` to progress reports, and compares small objects."""
 
+    needs_latest_loss = False
+
     def __init__(self, objects: ObjectState | None, position: DataPosition, metrics: Mapping[str, Any]) -> None:
         self._objects, self._position, self._metrics = objects, position, metrics
         self._loss: float | None = None
@@ -523,7 +526,7 @@ class _ScriptHooks(TrainingHooks):
 
     @override
     def extend_progress(self, engine: RecoveryEngine, progress: Progress, *, is_final: bool) -> Progress:
-        metrics = {name: float(value) for name, value in self._metrics.items()}
+        metrics = dict(self._metrics)
         if progress.loss is not None:  # The final report has none if the last step was reported already.
             self._loss = progress.loss
         return replace(progress, loss=self._loss, epoch=self._position.last_batch_epoch, metrics=metrics)

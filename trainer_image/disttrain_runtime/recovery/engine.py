@@ -46,6 +46,9 @@ logger = logging.getLogger(__name__)
 class TrainingHooks:
     """Work that a client adds at sync points. Every hook but `before_save` runs on all ranks and may communicate."""
 
+    needs_latest_loss = True
+    """Whether a progress report waits for a loss that is still on the GPU."""
+
     def on_restore(self, engine: RecoveryEngine) -> None:
         """Run once per process group, when all ranks have the state of the same step."""
 
@@ -320,10 +323,11 @@ class RecoveryEngine:
 
     def before_update(self) -> None:
         """Wait until the state may change. Call this when the gradients are reduced, before the optimizer uses them."""
-        self.group.wait_for_device()
         self.checkpointer.wait_for_copy()
         if self._state.module_snapshot is not None:
             self._state.module_snapshot.before_update()
+        else:
+            self.group.wait_for_device()
         if self._state.lockstep:
             self._start_exchange(self.step + 1)
             self._coordinator.wait()
@@ -419,7 +423,7 @@ class RecoveryEngine:
         self._heartbeat.enter(Phase.REPORTING)
         with self.progress.measure_report(self.step, now):
             progress = replace(
-                self.progress.collect(self.step),
+                self.progress.collect(self.step, waits=is_final or self._hooks.needs_latest_loss),
                 total_steps=self.total_steps,
                 unchanged_since=self._consistency.unchanged_since,
                 parameters_changed=self._consistency.parameters_changed,

@@ -59,7 +59,9 @@ from disttrain_runtime.recovery.snapshot.tracker import StateRoots
 from disttrain_runtime.recovery.state import TrainingState
 from disttrain_runtime.serialization.digests import summarize_names
 from disttrain_runtime.serialization.frozen import FrozenTensors, find_frozen_parameters
+from disttrain_runtime.serialization.host_copy import HostCopy
 from disttrain_runtime.serialization.structure import collect_tensors, flatten_state
+from disttrain_runtime.torch_compat.scaler import convert_for_loading, read_state_on_device
 
 logger = logging.getLogger(__name__)
 
@@ -129,6 +131,8 @@ class ObjectState(TrainingState):
 
         # What is known about the last sync point.
         self._snapshot: dict[str, Any] = {}
+        self._comparisons: list[tuple[str, HostCopy]] = []
+        """The unread results of `_check_unchanged` on a GPU, by the name of the object."""
         self._parameter_versions: list[int] = []
         self._parameter_digest: int | None = None
         self._rank_local_table: list[Tensor] | None = None
@@ -227,15 +231,17 @@ class ObjectState(TrainingState):
         self._needs_change_check = False
         if self.module_snapshot is not None:
             self.module_snapshot.check_unchanged()
-        changed = [
-            f"state[{name!r}]"
-            for name, obj in self._others.items()
-            if not _is_equal(obj.state_dict(), self._snapshot[name])
-        ]
+        pairs = {name: (read_state_on_device(obj, obj), self._snapshot[name]) for name, obj in self._others.items()}
         for name, optimizer in self._optimizers.items():
             saved_groups = self._snapshot[name]["param_groups"]
-            if not _is_equal(_get_hyperparameters(optimizer.param_groups), _get_hyperparameters(saved_groups)):
+            pairs[name] = (_get_hyperparameters(optimizer.param_groups), _get_hyperparameters(saved_groups))
+        changed = []
+        for name, (live, earlier) in pairs.items():
+            flags: list[Tensor] = []
+            if not _is_equal(live, earlier, flags):
                 changed.append(f"state[{name!r}]")
+            elif flags:
+                self._comparisons.append((f"state[{name!r}]", HostCopy(flags)))
         if self._rank_local_table is not None and self._parameter_digest is not None:  # Only in the first steps.
             saved = read_row(self._rank_local_table, self._group.rank)
             changed += [
@@ -245,13 +251,22 @@ class ObjectState(TrainingState):
             ]
         if self._have_parameters_changed():
             changed.append("the model's parameters")
+        self._refuse_changes(changed)
+        self._parameter_versions, self._parameter_digest = self._get_parameter_versions(), None
+
+    def _read_comparisons(self) -> None:
+        """Complete `_check_unchanged`, before the state becomes a sync point or the result."""
+        self._refuse_changes([name for name, flags in self._comparisons if not all(flags.read())])
+        self._comparisons = []
+
+    @staticmethod
+    def _refuse_changes(changed: Sequence[str]) -> None:
         if changed:
             raise UsageError(
                 f"{' and '.join(changed)} changed outside `with ctx.step():`, where a recovery would skip or repeat "
                 "the change. Move per-step updates such as scheduler.step() into the block, per-epoch updates after "
                 "the loop over ctx.batches(), and initialization before ctx.run()"
             )
-        self._parameter_versions, self._parameter_digest = self._get_parameter_versions(), None
 
     def _check_position_is_used(self) -> None:
         position = self._position
@@ -342,6 +357,7 @@ class ObjectState(TrainingState):
 
     @override
     def end_training(self, step: int) -> bool:
+        self._read_comparisons()
         # The code after the last step may have changed the state. But if this call started from a final checkpoint
         # and took no step, that code has now run twice, and the checkpoint already holds the result.
         was_final, self._position.final_step = self._position.final_step == step, step
@@ -366,6 +382,7 @@ class ObjectState(TrainingState):
             self._check_first_step()
         # Gradients are not part of the state, so a step that only accumulates them cannot be resumed from.
         if self._is_updated or not self._optimizers:
+            self._read_comparisons()
             if not self._optimizers:
                 self.data_records.exchange()
             if self.module_snapshot is not None:
@@ -422,7 +439,8 @@ class ObjectState(TrainingState):
                 for group, hyperparameters in zip(obj.param_groups, saved_state["param_groups"], strict=False):
                     group.update(_copy_value(hyperparameters, group))
             else:
-                obj.load_state_dict(_copy_value(saved_state, None))  # The object may keep what it is given.
+                copied = _copy_value(saved_state, None)  # The object may keep what it is given.
+                obj.load_state_dict(convert_for_loading(copied, obj))
         self._restore_rank_local_state()
         if self._snapshot:
             self._take_snapshot(with_digest=True)
@@ -435,7 +453,7 @@ class ObjectState(TrainingState):
     def _take_snapshot(self, *, with_digest: bool) -> None:
         for name, obj in self._replicated.items():
             if self._copies_everything or name in self._others or name == POSITION_KEY:
-                self._snapshot[name] = _copy_value(obj.state_dict(), self._snapshot.get(name))
+                self._snapshot[name] = _copy_value(read_state_on_device(obj, obj), self._snapshot.get(name))
             elif isinstance(obj, Optimizer):
                 groups = {"param_groups": _get_hyperparameters(obj.param_groups)}
                 self._snapshot[name] = _copy_value(groups, self._snapshot.get(name))
@@ -701,17 +719,24 @@ def _copy_value(value: Any, reusable: Any) -> Any:
     return value
 
 
-def _is_equal(a: Any, b: Any) -> bool:
+def _is_equal(a: Any, b: Any, flags: list[Tensor]) -> bool:
+    """Compare nested state. The results for tensors on a GPU are not waited for, but added to `flags`."""
     if isinstance(a, Tensor) and isinstance(b, Tensor):
-        return a.shape == b.shape and (a.numel() > _MAX_COMPARED_ELEMENTS or bool(((a == b) | (a != a)).all()))
+        if a.shape != b.shape or a.numel() > _MAX_COMPARED_ELEMENTS:
+            return a.shape == b.shape
+        flag = ((a == b) | (a != a)).all()
+        if flag.is_cpu or type(flag) is not Tensor:
+            return bool(flag)
+        flags.append(flag)
+        return True
     if isinstance(a, Mapping) and isinstance(b, Mapping):
-        return a.keys() == b.keys() and all(_is_equal(item, b[key]) for key, item in a.items())
+        return a.keys() == b.keys() and all(_is_equal(item, b[key], flags) for key, item in a.items())
     if isinstance(a, list | tuple) and isinstance(b, list | tuple):
-        return len(a) == len(b) and all(map(_is_equal, a, b))
+        return len(a) == len(b) and all(_is_equal(x, y, flags) for x, y in zip(a, b, strict=True))
     return bool(a is b or a == b)
 
 
 def _digest_state(state: Mapping[str, Any]) -> int:
     structure, tensors = flatten_state({"state": state})
-    values = [tensor.cpu() for tensor in tensors.get("state", {}).values()]
+    values = list(tensors.get("state", {}).values())
     return xxhash.xxh3_64_intdigest(structure, seed=digest_tensors(values)[0]) >> 1

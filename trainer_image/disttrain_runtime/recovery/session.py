@@ -545,30 +545,35 @@ class TrainingSession:
         From here until `end_step`, a failure returns to the last checkpoint. This does not communicate.
         """
         if self._keeps_snapshots or self._captures_each_step:
-            self.group.confirm_collectives()
-            self._state.carried.before_update()
+            self._state.carried.check_step(self.group.confirm_collectives)
         self._is_updating = True
 
-    def before_update(self, local: bytes = b"") -> None:
+    def before_update(self, read_local: Callable[[], bytes] = bytes) -> bytes:
         """Agree on what follows this step, and exchange the ranks' own state. Collective.
 
         Args:
-            local: What a replacement of this rank needs.
+            read_local: Returns what a replacement of this rank needs. It is called after the wait for the device.
+
+        Returns:
+            The result of `read_local`.
         """
         group, step = self.group, self.step + 1
-        group.wait_for_device()
+        carried = self._state.carried
+        row = b""
+        if self._keeps_snapshots:
+            row = carried.check_step(group.wait_for_device, group.world_size, is_updated=self._is_updating)
+        elif self._captures_each_step and not self._is_updating:
+            carried.check_step(group.wait_for_device)
+        else:
+            group.wait_for_device()
+        local = read_local()
         flags = ControlFlags(stop=group.rank + 1 if self._runtime.stop_requested else 0)
         if group.is_rank_zero:
             is_report_due = self.progress.is_report_due(step, self._runtime.clock())
             flags = replace(flags, save=self.checkpoints.is_due(step), report=is_report_due)
-        carried = self._state.carried
-        if self._is_updating and self._keeps_snapshots:
-            carried.after_update()
-        elif not self._is_updating and (self._keeps_snapshots or self._captures_each_step):
-            carried.before_update()
         if not carried.constant_rows:
             carried.constant_rows = carried.gather_constants(group)
-        own = (local, carried.pack_row(group.world_size)) if self._keeps_snapshots else (b"", b"")
+        own = (local, row) if self._keeps_snapshots else (b"", b"")
         messages = list(
             map(split_parts, group.all_gather_bytes(join_parts(_FLAGS.pack(*flags.to_ints()), *own), "step"))
         )
@@ -578,6 +583,7 @@ class TrainingSession:
         self._rows = [row for _, _, row in messages]
         self._is_updating = True
         self.heartbeat.enter(Phase.UPDATING)
+        return local
 
     def end_step(self, step: int, snapshot: Mapping[str, Any]) -> None:
         """Count the optimizer step as completed. This does not communicate.
@@ -649,7 +655,7 @@ class TrainingSession:
     def _report(self, *, is_final: bool) -> None:
         self.heartbeat.enter(Phase.REPORTING)
         with self.progress.measure_report(self.step, self._runtime.clock()):
-            progress = self.progress.collect(self.step)
+            progress = self.progress.collect(self.step, waits=is_final)
         self._loss = progress.loss if progress.loss is not None else self._loss
         if self.group.is_rank_zero:
             progress = replace(

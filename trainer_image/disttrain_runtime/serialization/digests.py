@@ -11,8 +11,8 @@ from torch import Tensor
 
 from disttrain_runtime.system.buffers import view_bytes
 
-_CHUNK_BYTES = 64 * 1024 * 1024
-"""The most that is copied from a device at a time."""
+_CHUNK_BYTES = 16 * 1024 * 1024
+"""The largest temporary copy, on the host or on a device."""
 _MAX_LISTED_NAMES = 3
 
 
@@ -20,9 +20,18 @@ def digest_tensor(tensor: Tensor) -> str:
     """Return a digest of this rank's bytes of a tensor, in their order. It does not depend on the device."""
     digest = xxhash.xxh3_64()
     for part in list_dense_parts(tensor):
-        for chunk in torch.split(flatten_to_bytes(part), _CHUNK_BYTES):
-            digest.update(view_bytes(chunk.cpu()))
+        for chunk in split_into_chunks(part):
+            digest.update(view_bytes(chunk.cpu().contiguous()))
     return digest.hexdigest()
+
+
+def split_into_chunks(tensor: Tensor) -> list[Tensor]:
+    """Return views of bounded size with the elements of a dense tensor in order. They do not depend on its strides."""
+    if tensor.nbytes <= _CHUNK_BYTES:
+        return [tensor]
+    if num_rows := _CHUNK_BYTES // tensor[0].nbytes:
+        return list(torch.split(tensor, num_rows))
+    return [chunk for row in tensor for chunk in split_into_chunks(row)]
 
 
 def flatten_to_bytes(tensor: Tensor) -> Tensor:

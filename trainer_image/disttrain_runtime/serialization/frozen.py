@@ -13,6 +13,7 @@ import torch
 import xxhash
 from torch import Tensor, nn
 
+from disttrain_runtime.serialization.digests import split_into_chunks
 from disttrain_runtime.system.buffers import view_bytes
 
 FrozenTensors = Mapping[str, Mapping[str, Tensor]]
@@ -43,7 +44,8 @@ def digest_each(tensors: Mapping[str, Tensor], on_tensor: Callable[[], None] = l
         view = identify_view(tensor) or name
         if view not in by_view:
             digest = xxhash.xxh3_128(f"{tensor.dtype}{list(tensor.shape)}".encode())
-            digest.update(view_bytes(tensor.detach().cpu().contiguous()))
+            for chunk in split_into_chunks(tensor.detach()):
+                digest.update(view_bytes(chunk.cpu().contiguous()))
             by_view[view] = digest.hexdigest()
             on_tensor()
         digests[name] = by_view[view]

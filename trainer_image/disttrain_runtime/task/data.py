@@ -16,6 +16,7 @@ import torch
 from torch import Tensor
 from torch.nn.utils.rnn import PackedSequence
 from torch.utils.data import DataLoader, Dataset, TensorDataset, default_collate, get_worker_info
+from torch.utils.data._utils.pin_memory import pin_memory
 from typing_extensions import override
 
 from disttrain_runtime.errors import LoaderGoneError, SharedMemoryError, TaskError
@@ -101,11 +102,26 @@ def load_items(dataset: Dataset[Any], keys: Iterable[Any], loader_workers: int, 
         # batch_size=None makes each slice one item. The loader has its own generator, so that it does not draw from the
         # model's. Forked workers start in milliseconds and need neither a picklable dataset nor another import of
         # torch.
+        is_pinned = device.type == "cuda"
         loader = DataLoader(
-            dataset, batch_size=None, sampler=keys, num_workers=loader_workers, collate_fn=_identity,
-            generator=torch.Generator(), multiprocessing_context="fork", pin_memory=device.type == "cuda",
+            dataset, batch_size=None, sampler=keys, num_workers=loader_workers,
+            collate_fn=_PinnableItem if is_pinned else _identity,
+            generator=torch.Generator(), multiprocessing_context="fork", pin_memory=is_pinned,
         )  # fmt: skip
     return _iterate_loader(loader, loader_workers)
+
+
+@dataclass(slots=True)
+class _PinnableItem:
+    """An item that stays in ordinary memory if the loader cannot pin it."""
+
+    value: Any
+
+    def pin_memory(self) -> Any:
+        try:
+            return pin_memory(self.value)  # type: ignore[no-untyped-call]
+        except RuntimeError:
+            return self.value
 
 
 def _iterate_loader(loader: Iterable[LoadedBatch], loader_workers: int) -> Iterator[LoadedBatch]:
@@ -115,7 +131,8 @@ def _iterate_loader(loader: Iterable[LoadedBatch], loader_workers: int) -> Itera
     dataset itself raises in a worker start with "Caught".
     """
     try:
-        yield from _start_loader(loader, loader_workers)
+        for item in _start_loader(loader, loader_workers):
+            yield item.value if isinstance(item, _PinnableItem) else item
     except (ConnectionError, EOFError) as error:
         if loader_workers and not str(error).startswith("Caught "):
             raise LoaderGoneError(
@@ -124,7 +141,7 @@ def _iterate_loader(loader: Iterable[LoadedBatch], loader_workers: int) -> Itera
         raise
 
 
-def _start_loader(loader: Iterable[LoadedBatch], loader_workers: int) -> Iterator[LoadedBatch]:
+def _start_loader(loader: Iterable[Any], loader_workers: int) -> Iterator[Any]:
     """Start the loader, whose locks and queues need shared memory."""
     try:
         return iter(loader)

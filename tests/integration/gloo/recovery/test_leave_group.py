@@ -8,8 +8,8 @@ from __future__ import annotations
 import socket
 import threading
 from dataclasses import replace
-from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -48,7 +48,7 @@ def abort_with_fake_gpu(join_group: Any) -> tuple[set[str], set[str], list[str]]
     group, sockets = join_group()
     calls, errors = list[str](), list[str]()
     patch = pytest.MonkeyPatch()
-    patch.setattr(torch.cuda, "current_stream", lambda device: SimpleNamespace(synchronize=lambda: None))
+    patch.setattr(torch.cuda, "current_stream", lambda device: Mock())
     patch.setattr(groups, "_abort", lambda broken: calls.append(broken.group_name))
     init_device_mesh("cpu", (1, 2), mesh_dim_names=("data", "stage"))
     dist.barrier()  # Aborting while the peer still connects would break its setup.

@@ -78,8 +78,7 @@ def train(ranks, steps):
         for rank in ranks:
             rank.optimizer.zero_grad()
             rank.model(torch.full((4,), sum(results[-1]) % 3)).square().sum().backward()
-            rank.state.carried.before_update()
-        rows = [rank.state.carried.pack_row(len(ranks)) for rank in ranks]
+        rows = [rank.state.carried.check_step(world_size=len(ranks)) for rank in ranks]
         for rank in ranks:
             rank.optimizer.step()
             rank.state.carried.set_rows(rows)

@@ -486,22 +486,28 @@ class FitAttempt:
         return self._session.keeps_snapshots or self._adopts_saves
 
     def _capture_rank(self) -> bytes:
+        return self._start_rank_capture()()
+
+    def _start_rank_capture(self) -> Callable[[], bytes]:
         total = sum_gradients(self._model) if self._has_gradients and self._session.keeps_snapshots else 0.0
-        return snapshot.capture_rank(self._package, self._trainer, self._data.capture(), self._outputs, total)
+        encode = snapshot.start_rank_capture(self._package, self._trainer, self._outputs, total)
+        return lambda: encode(self._data.capture())
 
     def _exchange(self) -> None:
         """Give the other ranks this rank's state. Collective."""
+        read = self._try_capture(self._start_rank_capture) if self._takes_snapshots else None
+        self._rank_bytes = self._session.before_update(partial(self._finish_rank_capture, read or bytes))
+
+    def _finish_rank_capture(self, read: Callable[[], bytes]) -> bytes:
         session = self._session
-        self._rank_bytes = b""
-        if self._takes_snapshots:
-            self._rank_bytes = self._try_capture(self._capture_rank) or b""
+        rank_bytes: bytes = self._try_capture(read) or b""
         if session.keeps_snapshots and self._is_first_step_of_epoch:
-            sizes = session.group.all_gather_int(len(self._rank_bytes))
+            sizes = session.group.all_gather_int(len(rank_bytes))
             if not min(sizes) or max(sizes) > _MAX_RANK_BYTES:
                 cause = self._capture_error or "it is too large, or fails on another rank"
                 session.disable_snapshots(f"the state of a rank cannot be copied in each step ({cause})")
         self._torch_rng, self._is_first_step_of_epoch = torch.get_rng_state(), False
-        session.before_update(self._rank_bytes)
+        return rank_bytes
 
     def _keep_snapshot(self) -> None:
         self._last_step = None
@@ -537,7 +543,7 @@ class FitAttempt:
                 logged = trainer._logger_connector._callback_metrics
                 loss, scale = next((logged[name] for name in _LOSS_NAMES if name in logged), None), 1
             if isinstance(loss, Tensor) and loss.numel() == 1:
-                progress.add_loss(loss.detach().reshape(()).to(self._session.group.device) * scale, 1)
+                progress.add_loss(loss.detach().reshape(()) * scale, 1)
             leaves = tree_leaves(dict(batch) if isinstance(batch, Mapping) else batch)
             size = next((len(leaf) for leaf in leaves if isinstance(leaf, Tensor) and leaf.dim()), 0)
             progress.add_samples(size * trainer.world_size)
@@ -548,7 +554,8 @@ class FitAttempt:
             session.epoch = trainer.current_epoch if self._is_training else max(trainer.current_epoch - 1, 0)
             logged = trainer._logger_connector._callback_metrics.items()
             scalars = ((name, value) for name, value in logged if isinstance(value, Tensor) and value.numel() == 1)
-            session.metrics = {name: float(value.detach()) for name, value in scalars if name != "loss"}
+            metrics = {name: value for name, value in scalars if name != "loss"}
+            session.progress.read_later(metrics, partial(setattr, session, "metrics"))
 
     # Keeping the state after a failure
 
@@ -668,7 +675,7 @@ class FitAttempt:
             else:
                 type(trainer).save_checkpoint(trainer, path, False)
             shared = snapshot.capture_shared(trainer, self._files)
-            own = snapshot.capture_rank(self._package, trainer, None, {}) if is_finished else self._capture_rank()
+            own = snapshot.start_rank_capture(self._package, trainer, {})(None) if is_finished else self._capture_rank()
             self._write_snapshots(directory, path.name, shared, own)
 
     def _save_script_checkpoint(

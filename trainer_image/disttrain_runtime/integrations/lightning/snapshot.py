@@ -10,7 +10,7 @@ from __future__ import annotations
 import copy
 import io
 import pickle
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from types import ModuleType
 from typing import Any
@@ -25,6 +25,8 @@ from disttrain_runtime.rank.checks import RecoveryChecks
 from disttrain_runtime.recovery.rank_state import capture_rng, from_bytes, restore_rng, to_bytes
 from disttrain_runtime.recovery.snapshot.copies import SMALL_BYTES
 from disttrain_runtime.recovery.snapshot.kinds import SCALAR_TYPES
+from disttrain_runtime.serialization.host_copy import HostCopy
+from disttrain_runtime.torch_compat.scaler import convert_for_loading, read_state_on_device
 
 _UNSAVED_CHECKPOINT_FIELDS = (
     "dirpath", "current_score", "_last_global_step_saved", "_last_checkpoint_saved", "_defer_save_until_validation",
@@ -99,19 +101,19 @@ def capture_shared(trainer: Any, files: frozenset[str]) -> SharedSnapshot:
         num_batches=trainer.num_training_batches,
         param_groups=copy.deepcopy(groups),
         schedulers=[copy.deepcopy(scheduler.state_dict()) for scheduler in list_schedulers(trainer)],
-        precision=copy.deepcopy(trainer.precision_plugin.state_dict()),
+        precision=copy.deepcopy(read_state_on_device(trainer.precision_plugin, _get_scaler(trainer))),
         files=files,
     )
 
 
-def capture_rank(
-    package: ModuleType, trainer: Any, data: BatchPosition | None, outputs: Mapping[str, Any], gradient_sum: float = 0.0
-) -> bytes:
-    """Return this rank's own state, for `decode_rank_snapshot`."""
+def start_rank_capture(
+    package: ModuleType, trainer: Any, outputs: Mapping[str, Any], gradient_sum: float = 0.0
+) -> Callable[[BatchPosition | None], bytes]:
+    """Return a function that adds the data position to this rank's own state, for `decode_rank_snapshot`."""
     results = {key: result for key, result in trainer.fit_loop.epoch_loop._results.items() if result.is_tensor}
     snapshot = RankSnapshot(
         rng=capture_rng(),
-        data=data,
+        data=None,
         callbacks=read_callbacks(trainer, large=False),
         checkpoint_fields={
             callback.state_key: _read_fields(callback, _UNSAVED_CHECKPOINT_FIELDS)
@@ -123,9 +125,17 @@ def capture_rank(
         outputs={name: value for name, value in outputs.items() if _is_plain(value) and not _is_large(value)},
         gradient_sum=gradient_sum,
     )
-    file = io.BytesIO()
-    _TensorPickler(file, pickle.HIGHEST_PROTOCOL).dump(snapshot)
-    return file.getvalue()
+    leaves = tree_leaves(vars(snapshot)) if trainer.strategy.root_device.type == "cuda" else []
+    tensors = [leaf for leaf in leaves if type(leaf) is Tensor and leaf.layout == torch.strided]
+    copies = HostCopy(tensors)
+
+    def encode(data: BatchPosition | None) -> bytes:
+        snapshot.data = data
+        file = io.BytesIO()
+        _TensorPickler(file, dict(zip(map(id, tensors), copies.read(), strict=True))).dump(snapshot)
+        return file.getvalue()
+
+    return encode
 
 
 def restore(trainer: Any, shared: SharedSnapshot, own: RankSnapshot, checks: RecoveryChecks) -> None:
@@ -137,7 +147,9 @@ def restore(trainer: Any, shared: SharedSnapshot, own: RankSnapshot, checks: Rec
     for scheduler, state in zip(list_schedulers(trainer), shared.schedulers, strict=False):
         scheduler.load_state_dict(copy.deepcopy(state))
     if shared.precision:
-        trainer.precision_plugin.load_state_dict(copy.deepcopy(shared.precision))
+        trainer.precision_plugin.load_state_dict(
+            convert_for_loading(copy.deepcopy(shared.precision), _get_scaler(trainer))
+        )
     restore_callbacks(trainer, shared, own)
     results = trainer.fit_loop.epoch_loop._results
     for key, result in results.items():
@@ -162,7 +174,7 @@ def list_schedulers(trainer: Any) -> list[Any]:
 
 
 def decode_rank_snapshot(data: bytes) -> RankSnapshot:
-    """Invert `capture_rank`."""
+    """Invert `start_rank_capture`."""
     snapshot: RankSnapshot = pickle.loads(data)  # noqa: S301 - from a rank of this job, like Lightning's broadcasts
     return snapshot
 
@@ -214,6 +226,10 @@ def rewind_counters(trainer: Any) -> None:
         counter.ready = counter.completed = max(counter.completed - 1, 0)
 
 
+def _get_scaler(trainer: Any) -> Any:
+    return getattr(trainer.precision_plugin, "scaler", None)
+
+
 def _list_flags(trainer: Any) -> list[tuple[Any, str]]:
     fit_loop = trainer.fit_loop
     loop = fit_loop.epoch_loop
@@ -253,11 +269,16 @@ def _is_large(state: Any) -> bool:
 class _TensorPickler(pickle.Pickler):
     """Pickles small tensors as plain bytes, which is ten times as fast and names no particular GPU."""
 
+    def __init__(self, file: io.BytesIO, host_copies: Mapping[int, Tensor]) -> None:
+        super().__init__(file, pickle.HIGHEST_PROTOCOL)
+        self._host_copies = host_copies
+
     @override
     def reducer_override(self, obj: Any) -> Any:
         if type(obj) is not Tensor or obj.layout != torch.strided:
             return NotImplemented
-        return _rebuild_tensor, (to_bytes(obj), obj.dtype, tuple(obj.shape), obj.device.type)
+        data = to_bytes(self._host_copies.get(id(obj), obj))
+        return _rebuild_tensor, (data, obj.dtype, tuple(obj.shape), obj.device.type)
 
 
 def _rebuild_tensor(data: bytes, dtype: torch.dtype, shape: tuple[int, ...], device: str) -> Tensor:

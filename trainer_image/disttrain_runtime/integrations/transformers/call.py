@@ -315,8 +315,7 @@ class TrainerCall:
             session.layout = read_bucket_layout(ddp) if session.group.world_size > 2 else None
         self._has_layout = True
         self._loop.learning_rate = self._trainer._get_learning_rate()
-        self._local = self._loop.capture_local() if session.keeps_snapshots else b""
-        session.before_update(self._local)
+        self._local = session.before_update(self._loop.start_capture() if session.keeps_snapshots else bytes)
         return control
 
     def _on_step_end(self, original: Method, *args: Any, **kwargs: Any) -> Any:

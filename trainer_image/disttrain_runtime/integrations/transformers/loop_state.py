@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import copy
 import struct
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
@@ -29,6 +29,7 @@ from disttrain_runtime.recovery.rank_state import (
     to_bytes,
 )
 from disttrain_runtime.recovery.session import Start, read_state_file, write_state_file
+from disttrain_runtime.serialization.host_copy import HostCopy
 from disttrain_runtime.torch_compat.ddp import BucketLayout
 
 _STATE_FIELDS = (
@@ -128,8 +129,13 @@ class LoopState:
 
     def capture_local(self) -> bytes:
         """Return the state that differs between the ranks."""
-        sums = _SUMS.pack(float(self.loss), self._trainer.current_flos)
-        return join_parts(capture_rng(), self.recorder.capture(), sums)
+        return self.start_capture()()
+
+    def start_capture(self) -> Callable[[], bytes]:
+        """Start `capture_local`, without waiting for the device."""
+        loss = HostCopy([self.loss])
+        flos = self._trainer.current_flos
+        return lambda: join_parts(capture_rng(), self.recorder.capture(), _SUMS.pack(float(loss.read()[0]), flos))
 
     def describe(self, stage: Stage) -> dict[str, Any]:
         """Return the state that is equal on all ranks and that the trainer's own checkpoint lacks."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import fields, is_dataclass
 from itertools import islice
@@ -13,6 +14,7 @@ import xxhash
 from torch import Tensor
 
 from disttrain_runtime.serialization.digests import digest_tensor, list_dense_parts
+from disttrain_runtime.serialization.host_copy import HostCopy
 
 _MAX_DEPTH = 8
 """How deep a digest looks into a sample, which may refer to anything."""
@@ -35,7 +37,7 @@ def digest_contents(value: Any) -> int:
 class BatchDigests:
     """A digest of each field of a batch, at a cost that does not grow with its size.
 
-    Elements on a device are copied there and hashed by `read`, so that loading does not wait for the device.
+    Elements on a device are copied in the background and hashed by `read`, so that loading does not wait.
     """
 
     def __init__(self, batch: Any) -> None:
@@ -46,10 +48,15 @@ class BatchDigests:
                     self._parts.setdefault(name, []).append(_copy_elements(leaf))
         except Exception:  # A batch that cannot be read must not end training. Its position is reported as unchecked.
             self._parts = {}
+        self._copy = HostCopy([part for parts in self._parts.values() for part in parts if isinstance(part, Tensor)])
 
     def read(self) -> dict[str, int]:
         """Return the digests by the name of their field, such as "batch['labels']"."""
-        return {name: xxhash.xxh3_64_intdigest(b"".join(map(_encode, parts))) for name, parts in self._parts.items()}
+        tensors = map(_encode, self._copy.read())
+        return {
+            name: xxhash.xxh3_64_intdigest(b"".join([next(tensors) if isinstance(p, Tensor) else p for p in parts]))
+            for name, parts in self._parts.items()
+        }
 
 
 def _list_fields(value: Any, name: str, depth: int) -> Iterator[tuple[str, Any]]:
@@ -95,8 +102,11 @@ def _copy_elements(leaf: Any) -> Tensor | bytes:
         stride = _choose_stride(leaf.numel())
         if leaf.is_contiguous():
             return leaf.view(-1)[::stride].clone()
+        if stride == 1:
+            return leaf.contiguous()
         indices = torch.arange(0, leaf.numel(), stride, device=leaf.device)
-        return leaf[torch.unravel_index(indices, leaf.shape)] if stride > 1 else leaf.contiguous()
+        # `torch.unravel_index` would wait for the device.
+        return leaf[tuple(indices // math.prod(leaf.shape[dim + 1 :]) % size for dim, size in enumerate(leaf.shape))]
     if isinstance(leaf, Sequence):
         return _encode(leaf[:: _choose_stride(len(leaf))])
     return _encode(leaf.flat[:: _choose_stride(leaf.size)] if hasattr(leaf, "flat") else leaf)

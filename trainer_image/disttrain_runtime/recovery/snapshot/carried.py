@@ -19,14 +19,15 @@ import xxhash
 from torch import Tensor
 
 from disttrain_runtime.distributed.group import Group
-from disttrain_runtime.errors import RecoveryError
+from disttrain_runtime.errors import PeerGoneError, RecoveryError
 from disttrain_runtime.rank.checks import Check, RecoveryChecks
 from disttrain_runtime.recovery.rank_state import from_bytes, join_parts, split_parts
 from disttrain_runtime.recovery.snapshot.copies import SMALL_BYTES
 from disttrain_runtime.recovery.snapshot.encoding import Encoded
 from disttrain_runtime.recovery.snapshot.tracker import MODES, StateRoots, StateTracker
-from disttrain_runtime.recovery.snapshot.watchers import compute_checksums, copy_to_host, hash_bytes
-from disttrain_runtime.serialization.digests import flatten_to_bytes, summarize_names
+from disttrain_runtime.recovery.snapshot.watchers import hash_bytes, start_checksums
+from disttrain_runtime.serialization.digests import digest_tensor, flatten_to_bytes, summarize_names
+from disttrain_runtime.serialization.host_copy import HostCopy
 from disttrain_runtime.system.buffers import view_bytes
 
 logger = logging.getLogger(__name__)
@@ -96,9 +97,18 @@ def checksum_entries(
     entries: Mapping[str, Encoded], hash_part: Callable[[Tensor], bytes] = hash_bytes
 ) -> dict[str, str]:
     """Return a checksum of each entry."""
-    checksums = compute_checksums([entry.tensors for entry in entries.values()], hash_part)
-    pairs = zip(entries.items(), checksums, strict=True)
-    return {key: xxhash.xxh3_64_hexdigest((entry.text + checksum).encode()) for (key, entry), checksum in pairs}
+    return _start_entry_checksums(entries, hash_part)()
+
+
+def _start_entry_checksums(
+    entries: Mapping[str, Encoded], hash_part: Callable[[Tensor], bytes]
+) -> Callable[[], dict[str, str]]:
+    read = start_checksums([entry.tensors for entry in entries.values()], hash_part)
+    texts = {key: entry.text for key, entry in entries.items()}
+    return lambda: {
+        key: xxhash.xxh3_64_hexdigest((texts[key] + checksum).encode())
+        for key, checksum in zip(texts, read(), strict=True)
+    }
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,9 +117,9 @@ class _Row:
     values: dict[str, Encoded]
     failures: list[str]
 
-    def encode(self) -> bytes:
+    def encode(self, tensors: Sequence[Tensor]) -> bytes:
+        """Return the row as bytes, given the tensors of its values on the CPU."""
         index = {key: [entry.text, len(entry.tensors)] for key, entry in self.values.items()}
-        tensors = copy_to_host([tensor for entry in self.values.values() for tensor in entry.tensors])
         body = join_parts(json.dumps([index, self.failures]).encode(), *(bytes(view_bytes(t)) for t in tensors))
         return join_parts(json.dumps(self.checksums).encode(), body)
 
@@ -153,7 +163,7 @@ class CarriedState:
     def _guard(self) -> Iterator[None]:
         try:
             yield
-        except RecoveryError:
+        except (RecoveryError, PeerGoneError):
             raise
         except Exception as error:
             self.tracker = None
@@ -167,31 +177,51 @@ class CarriedState:
 
     # Steps
 
-    def before_update(self) -> None:
-        """Find what the step has changed so far."""
-        if self.tracker is not None:
-            with self._guard():
-                self.tracker.before_update()
+    def check_step(
+        self, wait: Callable[[], None] = lambda: None, world_size: int = 0, *, is_updated: bool = False
+    ) -> bytes:
+        """Find what the step has changed so far.
 
-    def after_update(self) -> None:
-        """Find what else has changed, if the row is packed only after the optimizer step."""
-        if self.tracker is not None:
+        Args:
+            wait: Waits for the device. It is called once, when everything that is needed from there is requested.
+            world_size: If it is given, the result is that of `pack_row`.
+            is_updated: Whether this is a second call, after the optimizer step.
+        """
+        if (tracker := self.tracker) is not None:
             with self._guard():
-                self.tracker.find_changes(is_full=self.tracker.is_full_check_due)
+                is_full = tracker.is_full_check_due
+                finish = tracker.start_search(is_full=is_full) if is_updated else tracker.start_step_check()
+                num_keys = len(tracker.keys)
+                read_row = self._start_row(tracker, world_size) if world_size else bytes
+        wait()
+        if (tracker := self.tracker) is not None:
+            with self._guard():
+                finish()
+                return self.pack_row(world_size) if world_size and len(tracker.keys) > num_keys else read_row()
+        return b""
 
     def gather_constants(self, group: Group) -> list[bytes]:
         """Return the value for `constant_rows`. Collective."""
         return group.all_gather_bytes(json.dumps(self._list_constants()).encode())
 
     def pack_row(self, world_size: int) -> bytes:
-        """Return this rank's row, after `before_update`. It is empty if nothing is tracked."""
+        """Return this rank's row, after `check_step`. It is empty if nothing is tracked."""
         if self.tracker is not None:
             with self._guard():
-                entries, failures = self.tracker.encode(at_sync_point=False, abridge=True)
-                self._sent = checksum_entries(entries, self.tracker.copies.hash_part)
-                room = max(MAX_TABLE_BYTES // world_size, _MIN_ROW_BYTES)
-                return _Row(self._sent, self._select_values(entries, room), failures).encode()
+                return self._start_row(self.tracker, world_size)()
         return b""
+
+    def _start_row(self, tracker: StateTracker, world_size: int) -> Callable[[], bytes]:
+        entries, failures = tracker.encode(at_sync_point=False, abridge=True)
+        read_checksums = _start_entry_checksums(entries, tracker.copies.hash_part)
+        values = self._select_values(entries, max(MAX_TABLE_BYTES // world_size, _MIN_ROW_BYTES))
+        tensors = HostCopy([tensor for entry in values.values() for tensor in entry.tensors])
+
+        def read() -> bytes:
+            self._sent = read_checksums()
+            return _Row(self._sent, values, failures).encode(tensors.read())
+
+        return read
 
     def _select_values(self, entries: Mapping[str, Encoded], room: int) -> dict[str, Encoded]:
         values = {}
@@ -235,7 +265,7 @@ class CarriedState:
             with self._guard():
                 tracker.find_changes(is_full=False)
                 saved, _ = tracker.encode(at_sync_point=True, abridge=True)
-                keys = self._find_updated(checksum_entries(saved), at_sync_point=False)
+                keys = self._find_updated(checksum_entries(saved, tracker.copies.hash_copy), at_sync_point=False)
                 keys -= tracker.list_paths(tracker.roots.list_weights().values())
                 return [tracker.describe(key) for key in sorted(keys)]
         return []
@@ -243,7 +273,8 @@ class CarriedState:
     def _find_updated(self, sent: Mapping[str, str], *, at_sync_point: bool) -> set[str]:
         assert self.tracker is not None
         entries, _ = self.tracker.encode(at_sync_point=at_sync_point, abridge=True)
-        return {key for key, checksum in checksum_entries(entries).items() if sent.get(key) != checksum}
+        checksums = checksum_entries(entries, self.tracker.copies.hash_copy)
+        return {key for key, checksum in checksums.items() if sent.get(key) != checksum}
 
     def can_move_sync_point(self) -> bool:
         """Return whether the rows are still valid after code that has run since `capture`, such as callbacks."""
@@ -399,7 +430,4 @@ class CarriedState:
 
 
 def _has_same_tensors(first: Encoded, second: Encoded) -> bool:
-    if len(first.tensors) != len(second.tensors):
-        return False
-    pairs = zip(map(flatten_to_bytes, first.tensors), map(flatten_to_bytes, second.tensors), strict=True)
-    return all(torch.equal(a, b.to(a.device)) for a, b in pairs)
+    return list(map(digest_tensor, first.tensors)) == list(map(digest_tensor, second.tensors))

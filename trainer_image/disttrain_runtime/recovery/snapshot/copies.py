@@ -8,12 +8,19 @@ through `.data` escapes that, so the values are compared too: at first, in each 
 from __future__ import annotations
 
 from collections.abc import Hashable
+from contextlib import suppress
 from dataclasses import dataclass
 
 import torch
 from torch import Tensor
 
-from disttrain_runtime.recovery.snapshot.watchers import compute_checksums, hash_bytes, view_samples
+from disttrain_runtime.recovery.snapshot.watchers import (
+    compute_checksum_as_on,
+    compute_checksums,
+    hash_bytes,
+    summarize_part,
+    view_samples,
+)
 from disttrain_runtime.serialization.digests import list_dense_parts
 
 SMALL_BYTES = 64 * 1024
@@ -27,6 +34,8 @@ _BATCHED_DTYPES = (torch.float32, torch.float16, torch.bfloat16, torch.int64)
 class _Copy:
     tensor: Tensor
     parts: list[Tensor]
+    is_provisional: bool
+    """Whether it is in host memory only until a step has shown how much of the GPU training needs."""
     stamp: Hashable = None
     idle_checksum: str = ""
     """Set while the tensor is not copied."""
@@ -42,15 +51,20 @@ class TensorCopies:
         self._updated: dict[int, _Copy] = {}
         self._idle: dict[int, _Copy] = {}
         """The copies that the last capture has skipped, by the address of their tensor."""
+        self._offloaded: set[int] = set()
+        """The IDs of the parts in host memory whose tensor is on a GPU."""
         self._batches: dict[tuple[object, ...], list[tuple[Tensor, Tensor]]] = {}
         self._device_bytes = 0
 
-    def update(self, tensor: Tensor, *, is_full: bool) -> list[Tensor]:
+    def update(self, tensor: Tensor, *, is_full: bool, has_trained: bool) -> list[Tensor]:
         """Return the copies of a tensor's dense parts. They have its values after `finish`."""
         parts = list_dense_parts(tensor)
         copy = self._copies.get(id(tensor))
+        if copy is not None and copy.is_provisional and has_trained:
+            copy = None
         if copy is None or [(t.shape, t.dtype) for t in parts] != [(t.shape, t.dtype) for t in copy.parts]:
-            copy = _Copy(tensor, [self._allocate(part) for part in parts])
+            targets = [self._allocate(part, has_trained=has_trained) for part in parts]
+            copy = _Copy(tensor, targets, is_provisional=tensor.is_cuda and not has_trained)
         self._updated[id(tensor)] = copy
         self._device_bytes += sum(target.nbytes for target in copy.parts if not target.is_cpu)
         is_costly = len(parts) == 1 and parts[0].nbytes > SMALL_BYTES and copy.parts[0].is_cpu
@@ -59,25 +73,31 @@ class TensorCopies:
                 self._batches.setdefault((part.dtype, part.device, target.device), []).append((target, part))
         return copy.parts
 
-    def _allocate(self, part: Tensor) -> Tensor:
-        device = part.device
-        if part.is_cuda and part.nbytes > SMALL_BYTES:
-            available = torch.cuda.mem_get_info(device)[0] + self._device_bytes
-            if self._device_bytes + part.nbytes > _MAX_DEVICE_SHARE * available:
-                device = torch.device("cpu")
+    def _allocate(self, part: Tensor, *, has_trained: bool) -> Tensor:
         with torch.inference_mode(False):
-            return torch.empty_like(part, device=device)
+            if not part.is_cuda or part.nbytes <= SMALL_BYTES or (has_trained and self._has_room(part)):
+                with suppress(torch.cuda.OutOfMemoryError):
+                    return torch.empty_like(part)
+            return torch.empty(part.shape, dtype=part.dtype, device="cpu")
+
+    def _has_room(self, part: Tensor) -> bool:
+        try:
+            available = torch.cuda.mem_get_info(part.device)[0] + self._device_bytes
+        except AttributeError:  # The backend does not report its memory.
+            return True
+        return self._device_bytes + part.nbytes <= _MAX_DEVICE_SHARE * available
 
     def finish(self) -> None:
         """Make the copies, with one kernel for each dtype and device, and drop those that were not updated."""
-        for (dtype, *_), batch in self._batches.items():
-            if dtype in _BATCHED_DTYPES:
+        for (dtype, source_device, target_device), batch in self._batches.items():
+            if dtype in _BATCHED_DTYPES and source_device == target_device:
                 torch._foreach_copy_([target for target, _ in batch], [source for _, source in batch])
             else:
                 for target, source in batch:
                     target.copy_(source)
         self._copies = self._updated
         self._idle = {list_dense_parts(c.tensor)[0].data_ptr(): c for c in self._copies.values() if c.idle_checksum}
+        self._offloaded = {id(t) for c in self._copies.values() if c.tensor.is_cuda for t in c.parts if t.is_cpu}
         self._updated = {}
         self._batches = {}
         self._device_bytes = 0
@@ -91,6 +111,10 @@ class TensorCopies:
                     copy.is_always_copied = True
                     outdated.append(copy.tensor)
         return outdated
+
+    def hash_copy(self, part: Tensor) -> bytes:
+        """Return the digest that a CPU tensor has on the device from which it was copied."""
+        return hash_bytes(summarize_part(part) if id(part) in self._offloaded else part)
 
     def hash_part(self, part: Tensor) -> bytes:
         """Return `hash_bytes(part)`, which is computed only once for an idle tensor."""
@@ -106,7 +130,7 @@ def _is_idle(copy: _Copy, part: Tensor, *, is_full: bool) -> bool:
     copy.stamp = _stamp(part)
     if copy.stamp == previous and not copy.is_always_copied and (is_full or not copy.idle_checksum):
         (checksum,) = compute_checksums([[part]])
-        copy.idle_checksum = copy.idle_checksum or compute_checksums([[copy.parts[0].to(part.device)]])[0]
+        copy.idle_checksum = copy.idle_checksum or compute_checksum_as_on(part.device, copy.parts)
         copy.is_always_copied = checksum != copy.idle_checksum
     if copy.stamp != previous or copy.is_always_copied:
         copy.idle_checksum = ""

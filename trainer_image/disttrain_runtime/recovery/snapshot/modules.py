@@ -7,7 +7,7 @@ therefore compare their rows at growing intervals, and in every step only once t
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -58,20 +58,22 @@ class ModuleSnapshot:
     # Steps
 
     def before_update(self) -> None:
-        """Exchange the rows while the step can still be undone. Collective."""
-        if not self._copies_weights:
-            self.exchange()
+        """Wait for the device, and exchange the rows while the step can still be undone. Collective."""
+        if self._copies_weights or self._rows is not None:
+            self._group.wait_for_device()
+        else:
+            self.exchange(self._group.wait_for_device)
 
-    def exchange(self) -> None:
+    def exchange(self, wait: Callable[[], None] = lambda: None) -> None:
         """Exchange the rows for the next `capture`, unless that has been done. Collective."""
         if self._rows is not None:
             return
         group = self._group
-        self._carried.before_update()
+        is_due = group.world_size > 1 and (self._do_ranks_differ or is_full_check_step(self._num_steps))
+        row = self._carried.check_step(wait, group.world_size if is_due else 0)
         if not self._num_steps:
             self._constant_rows = self._carried.gather_constants(group)
-        is_due = group.world_size > 1 and (self._do_ranks_differ or is_full_check_step(self._num_steps))
-        self._rows = group.all_gather_bytes(self._carried.pack_row(group.world_size), "rows") if is_due else []
+        self._rows = group.all_gather_bytes(row, "rows") if is_due else []
 
     def capture(self) -> None:
         """Make the current state the sync point, after `exchange`."""

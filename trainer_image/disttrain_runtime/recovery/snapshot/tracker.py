@@ -135,7 +135,7 @@ def build_graph(roots: StateRoots) -> ObjectGraph:
 class StateTracker:
     """Tracks the objects that are reachable from some roots. Create it when they are set up, before the first step.
 
-    In each step, call `before_update` before the optimizer changes the weights, and `capture` at the sync point.
+    In each step, call `start_step_check` before the optimizer changes the weights, and `capture` at the sync point.
 
     Attributes:
         constants: Watches the tensors and arrays that have not changed.
@@ -244,22 +244,29 @@ class StateTracker:
         """Whether values are compared in the current step."""
         return is_full_check_step(self._num_steps)
 
-    def before_update(self) -> None:
-        """Find what has changed since the last sync point, while the optimizer has not touched the weights."""
-        self.find_changes(is_full=self.is_full_check_due)
-        self._find_changed_weights(is_full=False)
-        self._num_steps += 1
+    def start_step_check(self) -> Callable[[], None]:
+        """Start finding what has changed since the last sync point, while the optimizer has not touched the weights."""
+        finish_search = self.start_search(is_full=self.is_full_check_due)
+        list_weights = self._weights.start_check(is_full=False)
 
-    def _find_changed_weights(self, *, is_full: bool) -> None:
-        for path in self._weights.find_changed(is_full=is_full):
-            self._add_object(path)
+        def finish() -> None:
+            finish_search()
+            for path in list_weights():
+                self._add_object(path)
+            self._num_steps += 1
+
+        return finish
 
     def find_changes(self, *, is_full: bool) -> None:
         """Add an entry for everything but the weights that has changed for the first time."""
+        self.start_search(is_full=is_full)()
+
+    def start_search(self, *, is_full: bool) -> Callable[[], None]:
+        """Start `find_changes`. The returned function adds the tensors and arrays."""
         graph = self._graph
         changed = self._items.find_changed()
         busy = [path for path in changed if path not in graph.scopes]
-        for path in (*busy, *self.constants.find_changed(is_full=False)):
+        for path in busy:
             self._add_object(path)
         for path in self._polled:
             self._compare_scope(path)
@@ -272,8 +279,15 @@ class StateTracker:
                 self._add_object(path)
         if is_full:  # What only this check finds may have changed before the last sync point.
             found = [p for p in data if p in self._initial and not have_same_items(graph.objects[p], self._initial[p])]
-            for path in (*found, *self.constants.find_changed(is_full=True)):
+            for path in found:
                 self._add_object(path, is_recent=self._is_capture_full)
+        list_constants = self.constants.start_check(is_full=is_full)
+
+        def finish() -> None:
+            for path, has_new_version in list_constants().items():
+                self._add_object(path, is_recent=has_new_version or self._is_capture_full)
+
+        return finish
 
     def _compare_scope(self, path: str) -> bool:
         """Add entries for a scope's new values, and return whether more than a module's mode has changed."""
@@ -352,7 +366,8 @@ class StateTracker:
         """Copy the contents of one object, and return the objects in it that need a copy too."""
         _, earlier = previous.get(id(value), (None, None))
         if isinstance(value, Tensor):
-            self._saved[id(value)] = (value, self.copies.update(value, is_full=self._is_capture_full))
+            parts = self.copies.update(value, is_full=self._is_capture_full, has_trained=self._num_steps > 0)
+            self._saved[id(value)] = (value, parts)
             return ()
         contents = _copy_contents(value)
         self._saved[id(value)] = (value, contents)
@@ -386,7 +401,8 @@ class StateTracker:
         """Return what has changed since the last sync point and has no copy."""
         self.find_changes(is_full=is_full)
         if with_weights:
-            self._find_changed_weights(is_full=is_full)
+            for path in self._weights.start_check(is_full=is_full)():
+                self._add_object(path)
         outdated = self.copies.find_outdated() if is_full else []
         return self._lost + [self._graph.paths.get(id(t), f"a tensor of shape {list(t.shape)}") for t in outdated]
 

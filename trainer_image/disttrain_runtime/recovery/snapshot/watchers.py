@@ -9,14 +9,15 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Callable, Collection, Mapping, Sequence
-from itertools import chain, compress, islice
+from itertools import chain, compress
 from typing import Any
 
 import torch
 import xxhash
 from torch import Tensor
 
-from disttrain_runtime.serialization.digests import flatten_to_bytes, list_dense_parts
+from disttrain_runtime.serialization.digests import digest_tensor, flatten_to_bytes, list_dense_parts, split_into_chunks
+from disttrain_runtime.serialization.host_copy import HostCopy
 from disttrain_runtime.system.buffers import view_bytes
 
 _SAMPLES_PER_WEIGHT = 16
@@ -39,9 +40,34 @@ def compute_checksums(
     groups: Sequence[Sequence[Tensor]], hash_part: Callable[[Tensor], bytes] = hash_bytes
 ) -> list[str]:
     """Return a checksum of each group of dense tensors. Of a large one on a GPU, only a sum and samples are fetched."""
-    summaries = [part if part.is_cpu else _summarize(flatten_to_bytes(part)) for group in groups for part in group]
-    digests = map(hash_part, copy_to_host(summaries))
-    return [xxhash.xxh3_64_hexdigest(b"".join(islice(digests, len(group)))) for group in groups]
+    return start_checksums(groups, hash_part)()
+
+
+def start_checksums(
+    groups: Sequence[Sequence[Tensor]], hash_part: Callable[[Tensor], bytes] = hash_bytes
+) -> Callable[[], list[str]]:
+    """Start `compute_checksums` for the present values, without waiting for the device."""
+    rows = [[hash_part(part.contiguous()) if part.is_cpu else b"" for part in group] for group in groups]
+    summaries = HostCopy([summarize_part(part) for group in groups for part in group if not part.is_cpu])
+
+    def read() -> list[str]:
+        fetched = map(hash_bytes, summaries.read())
+        return [xxhash.xxh3_64_hexdigest(b"".join([digest or next(fetched) for digest in row])) for row in rows]
+
+    return read
+
+
+def compute_checksum_as_on(device: torch.device | None, parts: Sequence[Tensor]) -> str:
+    """Return the checksum that dense tensors would have on another device, without moving them there."""
+    if device is None or device.type == "cpu":
+        return xxhash.xxh3_64_hexdigest(bytes.fromhex("".join(map(digest_tensor, parts))))
+    return compute_checksums([[summarize_part(part).cpu() for part in parts]])[0]
+
+
+def summarize_part(part: Tensor) -> Tensor:
+    """Return the bytes that represent a tensor on a GPU in its checksum."""
+    summaries = [_summarize(flatten_to_bytes(chunk)) for chunk in split_into_chunks(part)]
+    return torch.cat(summaries) if len(summaries) > 1 else summaries[0]
 
 
 def _summarize(data: Tensor) -> Tensor:
@@ -50,13 +76,6 @@ def _summarize(data: Tensor) -> Tensor:
     aligned = data.clone() if data.storage_offset() % 8 else data
     total = aligned[: len(data) // 8 * 8].view(torch.int64).sum(0, keepdim=True)
     return torch.cat([total.view(torch.uint8), data[-8:], data[:: len(data) // _SAMPLED_BYTES | 1]])
-
-
-def copy_to_host(tensors: Sequence[Tensor]) -> list[Tensor]:
-    """Return contiguous CPU tensors with the same bytes, waiting for the device only once."""
-    remote = [flatten_to_bytes(tensor) for tensor in tensors if not tensor.is_cpu]
-    fetched = iter(torch.split(_concatenate(remote).cpu(), [len(data) for data in remote]) if remote else ())
-    return [tensor.contiguous() if tensor.is_cpu else next(fetched) for tensor in tensors]
 
 
 def _concatenate(vectors: Sequence[Tensor]) -> Tensor:
@@ -128,30 +147,36 @@ class ConstantWatcher:
     def _list_parts(self, path: str) -> list[Tensor]:
         return [view_samples(self._values[path])] if path in self._sampled else list_parts(self._values[path])
 
-    def _compute(self, paths: Sequence[str]) -> dict[str, tuple[str, Any]]:
+    def _start_checksums(self, paths: Sequence[str]) -> Callable[[], dict[str, tuple[str, Any]]]:
         groups = [self._list_parts(path) for path in paths]
         devices = [group[0].device if group else None for group in groups]
-        return dict(zip(paths, zip(compute_checksums(groups), devices, strict=True), strict=True))
+        read = start_checksums(groups)
+        return lambda: dict(zip(paths, zip(read(), devices, strict=True), strict=True))
 
-    def find_changed(self, *, is_full: bool) -> list[str]:
-        """Return those that have changed, and stop watching them."""
+    def start_check(self, *, is_full: bool) -> Callable[[], dict[str, bool]]:
+        """Return a function that stops watching the changed ones, and says of each whether its version has changed."""
         versions = dict(zip(self._values, _read_versions(self._values.values()), strict=True))
-        written = list(compress(versions, map(operator.ne, versions.values(), self._versions.values())))
-        self._versions = versions
-        changed = []
-        for path, (checksum, device) in self._compute(list(versions) if is_full else written).items():
-            expected, previous_device = self._expected[path]
-            self._expected[path] = (checksum, device)
-            if device != previous_device:  # Moving a teacher to the GPU does not change it.
-                (checksum,) = compute_checksums([[part.to(previous_device) for part in self._list_parts(path)]])
-            if checksum != expected or (path in self._sampled and path in written):
-                changed.append(path)
-        self.remove(changed)
-        return changed
+        written = set(compress(versions, map(operator.ne, versions.values(), self._versions.values())))
+        read = self._start_checksums(list(versions) if is_full else sorted(written))
+
+        def finish() -> dict[str, bool]:
+            self._versions = versions
+            changed = {}
+            for path, (checksum, device) in read().items():
+                expected, previous_device = self._expected[path]
+                self._expected[path] = (checksum, device)
+                if device != previous_device:  # Moving a teacher to the GPU does not change it.
+                    checksum = compute_checksum_as_on(previous_device, self._list_parts(path))
+                if checksum != expected or (path in self._sampled and path in written):
+                    changed[path] = path in written
+            self.remove(changed)
+            return changed
+
+        return finish
 
     def accept(self, paths: Collection[str]) -> None:
         """Take the current values as the initial ones."""
-        current = self._compute([path for path in paths if path in self._values])
+        current = self._start_checksums([path for path in paths if path in self._values])()
         self._expected |= current
         self.checksums |= {path: checksum for path, (checksum, _) in current.items()}
 
@@ -175,24 +200,25 @@ class WeightWatcher:
         self.record(is_full=True)
 
     def record(self, *, is_full: bool) -> None:
-        """Remember the weights after an optimizer step. Only a full record waits for the device."""
+        """Remember the weights after an optimizer step. This does not wait for the device."""
         self._versions = _read_versions(self._weights.values())
-        self._checksums = self._compute_checksums() if is_full else None
+        self._read_checksums = self._start_checksums() if is_full else None
         self._samples = self._read_samples()
 
-    def find_changed(self, *, is_full: bool) -> list[str]:
-        """Return the weights that have changed since `record`."""
-        if self._checksums is not None:
-            return list(compress(self._weights, map(operator.ne, self._checksums, self._compute_checksums())))
+    def start_check(self, *, is_full: bool) -> Callable[[], list[str]]:
+        """Return a function that lists the weights that have changed since `record`."""
+        if (read_recorded := self._read_checksums) is not None:
+            read = self._start_checksums()
+            return lambda: list(compress(self._weights, map(operator.ne, read_recorded(), read())))
         flags = list(map(operator.ne, self._versions, _read_versions(self._weights.values())))
         if is_full and self._views:
             differs = (self._read_samples().nan_to_num() != self._samples.nan_to_num()).cpu()
             rows = torch.split(differs, [len(view) for view in self._views])
             flags = [flag or bool(row.any()) for flag, row in zip(flags, rows, strict=True)]
-        return list(compress(self._weights, flags))
+        return lambda: list(compress(self._weights, flags))
 
-    def _compute_checksums(self) -> list[str]:
-        return compute_checksums([list_dense_parts(weight) for weight in self._weights.values()])
+    def _start_checksums(self) -> Callable[[], list[str]]:
+        return start_checksums([list_dense_parts(weight) for weight in self._weights.values()])
 
     def _read_samples(self) -> Tensor:
         addresses = [

@@ -1,0 +1,61 @@
+"""Reads small tensors from a GPU without a wait of their own.
+
+A step waits for the device once, before its update. Whatever the runtime needs on the host is requested before that
+wait and read after it. A function named `start_...` makes such a request, and returns the function that reads it.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from disttrain_runtime.serialization.digests import flatten_to_bytes
+
+_num_waits: Counter[Any] = Counter()
+
+
+def wait_for_stream(stream: Any) -> None:
+    """Wait for a CUDA stream, which completes every `HostCopy` that was started on it."""
+    stream.synchronize()
+    _num_waits[stream] += 1
+
+
+class HostCopy:
+    """Copies the present values of dense tensors, with one transfer per GPU. CPU tensors are not copied."""
+
+    def __init__(self, tensors: Sequence[Tensor]) -> None:
+        self._tensors = list(tensors)
+        self._streams: dict[Any, int] = {}
+        by_device: dict[torch.device, list[int]] = {}
+        for index, tensor in enumerate(tensors):
+            if not tensor.is_cpu:
+                by_device.setdefault(tensor.device, []).append(index)
+        for device, indices in by_device.items():
+            indices.sort(key=lambda index: -tensors[index].element_size())  # This keeps all of them aligned.
+            parts = [flatten_to_bytes(tensors[index].detach()) for index in indices]
+            joined = torch.cat(parts)
+            try:
+                fetched = joined.to("cpu", non_blocking=joined.is_cuda)
+            except RuntimeError:  # torch could not pin the destination.
+                fetched = joined.cpu()
+            for index, data in zip(indices, torch.split(fetched, [len(part) for part in parts]), strict=True):
+                self._tensors[index] = data.view(tensors[index].dtype).view(tensors[index].shape)
+            if joined.is_cuda:
+                stream = torch.cuda.current_stream(device)
+                self._streams[stream] = _num_waits[stream]
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether `read` would return without a wait."""
+        return all(_num_waits[stream] > count for stream, count in self._streams.items())
+
+    def read(self) -> list[Tensor]:
+        """Return contiguous CPU tensors, after waiting for the device if that has not happened since the start."""
+        for stream, count in self._streams.items():
+            if _num_waits[stream] == count:
+                wait_for_stream(stream)
+        return [tensor.contiguous() for tensor in self._tensors]
