@@ -273,6 +273,10 @@ bench-stall: setup ## compare the checkpoint stall with tuned DCP and torch.save
 bench-checkpoint-run-time: setup ## compare the wall time of a run with 20 checkpoints of 400 MB with tuned DCP (5 minutes)
 	@$(PY) -m benchmarks.checkpoint.run_time $(OPTIONS)
 
+.PHONY: bench-device-waits
+bench-device-waits: setup ## count the waits for the simulated GPU that disttrain adds to a step (3 minutes)
+	@$(PY) -m benchmarks.scripts.device_waits $(OPTIONS)
+
 .PHONY: bench-lora-checkpoints
 bench-lora-checkpoints: setup ## compare the bytes per checkpoint of a LoRA job with those of commit 647bbbd (1 minute)
 	@$(PY) -m benchmarks.checkpoint.lora_bytes $(OPTIONS)

@@ -16,6 +16,7 @@ from typing import Any
 RESULTS = Path(__file__).parent / "results"
 BENCHMARKS = {
     "checkpoint_run_time": "checkpoint.run_time",
+    "device_waits": "scripts.device_waits",
     "edit_to_step": "startup.samples",
     "fallback_recovery": "scripts.recovery",
     "goodput": "recovery.trace",

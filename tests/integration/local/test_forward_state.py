@@ -6,6 +6,7 @@ import re
 
 import pytest
 
+from tests.support.gpu.jobs import build_gpu_environment
 from tests.support.harness.local_run import SCRIPTS, LocalRun, find_condition, run_reference
 
 pytestmark = pytest.mark.torch
@@ -24,14 +25,20 @@ def read_last_steps(log):
 
 
 @pytest.mark.parametrize("loop", ["trainer", "lightning", "context", "task"])
-def test_every_kind_of_state_is_restored(tmp_path, loop):
-    job, log = run_job(tmp_path / "faults", loop, {"FAULTS": str(tmp_path)})
+@pytest.mark.parametrize("device", ["cpu", *(pytest.param(name, marks=pytest.mark.more) for name in ("gpu", "full"))])
+def test_every_kind_of_state_is_restored(tmp_path, loop, device):
+    """On a GPU that is full, the copies of large tensors are in host memory."""
+    env = {} if device == "cpu" else build_gpu_environment()
+    memory = {"SIMGPU_FREE_BYTES": "0"} if device == "full" else {}
+    job, log = run_job(tmp_path / "faults", loop, {"FAULTS": str(tmp_path)} | env | memory)
 
     assert job["status"]["state"] == "Succeeded"
     assert len(list(tmp_path.glob("fault-*"))) == 4
     assert re.findall(r"resuming at step (\d+) with the state of a surviving", log)[:2] == ["3", "6"]
     assert [line.partition(" loss")[0] for line in read_last_steps(log).values()] == ["[12, 12, 12, 12]"] * 2
     is_unchanged_script = loop in ("trainer", "lightning")
-    reference = run_reference("forward_state.py", loop) if is_unchanged_script else run_job(tmp_path, loop, {})[1]
+    reference = (
+        run_reference("forward_state.py", loop, env=env) if is_unchanged_script else run_job(tmp_path, loop, env)[1]
+    )
     assert read_last_steps(log) == read_last_steps(reference)
     assert find_condition(job, "RecoveryExact")["status"] == "True"

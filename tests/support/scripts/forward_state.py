@@ -12,6 +12,7 @@ import torch
 from torch import nn
 
 STEPS = 12
+HAS_GPU = bool(os.environ.get("CUDA_VISIBLE_DEVICES"))
 
 
 class Net(nn.Module):
@@ -42,6 +43,7 @@ class Net(nn.Module):
         return {name: int(value) for name, value in kinds.items()}
 
     def forward(self, x, labels):
+        assert x.is_cpu != HAS_GPU
         self.small += 1
         self.codebook += 1
         self.teacher.data.add_(1)
@@ -89,8 +91,8 @@ def run_trainer(net, rows, out):
         max_steps=STEPS,
         per_device_train_batch_size=4,
         learning_rate=0.01,
-        use_cpu=True,
-        ddp_backend="gloo",
+        use_cpu=not HAS_GPU,
+        ddp_backend="nccl" if HAS_GPU else "gloo",
         save_strategy="no",
         disable_tqdm=True,
     )
@@ -113,7 +115,7 @@ def run_lightning(net, rows, out):
 
     lightning.Trainer(
         max_steps=STEPS,
-        accelerator="cpu",
+        accelerator="auto",
         strategy="ddp",
         devices=2,
         logger=False,
@@ -126,7 +128,8 @@ def run_lightning(net, rows, out):
 def run_context(net, rows, out):
     from disttrain_runtime import TrainingContext
 
-    optimizer = torch.optim.AdamW(net.layer.parameters(), 0.01)
+    device = torch.device(int(os.environ["LOCAL_RANK"]) if HAS_GPU else "cpu")
+    optimizer = torch.optim.AdamW(net.to(device).layer.parameters(), 0.01)
 
     def train(ctx):
         ddp = ctx.ddp(net)
@@ -134,7 +137,7 @@ def run_context(net, rows, out):
             for batch in ctx.batches(torch.utils.data.DataLoader(rows[ctx.rank : 8 * STEPS : 2], batch_size=4)):
                 with ctx.step():
                     optimizer.zero_grad()
-                    ddp(**batch)["loss"].backward()
+                    ddp(batch["x"].to(device), batch["labels"].to(device))["loss"].backward()
                     optimizer.step()
 
     TrainingContext(state={"model": net, "optimizer": optimizer}).run(train)

@@ -89,6 +89,14 @@ def synchronize(device=None):
     _wait_for_device()
 
 
+def mem_get_info(device=None):
+    return int(os.environ.get("SIMGPU_FREE_BYTES", 2**36)), 2**36
+
+
+def _register_host_memory(*_):
+    return 2 if "SIMGPU_NO_PINNING" in os.environ else 0
+
+
 def manual_seed(seed):
     _generator.manual_seed(seed)
 
@@ -141,7 +149,7 @@ is_bf16_supported = _constant(True)
 get_device_name = _constant(NAME)
 get_device_capability = _constant((7, 0))
 get_amp_supported_dtype = _constant([torch.float16, torch.bfloat16])
-cudart = _constant(SimpleNamespace(cudaHostRegister=_constant(0), cudaHostUnregister=_constant(0)))
+cudart = _constant(SimpleNamespace(cudaHostRegister=_register_host_memory, cudaHostUnregister=_constant(0)))
 
 torch.utils.rename_privateuse1_backend(NAME)
 ctypes.CDLL(os.environ["SIMGPU_HOME"] + "/device.so").simgpu_start(device_count(), _wait_for_device)

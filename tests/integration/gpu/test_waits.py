@@ -1,0 +1,18 @@
+"""A step waits for the GPU only once more than under torchrun."""
+
+from __future__ import annotations
+
+import statistics
+
+import pytest
+
+from benchmarks.scripts.device_waits import LOOPS, count_added_waits
+from tests.support.gpu.jobs import simulator_only
+
+pytestmark = [pytest.mark.torch, pytest.mark.more, simulator_only]
+
+
+@pytest.mark.parametrize("loop", LOOPS)
+def test_ordinary_step_adds_one_wait(tmp_path, loop):
+    for waits in count_added_waits(loop, 30, tmp_path):
+        assert statistics.median(waits) == 1, waits

@@ -1,0 +1,73 @@
+"""Checks that need one process with a GPU. The argument names one of them."""
+
+import os
+import sys
+
+import pytest
+import torch
+import xxhash
+
+from disttrain_runtime import TrainingContext
+from disttrain_runtime.checkpoint.buffers import SnapshotBuffers
+from disttrain_runtime.errors import UsageError
+from disttrain_runtime.recovery.consistency import digest_tensors
+from disttrain_runtime.recovery.data.digests import BatchDigests
+from disttrain_runtime.recovery.rank_state import to_bytes
+from disttrain_runtime.recovery.snapshot.watchers import compute_checksum_as_on, compute_checksums
+from disttrain_runtime.serialization.digests import digest_tensor, split_into_chunks
+from disttrain_runtime.serialization.host_copy import HostCopy
+from disttrain_runtime.task.data import load_items
+
+DEVICE = torch.device(0)
+
+
+def check_checksums():
+    dtypes = (torch.bool, torch.bfloat16, torch.float8_e4m3fn, torch.complex64, torch.int64)
+    tensors = [(torch.rand(5001) * 9).to(dtype) for dtype in dtypes]
+    tensors += [torch.rand(()), torch.rand(2, 2100, 2100).transpose(1, 2)]
+    on_device = [tensor.to(DEVICE) for tensor in tensors]
+    assert len(split_into_chunks(tensors[-1])) == 4
+    assert digest_tensors(on_device) == digest_tensors(tensors)
+    assert BatchDigests(on_device).read() == BatchDigests([tensor.contiguous() for tensor in tensors]).read() != {}
+    for tensor, remote, copy in zip(tensors, on_device, HostCopy(on_device).read(), strict=True):
+        assert digest_tensor(remote) == digest_tensor(copy) == xxhash.xxh3_64_hexdigest(to_bytes(tensor))
+        assert compute_checksums([[remote]]) == [compute_checksum_as_on(DEVICE, [tensor.contiguous()])]
+        assert compute_checksums([[tensor]]) == [compute_checksum_as_on(tensor.device, [remote])]
+
+
+def check_late_change():
+    model = torch.nn.Linear(2, 1).to(DEVICE)
+    optimizer = torch.optim.SGD(model.parameters())
+    scaler = torch.GradScaler(DEVICE.type)
+
+    def train(ctx):
+        for step in range(ctx.completed_steps, 8):
+            with ctx.step():
+                optimizer.zero_grad()
+                scaler.scale(model(torch.ones(2, device=DEVICE)).sum()).backward()
+                scaler.step(optimizer)
+                scaler.update()
+            if step == 4:
+                scaler.update(2.0)
+
+    context = TrainingContext({"model": model, "optimizer": optimizer, "scaler": scaler})
+    with pytest.raises(UsageError, match=r"state\['scaler'\] changed outside"):
+        context.run(train)
+    assert context.engine.step == 5
+
+
+def check_unpinned():
+    os.environ["SIMGPU_NO_PINNING"] = "1"
+    values = torch.arange(4.0)
+    with pytest.raises(RuntimeError, match="out of memory"):
+        values.pin_memory()
+    assert torch.equal(HostCopy([values.to(DEVICE)]).read()[0], values)
+    assert [item.item() for item in load_items(values, [3, 1], 1, DEVICE)] == [3, 1]
+    buffers = SnapshotBuffers()
+    snapshot = buffers.capture({"model": {"weight": values.to(DEVICE)}}).finish()
+    assert [bytes(file.body.map) for file in snapshot.files.values() if file.body] == [to_bytes(values)]
+    buffers.release()
+
+
+if __name__ == "__main__":
+    globals()[f"check_{sys.argv[1]}"]()
