@@ -6,9 +6,11 @@ wait and read after it. A function named `start_...` makes such a request, and r
 
 from __future__ import annotations
 
+import os
 from collections import Counter
 from collections.abc import Sequence
 from typing import Any
+from weakref import WeakSet
 
 import torch
 from torch import Tensor
@@ -16,6 +18,10 @@ from torch import Tensor
 from disttrain_runtime.serialization.digests import flatten_to_bytes
 
 _num_waits: Counter[Any] = Counter()
+_pinned: WeakSet[HostCopy] = WeakSet()
+_inherited: list[HostCopy] = []
+# Freeing pinned memory calls CUDA, which would end a forked data loader worker when it collects garbage.
+os.register_at_fork(after_in_child=lambda: _inherited.extend(_pinned))
 
 
 def wait_for_stream(stream: Any) -> None:
@@ -47,6 +53,7 @@ class HostCopy:
             if joined.is_cuda:
                 stream = torch.cuda.current_stream(device)
                 self._streams[stream] = _num_waits[stream]
+                _pinned.add(self)
 
     @property
     def is_complete(self) -> bool:
