@@ -151,7 +151,8 @@ class ResultGuard:
     def _check_value(self, value: Any) -> Any:
         if self.abort_reason and _is_main_thread():
             is_unwinding = isinstance(sys.exc_info()[1], PeerGoneError)  # Cleanup code must be able to finish.
-            if not is_unwinding and self.has_unconfirmed():
+            is_known = self._is_pending or self._confirmed_count is not None  # A guess could interrupt an update.
+            if not is_unwinding and is_known and self.has_unconfirmed():
                 raise PeerGoneError(self.abort_reason)
         return value
 
