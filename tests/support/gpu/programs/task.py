@@ -35,6 +35,7 @@ def build(dropout: float = 0.1, print_weights: bool = True) -> Task:
             time.sleep(0.5)
         inject("start", event.step, model)
         inject("forward", event.step, model)
+        inject("validation", event.step, model)
 
     def on_end(event):
         print_evaluation(event.step, event.metrics["evalLoss"])
