@@ -143,9 +143,12 @@ class Group:
         """
         for tensor in tensors:
             flat = tensor.detach().contiguous()
+            if flat.is_cuda and self.rank != src_rank:
+                flat = torch.empty_like(flat)  # An aborted broadcast must not overwrite the tensor.
             if flat.numel():
                 dist.broadcast(flat.view(-1).view(torch.uint8), src=src_rank, group=self.collectives)
             if flat.data_ptr() != tensor.data_ptr():
+                self.confirm_collectives()
                 tensor.detach().copy_(flat)
         self.wait_for_device()
 

@@ -31,7 +31,7 @@ from disttrain_runtime.distributed.abort import GroupSockets
 from disttrain_runtime.distributed.group import MONITOR_SECONDS, Group, abort_group, leave_group
 from disttrain_runtime.distributed.rendezvous import form_group
 from disttrain_runtime.distributed.results import PEER_LOST, RESULTS, find_backend_error
-from disttrain_runtime.errors import PeerGoneError, RecoveryError, TaskError, classify_failure
+from disttrain_runtime.errors import PeerGoneError, RecoveryError, TaskError, classify_failure, is_peer_failure
 from disttrain_runtime.rank.checks import RecoveryChecks
 from disttrain_runtime.rank.control import ControlChannel, is_control_socket
 from disttrain_runtime.rank.heartbeat import Heartbeat
@@ -86,6 +86,7 @@ class RankRuntime:
         self._last_position = heartbeat.at
         self._world: Callable[[], object] = lambda: None
         self._is_monitoring = False
+        self._nccl_error = ""
         self._control: ControlChannel | None = None
         fd = config.report_fd
         if fd is not None and config.run.in_process_recovery and is_control_socket(fd):
@@ -142,6 +143,7 @@ class RankRuntime:
         """
         self._is_finished = False
         self._has_left_group = False
+        self._nccl_error = ""
         if self.can_reconfigure:
             configure_nccl_for_recovery()
         self.heartbeat.begin()
@@ -185,6 +187,8 @@ class RankRuntime:
 
     def report_group_aborted(self, error: BaseException, step: int | None, last_sync_step: int | None) -> None:
         """Tell the agent that the group has failed and that this rank waits for the next one."""
+        if self._nccl_error and is_peer_failure(error):  # gloo may have been the first to notice the abort.
+            error = PeerGoneError(self._nccl_error)
         failure = self._build_failure(error, step)
         self.reporter.report_group_aborted(self.config.identity.incarnation, failure, last_sync_step)
 
@@ -293,6 +297,7 @@ class RankRuntime:
                 self._abort(PEER_LOST)
             elif error and RESULTS.is_active:
                 if is_waiting or not self.sockets.has_lost_peer():  # A peer may have exited because it is done.
+                    self._nccl_error = error
                     self._abort(error)
             elif error and not self.stop_requested:
                 self._exit(PeerGoneError(error))  # As torch would, because nothing protects the results here.
