@@ -8,6 +8,7 @@ import hashlib
 import marshal
 import os
 import re
+import sys
 import threading
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
@@ -47,6 +48,7 @@ def exec_module(loader, module):
     """Run a module, and register the device as soon as torch has been imported."""
     _exec_module(loader, module)
     if module.__name__ == "torch":
+        sys.path.append(str(Path(__file__).parent))  # multiprocessing replaces the path of a spawned process.
         __import__("simgpu")
 
 

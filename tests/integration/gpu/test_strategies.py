@@ -1,0 +1,75 @@
+"""Every strategy trains a Task on two GPUs, and resumes it from its middle checkpoint."""
+
+from __future__ import annotations
+
+import math
+import shutil
+from pathlib import Path
+
+import pytest
+
+from disttrain_contract.env import CheckpointConfig, RunConfig
+from disttrain_contract.strategy import strategy_from_json
+from support.harness.gloo_ranks import Ranks
+from tests.support.gpu.jobs import DEVICE_TYPE, parse_evaluations
+
+pytestmark = [pytest.mark.torch, pytest.mark.more]
+
+CLIP = {"max_grad_norm": 1.0}
+NOISE = {"noise_multiplier": 0.5, **CLIP}
+PLANS = {"fsdp": {"shard": "full"}, "tensor": {"tensor": 2}, "pipeline": {"stages": 2}}
+METHODS = {
+    "parameterServer": {"synchronization": {"method": "parameterServer"}},
+    **{
+        method: {"synchronization": {"method": method, "every_steps": 2}}
+        for method in ("modelAveraging", "diLoCo", "asyncRing", "roundRobin", "gossip")
+    },
+}
+STRATEGIES = {
+    "allReduce": CLIP,
+    "bf16": {"precision": "bf16"},
+    "fp16": {"precision": "fp16"},
+    **METHODS,
+    **{name: {"parallelism": plan, **CLIP} for name, plan in PLANS.items()},
+    **{f"{name}-fp16": {"parallelism": plan, "precision": "fp16"} for name, plan in PLANS.items()},
+    **{f"compress-{method}": {"compression": {"method": method}} for method in ("bf16", "powerSGD", "topK", "sign")},
+    **{f"{name}-topK": method | {"compression": {"method": "topK"}} for name, method in METHODS.items()},
+    "parameterServer-clip": METHODS["parameterServer"] | CLIP,
+    "parameterServer-stale": {"synchronization": {"method": "parameterServer", "max_staleness": 1}},
+    "private-sample": {"privacy": NOISE},
+    "private-worker": METHODS["modelAveraging"] | {"privacy": NOISE | {"unit": "worker"}},
+}
+TIMING_DEPENDENT = ("asyncRing", "roundRobin", "gossip", "parameterServer-stale")
+
+
+def train(folder: Path, name: str, device: str, first_step: int = 0) -> float:
+    """Train until step 8, and return the evaluation loss."""
+    config = RunConfig(
+        entrypoint="support.gpu.programs.task:build",
+        args=("--dropout=0", "--print_weights=false"),
+        strategy=strategy_from_json(STRATEGIES[name]),
+        checkpoint=CheckpointConfig(every_steps=4, asynchronous=False),
+    )
+    env = {"CUDA_VISIBLE_DEVICES": ""} if device == "cpu" else {}
+    logs = folder / f"logs-{device}-{first_step}"
+    with Ranks(logs, config, 2, job_dir=folder / device, incarnation=2 if first_step else 1, env=env) as ranks:
+        assert ranks.wait_for_exit() == [0, 0], ranks.output(0) + ranks.output(1)
+    assert ranks.reports.restores[0].step == first_step
+    assert first_step or f" on {device}" in ranks.output()
+    (evaluation,) = parse_evaluations(ranks.output())
+    return float(evaluation.split()[-1])
+
+
+@pytest.mark.parametrize("name", STRATEGIES)
+def test_strategy_trains_and_resumes(call_on_gpus, tmp_path, name):
+    loss = call_on_gpus(train, tmp_path, name, DEVICE_TYPE)
+    shutil.rmtree(tmp_path / DEVICE_TYPE / "checkpoints/step-00000008")
+    resumed = call_on_gpus(train, tmp_path, name, DEVICE_TYPE, 4)
+
+    if name.startswith("private"):  # The noise is secret and differs between jobs.
+        assert math.isfinite(loss + resumed)
+    elif name.startswith(TIMING_DEPENDENT):
+        assert [loss, resumed] == pytest.approx([train(tmp_path, name, "cpu")] * 2, rel=0.1)
+    else:
+        assert resumed == loss
+        assert loss == pytest.approx(train(tmp_path, name, "cpu"), rel=1e-2 if "16" in name else 1e-4)
