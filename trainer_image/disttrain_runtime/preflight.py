@@ -42,7 +42,8 @@ def check_product(device: torch.device) -> float:
     vector = torch.randint(1, 1024, (size,), dtype=torch.float64)
     is_right = torch.equal(first.cpu().double() @ vector, left.double() @ (right.double() @ vector))
     times: list[float] = []
-    while is_right and _needs_repetition(times):
+    began = time.perf_counter()
+    while is_right and _needs_repetition(times, began):
         start = _read_clock(device)
         product = torch.mm(*operands)
         times.append(_read_clock(device) - start)
@@ -57,6 +58,8 @@ def check_all_reduce(device: torch.device, elements: int) -> float:
     pattern = (torch.arange(elements, dtype=torch.float32) % 251).to(device)
     expected = pattern * sum(range(1, dist.get_world_size() + 1))
     times: list[float] = []
+    dist.all_reduce(pattern.clone())  # The first one opens the connections.
+    began = _read_clock(device)
     repeats = torch.ones(1)
     while repeats.item():
         values = pattern * (dist.get_rank() + 1)
@@ -65,15 +68,15 @@ def check_all_reduce(device: torch.device, elements: int) -> float:
         times.append(_read_clock(device) - start)
         if not torch.equal(values, expected):
             raise HardwareError("an all-reduce had a wrong result")
-        repeats.fill_(_needs_repetition(times[1:]))  # The first one opens the connections.
+        repeats.fill_(_needs_repetition(times, began))
         dist.all_reduce(repeats)
     with suppress(RuntimeError):  # No process exits while another still needs it for the loop.
         dist.all_reduce(repeats)
     return min(times)
 
 
-def _needs_repetition(times: list[float]) -> bool:
-    return len(times) < MIN_REPETITIONS or sum(times) < MIN_SECONDS
+def _needs_repetition(times: list[float], began: float) -> bool:
+    return len(times) < MIN_REPETITIONS or time.perf_counter() - began < MIN_SECONDS
 
 
 def _read_clock(device: torch.device) -> float:

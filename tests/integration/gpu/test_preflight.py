@@ -70,7 +70,11 @@ def test_slow_link_is_replaced(tmp_path, network):
 @pytest.mark.more
 @pytest.mark.parametrize(
     ("program", "fault", "finding"),
-    [("own_loop", "hang", "the device check failed in 2 rounds: no result"), ("hf_trainer", "wrong", "GPU 0")],
+    [
+        ("own_loop", "hang", "the device check failed in 2 rounds: no result"),
+        ("hf_trainer", "wrong", "GPU 0"),
+        ("task", "wrong", "GPU 0"),
+    ],
 )
 def test_survivor_keeps_state_during_checks(gpus, tmp_path, program, fault, finding):
     env = with_node_faults(build_gpu_environment(), tmp_path, f"none {fault} none")
