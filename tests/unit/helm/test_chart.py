@@ -135,6 +135,10 @@ def test_operator_environment(render: Render) -> None:
         "DISTTRAIN_TLS_DIR": "/etc/disttrain/tls",
         "DISTTRAIN_WATCH_NAMESPACES": "",
         "DISTTRAIN_TRUSTED_NODES": "",
+        "DISTTRAIN_UNHEALTHY_CONDITIONS": "KernelDeadlock,ReadonlyFilesystem,AcceleratedHardwareReady=False,GPUMissing,"
+        "NVLinkStatusInactive,IBLinkFlapping,NebiusGPUError",
+        "DISTTRAIN_UNHEALTHY_TAINTS": "disttrain.dev/unhealthy,"
+        "sagemaker.amazonaws.com/node-health-status=Unschedulable",
         "DISTTRAIN_ALLOW_DRILLS": "false",
         "DISTTRAIN_POD_PERMISSIONS": "{}",
         "DISTTRAIN_JOB_INGRESS": "[]",

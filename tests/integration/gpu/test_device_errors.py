@@ -1,0 +1,32 @@
+"""An NCCL error replaces its rank and an ECC error its pod, in one recovery each and without losing a step."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.cases import more
+from tests.support.gpu.jobs import parse_results
+
+pytestmark = pytest.mark.torch
+
+
+@pytest.mark.parametrize("program", ["own_loop", *more("task", "hf_trainer", "lightning_fit")])
+def test_broken_rank_is_replaced(gpus, program):
+    run = gpus.run(program, "nccl-error:0:3 ecc:1:8")
+    status = run.wait(1)["status"]
+    recoveries = [*status["recovery"]["history"], status["recovery"]["last"]]
+    assert [(r["class"], r["rank"], r["source"], r["lostSteps"]) for r in recoveries] == [
+        ("DeviceError", 0, "survivor", 0),
+        ("Hardware", 1, "survivor", 0),
+    ]
+    assert (status["incarnation"], status["attempts"]) == (3, 1)
+    assert parse_results(run.log) == parse_results(gpus.run_undisturbed(program))
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("program", ["own_loop", "task", "hf_trainer"])
+def test_nccl_error_on_all_ranks_loses_no_step(gpus, program):
+    run = gpus.run(program, "nccl-error:0:7 nccl-error:1:7")
+    recovery = run.wait(1)["status"]["recovery"]
+    assert (recovery["count"], recovery["last"]["restoredStep"]) == (1, 7)
+    assert parse_results(run.log) == parse_results(gpus.run_undisturbed(program))
