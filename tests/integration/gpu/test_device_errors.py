@@ -26,7 +26,14 @@ def test_broken_rank_is_replaced(gpus, program):
 @pytest.mark.more
 @pytest.mark.parametrize("program", ["own_loop", "task", "hf_trainer"])
 def test_nccl_error_on_all_ranks_loses_no_step(gpus, program):
-    run = gpus.run(program, "nccl-error:0:7 nccl-error:1:7")
+    run = gpus.run(program, "in-loss nccl-error:0:7 nccl-error:1:7")
     recovery = run.wait(1)["status"]["recovery"]
     assert (recovery["count"], recovery["last"]["restoredStep"]) == (1, 7)
     assert parse_results(run.log) == parse_results(gpus.run_undisturbed(program))
+
+
+@pytest.mark.more
+def test_task_starts_over_exactly_if_all_updates_are_interrupted(gpus):
+    run = gpus.run("task", "nccl-error:0:7 nccl-error:1:7")
+    assert "replicas differ" not in run.log
+    assert parse_results(run.log) == parse_results(gpus.run_undisturbed("task"))

@@ -17,6 +17,7 @@ from typing_extensions import override
 from disttrain_runtime.checkpoint.lazy import read_tensors
 from disttrain_runtime.checkpoint.manifest import Fingerprint, Sampling
 from disttrain_runtime.distributed.group import Group
+from disttrain_runtime.errors import RecoveryError
 from disttrain_runtime.recovery.buddy import ShardedState
 from disttrain_runtime.recovery.rng import RNG_SCHEME, RngStream, reseed
 from disttrain_runtime.recovery.snapshot.tracker import StateRoots
@@ -41,6 +42,7 @@ class StrategyState(TrainingState):
         is_elastic: bool = False,
         static_files: Mapping[str, bytes] | None = None,
     ) -> None:
+        self._has_lost_state = False
         self._strategy, self._order, self._is_elastic = strategy, order, is_elastic
         self._seed, self._rng_rank = order.seed, 0
         self.load_check = strategy.load_check
@@ -156,7 +158,9 @@ class StrategyState(TrainingState):
         if self.module_snapshot is not None:
             with torch.no_grad():
                 self._strategy.plan.restore_buffers()  # It has a copy even of those that change for the first time.
-            return not self.module_snapshot.find_lost()
+            is_lost = bool(self.module_snapshot.find_lost())
+            self._has_lost_state |= is_lost
+            return not is_lost
         return not self._strategy.is_update_interrupted
 
     @override
@@ -204,4 +208,6 @@ class StrategyState(TrainingState):
 
     @override
     def broadcast_initial_state(self) -> None:
+        if self._has_lost_state:  # Its weights and optimizer have trained, so they must not pass for step 0.
+            raise RecoveryError("no rank has usable state and there is no checkpoint, so the processes restart")
         self._strategy.broadcast_initial_state()

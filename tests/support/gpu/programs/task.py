@@ -1,5 +1,6 @@
 """A Task that every strategy can train. With the option `paced`, its steps are slow until the file `fast` exists."""
 
+import os
 import time
 from functools import partial
 
@@ -34,8 +35,16 @@ def build(dropout: float = 0.1, print_weights: bool = True) -> Task:
             print(f"training with {torch.distributed.get_world_size()} ranks", flush=True)
             time.sleep(0.5)
         inject("start", event.step, model)
-        inject("forward", event.step, model)
+        if "in-loss" in CASES:
+            os.environ["TEST_STEP"] = str(event.step)
+        else:
+            inject("forward", event.step, model)
         inject("validation", event.step, model)
+
+    def compute_loss(outputs, targets):
+        if "TEST_STEP" in os.environ:  # Unlike `on_step`, this comes before the update and can be rolled back.
+            inject("forward", int(os.environ["TEST_STEP"]), model)
+        return nn.functional.cross_entropy(outputs, targets)
 
     def on_end(event):
         print_evaluation(event.step, event.metrics["evalLoss"])
@@ -48,7 +57,7 @@ def build(dropout: float = 0.1, print_weights: bool = True) -> Task:
         eval_data=data,
         batch_size=16,
         steps=get_steps(8),
-        loss=nn.functional.cross_entropy,
+        loss=compute_loss if "in-loss" in CASES else nn.functional.cross_entropy,
         optimizer=partial(torch.optim.AdamW, lr=0.003),
         tensor_plan={"*.up_proj": "colwise", "*.down_proj": "rowwise"},
         on_step=on_step,
