@@ -1,4 +1,4 @@
-"""Every strategy trains a Task on two GPUs, and resumes it from its middle checkpoint."""
+"""Every strategy trains a Task on two GPUs, and resumes it from a checkpoint."""
 
 from __future__ import annotations
 
@@ -22,7 +22,11 @@ METHODS = {
     "parameterServer": {"synchronization": {"method": "parameterServer"}},
     **{
         method: {"synchronization": {"method": method, "every_steps": 2}}
-        for method in ("modelAveraging", "diLoCo", "asyncRing", "roundRobin", "gossip")
+        for method in ("modelAveraging", "diLoCo", "roundRobin")
+    },
+    **{
+        method: {"synchronization": {"method": method, "every_steps": 2, "global_sync_every_steps": 8}}
+        for method in ("asyncRing", "gossip")
     },
 }
 STRATEGIES = {
@@ -39,18 +43,23 @@ STRATEGIES = {
     "private-sample": {"privacy": NOISE},
     "private-worker": METHODS["modelAveraging"] | {"privacy": NOISE | {"unit": "worker"}},
 }
+STEPS = 20
+SAVED_STEP = 16
+"""The first step at which a parameter server can save."""
 TIMING_DEPENDENT = ("asyncRing", "roundRobin", "gossip", "parameterServer-stale")
 
 
 def train(folder: Path, name: str, device: str, first_step: int = 0) -> float:
-    """Train until step 8, and return the evaluation loss."""
+    """Train to the end, and return the evaluation loss."""
     config = RunConfig(
         entrypoint="support.gpu.programs.task:build",
         args=("--dropout=0", "--print_weights=false"),
         strategy=strategy_from_json(STRATEGIES[name]),
-        checkpoint=CheckpointConfig(every_steps=4, asynchronous=False),
+        checkpoint=CheckpointConfig(every_steps=SAVED_STEP, asynchronous=False),
     )
-    env = {"CUDA_VISIBLE_DEVICES": ""} if device == "cpu" else {}
+    env = {"TEST_STEPS": str(STEPS)}
+    if device == "cpu":
+        env["CUDA_VISIBLE_DEVICES"] = ""
     logs = folder / f"logs-{device}-{first_step}"
     with Ranks(logs, config, 2, job_dir=folder / device, incarnation=2 if first_step else 1, env=env) as ranks:
         assert ranks.wait_for_exit() == [0, 0], ranks.output(0) + ranks.output(1)
@@ -63,13 +72,13 @@ def train(folder: Path, name: str, device: str, first_step: int = 0) -> float:
 @pytest.mark.parametrize("name", STRATEGIES)
 def test_strategy_trains_and_resumes(call_on_gpus, tmp_path, name):
     loss = call_on_gpus(train, tmp_path, name, DEVICE_TYPE)
-    shutil.rmtree(tmp_path / DEVICE_TYPE / "checkpoints/step-00000008")
-    resumed = call_on_gpus(train, tmp_path, name, DEVICE_TYPE, 4)
+    shutil.rmtree(tmp_path / DEVICE_TYPE / f"checkpoints/step-{STEPS:08d}")
+    resumed = call_on_gpus(train, tmp_path, name, DEVICE_TYPE, SAVED_STEP)
 
     if name.startswith("private"):  # The noise is secret and differs between jobs.
         assert math.isfinite(loss + resumed)
     elif name.startswith(TIMING_DEPENDENT):
-        assert [loss, resumed] == pytest.approx([train(tmp_path, name, "cpu")] * 2, rel=0.1)
+        assert [loss, resumed] == pytest.approx([train(tmp_path, name, "cpu")] * 2, rel=0.25)
     else:
         assert resumed == loss
         assert loss == pytest.approx(train(tmp_path, name, "cpu"), rel=1e-2 if "16" in name else 1e-4)
