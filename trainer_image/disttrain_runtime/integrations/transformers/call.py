@@ -71,7 +71,7 @@ def _select_metrics(logs: Mapping[str, Any]) -> dict[str, float]:
     }
 
 
-def _gather_logged_loss(original: Method, *args: Any, **kwargs: Any) -> Any:
+def _gather_logged_value(original: Method, *args: Any, **kwargs: Any) -> Any:
     with RESULTS.defer():  # The trainer reads the result at once, and may do so in every step.
         return original(*args, **kwargs)
 
@@ -125,7 +125,8 @@ class TrainerCall:
             (handler, "on_pre_optimizer_step", self._before_update),
             (handler, "on_step_end", self._on_step_end),
             (handler, "on_epoch_end", self._on_epoch_end),
-            (sys.modules["transformers.trainer"], "nested_gather", _gather_logged_loss),
+            (sys.modules["transformers.trainer"], "nested_gather", _gather_logged_value),
+            (trainer, "store_flos", _gather_logged_value),
             (handler, "on_log", self._on_log),
             (trainer, "_save_checkpoint", self._save_for_script),
             (trainer, "_load_from_checkpoint", self._load_weights),

@@ -8,6 +8,7 @@
 SIMGPU_CONNECT_SECONDS and SIMGPU_ABORT_SECONDS make connecting and aborting slow.
 """
 
+import atexit
 import os
 import queue
 import random
@@ -181,6 +182,7 @@ class StrictBackend(c10d.Backend):
     def shutdown(self):
         self._queue.put(None)
         self._thread.join(0 if self.aborted else 5)
+        atexit.register(self._thread.join, 1)  # A thread that is inside torch when Python exits crashes the process.
 
     def get_error(self):
         return c10d.ErrorType.COMM_ERROR if self._has_failed else c10d.ErrorType.SUCCESS
