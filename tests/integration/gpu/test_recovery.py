@@ -46,7 +46,7 @@ def test_two_ranks_per_pod_recover_exactly(gpus, program):
 @pytest.mark.more
 def test_shrinking_and_growing_keeps_result(gpus):
     options = {"args": ["--dropout=0"], "env": {"TEST_STEPS": "200"}}
-    with gpus.start("task", "paced", workers=3, elastic={"minWorkers": 2}, **options) as run:
+    with gpus.start("task", "paced", workers=3, elastic={"minWorkers": 2, "maxWorkers": 3}, **options) as run:
         run.wait_for_step(2)
         run.wait_for_log("with 3 ranks")
         run.kill_worker(1)
