@@ -93,12 +93,12 @@ def plan_faults(default_step, default_steps=None):
                 print(f"fault: {case}", flush=True)
                 action(model, *case.split(":")[3:])
         if place == "forward":
-            raise_lasting_error()
+            raise_persistent_error()
 
     return inject
 
 
-def raise_lasting_error():
+def raise_persistent_error():
     if (JOB / f"broken-pod-{os.getppid()}").exists():
         raise torch.AcceleratorError("CUDA error: uncorrectable ECC error encountered")
     if (JOB / f"broken-process-{os.getpid()}").exists():
