@@ -23,6 +23,7 @@ from disttrain_contract.checkpoint_files import read_header
 from disttrain_runtime.checkpoint.manifest import FileEntry, RejectedError, UnreadableError
 from disttrain_runtime.checkpoint.volume import CheckpointReader
 from disttrain_runtime.errors import StorageError
+from disttrain_runtime.serialization.structure import FROM_GPU
 from disttrain_runtime.serialization.tensor_file import DTYPES_BY_NAME
 from disttrain_runtime.system.buffers import view_bytes
 from disttrain_runtime.system.wording import name_storage
@@ -96,7 +97,7 @@ class StoredRegion:
     sizes: tuple[int, ...]
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@dataclass(frozen=True, eq=False)
 class LazyTensor:
     """A tensor of a checkpoint whose values have not been read. Its regions tile its shape."""
 
@@ -114,7 +115,10 @@ class LazyTensor:
 
     def read(self) -> Tensor:
         """Read the whole tensor."""
-        return self[()]
+        tensor = self[()]
+        if self in FROM_GPU:
+            FROM_GPU[tensor] = True
+        return tensor
 
     def __getitem__(self, index: tuple[slice, ...]) -> Tensor:
         """Read a region into new CPU memory. The slices have no step, and missing ones select a whole dimension."""

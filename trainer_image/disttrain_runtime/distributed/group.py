@@ -11,7 +11,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 import torch
 import torch.distributed as dist
@@ -21,6 +21,7 @@ from typing_extensions import override
 from disttrain_runtime.distributed.abort import GroupSockets
 from disttrain_runtime.distributed.authentication import authenticate_peers
 from disttrain_runtime.distributed.results import RESULTS
+from disttrain_runtime.errors import PeerGoneError
 from disttrain_runtime.system.buffers import view_bytes
 from disttrain_runtime.system.gloo_threads import batch_scheduled_threads
 
@@ -103,19 +104,51 @@ class Group:
 
     def send(self, tensor: Tensor, to: int) -> None:
         """Send a CPU tensor to the rank `to`."""
-        dist.send(tensor, dst=to, group=self.channel)
+        self.wait_for_send(require_work(dist.isend(tensor, dst=to, group=self.channel)))
 
     def receive(self, tensor: Tensor, src_rank: int) -> None:
         """Receive into a CPU tensor."""
         dist.recv(tensor, src=src_rank, group=self.channel)
 
     def start_send(self, tensor: Tensor, to: int) -> dist.Work:
-        """Start sending a CPU tensor, which must not change until the work completes."""
-        return require_work(dist.isend(tensor, dst=to, group=self.channel))
+        """Start sending a tensor, which must not change until the work completes."""
+        return require_work(dist.isend(tensor, dst=to, group=self.channel if tensor.is_cpu else None))
+
+    def wait_for_send(self, work: dist.Work) -> None:
+        """Wait for a send of a CPU tensor.
+
+        gloo can lose a send whose receiver has died, and nothing ends the wait for it (docs/design/0018). So a thread
+        waits, which is left behind in that case.
+
+        Raises:
+            PeerGoneError: The group was aborted.
+        """
+        world = dist.group.WORLD
+        errors: list[Exception] = []
+
+        def wait() -> None:
+            try:
+                work.wait()
+            except Exception as error:
+                errors.append(error)
+
+        thread = threading.Thread(target=wait, name="gloo-send", daemon=True)
+        thread.start()
+        while thread.is_alive():
+            thread.join(MONITOR_SECONDS)
+            if thread.is_alive() and world in _aborted_worlds:
+                raise PeerGoneError("the process group was aborted during a send")
+        if errors:
+            raise errors.pop()
+
+    def find_transport_device(self) -> torch.device:
+        """Return the device between whose memory the training backend sends."""
+        has_nccl = self.device.type == "cuda" and "cuda:nccl" in dist.get_backend_config()
+        return self.device if has_nccl else torch.device("cpu")
 
     def start_receive(self, tensor: Tensor, src_rank: int) -> dist.Work:
-        """Start receiving into a CPU tensor."""
-        return require_work(dist.irecv(tensor, src=src_rank, group=self.channel))
+        """Start receiving into a tensor."""
+        return require_work(dist.irecv(tensor, src=src_rank, group=self.channel if tensor.is_cpu else None))
 
     def sum_floats(self, values: Sequence[float] | Tensor) -> list[float]:
         """Return the sum of each value over all ranks, in double precision. Collective."""
@@ -250,9 +283,12 @@ def abort_group(sockets: GroupSockets, reason: str = "") -> None:
     if torch.cuda.is_available() and dist.is_initialized():
         RESULTS.abort_reason = RESULTS.abort_reason or reason or "a collective on the GPU was aborted"
         _abort_cuda_backends()
+    if (world := dist.group.WORLD) is not None:
+        _aborted_worlds.add(world)
     sockets.abort()
 
 
+_aborted_worlds: WeakSet[dist.ProcessGroup] = WeakSet()
 MONITOR_SECONDS = 0.1
 """How often a rank with a GPU looks for an error of NCCL or a lost peer."""
 _aborts: WeakKeyDictionary[dist.ProcessGroup, threading.Thread] = WeakKeyDictionary()

@@ -24,11 +24,11 @@ from disttrain_runtime.checkpoint.state import RECORD_KEY
 from disttrain_runtime.distributed.group import Group, destroy_groups, leave_group
 from disttrain_runtime.distributed.state_transfer import (
     NO_STATE,
+    TransferPlan,
     plan_state_transfer,
-    recv_missing_state,
-    send_missing_state,
+    replicate_state,
 )
-from disttrain_runtime.errors import PeerGoneError, StateMismatchError, TrainingStopped
+from disttrain_runtime.errors import PeerGoneError, RecoveryError, StateMismatchError, TrainingStopped
 from disttrain_runtime.rank.checks import Check
 from disttrain_runtime.rank.progress import ProgressTracker
 from disttrain_runtime.rank.runtime import RankRuntime
@@ -97,6 +97,8 @@ class RecoveryEngine:
         self._step_start = 0.0
         self._keeps_group = False
         self.restart_mode = RecoveryMode.CHECKPOINT
+        self._is_overwritten = False
+        """Whether a transfer has ever written into the live tensors, which then no longer hold the initial state."""
         self._coordinator = Coordinator()
         self._verifier = RestoreVerifier(state, self.checks)
         self.checkpointer = Checkpointer(
@@ -218,30 +220,38 @@ class RecoveryEngine:
         self._signal_transfer()
         if self._buddies is not None:
             return self._restore_shards(self._buddies)
-        rows = self.group.all_gather_ints([self.last_sync_step, self._last_finalized_step])
-        plan = plan_state_transfer([sync_step for sync_step, _ in rows])
+        rows = self.group.all_gather_ints([self.last_sync_step, self._last_finalized_step, self._is_overwritten])
+        plan = plan_state_transfer([sync_step for sync_step, _, _ in rows], self.group.local_world_size)
         if plan is None:
-            return self._restore_checkpoint()
-        src_rank = plan.sources.get(self.group.rank)
-        if src_rank is None:
+            return self._restore_checkpoint(is_required=any(is_overwritten for _, _, is_overwritten in rows))
+        if self.group.rank in plan.sources:
+            self._receive_state(plan)
+        else:
             self._state.rollback()
             self._verify_load("this rank's snapshot", {})
             if self._state.module_snapshot is not None:
                 self._state.module_snapshot.report()
-            if destinations := [rank for rank, source in plan.sources.items() if source == self.group.rank]:
+            if self.group.rank in plan.sources.values():
                 state = {**self._state.state_dict(), RECORD_KEY: self._verifier.record_state()}
-                frozen = self._state.frozen_tensors()
-                send_missing_state(state, frozen, self.group, destinations, self._signal_transfer)
-        else:
-            frozen = self._state.frozen_tensors()
-            state = recv_missing_state(frozen, self.group, src_rank, self._signal_transfer)
-            record = state.pop(RECORD_KEY)
-            self._state.load_state_dict(state)
-            self._verify_load(f"the state of rank {src_rank}", record)
-            self._load_tracked_state(record, is_older=False)
-            self._last_finalized_step = NO_STATE
+                replicate_state(state, self._state.frozen_tensors(), plan, self.group, self._signal_transfer)
         self._resume_from_memory(plan.step, "survivor")
-        return max(finalized for rank, (_, finalized) in enumerate(rows) if rank not in plan.sources) >= self.step
+        return max(finalized for rank, (_, finalized, _) in enumerate(rows) if rank not in plan.sources) >= self.step
+
+    def _receive_state(self, plan: TransferPlan) -> None:
+        targets = {}
+        # Strategies without roots combine what they receive with this rank's own values.
+        if self._state.find_roots() is not None:
+            self.checkpointer.wait_for_copy()
+            self.last_sync_step = NO_STATE
+            self._is_overwritten = True
+            objects: Mapping[str, Any] = self._state.live_objects()
+            targets = {name: target.state_dict() for name, target in objects.items()}
+        self._last_finalized_step = NO_STATE
+        state = replicate_state(targets, self._state.frozen_tensors(), plan, self.group, self._signal_transfer)
+        record = state.pop(RECORD_KEY)
+        self._state.load_state_dict(state)
+        self._verify_load(f"the state of rank {plan.find_survivor(self.group.rank)}", record)
+        self._load_tracked_state(record, is_older=False)
 
     def _restore_shards(self, buddies: BuddyReplication) -> bool:
         restored = buddies.restore(self.last_sync_step, self.checkpointer.last_saved_step, self._signal_transfer)
@@ -254,12 +264,14 @@ class RecoveryEngine:
         self._resume_from_memory(step, source)
         return max(self.group.all_gather_int(self._last_finalized_step)) >= step
 
-    def _restore_checkpoint(self) -> bool:
+    def _restore_checkpoint(self, *, is_required: bool = False) -> bool:
         self._heartbeat.enter(Phase.STARTING)  # Reading a checkpoint may take very long.
         self._verifier.clear()
         try:
             step = self.checkpointer.restore(self._clock())
             if (record := self.checkpointer.loaded_record) is None:
+                if is_required:
+                    raise RecoveryError("no rank has usable state and there is no checkpoint, so the processes restart")
                 self._verifier.clear()  # Sharing the initial state is no recovery.
             else:  # All ranks fail together, because one that went on would save the same state again.
                 self._verifier.verify_checkpoint(record, self.group)

@@ -35,9 +35,11 @@ from disttrain_runtime.checkpoint.framework import CallIdentity, FrameworkCheckp
 from disttrain_runtime.distributed.group import Group, destroy_groups
 from disttrain_runtime.distributed.state_transfer import (
     NO_STATE,
+    TransferPlan,
     pack_state,
     plan_state_transfer,
     recv_state,
+    replicate_state,
     send_state,
     unpack_state,
 )
@@ -84,7 +86,7 @@ class Start:
         step: The number of completed steps.
         checkpoint: The starting point, or None if the state comes from memory.
         snapshot: What a survivor last passed to `end_step` or `set_snapshot`.
-        state: A survivor's `state_dict`, or None if this rank's own state is up to date.
+        is_behind: Whether this rank needs a survivor's state from `transfer_state`.
         local: What this rank, or the one that it replaces, passed to `before_update`.
         layout: The gradient buckets of the survivors.
     """
@@ -92,7 +94,7 @@ class Start:
     step: int
     checkpoint: StartingPoint | None = None
     snapshot: Mapping[str, Any] | None = None
-    state: dict[str, Any] | None = None
+    is_behind: bool = False
     local: bytes = b""
     layout: BucketLayout | None = None
 
@@ -102,9 +104,6 @@ class SessionClient(Protocol[T_co]):
 
     def train(self, start: Start) -> T_co:
         """Enter the framework's loop at `start`. This is called once in each process group."""
-
-    def state_dict(self) -> Mapping[str, Any]:
-        """Return the large state that is equal on all ranks, with the live tensors."""
 
     def parameters(self) -> Sequence[Tensor]:
         """Return the parameters that are equal on all ranks. A sharded model has none."""
@@ -193,6 +192,7 @@ class TrainingSession:
         self._keeps_snapshots = False
         self._snapshot_obstacle = ""
         self._is_first_group = True
+        self._plan: TransferPlan | None = None
         self._received: _SyncPoint | None = None
         self._loss: float | None = None
         self._stopping_rank = -1
@@ -425,13 +425,14 @@ class TrainingSession:
         rows = group.all_gather_ints([position, self._is_recoverable, self._identity.data])
         self.checkpoints.set_data_fingerprint(rows[0][2])
         self._runtime.handle_sigterm()
-        plan = plan_state_transfer([position for position, _, _ in rows])
+        plan = plan_state_transfer([position for position, _, _ in rows], group.local_world_size)
+        self._plan = plan
         if not all(is_recoverable for _, is_recoverable, _ in rows):
             if plan is not None:
                 raise RecoveryError("; ".join(self._notes) or "the replacement cannot recover in process")
             if self._is_recoverable:
                 self.limit("another rank does not support it")
-        start = self._transfer_state(plan.sources) if plan else self._find_checkpoint(named_checkpoint, read_step)
+        start = self._share_sync_point(plan) if plan else self._find_checkpoint(named_checkpoint, read_step)
         destroy_groups()
         self.checks.set_restored_step(start.step)
         self._start = start
@@ -457,8 +458,10 @@ class TrainingSession:
         self._connection.is_repeating_call = checkpoint.is_finished
         return Start(step=checkpoint.step, checkpoint=checkpoint)
 
-    def _transfer_state(self, sources: Mapping[int, int]) -> Start:
-        group, point, state = self.group, self._sync_point, None
+    def _share_sync_point(self, plan: TransferPlan) -> Start:
+        group = self.group
+        point = self._sync_point
+        sources = {rank: plan.find_survivor(rank) for rank in plan.sources}
         self._signal_transfer()
         if group.rank in sources:
             # Until the client has loaded what arrives, this rank has no state that another one could use.
@@ -466,14 +469,14 @@ class TrainingSession:
             self._announce()
             received = recv_state(group, sources[group.rank], self._signal_transfer)
             point = _SyncPoint(**received["point"], locals=[to_bytes(local) for local in received["locals"]])
-            state, self.layout = received["state"], received["layout"]
+            self.layout = received["layout"]
             self._state.receive(received["tracked"])
         assert point is not None
         for dst_rank in (rank for rank, source in sources.items() if source == group.rank):
             if self.checkpoints.is_enabled and (missing := self._state.describe_missing([dst_rank])):
                 raise RecoveryError(missing)
             fields = {name: getattr(point, name) for name in ("step", "snapshot", "revision")}
-            message: dict[str, Any] = {"point": fields, "state": self._client.state_dict(), "layout": self.layout}
+            message: dict[str, Any] = {"point": fields, "layout": self.layout}
             message["tracked"] = self._state.pack_transfer(dst_rank)
             message["locals"] = [from_bytes(local) for local in point.locals]
             with convert_to_recovery_error("the training state cannot be sent"):
@@ -482,7 +485,26 @@ class TrainingSession:
             self.checkpoints.resume(point.step)
         self._received = point
         local = point.locals[group.rank]
-        return Start(step=point.step, snapshot=point.snapshot, state=state, local=local, layout=self.layout)
+        is_behind = group.rank in sources
+        return Start(step=point.step, snapshot=point.snapshot, is_behind=is_behind, local=local, layout=self.layout)
+
+    def transfer_state(self, get_state: Callable[[], Mapping[str, Any]]) -> dict[str, Any] | None:
+        """Copy the large state that is equal on all ranks. Call this once if `Start` has a snapshot. Collective.
+
+        Args:
+            get_state: Returns that state with the live tensors. On a rank that is behind, they are overwritten.
+
+        Returns:
+            The state to load, or None if this rank's own is up to date.
+        """
+        plan = self._plan
+        assert plan is not None
+        if self.group.rank not in (*plan.sources, *plan.sources.values()):
+            return None
+        with convert_to_recovery_error("the training state cannot be sent"):
+            state = replicate_state(get_state(), {}, plan, self.group, self._signal_transfer)
+        self.heartbeat.enter(Phase.STARTING, self.step)
+        return state if self._start.is_behind else None
 
     def track_state(self, roots: StateRoots, *, captures_each_step: bool = False) -> None:
         """Carry the state that is reachable from `roots`. Call this after the set-up hooks, before `confirm_restore`.

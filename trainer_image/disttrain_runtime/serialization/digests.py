@@ -25,13 +25,13 @@ def digest_tensor(tensor: Tensor) -> str:
     return digest.hexdigest()
 
 
-def split_into_chunks(tensor: Tensor) -> list[Tensor]:
+def split_into_chunks(tensor: Tensor, max_bytes: int = _CHUNK_BYTES) -> list[Tensor]:
     """Return views of bounded size with the elements of a dense tensor in order. They do not depend on its strides."""
-    if tensor.nbytes <= _CHUNK_BYTES:
+    if tensor.nbytes <= max_bytes:
         return [tensor]
-    if num_rows := _CHUNK_BYTES // tensor[0].nbytes:
+    if num_rows := max_bytes // tensor[0].nbytes:
         return list(torch.split(tensor, num_rows))
-    return [chunk for row in tensor for chunk in split_into_chunks(row)]
+    return [chunk for row in tensor for chunk in split_into_chunks(row, max_bytes)]
 
 
 def flatten_to_bytes(tensor: Tensor) -> Tensor:

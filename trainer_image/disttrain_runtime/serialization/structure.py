@@ -9,17 +9,22 @@ from __future__ import annotations
 import json
 import math
 from collections import Counter
-from collections.abc import Callable, Hashable, Mapping
+from collections.abc import Callable, Hashable, Mapping, MutableMapping
 from dataclasses import dataclass
 from typing import Any
 
+import torch
 from torch import Tensor
+from torch.utils._pytree import tree_map_only
+from torch.utils.weak import WeakIdKeyDictionary
 
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.serialization.frozen import identify_view
 
 MAX_DEPTH = 64
 """Real state nests about five levels deep. The limit guards against malicious files."""
+FROM_GPU: MutableMapping[Any, bool] = WeakIdKeyDictionary()
+"""The loaded tensors that were on a GPU when they were saved. A whole state would not fit beside the live one there."""
 _Collect = Callable[[str, Tensor], str]
 """Takes the preferred name of a tensor and the tensor, and returns the name by which the structure refers to it."""
 
@@ -69,6 +74,14 @@ def unflatten_state(structure: bytes, tensors: Mapping[str, Mapping[str, Any]]) 
         raise ValueError(f"the structure does not match the tensors ({type(error).__name__}: {error})") from error
 
 
+def restore_devices(state: Any) -> Any:
+    """Return a part of the result of `unflatten_state`, with the tensors that came from a GPU on this rank's GPU."""
+    if not FROM_GPU or not torch.cuda.is_available():
+        return state
+    device = torch.device("cuda", torch.cuda.current_device())
+    return tree_map_only(Tensor, lambda tensor: tensor.to(device) if tensor in FROM_GPU else tensor, state)
+
+
 def _make_collector(tensors: dict[str, Tensor], merge_tied: bool) -> _Collect:
     names: dict[Hashable, str] = {}
 
@@ -89,7 +102,8 @@ def _make_collector(tensors: dict[str, Tensor], merge_tied: bool) -> _Collect:
 
 def _encode(value: Any, path: tuple[str, ...], collect: _Collect, top_key: str) -> Any:
     if isinstance(value, Tensor):
-        return {"tensor": collect(".".join(path), value)}
+        node = {"tensor": collect(".".join(path), value)}
+        return {**node, "gpu": True} if value.is_cuda or (FROM_GPU and value in FROM_GPU) else node
     if isinstance(value, TensorSlice):
         return {"slice": [_encode(value.values, path, collect, top_key), value.offsets, value.shape]}
     if value is None or isinstance(value, (bool, str)) or type(value) is int:
@@ -115,10 +129,11 @@ def _decode(node: Any, tensors: Mapping[str, Any], depth: int) -> Any:
         if isinstance(node, list):
             raise ValueError("the structure contains an untagged list")
         return node
+    is_from_gpu = node.pop("gpu", False)
     ((kind, value),) = node.items()
     match kind:
         case "tensor":
-            return tensors[value]
+            return _mark_from_gpu(tensors[value]) if is_from_gpu else tensors[value]
         case "slice":
             reference, offsets, shape = value
             return TensorSlice(tensors[reference["tensor"]], _decode_bounds(offsets), _decode_bounds(shape))
@@ -133,6 +148,11 @@ def _decode(node: Any, tensors: Mapping[str, Any], depth: int) -> Any:
             return tuple(_decode(item, tensors, depth + 1) for item in value)
         case _:
             raise ValueError(f"the structure contains an unknown tag {str(kind)[:40]!r}")
+
+
+def _mark_from_gpu(tensor: Any) -> Any:
+    FROM_GPU[tensor] = True
+    return tensor
 
 
 def _decode_bounds(values: Any) -> tuple[int, ...]:

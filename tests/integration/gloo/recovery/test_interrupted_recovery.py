@@ -83,9 +83,8 @@ def test_checkpoint_is_used_when_only_source_dies(tmp_path: Path) -> None:
 def test_transfer_is_repeated_when_destination_dies(tmp_path: Path) -> None:
     with pause_in_transfer(tmp_path, WORLD) as (ranks, gate, _):
         ranks.kill(1)
-        # gloo may lose a send whose write fails (design record 0018), and only an agent would replace the blocked rank.
-        time.sleep(0.5)
-        gate.open()
+        gate.open()  # The send races with the death, so gloo may lose it (design record 0018).
+        ranks.announce_incarnation(3, 0, 2)
         ranks.wait_for_abort(0, 2)
         ranks.reconfigure(incarnation=3)
         assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(0)

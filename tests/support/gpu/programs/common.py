@@ -15,6 +15,8 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 
+from disttrain_runtime.distributed.group import Group
+
 CASES = os.environ.get("TEST_CASES", "").split()
 JOB = Path(os.environ["DISTTRAIN_JOB_DIR"])
 
@@ -37,6 +39,30 @@ def kill_in_collective(model, skipped="0"):
             kill(model)
 
     torch.simgpu.nccl.operation_hooks.append(count_operation)
+
+
+def kill_in_transfer(model, side="destination"):
+    """Die now, and make one side of the state transfer to the replacement die too."""
+    (JOB / f"kill-{side}").touch()
+    kill(model)
+
+
+def inject_into_transfers():
+    """Print the peer and the device of each chunk, and die after starting one if `kill_in_transfer` asks for it."""
+
+    def wrap(start, side):
+        def start_and_inject(group, tensor, peer):
+            work = start(group, tensor, peer)
+            print(f"CHUNK {side} {group.rank} peer {peer} on {tensor.device.type}", flush=True)
+            if not tensor.is_cpu and (JOB / f"kill-{side}").exists():
+                (JOB / f"kill-{side}").unlink()
+                kill(None)
+            return work
+
+        return start_and_inject
+
+    Group.start_send = wrap(Group.start_send, "source")
+    Group.start_receive = wrap(Group.start_receive, "destination")
 
 
 def freeze(model):
@@ -63,6 +89,7 @@ FAULTS = {
     "kill-in-validation": ("validation", kill),
     "kill-in-collective": ("start", kill_in_collective),
     "kill-in-validation-collective": ("validation", kill_in_collective),
+    "kill-in-transfer": ("forward", kill_in_transfer),
     "freeze": ("forward", freeze),
     "stuck-device": ("forward", block_backward),
     "block-connect": ("forward", lambda _: os.environ.update(SIMGPU_BLOCK_CONNECT="1")),
@@ -76,6 +103,8 @@ FAULTS = {
 
 def plan_faults(default_step, default_steps=None):
     """Return the function `inject(place, step, model)`. A fault that names no step takes one from the arguments."""
+    if "transfers" in CASES:
+        inject_into_transfers()
     plan = []
     for case in CASES:
         name, *position = case.split(":")

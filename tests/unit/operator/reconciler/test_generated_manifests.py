@@ -19,7 +19,9 @@ async def test_each_job_gets_a_condition() -> None:
     for number in range(RUNTIMES):
         simulator.kube.put(Kind(JOBS.root, labels.RUNTIME_PLURALS[labels.RUNTIME]), generate_runtime(number, "team"))
     for number in range(MANIFESTS):
-        key = simulator.cache.update_job(simulator.kube.put(JOBS, with_defaults(generate_job(number, "team"))))
+        job = generate_job(number, "team")
+        job["spec"].pop("ttlSecondsAfterFinished", None)  # A refused job would be deleted before it is read.
+        key = simulator.cache.update_job(simulator.kube.put(JOBS, with_defaults(job)))
         for _ in range(3):
             await simulator.reconciler.reconcile(key)
         conditions = (await simulator.kube.get(JOBS, *key))["status"]["conditions"]

@@ -146,14 +146,17 @@ class FitCall:
             return resume.read_resume_point(path, group.rank, world_size) if path and world_size else None
         if not start.local:
             raise RecoveryError("the state of a rank's callbacks and data loaders could not be copied to the others")
-        if start.state is not None:
+        # A replacement's set-up hooks must see the initial weights, so the received ones wait in host memory.
+        own = {"tensors": self._kept.tensors} if self._kept is not None else {}
+        state = self._session.transfer_state(own.copy if start.is_behind else self._get_state)
+        if state is not None:
             with convert_to_recovery_error("the state of the survivors cannot be read"):
                 self._kept = ResumePoint(
-                    shared=resume.decode_shared(start.state["shared"]),
+                    shared=resume.decode_shared(state["shared"]),
                     own=snapshot.decode_rank_snapshot(start.local),
                     rank_bytes=start.local,
                     world_size=group.world_size,
-                    tensors=start.state.pop("tensors"),
+                    tensors=state["tensors"],
                 )
         restore_rng(self._initial_rng)  # Hooks such as `setup` may split the data at random.
         return self._kept
@@ -163,7 +166,7 @@ class FitCall:
         self._kept = None
         self._trainer._checkpoint_connector._ckpt_path = self._ckpt_path  # This is what `trainer.ckpt_path` returns.
 
-    def state_dict(self) -> Mapping[str, Any]:
+    def _get_state(self) -> Mapping[str, Any]:
         """Return the state that `release_group` has kept."""
         assert self._kept is not None
         with convert_to_recovery_error("the state of the schedulers and callbacks cannot be sent"):

@@ -167,10 +167,6 @@ class TrainerCall:
         """Return the parameters, unless they are sharded."""
         return [] if self._is_sharded else list(self._trainer.model.parameters())
 
-    def state_dict(self) -> Mapping[str, Any]:
-        """Return what a replacement needs, which is nothing unless the call recovers in process."""
-        return {}
-
     def release_group(self) -> None:
         """Prepare for the next group, if the call recovers in process."""
 

@@ -96,8 +96,7 @@ class ExactTrainerCall(TrainerCall):
                 ignore_keys_for_eval=self._arguments.get("ignore_keys_for_eval"),
             )
 
-    @override
-    def state_dict(self) -> Mapping[str, Any]:
+    def _get_state(self) -> Mapping[str, Any]:
         trainer, scaler = self._trainer, self._trainer.accelerator.scaler
         return {
             "weights": export_weights(trainer.model),
@@ -236,9 +235,11 @@ class ExactTrainerCall(TrainerCall):
         """Restore the state, complete the last step and run the rest of its epoch."""
         trainer = self._trainer
         if self._start.snapshot is not None:
+            # Only now may the weights be overwritten, because the set-up hooks must see the initial ones.
+            state = self._session.transfer_state(self._get_state)
             with convert_to_recovery_error("the state of the survivors cannot be loaded"):
-                if self._start.state is not None:
-                    self._load_state(self._start.state)
+                if state is not None:
+                    self._load_state(state)
                 self._loop.restore_schedule(self._start.snapshot)
         stage = self._restore()
         batches = self._resume_data()

@@ -1,0 +1,49 @@
+"""State travels over the training backend, once per pod, and returns to its device."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from tests.support.gpu.jobs import DEVICE_TYPE, parse_results
+
+pytestmark = pytest.mark.torch
+
+
+def test_custom_state_returns_to_its_device(gpus):
+    """It is loaded at the first start, from a survivor, and from a checkpoint."""
+    run = gpus.run(
+        "own_loop",
+        "average transfers kill:1:7 kill-in-transfer:1:27:source",
+        checkpoint={"everySteps": 5, "volume": {"size": "1Gi"}},
+    )
+    assert run.status["recovery"]["last"]["source"] == "volume"
+    assert parse_results(run.log) == parse_results(gpus.run_undisturbed("own_loop", "average"))
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("program", ["own_loop", "hf_trainer"])
+def test_replaced_pod_receives_one_copy(gpus, program):
+    run = gpus.run(program, "transfers ecc:3:6", processesPerWorker=2)
+    pairs = set(re.findall(rf"CHUNK destination (\d) peer (\d) on {DEVICE_TYPE}", run.log))
+    assert pairs == {("2", "0"), ("3", "2")}
+    assert parse_results(run.log) == parse_results(gpus.run_undisturbed(program, processesPerWorker=2))
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("program", ["own_loop", "hf_trainer", "lightning_fit"])
+def test_destination_dies_during_transfer(gpus, program):
+    run = gpus.run(program, "transfers kill-in-transfer:1:6")
+    assert not (run.job_dir / "kill-destination").exists()
+    assert run.status["recovery"]["last"]["restoredStep"] == 6
+    assert "Hang" not in run.log
+    assert parse_results(run.log) == parse_results(gpus.run_undisturbed(program))
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("program", ["own_loop", "task", "hf_trainer"])
+def test_partly_received_state_is_discarded(gpus, program):
+    run = gpus.run(program, "transfers kill-in-transfer:0:3:source")
+    assert not (run.job_dir / "kill-source").exists()
+    assert parse_results(run.log) == parse_results(gpus.run_undisturbed(program))
