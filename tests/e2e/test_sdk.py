@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 import yaml
 
-from disttrain.sdk import Client, JobFailed
+from disttrain.sdk import Client, JobFailed, paths
+from disttrain_contract import labels
 from support.cli import CliResult, run_cli
 from support.harness.cluster import Cluster, job, trainer_image
 
@@ -117,3 +118,17 @@ def test_doctor(cluster: Cluster, tmp_path: Path, capfd: pytest.CaptureFixture[s
     cluster.until("the role applies", lambda: diagnose(user)[0] == 0, 30)
     statuses = diagnose(user)[1]
     assert (statuses["permissions"], statuses["quotas"], statuses["nodes"]) == ("ok", "ok", "unknown")
+
+
+def test_describe_shows_resource_use(cluster: Cluster, capfd: pytest.CaptureFixture[str]) -> None:
+    program = "import time; data = b'x' * 2**28; print('allocated', flush=True); time.sleep(600)"
+    spec = {"image": trainer_image(), "workers": 1, "command": ["python", "-c", program]}
+    spec["resources"] = {"limits": {"memory": "2Gi"}}
+    cluster.apply({"apiVersion": labels.API_VERSION, "kind": labels.KIND, "metadata": {"name": "used"}, "spec": spec})
+    cluster.job("used").wait_logs(0, "] allocated")
+    shown = re.search(r"used-0 +CPU [\d.]+, memory ([\d.]+) of 2 GiB", call(cluster, capfd, "describe", "used").out)
+    assert shown and 0.25 <= float(shown[1]) < 1
+    command = ["/disttrain/bin/python", "-m", "disttrain_runtime.agent.usage"]
+    client = Client(kubeconfig=cluster.kubeconfig, namespace=cluster.namespace)
+    execution = client._transport.execute(paths.execute(cluster.namespace, "used-0"), command, "trainer")
+    assert not execution.end(30).stderr, "the bundle provides nvidia-ml-py"

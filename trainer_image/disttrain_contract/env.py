@@ -275,3 +275,8 @@ def run_from_json(text: str) -> RunConfig:
     if (pip := raw.get("pip")) is not None:
         raw["pip"] = PipConfig(**pip | {"packages": tuple(pip.get("packages", ()))})
     return RunConfig(**raw)
+
+
+def compute_stop_seconds(grace_seconds: float) -> float:
+    """Return the part of the grace period that ranks get. The rest is for the agent's final report and log lines."""
+    return max(grace_seconds - 3.0, grace_seconds / 2)

@@ -572,9 +572,8 @@ class DistTrainJobSpec(ApiModel):
     )
     shared_memory: Quantity | None = Field(
         None,
-        description="Size of /dev/shm, which counts toward the pod's memory. Defaults to half the memory limit, "
-        "or 1Gi if "
-        "there is no limit.",
+        description="Size of /dev/shm, which counts toward the pod's memory. Defaults to half the memory limit. "
+        "Without a limit, it is 4Gi per GPU, or 1Gi without GPUs.",
         json_schema_extra=editable_while_suspended(),
     )
     volumes: list[Volume] | None = Field(

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from disttrain.sdk import Event, Job, Worker
     from disttrain.sdk.holders import Wait
     from disttrain.sdk.pending import NodeLister
+    from disttrain_contract.usage import WorkerUsage
 
 EVENTS_SHOWN = 15
 HOLDERS_SHOWN = 10
@@ -38,7 +39,7 @@ def describe(
     """Show the details of a job and suggest next steps.
 
     The output includes progress, the checkpoint, why and for whom the job waits, the last failure with its traceback,
-    conditions, workers and events.
+    conditions, workers with their CPU, memory and GPU use, and events.
     """
     client = session.client(kubeconfig, context, namespace)
     job = client.get(name)
@@ -51,7 +52,9 @@ def describe(
     _print_last_failure(console, job, now, printed)
     _print_drills(console, job)
     _print_conditions(console, job, now, printed)
-    _print_workers(console, job, _if_allowed(lambda: client.workers(job)), now)
+    workers = _if_allowed(lambda: client.workers(job)) or ()
+    _print_workers(console, job, workers, now)
+    _print_usage(console, workers, client.measure_usage(job, workers))
     events = _if_allowed(lambda: client.events(job))
     _print_events(console, events, now, printed)
     _print_next_steps(console, job, list_nodes, events or ())
@@ -392,6 +395,14 @@ def _print_workers(console: Console, job: Job, workers: Sequence[Worker] | None,
             formatting.format_age(worker.created, now),
         )
     console.print(grid)
+
+
+def _print_usage(console: Console, workers: Sequence[Worker], usage: Mapping[str, WorkerUsage]) -> None:
+    from disttrain.sdk.usage import describe_usage
+
+    if usage:
+        _print_title(console, "Resource use")
+        _print_rows(console, {w.name: "\n".join(describe_usage(w, usage.get(w.name))) for w in workers})
 
 
 def _print_events(console: Console, events: Sequence[Event] | None, now: datetime, printed: list[str]) -> None:

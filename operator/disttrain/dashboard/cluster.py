@@ -21,6 +21,7 @@ from disttrain.dashboard.files import HistoryReader, read_log_file
 from disttrain.dashboard.views import JobEntry, Json
 from disttrain.sdk import errors
 from disttrain.sdk.job import Job, Worker
+from disttrain_contract.usage import WorkerUsage
 
 if TYPE_CHECKING:
     from disttrain.sdk import Client
@@ -122,6 +123,9 @@ class ClusterSource:
             return _make_entry(job), self._client.workers(job)
         except errors.NotAllowed:
             return _make_entry(job), ()
+
+    def measure_usage(self, entry: JobEntry, workers: Sequence[Worker]) -> Mapping[str, WorkerUsage]:
+        return self._client.measure_usage(entry.job, workers)
 
     def read_history(self, job_id: str) -> Json:
         entry, workers = self.get_job(job_id)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import hashlib
+import subprocess
+import sys
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -12,8 +14,11 @@ from pathlib import Path, PurePosixPath
 from disttrain.dashboard.files import HistoryReader, read_log_file
 from disttrain.dashboard.views import JobEntry, Json
 from disttrain.local import directory
+from disttrain.local.kubelet import get_pod_pid
 from disttrain.sdk.errors import NotFound
 from disttrain.sdk.job import Job, Worker
+from disttrain.sdk.usage import collect_usage
+from disttrain_contract.usage import MODULE, WorkerUsage
 
 
 def get_run_id(output_dir: Path) -> str:
@@ -65,6 +70,9 @@ class LocalSource:
         path = self._get_directory(job_id)
         return _read_entry(job_id, path), sorted(map(Worker, directory.read_pods(path)), key=lambda pod: pod.index)
 
+    def measure_usage(self, entry: JobEntry, workers: Sequence[Worker]) -> Mapping[str, WorkerUsage]:
+        return collect_usage(workers if entry.abandoned_at is None else (), _measure_processes)
+
     def read_history(self, job_id: str) -> Json:
         path = self._get_directory(job_id)
         return self._histories[job_id].read(DirectoryReader(path), _read_entry(job_id, path).job.uid)
@@ -81,6 +89,11 @@ class LocalSource:
         if (path := self._find_directories().get(job_id)) is None:
             raise NotFound("the run's output directory no longer contains a run", status=404)
         return path
+
+
+def _measure_processes(worker: Worker) -> str:
+    command = [sys.executable, "-P", "-m", MODULE, str(get_pod_pid(dict(worker.raw)))]
+    return subprocess.run(command, capture_output=True, text=True, check=False).stdout
 
 
 def _read_entry(job_id: str, path: Path) -> JobEntry:

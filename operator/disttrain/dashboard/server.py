@@ -32,6 +32,8 @@ from disttrain.dashboard import views
 from disttrain.dashboard.views import JobEntry, Json
 from disttrain.sdk import errors
 from disttrain.sdk.job import Worker
+from disttrain.sdk.usage import describe_usage
+from disttrain_contract.usage import WorkerUsage
 
 LOOPBACK = "127.0.0.1"
 SECURITY_HEADERS = {
@@ -53,7 +55,7 @@ _CONTENT_TYPES = {
 }
 _LOOPBACK_HOST = re.compile(r"(127\.0\.0\.1|localhost|\[::1\])(:\d{1,5})?")
 """Any port is accepted, because `ssh -L` may forward another one."""
-_API_PATH = re.compile(r"/api/(?P<source>\w+)/(?P<view>jobs|job|history|log)")
+_API_PATH = re.compile(r"/api/(?P<source>\w+)/(?P<view>jobs|job|history|usage|log)")
 
 
 class Source(Protocol):
@@ -64,6 +66,9 @@ class Source(Protocol):
 
     def get_job(self, job_id: str) -> tuple[JobEntry, Sequence[Worker]]:
         """Return a job and its pods."""
+
+    def measure_usage(self, entry: JobEntry, workers: Sequence[Worker]) -> Mapping[str, WorkerUsage]:
+        """Return the use of resources by pod name."""
 
     def read_history(self, job_id: str) -> Json:
         """Return a job's curves, as `views.describe_history` does."""
@@ -138,6 +143,10 @@ class Dashboard:
             return {"jobs": [views.summarize_job(entry, self._now()) for entry in source.list_jobs()]}
         if view == "job":
             return views.describe_job(*source.get_job(job_id), self._now())
+        if view == "usage":
+            entry, workers = source.get_job(job_id)
+            usage = source.measure_usage(entry, workers)
+            return {worker.name: describe_usage(worker, usage.get(worker.name)) for worker in workers}
         if view == "history":
             return source.read_history(job_id)
         incarnation = query.get("incarnation", "")

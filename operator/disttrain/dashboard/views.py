@@ -29,6 +29,8 @@ _PROBLEMS = (
     ("Restarting", "True"),
     ("Stalled", "True"),
     ("Straggler", "True"),
+    ("NodesHealthy", "False"),
+    ("PreflightPassed", "False"),
     ("Learning", "False"),
     ("Checkpointed", "False"),
     ("RemoteCopied", "False"),
@@ -138,6 +140,8 @@ def _list_notices(entry: JobEntry) -> list[Json]:
     if job.finished or job.suspended:
         wanted = (("Failed", "True"), ("Suspended", "True"), ("Learning", "False"))
     found = [c for c in job.status.conditions or () if (c.type, c.status) in wanted]
+    if not job.finished:
+        found += [c for c in job.status.conditions or () if c.reason in ("ClaimTooSmall", "GracePeriodTooShort")]
     if job.succeeded and (outcome := job.condition("Succeeded")) is not None and outcome.reason != "WorkersFinished":
         found = [outcome]
     found += [c for c in job.status.conditions or () if c.type == "RecoveryExact" and c.reason != "ChecksPending"]

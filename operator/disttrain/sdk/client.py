@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from disttrain.sdk.volume.checkpoints import CheckpointInfo
     from disttrain.sdk.volume.download import Downloaded
     from disttrain.sdk.volume.files import FileInfo, JobFiles
+    from disttrain_contract.usage import WorkerUsage
 
 MANAGER = "disttrain"
 """The SDK's field manager for server-side apply, which is distinct from that of kubectl."""
@@ -415,6 +416,16 @@ class Client:
         """Return the job's pods, sorted by worker index."""
         items = self._send("GET", paths.core(job.namespace, "pods"), query=paths.of_job(job.name)).get("items") or ()
         return sorted((Worker(raw) for raw in items), key=lambda worker: worker.index)
+
+    def measure_usage(self, job: Job, workers: Sequence[Worker]) -> Mapping[str, WorkerUsage]:
+        """Measure the CPU, memory and GPU use of running workers for half a second.
+
+        Returns:
+            The use by pod name. A pod is left out if it does not answer, or without the permission for `pods/exec`.
+        """
+        from disttrain.sdk.usage import collect_usage, measure_in_pod
+
+        return collect_usage(workers, lambda worker: measure_in_pod(self._transport, job.namespace, worker))
 
     def events(self, job: Job) -> Sequence[Event]:
         """Return the job's events and the warnings about its pods, oldest first."""

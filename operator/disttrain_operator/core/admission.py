@@ -5,9 +5,11 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, replace
 
-from disttrain_contract.messages import Checkpoint
+from disttrain_contract.env import compute_stop_seconds
+from disttrain_contract.messages import Checkpoint, Progress
 from disttrain_operator.core.model import Claim, Job, JobSnapshot
 from disttrain_operator.core.wording import format_count
 
@@ -99,4 +101,19 @@ def check_claim_size(snapshot: JobSnapshot, checkpoint: Checkpoint | None) -> st
         f"claim {claim.name} has {claim.capacity_bytes >> 20} MiB, but {format_count(keep, 'checkpoint')} of "
         f"{checkpoint.bytes >> 20} MiB and one being written need {required >> 20} MiB. Enlarge the claim or lower "
         "spec.checkpoint.keep"
+    )
+
+
+def check_grace_period(grace_seconds: int, checkpoint: Checkpoint, progress: Progress | None) -> str | None:
+    """Return a warning if a save that starts at SIGTERM would not finish before the pod is killed."""
+    available = compute_stop_seconds(grace_seconds)
+    if checkpoint.seconds <= available:
+        return None
+    step_seconds = 1 / progress.steps_per_second if progress is not None and progress.steps_per_second else 0.0
+    # The ranks finish their step, and an earlier save may still be in progress.
+    needed = math.ceil(min(2 * checkpoint.seconds + step_seconds + 3, 86400) / 30) * 30
+    return (
+        f"a save took {checkpoint.seconds:.1f} s, but the grace period of {grace_seconds} s leaves {available:g} s, so "
+        "stopping all pods can lose the steps since the last checkpoint. Set "
+        f"spec.template.spec.terminationGracePeriodSeconds to {needed}, in a new job or while this one is suspended"
     )

@@ -173,6 +173,7 @@ class Spec:
     """Whether the job requires a pod affinity of its own."""
     runtime: RuntimeRef | None = None
     keep: int = 3
+    grace_seconds: int = 30
     checkpoint_settings: tuple[str, ...] = ()
     """The fields of `spec.checkpoint`, besides the volume, that the user has set to other than their default."""
     resumes_always: bool = False

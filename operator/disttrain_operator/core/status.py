@@ -47,7 +47,9 @@ NON_FINITE_WEIGHTS = "NonFiniteWeights"
 MAX_STACK_LENGTH = 2500
 """The number of characters at the end of a stack that the Stalled condition shows."""
 
-_WARNING_REASONS = frozenset({STARTED_OVER, NON_FINITE_WEIGHTS, "SkippedCorrupt", "PreflightInconclusive"})
+_WARNING_REASONS = frozenset(
+    {STARTED_OVER, NON_FINITE_WEIGHTS, "SkippedCorrupt", "GracePeriodTooShort", "PreflightInconclusive"}
+)
 """Reasons that cause a warning although the status of their condition is the normal one."""
 _WARNING_TRANSITIONS = frozenset(
     {
@@ -508,6 +510,13 @@ def update_committed(snapshot: JobSnapshot, status: Status, now: datetime) -> St
         return status
     if warning := admission.check_claim_size(snapshot, status.checkpoint):
         return set_job_condition(snapshot, status, kind, True, "ClaimTooSmall", warning, now)
+    if current is not None and (current.reason, current.observed_generation) == (
+        "GracePeriodTooShort",
+        snapshot.job.generation,
+    ):
+        return status  # Save times vary, and each change would be another event.
+    if warning := admission.check_grace_period(snapshot.job.spec.grace_seconds, status.checkpoint, status.progress):
+        return set_job_condition(snapshot, status, kind, True, "GracePeriodTooShort", warning, now)
     message = "the newest checkpoint is in status.checkpoint.lastCommitted"
     return set_job_condition(snapshot, status, kind, True, "Committed", message, now)
 

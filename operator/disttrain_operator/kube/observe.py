@@ -39,6 +39,7 @@ from disttrain_operator.manifests import drills, quantity, raw, runtime, status,
 from disttrain_operator.manifests import pod as pod_manifest
 from disttrain_operator.manifests.errors import SpecError
 from disttrain_operator.manifests.meta import parse_time
+from disttrain_operator.manifests.run import read_grace_seconds
 
 Raw = Mapping[str, Any]
 
@@ -200,6 +201,7 @@ def _parse_spec(spec: Raw, name: str) -> Spec:
         has_pod_affinity=bool(raw.items(pod_affinity, "requiredDuringSchedulingIgnoredDuringExecution")),
         runtime=runtime.parse_ref(spec),
         keep=raw.integer(checkpoint, "keep") or 3,
+        grace_seconds=read_grace_seconds(spec),
         checkpoint_settings=tuple(k for k, v in _CHECKPOINT_DEFAULTS.items() if checkpoint.get(k, v) != v),
         resumes_always=checkpoint.get("resume") == ResumePolicy.ALWAYS,
         managed_by=raw.text(spec, "managedBy"),

@@ -20,7 +20,7 @@ from disttrain_operator.manifests import quantity, raw
 from disttrain_operator.manifests.errors import SpecError
 from disttrain_operator.manifests.job_folder import limit_to_job_folder
 from disttrain_operator.manifests.meta import Manifest, build_owner_reference, child_labels
-from disttrain_operator.manifests.run import build_source_config, container_env, grace_seconds
+from disttrain_operator.manifests.run import build_source_config, container_env, read_grace_seconds
 from disttrain_operator.manifests.security import (
     DEFAULT_USER,
     build_container_security_context,
@@ -39,7 +39,8 @@ AGENT = [f"{paths.BUNDLE}/bin/sh", f"{paths.BUNDLE}/bin/start"]
 """The container's command, which finds the image's Python and runs the agent with it."""
 BUNDLE_SOURCE = "/opt/bundle"
 """The bundle in the operator's image."""
-DEFAULT_SHARED_MEMORY = "1Gi"
+SHARED_GIB_PER_GPU = 4
+"""Room for the prefetched batches of a rank's data loader workers, and for NCCL's buffers."""
 TOKEN_SECONDS = 3600
 """The lifetime of the projected token. The kubelet renews it after 80 % of that."""
 TMP = "/tmp"
@@ -171,7 +172,10 @@ def _build_pod_spec(
     volumes, mounts = _build_runtime_storage(job, requested)
     trainer["volumeMounts"] = [*raw.items(wanted, "volumeMounts"), *mounts]
     installer["volumeMounts"] = [dict(mount) for mount in mounts if mount["mountPath"] == str(paths.BUNDLE)]
-    defaults: Manifest = {"enableServiceLinks": False, "terminationGracePeriodSeconds": grace_seconds(job)}
+    defaults: Manifest = {
+        "enableServiceLinks": False,
+        "terminationGracePeriodSeconds": read_grace_seconds(job.raw_spec),
+    }
     if not (requested.get("serviceAccountName") or requested.get("serviceAccount")):
         defaults["automountServiceAccountToken"] = False  # An account that the job names decides for itself.
     if requested.get("hostNetwork"):
@@ -311,15 +315,18 @@ def _build_container(job: Job, index: int, endpoint: AgentEndpoint, requested: M
 
 
 def shared_memory_size(job: Job) -> str:
-    """Return the size of /dev/shm: `spec.sharedMemory`, or else half of the memory limit, or else 1Gi.
+    """Return the size of /dev/shm: `spec.sharedMemory`, or else half of the memory limit, or else by GPUs.
 
     Shared memory counts against the memory limit. The container runtime's default would be 64 MiB.
     """
     size = job.raw_spec.get("sharedMemory")
     if isinstance(size, str | int):
         return str(size)
-    limit = quantity.parse(get_limits(job.raw_spec).get("memory"))
-    return quantity.format_mebibytes(int(limit) // 2) if limit is not None else DEFAULT_SHARED_MEMORY
+    limits = get_limits(job.raw_spec)
+    if (memory := quantity.parse(limits.get("memory"))) is not None:
+        return quantity.format_mebibytes(int(memory) // 2)
+    gpus = sum(int(quantity.parse(count) or 0) for name, count in limits.items() if name.endswith("/gpu"))
+    return f"{max(1, gpus * SHARED_GIB_PER_GPU)}Gi"
 
 
 def _build_runtime_storage(job: Job, requested: Mapping[str, Any]) -> tuple[list[Manifest], list[Manifest]]:

@@ -76,7 +76,7 @@ def build_run_config(job: Job) -> RunConfig:
         buddy_every_steps=raw.integer(raw.obj(spec, "recovery"), "buddyEverySteps"),
         hang_timeout_seconds=raw.number(raw.obj(spec, "recovery"), "hangTimeoutSeconds"),
         elastic=job.spec.min_workers is not None,
-        grace_seconds=float(grace_seconds(job)),
+        grace_seconds=float(read_grace_seconds(job.raw_spec)),
         in_process_recovery=raw.obj(spec, "recovery").get("inProcess") is not False,
         require_exact=raw.obj(spec, "recovery").get("requireExact") is True,
         preflight=spec.get("preflight") is not None,
@@ -137,9 +137,9 @@ def _build_evaluation_config(spec: Mapping[str, Any]) -> EvaluationConfig:
     )
 
 
-def grace_seconds(job: Job) -> int:
+def read_grace_seconds(spec: Mapping[str, Any]) -> int:
     """Return the time between SIGTERM and SIGKILL."""
-    result = raw.integer(raw.obj(raw.obj(job.raw_spec, "template"), "spec"), "terminationGracePeriodSeconds")
+    result = raw.integer(raw.obj(raw.obj(spec, "template"), "spec"), "terminationGracePeriodSeconds")
     return result if result is not None else DEFAULT_GRACE_SECONDS
 
 

@@ -26,7 +26,12 @@ def test_page_shows_failures_live_and_after_the_end(tmp_path: Path) -> None:
     with serve_dashboard(tmp_path, "--output-dir", "job", env=env) as url, open_page(url) as page:
         expect(page.locator("main")).to_contain_text("There are no runs")
         with LocalRun(tmp_path, ["python", SCRIPT], checkpoint={"everySteps": 10}, **SPEC) as run:
-            follow_failures(page, lambda: run.kill_rank(1), lambda name: (run.job_dir / name).touch())
+
+            def check_usage_and_kill() -> None:
+                expect(page.locator("tr", has_text="job-1")).to_contain_text(" GiB", timeout=60_000)
+                run.kill_rank(1)
+
+            follow_failures(page, check_usage_and_kill, lambda name: (run.job_dir / name).touch())
             run.wait()
 
     with serve_dashboard(tmp_path, "job", env=env) as url, open_page(url) as page:

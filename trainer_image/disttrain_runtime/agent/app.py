@@ -28,6 +28,7 @@ from disttrain_contract.env import (
     TERMINATION_LOG,
     TOKEN_FILE,
     WorkerEnv,
+    compute_stop_seconds,
 )
 from disttrain_contract.exits import describe
 from disttrain_contract.messages import (
@@ -83,8 +84,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-RESERVED_SECONDS = 3.0
-"""The part of the pod's grace period that is reserved for the final report, termination message and log lines."""
 COMMAND_EXIT_SECONDS = 0.5
 """The least time that a shell gets to exit after the ranks of its launcher have ended."""
 FLUSH_SECONDS = 2.0
@@ -123,7 +122,7 @@ class App:
         self._config = sm.AgentConfig(
             job_uid=worker.job_uid,
             worker_index=worker.worker_index,
-            stop_seconds=max(worker.run.grace_seconds - RESERVED_SECONDS, worker.run.grace_seconds / 2),
+            stop_seconds=compute_stop_seconds(worker.run.grace_seconds),
             standalone=not worker.operator_url,
             runs_task=worker.run.entrypoint is not None,
         )

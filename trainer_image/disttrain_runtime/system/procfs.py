@@ -164,6 +164,42 @@ def read_tree_cpu_seconds(roots: Collection[int]) -> dict[int, float]:
     return totals
 
 
+def read_cpu_seconds(pids: Collection[int]) -> dict[int, float]:
+    """Return the CPU time of each of these processes that still exists, without that of its children."""
+    seconds = {}
+    for pid in pids:
+        with suppress(OSError):
+            fields = read_stat_fields(Path(f"/proc/{pid}/stat"))
+            seconds[pid] = (int(fields[_USER_TIME]) + int(fields[_SYSTEM_TIME])) / _TICKS_PER_SECOND
+    return seconds
+
+
+def read_proportional_bytes(pid: int) -> int:
+    """Return a process's share of anonymous and shared memory, or 0 if the process no longer exists."""
+    try:
+        lines = Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines()
+    except OSError:
+        return 0
+    return sum(int(line.split()[1]) * 1024 for line in lines if line.startswith(("Pss_Anon:", "Pss_Shmem:")))
+
+
+def read_environment(pid: int) -> dict[str, str]:
+    """Return the variables that a process was started with. Raises OSError if it no longer exists."""
+    entries = os.fsdecode(Path(f"/proc/{pid}/environ").read_bytes()).split("\0")
+    return dict(entry.split("=", 1) for entry in entries if "=" in entry)
+
+
+def list_container_processes() -> list[int]:
+    """Return the other processes in this process's cgroup."""
+    own = Path("/proc/self/cgroup").read_bytes()
+    pids = []
+    for entry in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):  # The process has exited.
+            if int(entry.name) != os.getpid() and (entry / "cgroup").read_bytes() == own:
+                pids.append(int(entry.name))
+    return pids
+
+
 def _list_children(pid: int) -> list[int]:
     children: list[int] = []
     with suppress(OSError):  # The process has exited.

@@ -690,8 +690,8 @@ spec:
                           type: string
                           description: The request of the claim to use. Defaults to all of them.
               sharedMemory:
-                description: Size of /dev/shm, which counts toward the pod's memory. Defaults to half the memory limit, or
-                  1Gi if there is no limit.
+                description: Size of /dev/shm, which counts toward the pod's memory. Defaults to half the memory limit. Without
+                  a limit, it is 4Gi per GPU, or 1Gi without GPUs.
                 pattern: ^[+-]?([0-9]+|[0-9]+[.][0-9]*|[.][0-9]+)(([KMGTPE]i)|[numkMGTPE]|([eE][+-]?[0-9]+))?$
                 maxLength: 32
                 x-kubernetes-int-or-string: true

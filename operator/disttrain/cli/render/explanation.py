@@ -74,7 +74,7 @@ def _describe_pods(job: Job, indices: list[int]) -> str:
     return (
         f"{formatting.pluralize(len(indices), 'pod')} {names}{standbys}: {container['image']}, "
         f"{_describe_resources(container)}, "
-        f"/dev/shm {pod.shared_memory_size(job)}, {run.grace_seconds(job)} s grace period"
+        f"/dev/shm {pod.shared_memory_size(job)}, {run.read_grace_seconds(job.raw_spec)} s grace period"
     )
 
 

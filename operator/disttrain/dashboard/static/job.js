@@ -19,6 +19,7 @@ import { buildTimeline } from "./timeline.js";
 
 const STATUS_MILLISECONDS = 1000;
 const FILES_MILLISECONDS = 2000;
+const USAGE_MILLISECONDS = 10000; // Each request starts a process in every pod.
 
 export function showJob(main, source, id, signal) {
   const request = (view, query = {}) => get(`${source}/${view}`, { id, ...query }, signal);
@@ -38,6 +39,7 @@ export function showJob(main, source, id, signal) {
     logs.element,
   ];
   let uid = null;
+  let usage = {};
 
   async function update() {
     const job = await request("job");
@@ -53,7 +55,7 @@ export function showJob(main, source, id, signal) {
     render(notices, job.notices, (all) => all.map(notice));
     render(stats, listStats(job), (all) => all.map(buildStat));
     render(timeline, [job.timeline, job.seconds], () => buildTimeline(job, (failure) => failures.reveal(failure)));
-    render(workers, [job.pods, job.hasEnded], () => buildWorkers(job, source));
+    render(workers, [job.pods, job.hasEnded, usage], () => buildWorkers(job, source, usage));
     for (const panel of [failures, curves, logs]) panel.setJob(job);
     if (uid === null) {
       poll(
@@ -67,6 +69,12 @@ export function showJob(main, source, id, signal) {
         signal,
         () => logs.refresh(),
         (error) => logs.showError(error),
+      );
+      poll(
+        USAGE_MILLISECONDS,
+        signal,
+        async () => (usage = await request("usage")),
+        () => (usage = {}),
       );
     }
     uid = job.uid;
@@ -143,10 +151,14 @@ function buildStat({ label, value, unit, caption, progress }) {
   return el("div", el("dt", label), figure, el("dd.muted", progressBar(progress) ?? caption));
 }
 
-function buildWorkers(job, source) {
+function buildWorkers(job, source, usage) {
   if (!job.pods.length) return el("p.empty", job.hasEnded ? "The pods have been deleted." : "There are no pods yet.");
   const rows = job.pods.map((pod) => [
-    [pod.name, el("div.muted.location", pod.groupRank === null ? "standby" : `group rank ${pod.groupRank}`)],
+    [
+      pod.name,
+      el("div.muted.location", pod.groupRank === null ? "standby" : `group rank ${pod.groupRank}`),
+      ...(pod.status === "Running" ? (usage[pod.name] ?? []) : []).map((line) => el("div.muted.location", line)),
+    ],
     pod.node ?? (source === "local" ? "this machine" : NONE),
     statePill(pod.status),
   ]);

@@ -553,6 +553,16 @@ def test_small_claim_is_reported_after_first_checkpoint():
     assert decision.status.checkpoint.step == 5
 
 
+@pytest.mark.parametrize(("grace_seconds", "reason"), [(30, "GracePeriodTooShort"), (120, "Committed")])
+def test_slow_save_names_grace_period(grace_seconds, reason):
+    report = make_report(step=9, checkpoint=replace(make_checkpoint(5), seconds=50.0))
+    job = make_job(status=running(), claim=ClaimSpec(name="data"), grace_seconds=grace_seconds)
+    decision = run_plan(job, make_pod(0, report), active(1), active(2), claim=Claim(name="data"))
+    observed = condition(decision, ConditionType.CHECKPOINTED)
+    assert observed.reason == reason
+    assert ("terminationGracePeriodSeconds to 120" in observed.message) == (grace_seconds == 30)
+
+
 def test_recovery_time_ends_at_first_new_step():
     last = Recovery(incarnation=1, cause="x", failure_class=FailureClass.CODE, failed_at=NOW, step=20)
     status = running(2, last_recovery=last, recoveries=1)

@@ -195,6 +195,8 @@ def test_thread_count_follows_cpu_resources(resources: Any, processes: int | Non
     ("spec", "size"),
     [
         pytest.param({}, "1Gi", id="one gibibyte"),
+        pytest.param({"resources": {"limits": {"nvidia.com/gpu": 8}}}, "32Gi", id="eight GPUs"),
+        pytest.param({"resources": {"limits": {"nvidia.com/gpu": 8, "memory": "8Gi"}}}, "4096Mi", id="GPUs and limit"),
         pytest.param({"sharedMemory": "3Gi"}, "3Gi", id="as asked"),
         pytest.param({"resources": {"limits": {"memory": "8Gi"}}}, "4096Mi", id="half the limit"),
         pytest.param({"resources": {"limits": {"memory": 1000}}}, "1Mi", id="at least one"),
