@@ -94,6 +94,7 @@ nav:
       - Overview: admin/README.md
       - Pods: admin/pods.md
       - Runtimes: admin/runtimes.md
+      - GPUs: admin/gpus.md
       - Kueue: admin/kueue.md
       - Gang scheduling: admin/gangs.md
       - Tenants: admin/tenants.md
