@@ -273,6 +273,14 @@ bench-stall: setup ## compare the checkpoint stall with tuned DCP and torch.save
 bench-checkpoint-run-time: setup ## compare the wall time of a run with 20 checkpoints of 400 MB with tuned DCP (5 minutes)
 	@$(PY) -m benchmarks.checkpoint.run_time $(OPTIONS)
 
+.PHONY: bench-real-size-recovery
+bench-real-size-recovery: setup ## compare the recovery of distilgpt2 with AdamW with that of commit 8e519496 (5 minutes)
+	@$(PY) -m benchmarks.scripts.real_size $(OPTIONS)
+
+.PHONY: bench-transfer-memory
+bench-transfer-memory: setup ## measure the extra memory of a recovery with 1 GB of state on the simulated GPU (1 minute)
+	@$(PY) -m benchmarks.scripts.transfer_memory $(OPTIONS)
+
 .PHONY: bench-device-waits
 bench-device-waits: setup ## count the waits for the simulated GPU that disttrain adds to a step (3 minutes)
 	@$(PY) -m benchmarks.scripts.device_waits $(OPTIONS)
