@@ -36,7 +36,7 @@ def read_extra_bytes(log: str, rank: int, missing_bytes: int) -> list[int]:
 def main() -> None:
     """Run the benchmark."""
     argparse.ArgumentParser(description=__doc__).parse_args()
-    environment = build_simulator_environment() | ALLOCATOR_ENV
+    environment = build_simulator_environment() | ALLOCATOR_ENV | {"USE_HUB_KERNELS": "0"}  # They need real CUDA.
     with (
         create_work_directory() as directory,
         start_job(directory, PROGRAM, environment, workers=1, processesPerWorker=2) as run,

@@ -112,5 +112,6 @@ def _has_trained(rank: RankProcess) -> bool:
 
 
 def _has_stepped(rank: RankProcess) -> bool:
+    """Return whether the rank has trained in this group. A restored step does not count, as the recovery goes on."""
     heartbeat = rank.heartbeat_page.read()
-    return heartbeat is not None and heartbeat.step > 1
+    return heartbeat is not None and heartbeat.step > 1 and (heartbeat.is_observed or not heartbeat.is_new_group)

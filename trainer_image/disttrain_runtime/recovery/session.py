@@ -561,6 +561,11 @@ class TrainingSession:
         self.heartbeat.enter(Phase.LOADING, self.step)
         self.heartbeat.enter(Phase.SYNCHRONIZING)  # Frameworks communicate while they load data.
 
+    def raise_if_aborted(self) -> None:
+        """Raise `PeerGoneError` if the current step can no longer complete. This does not communicate."""
+        if self._runtime.is_aborted():
+            raise PeerGoneError("the process group was aborted during the step")
+
     def begin_early_update(self) -> None:
         """Record that the weights are about to change, although the client calls `before_update` only afterward.
 

@@ -122,6 +122,7 @@ class TrainerCall:
             (trainer, "get_batch_samples", self._load_batches),
             (handler, "on_step_begin", self._on_step_begin),
             (trainer, "training_step", self._add_loss),
+            (trainer.accelerator, "backward", self._run_backward),
             (handler, "on_pre_optimizer_step", self._before_update),
             (handler, "on_step_end", self._on_step_end),
             (handler, "on_epoch_end", self._on_epoch_end),
@@ -299,6 +300,11 @@ class TrainerCall:
         if isinstance(loss, Tensor) and type(loss) is Tensor:
             self._step_loss = loss.detach().mean() + (self._step_loss if self._step_loss is not None else 0)
         return loss
+
+    def _run_backward(self, original: Method, *args: Any, **kwargs: Any) -> Any:
+        if self._session.is_recoverable:  # DDP would report a failed peer only after the step's last backward pass.
+            self._session.raise_if_aborted()
+        return original(*args, **kwargs)
 
     def _record_grad_norm(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         self._loop.grad_norm = original(*args, **kwargs)
