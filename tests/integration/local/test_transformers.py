@@ -290,3 +290,14 @@ def test_trainer_without_ddp_fails_once(tmp_path):
     failed = find_condition(job, "Failed")
     assert (failed["reason"], job["status"]["incarnation"]) == ("LaunchError", 1)
     assert "eval_on_start" in failed["message"]
+
+
+@pytest.mark.more
+def test_survivor_skips_backward_pass_of_failed_group(tmp_path):
+    with LocalRun(tmp_path, ["python", SCRIPTS / "hf_kill_in_forward.py", "--output-dir", OUT], workers=2) as run:
+        run.wait()
+
+    assert "backward pass in a failed group" not in run.log
+    assert list_restores(run) == ["memory 5"]
+    assert run.digests == reference_digests("hf_trainer.py")
+    assert run.condition("RecoveryExact")["status"] == "True"
