@@ -96,8 +96,9 @@ def find_member_to_move(snapshot: JobSnapshot, status: Status) -> Pod | None:
         return None
     pods = group.member_pods(snapshot).values()
     active = sum(group.is_ready(pod) and group.is_active(pod, status.incarnation) for pod in pods)
-    has_trained = progress.find_progress(snapshot) is not None and program.has_resumed(snapshot.job.spec, status)
-    if active < len(group.member_indices(snapshot.job)) or not has_trained:
+    spec = snapshot.job.spec
+    is_starting = program.is_managed(spec, status) and progress.find_progress(snapshot) is None
+    if active < len(group.member_indices(snapshot.job)) or is_starting or not program.has_resumed(spec, status):
         return None
     is_in_process = status.instrumentation is not None and status.instrumentation.recovery is RecoveryMode.IN_PROCESS
     if is_in_process and not all(pod.report is not None and pod.report.in_process_ranks for pod in pods):

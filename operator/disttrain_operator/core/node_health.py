@@ -31,7 +31,7 @@ SHARED_FAILURE_CLASSES = SUSPICIOUS_CLASSES | {FailureClass.NODE, FailureClass.H
 CERTAIN_WEIGHT = 1.0
 """The weight of a failure that only the node can have caused: it was lost, rejected a pod or has a faulty GPU."""
 MAX_HARDWARE_NODES = 3
-"""A job's hardware faults count against this many nodes, the latest ones, because a program can cause or fake them."""
+"""Other jobs avoid this many of a job's faulty nodes, the latest ones, because a program can cause or fake faults."""
 SUSPICIOUS_WEIGHT = 0.4
 """The weight of any other failure. One stays below `AVOID_THRESHOLD`; two within two hours reach it."""
 AVOID_THRESHOLD = 0.5
@@ -92,7 +92,8 @@ def score_nodes(
     shared = (tuple(f for f in job if f.failure_class in SHARED_FAILURE_CLASSES) for job in jobs)
     for failures in (own_failures, *shared):
         recent = tuple(f for f in failures if now - f.at < MAX_AGE)
-        for node, score in _score_one_job(recent, now).items():
+        max_faulty = MAX_RECORDED if failures is own_failures else MAX_HARDWARE_NODES
+        for node, score in _score_one_job(recent, max_faulty, now).items():
             scores[node] += score
         counts.update(f.node for f in recent)
         for f in recent:
@@ -117,11 +118,11 @@ def find_nodes_to_avoid(snapshot: JobSnapshot, now: datetime) -> tuple[str, ...]
     return tuple(dict.fromkeys((*scored, *sorted(snapshot.unhealthy_nodes))))[:MAX_AVOIDED]
 
 
-def _score_one_job(failures: tuple[NodeFailure, ...], now: datetime) -> dict[str, float]:
+def _score_one_job(failures: tuple[NodeFailure, ...], max_faulty: int, now: datetime) -> dict[str, float]:
     certain: dict[str, float] = defaultdict(float)
     suspicious: dict[str, float] = defaultdict(float)
     faulty = dict.fromkeys(f.node for f in reversed(failures) if f.failure_class is FailureClass.HARDWARE)
-    blamed = list(faulty)[:MAX_HARDWARE_NODES]
+    blamed = list(faulty)[:max_faulty]
     for f in failures:
         decay = 0.5 ** (max(timedelta(0), now - f.at) / HALF_LIFE)
         if f.failure_class is FailureClass.NODE or (f.failure_class is FailureClass.HARDWARE and f.node in blamed):

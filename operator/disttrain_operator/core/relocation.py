@@ -21,7 +21,7 @@ def describe_reason_to_leave(snapshot: JobSnapshot, pod: Pod) -> str | None:
 
 
 def describe_obstacle(snapshot: JobSnapshot) -> str | None:
-    """Return why the job's workers are not moved, or None if they can move without losing a step."""
+    """Return why the job's workers are not moved, or None if training can resume after a move."""
     job = admission.apply_claim_access_modes(snapshot.job, snapshot.claim)
     spec = job.spec
     if spec.claim is not None and "ReadWriteMany" not in spec.claim.access_modes:
@@ -29,7 +29,10 @@ def describe_obstacle(snapshot: JobSnapshot) -> str | None:
     if spec.queue is not None and not spec.standby:
         return "its quota in Kueue has no room for another pod. Set spec.standby"
     if not program.is_managed(spec, job.status):
-        return "the program is not known to save its state when it is stopped"
+        recoveries = filter(None, (*job.status.earlier_recoveries, job.status.last_recovery))
+        if spec.claim is not None or any(recovery.source == "script" for recovery in recoveries):
+            return None  # As after an eviction, the script resumes from its own checkpoint.
+        return "the job has no spec.checkpoint.volume, so the script may start over. Delete the pod to move it anyway"
     attached = job.status.instrumentation or program.TASK
     is_replicated = len(job.status.members) > 1 and spec.ranks_per_replica == 1 and not spec.resize_needs_checkpoint
     if is_replicated and attached.recovery is RecoveryMode.IN_PROCESS:

@@ -1,7 +1,8 @@
 """Classifies the messages of CUDA, NCCL and NVIDIA's driver, for a rank's exceptions and for a script's output. Pure.
 
 Only errors that a program cannot normally cause blame the hardware. The sources are `cudaError_t` in the CUDA Runtime
-API, `ncclResult_t` in NCCL's user guide, and https://docs.nvidia.com/deploy/xid-errors/.
+API, `ncclResult_t` in NCCL's user guide, and `nverror.h` in NVIDIA's open GPU kernel modules, whose Xid numbers are
+explained at https://docs.nvidia.com/deploy/xid-errors/.
 """
 
 from __future__ import annotations

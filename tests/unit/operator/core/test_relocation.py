@@ -66,6 +66,7 @@ def test_pods_of_single_node_volume_move_together_after_second_fault() -> None:
 def test_one_job_blames_few_nodes() -> None:
     faults = tuple(NodeFailure(f"n{n}", FailureClass.HARDWARE, NOW) for n in range(9))
     assert [score.node for score in node_health.score_nodes([faults], NOW)] == ["n6", "n7", "n8"]
+    assert len(node_health.score_nodes([], NOW, own_failures=faults)) == 9, "the job itself avoids all of them"
 
 
 @pytest.mark.parametrize(("other", "blamed"), [(FailureClass.NETWORK, 0), (FailureClass.SIGNAL, 1)])
@@ -95,6 +96,16 @@ def plan_move(*pods: Pod, **spec: Any) -> Plan:
 )
 def test_worker_leaves_only_for_ready_pod_on_healthy_node(target: Pod, deleted: list[str]) -> None:
     assert [a.name for a in plan_move(*MEMBERS, target).actions if isinstance(a, DeletePod)] == deleted
+
+
+@pytest.mark.parametrize("step", [5, None])
+def test_plain_script_with_checkpoint_volume_moves(step: int | None) -> None:
+    spec = {"runs_task": False, "claim": ClaimSpec(name="data", access_modes=("ReadWriteMany",))}
+    good, bad = (make_pod(i, make_report(step=step), node=node) for i, node in enumerate(["good", "bad"]))
+    assert created_indices(plan_move(good, bad, **spec)) == [2]
+    assert DeletePod(bad.name, bad.uid) in plan_move(good, bad, idle(2), **spec).actions
+    status = plan_move(good, idle(2), **spec).status
+    assert (status.members, status.attempts) == ((0, 2), 0)
 
 
 def test_target_replaces_worker_that_is_already_gone() -> None:

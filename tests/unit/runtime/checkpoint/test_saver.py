@@ -79,6 +79,22 @@ def test_hung_volume_is_reported_once(job: CheckpointDir, saver: Saver, monkeypa
     assert isinstance(event, Checkpoint)
 
 
+def test_overdue_save_that_has_written_data_is_not_reported(
+    job: CheckpointDir, saver: Saver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    saver.save(state_of(1.0), job.metadata(1))  # The writer's imports would count as progress too.
+    saver.finish()
+    state = state_of(2.0)
+    state["model"]["w"] = torch.ones(2**20)
+    with block_commits(job):
+        saver.save(state, job.metadata(2))
+        wait_for_draft(job)
+        monkeypatch.setattr(Saver, "slow_save_seconds", 0.0)
+        assert saver.check_timeout() == []
+        assert saver.check_timeout() != [], "nothing was written since the last check"
+    assert isinstance(saver.finish()[0], Checkpoint)
+
+
 def test_event_describes_checkpoint(job: CheckpointDir, saver_of: MakeSaver) -> None:
     (event,) = saver_of(job, asynchronous=False).save(state_of(1.0), job.metadata(3))
     assert isinstance(event, Checkpoint)

@@ -246,7 +246,9 @@ class Watchdog:
         dumps, _ = await asyncio.gather(
             stacks.dump_stacks(ranks.values(), pause=False), stacks.query_collectives(ranks.values())
         )
-        pid, stall = _select_stall({pid: _add_collective(stall, ranks[pid]) for pid, stall in stalls.items()})
+        pid, stall = _select_stall(
+            {pid: _add_collective(stall, ranks[pid], dumps[pid]) for pid, stall in stalls.items()}
+        )
         by_rank = {r.spec.rank: dumps[r.pid] for r in ranks.values()}
         self._dump = report.build_stack_dump(ranks[pid].spec.rank, stall, by_rank, heartbeats)
         if (
@@ -265,10 +267,11 @@ class Watchdog:
         task.result()  # Pass an exception on to the event loop's handler.
 
 
-def _add_collective(stall: Stall, rank: RankProcess) -> Stall:
+def _add_collective(stall: Stall, rank: RankProcess, stack: str) -> Stall:
     heartbeat = rank.heartbeat_page.read()
     collective = heartbeat.collective if heartbeat is not None else None
-    return replace(stall, collective=collective or "", is_absent=collective == "")
+    is_absent = collective == "" and not report.is_in_send_or_receive(stack)
+    return replace(stall, collective=collective or "", is_absent=is_absent)
 
 
 def _select_stall(stalls: Mapping[int, Stall]) -> tuple[int, Stall]:

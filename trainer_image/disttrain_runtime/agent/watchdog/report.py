@@ -22,6 +22,7 @@ _FRAME_PATTERNS = (
     re.compile(r"^    (?P<name>\S+) \((?P<file>.*):(?P<line>\d+)\)$"),
 )
 """A stack frame as faulthandler and py-spy print it. Both print the innermost frame first."""
+_SEND_OR_RECEIVE = re.compile(r"\b_wait_batch_p2p\b|pipeline/prefetch\.py|^(?=.*distributed_c10d).*\b(?:send|recv)\b")
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +58,11 @@ def build_stack_dump(
     )
     reported = replace(stall, rank=rank, traceback="\n".join(frames)[-MAX_TRACEBACK:])
     return StackDump(heartbeats, reported, format_stacks(stacks, rank, line))
+
+
+def is_in_send_or_receive(stack: str) -> bool:
+    """Return whether the main thread waits for one peer, as a pipeline stage does. gloo does not record such waits."""
+    return any(map(_SEND_OR_RECEIVE.search, extract_main_frames(stack)))
 
 
 def describe_script_stall(rank: int, stall: Stall, stack: str) -> Stall:
