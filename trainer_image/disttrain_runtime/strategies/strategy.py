@@ -81,7 +81,7 @@ class Strategy:
         is_sharded: Whether each rank holds only a piece of the model.
         lockstep: Whether sync points are committed in two phases. `join` sets it, and the caller may turn it on.
         has_pending_update: Whether this rank was interrupted between the two phases, so `commit_update` can finish.
-        is_update_interrupted: Whether the optimizer step of a shard ended with an error, which leaves the shard
+        is_update_interrupted: Whether an optimizer step without a snapshot ended with an error, leaving the state
             unusable. A hook that reads a sharded parameter may communicate, and so be interrupted by a peer's failure.
     """
 
@@ -425,7 +425,7 @@ class Strategy:
         """Advance the optimizer, the loss scale and the schedule. Only Muon on sharded matrices communicates."""
         gathers = self.state.needs_whole_matrices
         self.hooks.enter(Phase.BACKWARD if gathers else Phase.UPDATING)  # A rank may wait for others in the former.
-        self.is_update_interrupted = self.is_sharded
+        self.is_update_interrupted = self.is_sharded or not self.sync.uses_snapshot
         if self._uses_grad_scaler:
             params = self.model.parameters()
             self._overflowed = not self.precision.step_optimizer(self.optimizer, self.config.max_grad_norm, params)
@@ -711,6 +711,7 @@ class Strategy:
             moments = self.state.optimizer_state_dict()["state"]
             state = {**state, OPTIMIZER: {**state[OPTIMIZER], "state": moments}}
         self.plan.saved_buffers, self._stashed_params = {}, []
+        self.is_update_interrupted = False
         self._finished = state.get(_STEPS, 0)
         compare = self.load_check.compare
         schedule = self.state.schedule

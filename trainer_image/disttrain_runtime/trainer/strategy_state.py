@@ -159,9 +159,10 @@ class StrategyState(TrainingState):
             with torch.no_grad():
                 self._strategy.plan.restore_buffers()  # It has a copy even of those that change for the first time.
             is_lost = bool(self.module_snapshot.find_lost())
-            self._has_lost_state |= is_lost
-            return not is_lost
-        return not self._strategy.is_update_interrupted
+        else:
+            is_lost = self._strategy.is_update_interrupted
+        self._has_lost_state |= is_lost and not self.is_sharded  # A sharded model is built anew.
+        return not is_lost
 
     @override
     def rollback(self) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+import psutil
 import pytest
 
 from tests.support.harness.local_run import LocalRun
@@ -42,8 +43,11 @@ def test_spare_waits_before_side_effect_and_replaces_its_rank(tmp_path: Path) ->
     with LocalRun(tmp_path, ["python", "train.py"], workers=1, processesPerWorker=2) as run:
 
         def find_spares() -> set[int]:
-            processes = [process for process in run.list_processes() if "spare" in process.name()]
-            is_ready = len(processes) == 2 and all(process.status() == "sleeping" for process in processes)
+            try:
+                processes = [process for process in run.list_processes() if "spare" in process.name()]
+                is_ready = len(processes) == 2 and all(process.status() == "sleeping" for process in processes)
+            except psutil.NoSuchProcess:
+                return set()
             return {process.pid for process in processes} if is_ready else set()
 
         spares = run.wait_until(find_spares)
