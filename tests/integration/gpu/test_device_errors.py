@@ -42,6 +42,6 @@ def test_task_starts_over_exactly_if_all_updates_are_interrupted(gpus):
 @pytest.mark.more
 def test_private_task_does_not_repeat_an_applied_update(gpus):
     privacy = {"noiseMultiplier": 0.5, "maxGradNorm": 1.0}
-    checkpoint = {"everySteps": 4, "volume": {"size": "1Gi"}}
+    checkpoint = {"everySteps": 4, "async": False, "volume": {"size": "1Gi"}}
     run = gpus.run("task", "nccl-error:0:7 nccl-error:1:7", strategy={"privacy": privacy}, checkpoint=checkpoint)
-    assert run.status["recovery"]["last"]["restoredStep"] <= 4
+    assert "restored from step 4" in run.log

@@ -23,7 +23,7 @@ from disttrain_contract.checkpoint_files import read_header
 from disttrain_runtime.checkpoint.manifest import FileEntry, RejectedError, UnreadableError
 from disttrain_runtime.checkpoint.volume import CheckpointReader
 from disttrain_runtime.errors import StorageError
-from disttrain_runtime.serialization.structure import FROM_GPU
+from disttrain_runtime.serialization.structure import LAYOUTS
 from disttrain_runtime.serialization.tensor_file import DTYPES_BY_NAME
 from disttrain_runtime.system.buffers import view_bytes
 from disttrain_runtime.system.wording import name_storage
@@ -116,8 +116,8 @@ class LazyTensor:
     def read(self) -> Tensor:
         """Read the whole tensor."""
         tensor = self[()]
-        if self in FROM_GPU:
-            FROM_GPU[tensor] = True
+        if self in LAYOUTS:
+            LAYOUTS[tensor] = LAYOUTS[self]
         return tensor
 
     def __getitem__(self, index: tuple[slice, ...]) -> Tensor:

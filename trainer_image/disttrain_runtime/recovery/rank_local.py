@@ -17,7 +17,7 @@ from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.state_transfer import pack_state, unpack_state
 from disttrain_runtime.errors import TaskError, UsageError
 from disttrain_runtime.recovery.rank_state import from_bytes, to_bytes
-from disttrain_runtime.serialization.structure import restore_devices
+from disttrain_runtime.serialization.structure import restore_layouts
 
 MAX_TABLE_BYTES = 4 * 1024 * 1024
 """The most rank-local state of all ranks together that is exchanged in every step. It takes 3 ms at 10 Gbit/s."""
@@ -106,10 +106,10 @@ def get_state(obj: Stateful) -> Mapping[str, Any]:
 def load_state(obj: Stateful, state: Any) -> None:
     """Load a state that was sent or saved. An object may keep its tensors, so they return to their kind of device."""
     if not isinstance(obj, nn.Module):
-        obj.load_state_dict(restore_devices(state))
+        obj.load_state_dict(restore_layouts(state))
         return
     current = obj.state_dict()  # It has the `_metadata` by which modules recognize the version of their format.
     copied = {key for key in current if not key.endswith("_extra_state")}
     current.clear()
-    current.update({key: value if key in copied else restore_devices(value) for key, value in state.items()})
+    current.update({key: value if key in copied else restore_layouts(value) for key, value in state.items()})
     obj.load_state_dict(current)

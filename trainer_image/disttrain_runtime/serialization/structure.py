@@ -23,8 +23,11 @@ from disttrain_runtime.serialization.frozen import identify_view
 
 MAX_DEPTH = 64
 """Real state nests about five levels deep. The limit guards against malicious files."""
-FROM_GPU: MutableMapping[Any, bool] = WeakIdKeyDictionary()
-"""The loaded tensors that were on a GPU when they were saved. A whole state would not fit beside the live one there."""
+LAYOUTS: MutableMapping[Any, dict[str, Any]] = WeakIdKeyDictionary()
+"""For loaded tensors, whether they were on a GPU, and the order of their dimensions in memory if it was unusual.
+
+`restore_layouts` applies this object by object, because a whole state would not fit on a GPU beside the live one.
+"""
 _Collect = Callable[[str, Tensor], str]
 """Takes the preferred name of a tensor and the tensor, and returns the name by which the structure refers to it."""
 
@@ -74,12 +77,32 @@ def unflatten_state(structure: bytes, tensors: Mapping[str, Mapping[str, Any]]) 
         raise ValueError(f"the structure does not match the tensors ({type(error).__name__}: {error})") from error
 
 
-def restore_devices(state: Any) -> Any:
-    """Return a part of the result of `unflatten_state`, with the tensors that came from a GPU on this rank's GPU."""
-    if not FROM_GPU or not torch.cuda.is_available():
-        return state
-    device = torch.device("cuda", torch.cuda.current_device())
-    return tree_map_only(Tensor, lambda tensor: tensor.to(device) if tensor in FROM_GPU else tensor, state)
+def restore_layouts(state: Any) -> Any:
+    """Return a part of the result of `unflatten_state`, with each tensor's kind of device and memory format as saved.
+
+    A fused optimizer silently computes wrong updates if its state has another memory format than the parameters.
+    """
+    return tree_map_only(Tensor, _restore_layout, state) if LAYOUTS else state
+
+
+def _restore_layout(tensor: Tensor) -> Tensor:
+    layout = LAYOUTS.get(tensor, {})
+    if layout.get("gpu") and torch.cuda.is_available():
+        tensor = tensor.to(torch.device("cuda", torch.cuda.current_device()))
+    if (order := layout.get("order")) and not tensor.permute(order).is_contiguous():
+        return torch.empty_permuted(tensor.shape, order, dtype=tensor.dtype, device=tensor.device).copy_(tensor)
+    return tensor
+
+
+def _describe_layout(tensor: Tensor) -> dict[str, Any]:
+    if LAYOUTS and tensor in LAYOUTS:
+        return LAYOUTS[tensor]
+    layout: dict[str, Any] = {"gpu": True} if tensor.is_cuda else {}
+    if tensor.layout is torch.strided and not tensor.is_contiguous():
+        order = sorted(range(tensor.dim()), key=tensor.stride, reverse=True)
+        if tensor.permute(order).is_contiguous():
+            layout["order"] = order
+    return layout
 
 
 def _make_collector(tensors: dict[str, Tensor], merge_tied: bool) -> _Collect:
@@ -102,8 +125,7 @@ def _make_collector(tensors: dict[str, Tensor], merge_tied: bool) -> _Collect:
 
 def _encode(value: Any, path: tuple[str, ...], collect: _Collect, top_key: str) -> Any:
     if isinstance(value, Tensor):
-        node = {"tensor": collect(".".join(path), value)}
-        return {**node, "gpu": True} if value.is_cuda or (FROM_GPU and value in FROM_GPU) else node
+        return {"tensor": collect(".".join(path), value), **_describe_layout(value)}
     if isinstance(value, TensorSlice):
         return {"slice": [_encode(value.values, path, collect, top_key), value.offsets, value.shape]}
     if value is None or isinstance(value, (bool, str)) or type(value) is int:
@@ -129,11 +151,11 @@ def _decode(node: Any, tensors: Mapping[str, Any], depth: int) -> Any:
         if isinstance(node, list):
             raise ValueError("the structure contains an untagged list")
         return node
-    is_from_gpu = node.pop("gpu", False)
+    layout = {key: node.pop(key) for key in ("gpu", "order") if key in node}
     ((kind, value),) = node.items()
     match kind:
         case "tensor":
-            return _mark_from_gpu(tensors[value]) if is_from_gpu else tensors[value]
+            return _record_layout(tensors[value], layout)
         case "slice":
             reference, offsets, shape = value
             return TensorSlice(tensors[reference["tensor"]], _decode_bounds(offsets), _decode_bounds(shape))
@@ -150,8 +172,9 @@ def _decode(node: Any, tensors: Mapping[str, Any], depth: int) -> Any:
             raise ValueError(f"the structure contains an unknown tag {str(kind)[:40]!r}")
 
 
-def _mark_from_gpu(tensor: Any) -> Any:
-    FROM_GPU[tensor] = True
+def _record_layout(tensor: Any, layout: dict[str, Any]) -> Any:
+    if layout:
+        LAYOUTS[tensor] = layout
     return tensor
 
 

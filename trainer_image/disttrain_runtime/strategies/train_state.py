@@ -20,6 +20,7 @@ from disttrain_runtime.checkpoint.lazy import LazyTensor
 from disttrain_runtime.checkpoint.manifest import Fingerprint, ParameterShape
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.recovery.rank_local import load_state
+from disttrain_runtime.serialization.structure import restore_layouts
 from disttrain_runtime.strategies.combined_optimizer import list_optimizers, list_schedules
 from disttrain_runtime.strategies.optimizers import build_optimizer, needs_whole_matrices, takes_metric
 from disttrain_runtime.strategies.parallel.dtensor import (
@@ -122,7 +123,7 @@ class TrainState:
                 for index, entry in state["state"].items()
             }
             state = {**state, "state": entries}
-        self.optimizer.load_state_dict(dict(state))
+        self.optimizer.load_state_dict(restore_layouts(dict(state)))
 
     def to_checkpoint(self, state: Mapping[str, Any], param_keys: Collection[str]) -> dict[str, Any]:
         """Convert a sharded state from the local to the checkpoint form.

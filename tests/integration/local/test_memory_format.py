@@ -1,0 +1,62 @@
+"""A fused optimizer needs its state in the memory format of the parameters, which digests of values do not see."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from tests.support.harness.local_run import LocalRun
+
+pytestmark = [pytest.mark.torch, pytest.mark.more]
+
+PROGRAM = """
+import os, pathlib, torch
+from disttrain_runtime import Task, TrainingContext
+
+torch.manual_seed(0)
+model = torch.nn.Conv2d(4, 4, 3).to(memory_format=torch.channels_last)
+inputs = torch.randn(8, 4, 5, 5)
+make_optimizer = lambda parameters: torch.optim.Adam(parameters, 0.1, fused=True)
+
+def after_step(step):
+    marker = pathlib.Path(os.environ["DISTTRAIN_JOB_DIR"], "killed")
+    if step == int(os.environ["KILL_STEP"]) and not marker.exists():
+        marker.touch()
+        os.kill(os.getpid(), 9)
+    if step == 8:
+        print("RESULT", model.weight.flatten()[:8].tolist())
+
+def build():
+    return Task(
+        model=model, train_data=[(x, x[:, :3, :3]) for x in inputs], batch_size=4, steps=8, optimizer=make_optimizer,
+        loss=torch.nn.functional.mse_loss, on_step=lambda event: after_step(event.step),
+    )
+
+def train(ctx):
+    for step in range(ctx.completed_steps, 8):
+        with ctx.step():
+            optimizer.zero_grad()
+            model(inputs).square().sum().backward()
+            optimizer.step()
+        after_step(step + 1)
+
+if __name__ == "__main__":
+    optimizer = make_optimizer(model.parameters())
+    TrainingContext({"model": model, "optimizer": optimizer}).run(train)
+"""
+
+
+@pytest.mark.parametrize("spec", [{"command": ["python", "train.py"]}, {"entrypoint": "train:build"}])
+def test_channels_last_resumes_exactly(tmp_path, spec):
+    results = []
+    for step in ("0", "6"):
+        folder = tmp_path / step
+        folder.mkdir()
+        (folder / "train.py").write_text(PROGRAM)
+        checkpoint = {"everySteps": 4, "async": False}
+        with LocalRun(folder, env={"KILL_STEP": step}, workers=1, checkpoint=checkpoint, **spec) as run:
+            run.wait()
+        results.append(re.findall(r"RESULT (.*)", run.log))
+    assert "restored from step 4" in run.log
+    assert results[0] == results[1] != []
