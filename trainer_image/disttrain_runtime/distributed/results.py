@@ -57,7 +57,7 @@ class _CheckedRead:
         self._check = check
 
     def __get__(self, tensor: Tensor | None, owner: type | None = None) -> Any:
-        if tensor is None or torch.compiler._is_compiling_flag:
+        if tensor is None or torch.compiler.is_compiling():
             return self._read.__get__(tensor, owner)
         return map(self._check, map(self._read, itertools.repeat(tensor))).__next__
 

@@ -9,6 +9,7 @@ pytest.importorskip("torch")
 import torch
 
 from disttrain_runtime.distributed.results import ResultGuard
+from disttrain_runtime.errors import PeerGoneError
 
 pytestmark = pytest.mark.torch
 
@@ -34,3 +35,16 @@ def test_compiled_code_can_read_tensors(fullgraph: bool) -> None:
     with ResultGuard().protect(bool, bool):
         compiled = torch.compile(scale, backend="eager", fullgraph=fullgraph)
         assert [compiled(torch.ones(1), torch.tensor(n)).item() for n in (2, 3)] == [3, 4]
+
+
+@pytest.mark.more
+def test_read_at_graph_break_raises_after_abort() -> None:
+    torch.compiler.reset()
+    guard = ResultGuard()
+    with guard.protect(lambda: True, bool):
+        compiled = torch.compile(lambda x: (x + 1).item(), backend="eager")
+        assert compiled(torch.ones(1)) == 2
+        guard._finish_collective(torch.device("cuda"))
+        guard.abort_reason = "aborted"
+        with pytest.raises(PeerGoneError):
+            compiled(torch.ones(1))
