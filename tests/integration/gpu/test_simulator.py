@@ -16,6 +16,8 @@ from torch import nn
 from torch.distributed import checkpoint
 from torch.distributed.fsdp import fully_shard
 
+from disttrain_runtime.distributed.results import RESULTS
+from disttrain_runtime.errors import PeerGoneError
 from support.harness.gloo_ranks import DEADLINE, MP_CONTEXT
 from tests.support.gpu.jobs import simulator_only
 
@@ -126,6 +128,18 @@ def check_lost_peer_blocks_and_leaves_arbitrary_data():
     assert len({result.item() for result in results if 0 < result < 1}) > 10
     with pytest.raises(dist.DistBackendError, match="aborted"):
         dist.all_reduce(results[0])
+    os._exit(0)
+
+
+def check_abort_by_torch_is_not_confirmed():
+    if dist.get_rank() == 1:
+        os._exit(0)
+    result = torch.ones(1, device=GPU)
+    with RESULTS.protect(lambda: True, bool):
+        dist.all_reduce(result)
+        dist.group.WORLD.abort()  # As torch's watchdog does.
+        with pytest.raises(PeerGoneError, match="COMM_ERROR"):
+            RESULTS.confirm(result.device)
     os._exit(0)
 
 

@@ -130,6 +130,8 @@ class ResultGuard:
         # The kernels of a peer that has aborted can complete those of this rank with undefined data.
         if self.abort_reason or (self.has_unconfirmed() and self._has_lost_peer()):
             raise PeerGoneError(self.abort_reason or PEER_LOST)
+        if self.has_unconfirmed() and (error := find_backend_error()):
+            raise PeerGoneError(error)  # torch aborts by itself if TORCH_NCCL_ASYNC_ERROR_HANDLING is 1 or 2.
         self._is_pending = False
         self._confirmed_count = _count_collectives()
         self._copies.clear()
