@@ -19,6 +19,7 @@ def test_custom_state_returns_to_its_device(gpus):
         checkpoint={"everySteps": 5, "volume": {"size": "1Gi"}},
     )
     assert run.status["recovery"]["last"]["source"] == "volume"
+    assert "UNMONITORED" not in run.log, "the death of the peer would not abort the transfer"
     assert parse_results(run.log) == parse_results(gpus.run_undisturbed("own_loop", "average"))
 
 

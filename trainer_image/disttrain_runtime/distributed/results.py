@@ -35,7 +35,7 @@ from disttrain_runtime.serialization.host_copy import wait_for_stream
 PEER_LOST = "a peer has closed its connection during a collective on the GPU"
 _COLLECTIVES = (
     "_allgather", "_end_coalescing", "_reduce_scatter", "all_gather", "all_to_all", "allgather", "allreduce",
-    "alltoall", "barrier", "broadcast", "gather", "recv", "reduce", "scatter",
+    "alltoall", "barrier", "broadcast", "gather", "recv", "reduce", "scatter", "send",
 )  # fmt: skip
 """The prefixes of the methods of `ProcessGroup`, which torch's functions call however they were imported."""
 _READS = ("item", "tolist", "__bool__", "__float__", "__int__", "__index__")

@@ -16,6 +16,7 @@ import torch
 import torch.distributed as dist
 
 from disttrain_runtime.distributed.group import Group
+from disttrain_runtime.distributed.results import RESULTS
 
 CASES = os.environ.get("TEST_CASES", "").split()
 JOB = Path(os.environ["DISTTRAIN_JOB_DIR"])
@@ -53,6 +54,8 @@ def inject_into_transfers():
     def wrap(start, side):
         def start_and_inject(group, tensor, peer):
             work = start(group, tensor, peer)
+            if not (tensor.is_cpu or RESULTS.has_unconfirmed()):
+                print("UNMONITORED chunk", flush=True)
             print(f"CHUNK {side} {group.rank} peer {peer} on {tensor.device.type}", flush=True)
             if not tensor.is_cpu and (JOB / f"kill-{side}").exists():
                 (JOB / f"kill-{side}").unlink()

@@ -142,11 +142,11 @@ class StrictBackend(c10d.Backend):
 
     def send(self, tensors, peer, tag):
         host = [self._stage(tensors[0])]
-        return self._submit([lambda gloo: gloo.send(host, peer, 0)], [], [])
+        return self._submit([lambda gloo: gloo.send(host, peer, 0)], [], [], is_collective=False)
 
     def recv(self, tensors, peer, tag):
         host = [self._stage(tensors[0])]
-        return self._submit([lambda gloo: gloo.recv(host, peer, 0)], tensors, host)
+        return self._submit([lambda gloo: gloo.recv(host, peer, 0)], tensors, host, is_collective=False)
 
     def barrier(self, options):
         work = self._submit([lambda gloo: gloo.allreduce([torch.zeros(1)])], [], [])
@@ -206,7 +206,7 @@ class StrictBackend(c10d.Backend):
             raise ValueError("Tensors must be contiguous")
         return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu").copy_(tensor.detach(), non_blocking=True)
 
-    def _submit(self, starts, outputs, staged):
+    def _submit(self, starts, outputs, staged, is_collective=True):
         if self.aborted:
             raise dist.DistBackendError("NCCL communicator was aborted")
         if self._batch is not None:
@@ -215,7 +215,7 @@ class StrictBackend(c10d.Backend):
             starts = []
             outputs = []
             staged = []
-        self._count += 1
+        self._count += is_collective  # As in torch 2.14, sends and receives do not advance the sequence number.
         self._queue.put((starts, work := Work(self, outputs, staged)))
         return work
 
