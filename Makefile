@@ -144,7 +144,8 @@ test-torch-versions: .venv/bin/uv ## test recovery and the main strategies on th
 		echo "torch $$version" && \
 		.venv/bin/uv pip install --quiet --python .venv/other-torch --requirements .venv/other-torch/requirements.txt "torch==$$version.*" && \
 		.venv/other-torch/bin/python -m pytest -q -n $(JOBS) -m 'not more' tests/integration/gloo/strategies \
-			tests/integration/gloo/recovery/test_reconfigure.py tests/integration/gloo/recovery/test_timeouts.py || exit 1; \
+			tests/integration/gloo/recovery/test_reconfigure.py tests/integration/gloo/recovery/test_timeouts.py \
+			tests/unit/runtime/distributed || exit 1; \
 	done
 
 .PHONY: model-matrix
