@@ -133,6 +133,7 @@ class Operator:
             gang=self.settings.gang,
             trusted_nodes=self.settings.trusted_nodes,
             unhealthy_nodes=self.nodes.problems,
+            node_sizes=self.nodes.sizes,
             may_drill=self.settings.allow_drills,
         )
 

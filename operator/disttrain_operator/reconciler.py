@@ -25,6 +25,7 @@ from disttrain_operator.core.group import member_indices
 from disttrain_operator.core.model import AgentView, GangPolicy, Job, JobSnapshot, Pod
 from disttrain_operator.core.plan import plan
 from disttrain_operator.core.queueing import list_changes
+from disttrain_operator.core.scheduling import Amounts
 from disttrain_operator.core.timing import earliest
 from disttrain_operator.kube import logs, observe_agent, runtimes
 from disttrain_operator.kube.apply import Applier, FailedAction, Postponed
@@ -101,6 +102,7 @@ class Reconciler:
         gang: How jobs get all their pods or none.
         trusted_nodes: Nodes that are never avoided.
         unhealthy_nodes: `NodeWatch.problems`, which the watch keeps up to date.
+        node_sizes: `NodeWatch.sizes`.
         may_drill: Whether jobs may use `spec.drill`.
         is_local: Whether this is `disttrain run --local`.
         paces_writes: Whether status writes that only record observations are delayed, to protect the API server.
@@ -122,6 +124,7 @@ class Reconciler:
     gang: GangPolicy = field(default_factory=GangPolicy)
     trusted_nodes: frozenset[str] = frozenset()
     unhealthy_nodes: dict[str, str] = field(default_factory=dict)
+    node_sizes: dict[str, Amounts] = field(default_factory=dict)
     may_drill: bool = False
     is_local: bool = False
     paces_writes: bool = True
@@ -284,6 +287,7 @@ class Reconciler:
             gang=self.gang,
             trusted_nodes=self.trusted_nodes,
             unhealthy_nodes=dict(self.unhealthy_nodes),
+            node_sizes=tuple(self.node_sizes.values()),
             may_drill=self.may_drill,
             is_local=self.is_local,
             steps_per_second=memory.steps_per_second,

@@ -17,7 +17,7 @@ from disttrain.sdk.nodes import Node, describe_device_plugin
 from disttrain_contract import names
 from disttrain_contract.names import INIT_CONTAINER
 from disttrain_operator.core.refusal import INVALID_POD, classify_refusal
-from disttrain_operator.core.scheduling import PODS_RELEASED, is_volume_wait
+from disttrain_operator.core.scheduling import ONE_NODE_FIXES, PODS_RELEASED, is_volume_wait
 from disttrain_operator.manifests import quantity, raw
 from disttrain_operator.manifests.template import build_user_pod_spec, fill_short_fields
 
@@ -206,6 +206,8 @@ def _explain_unschedulable(message: str, spec: Spec, nodes: Sequence[Node] | Non
     The scheduler gives the first check that each node has failed. The nodes that failed a late check, such as the one
     for resources, come closest to fitting, so those reasons come first.
     """
+    if ONE_NODE_FIXES in message:
+        return [ONE_NODE_FIXES]
     advice = [text for pattern, text in _SCHEDULER_ADVICE if re.search(pattern, message)]
     resources = sorted(set(_INSUFFICIENT.findall(message)), key=lambda name: (not name.endswith(GPU_SUFFIX), name))
     advice[:0] = [_explain_resource(name, spec, nodes) for name in resources]

@@ -20,6 +20,7 @@ from disttrain_contract.drill import DrillMarker, Fault
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Checkpoint, Instrumentation, Progress, RecoveryMode, Report, SourceVersion
 from disttrain_operator.core.conditions import Condition
+from disttrain_operator.core.scheduling import Amounts
 from disttrain_operator.core.workload import QueueState
 
 MAX_CAUSE_LENGTH = 1000
@@ -169,6 +170,8 @@ class Spec:
     budget_window: timedelta | None = None
     refill_on_progress: bool = True
     claim: ClaimSpec | None = None
+    requests: Amounts = field(default_factory=dict)
+    """The least that each worker pod requests."""
     has_pod_affinity: bool = False
     """Whether the job requires a pod affinity of its own."""
     runtime: RuntimeRef | None = None
@@ -564,6 +567,8 @@ class JobSnapshot:
     """Nodes that the administrator has exempted from being avoided."""
     unhealthy_nodes: Mapping[str, str] = field(default_factory=dict)
     """The nodes that have a configured condition or taint, each with a phrase that names it."""
+    node_sizes: tuple[Amounts, ...] = ()
+    """The allocatable resources of each node. It is empty if the operator does not watch nodes."""
     is_local: bool = False
     """Whether the job runs under `disttrain run --local`, which changes only the advice in messages."""
     may_drill: bool = True

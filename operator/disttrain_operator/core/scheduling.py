@@ -1,5 +1,16 @@
 """Recognizes why pods are not scheduled. The operator and the SDK both use it."""
 
+from collections.abc import Iterable, Mapping
+from decimal import Decimal
+
+Amounts = Mapping[str, Decimal]
+"""Quantities by resource name, in cores, bytes or devices."""
+
+ONE_NODE_FIXES = (
+    "use ReadWriteMany storage to train on several nodes (--storage-class, --claim or spec.checkpoint.volume), or fit "
+    "the job on one node with fewer or smaller workers or a larger node"
+)
+
 PODS_RELEASED = "PodsReleased"
 """The reason of the Admitted condition of a job that has given up its pods because it could not get all of them."""
 
@@ -19,3 +30,26 @@ def is_volume_wait(message: str, own_claim: str | None = None) -> bool:
     """
     is_unseen = bool(own_claim) and f'persistentvolumeclaim "{own_claim}" not found' in message
     return is_unseen or any(text in message for text in _VOLUME_WAIT_MESSAGES)
+
+
+def describe_node_shortage(workers: int, requests: Amounts, nodes: Iterable[Amounts]) -> str | None:
+    """Explain why workers that must share a node fit on none, even if it is empty.
+
+    Args:
+        workers: The number of workers without which the job cannot train.
+        requests: What each of them requests. All amounts are positive.
+        nodes: The allocatable resources of each node.
+
+    Returns:
+        None if they fit. Also None if not even one worker fits, because shared storage would not help then.
+    """
+    if not requests:
+        return None
+    capacities = (min((int(node.get(name, 0) / n), name) for name, n in requests.items()) for node in nodes)
+    capacity, resource = max(capacities, default=(0, ""))
+    if not 0 < capacity < workers:
+        return None
+    return (
+        f"{workers} workers must share one node, because the job's claim is not ReadWriteMany, but no node has enough "
+        f"{resource} for more than {capacity}"
+    )

@@ -26,7 +26,7 @@ from disttrain_operator.core import (
 from disttrain_operator.core.actions import Event
 from disttrain_operator.core.conditions import Condition, ConditionType, find, is_true, remove_condition, set_condition
 from disttrain_operator.core.model import JobSnapshot, Pod, Status
-from disttrain_operator.core.scheduling import is_volume_wait
+from disttrain_operator.core.scheduling import ONE_NODE_FIXES, describe_node_shortage, is_volume_wait
 from disttrain_operator.core.wording import format_count
 
 Blocker = tuple[str, str]
@@ -199,7 +199,8 @@ def _update_workers_ready(snapshot: JobSnapshot, status: Status, now: datetime) 
         message = f"all {len(members)} workers are connected" if len(members) > 1 else "the worker is connected"
         return set_job_condition(snapshot, status, kind, True, "WorkersReady", message, now)
     reason, message = (
-        _check_volume(snapshot, status, members, now)
+        _check_node_size(snapshot, members)
+        or _check_volume(snapshot, status, members, now)
         or _check_pod_group(snapshot, status, members, now)
         or _check_pods(snapshot, status, members, now)
         or _check_preparation(snapshot)
@@ -246,6 +247,15 @@ def _check_standbys(snapshot: JobSnapshot, status: Status, now: datetime) -> Blo
         return "StandbyFailing", message
     indices = frozenset(group.desired_indices(snapshot)) - frozenset(group.member_indices(snapshot.job))
     return _check_pods(snapshot, status, indices, now) or _check_pod_creation(snapshot)
+
+
+def _check_node_size(snapshot: JobSnapshot, members: frozenset[int]) -> Blocker | None:
+    """Report workers that must share a node and fit on none. The job is not rejected, because a node may be added."""
+    job = admission.apply_claim_access_modes(snapshot.job, snapshot.claim)
+    if not admission.is_kept_on_one_node(job) or all(pod.node for pod in snapshot.pods if pod.index in members):
+        return None
+    shortage = describe_node_shortage(job.spec.min_workers or job.spec.workers, job.spec.requests, snapshot.node_sizes)
+    return ("Unschedulable", f"{shortage}; {ONE_NODE_FIXES}") if shortage else None
 
 
 def _check_volume(snapshot: JobSnapshot, status: Status, members: frozenset[int], now: datetime) -> Blocker | None:

@@ -1,6 +1,6 @@
 """Watches the nodes for the conditions and taints in the chart's `unhealthyNodes`.
 
-Nodes are parsed one at a time, and only the names of the unhealthy ones are kept. Jobs also run without this watch, so
+Nodes are parsed one at a time, and only their problems and sizes are kept. Jobs also run without this watch, so
 a missing permission is only logged.
 """
 
@@ -11,10 +11,11 @@ import logging
 from collections.abc import Callable
 
 from disttrain_operator.core.node_health import ALL_NODES
+from disttrain_operator.core.scheduling import Amounts
 from disttrain_operator.kube.client import KubeClient
 from disttrain_operator.kube.errors import ClusterError, Rejected
 from disttrain_operator.kube.kinds import NODES, Raw
-from disttrain_operator.manifests import raw
+from disttrain_operator.manifests import quantity, raw
 from disttrain_operator.settings import Settings
 
 logger = logging.getLogger(__name__)
@@ -46,6 +47,8 @@ class NodeWatch:
         self._settings = settings
         self._on_change = on_change
         self.problems: dict[str, str] = {}
+        self.sizes: dict[str, Amounts] = {}
+        """The allocatable resources of every node."""
 
     async def run(self) -> None:
         """Watch until cancelled."""
@@ -53,13 +56,13 @@ class NodeWatch:
             await asyncio.Event().wait()
         while True:
             delay = RETRY_SECONDS
-            unseen = set(self.problems)  # A new watch does not report the nodes that were deleted before it.
+            unseen = set(self.sizes)  # A new watch does not report the nodes that were deleted before it.
             try:
                 async for kind, node in self._api.watch(NODES):
                     if node is not None:
                         name = node["metadata"]["name"]
                         unseen.discard(name)
-                        self._update(name, None if kind == "DELETED" else describe_problem(node, self._settings))
+                        self._update(name, None if kind == "DELETED" else node)
             except ClusterError as error:
                 logger.warning("cannot watch nodes, so workers do not leave unhealthy ones: %s", error)
                 if isinstance(error, Rejected):
@@ -70,7 +73,13 @@ class NodeWatch:
                 self._update(name, None)
             await asyncio.sleep(delay)
 
-    def _update(self, name: str, problem: str | None) -> None:
+    def _update(self, name: str, node: Raw | None) -> None:
+        problem = None
+        if node is None:
+            self.sizes.pop(name, None)
+        else:
+            self.sizes[name] = quantity.parse_amounts(raw.obj(raw.obj(node, "status"), "allocatable"))
+            problem = describe_problem(node, self._settings)
         previous = self.problems.pop(name, None)
         if problem is not None:
             self.problems[name] = problem

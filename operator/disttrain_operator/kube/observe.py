@@ -40,6 +40,7 @@ from disttrain_operator.manifests import pod as pod_manifest
 from disttrain_operator.manifests.errors import SpecError
 from disttrain_operator.manifests.meta import parse_time
 from disttrain_operator.manifests.run import read_grace_seconds
+from disttrain_operator.manifests.template import sum_requests
 
 Raw = Mapping[str, Any]
 
@@ -198,6 +199,7 @@ def _parse_spec(spec: Raw, name: str) -> Spec:
         budget_window=_parse_duration(budget, "windowSeconds"),
         refill_on_progress=budget.get("refillOnProgress") is not False,
         claim=_parse_claim_spec(raw.obj(checkpoint, "volume"), name) if checkpoint else None,
+        requests=sum_requests(spec),
         has_pod_affinity=bool(raw.items(pod_affinity, "requiredDuringSchedulingIgnoredDuringExecution")),
         runtime=runtime.parse_ref(spec),
         keep=raw.integer(checkpoint, "keep") or 3,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from decimal import Decimal
 
 _PATTERN = re.compile(r"^([+-]?[0-9.]+)(?:([KMGTPE]i)|([numkMGTPE])|([eE][+-]?[0-9]+))?$")
@@ -30,3 +31,8 @@ def parse(value: object) -> Decimal | None:
 def format_mebibytes(size: int) -> str:
     """Format a number of bytes in Mi, rounded down but at least 1Mi."""
     return f"{max(1, size >> 20)}Mi"
+
+
+def parse_amounts(resources: Mapping[str, object]) -> dict[str, Decimal]:
+    """Return the positive quantities of a resource list, such as a container's requests."""
+    return {name: amount for name, value in resources.items() if (amount := parse(value)) and amount > 0}

@@ -7,10 +7,11 @@ a schema, so merging tolerates any JSON, and `check_template` rejects what the o
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from decimal import Decimal
 from typing import Any
 
 from disttrain_contract import names
-from disttrain_operator.manifests import raw
+from disttrain_operator.manifests import quantity, raw
 from disttrain_operator.manifests.errors import SpecError
 
 Raw = Mapping[str, Any]
@@ -96,6 +97,17 @@ def list_containers(pod_spec: Raw) -> Iterator[Raw]:
 def get_limits(spec: Raw) -> Raw:
     """Return the resource limits that a job's spec gives the trainer."""
     return raw.obj(raw.obj(get_trainer(build_user_pod_spec(spec)), "resources"), "limits")
+
+
+def sum_requests(spec: Raw) -> dict[str, Decimal]:
+    """Return the least that a worker pod requests. Init containers and the cluster's defaults can add to it."""
+    total: dict[str, Decimal] = {}
+    for container in raw.objects(build_user_pod_spec(spec), "containers"):
+        resources = raw.obj(container, "resources")
+        requests = {**raw.obj(resources, "limits"), **raw.obj(resources, "requests")}
+        for name, amount in quantity.parse_amounts(requests).items():
+            total[name] = total.get(name, 0) + amount
+    return total
 
 
 def list_mounts(spec: Raw) -> list[tuple[Raw, Raw]]:

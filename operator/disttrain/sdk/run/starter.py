@@ -37,10 +37,13 @@ from disttrain.sdk.run.secret_keys import list_secret_keys
 from disttrain.sdk.run.storage import Claims, StorageChoice
 from disttrain.sdk.runtimes import check_runtime
 from disttrain.sdk.transport import Transport
+from disttrain.sdk.volume.manifest import count_required_workers
 from disttrain_contract import names, paths
 from disttrain_contract.failures import FailureClass
+from disttrain_operator.core.scheduling import ONE_NODE_FIXES, describe_node_shortage
+from disttrain_operator.manifests import quantity
 from disttrain_operator.manifests.runtime import apply_runtime, parse_ref
-from disttrain_operator.manifests.template import fill_short_fields
+from disttrain_operator.manifests.template import fill_short_fields, sum_requests
 
 if TYPE_CHECKING:
     from disttrain.sdk.client import Client
@@ -87,6 +90,7 @@ class RunStarter:
             claim = self._find_claim(job, previous, has_files=draft.files is not None, is_own=abandoned is not None)
             choice = self._choose_storage(job, claim)
             job = set_volume(job, choice.volume)
+            self._check_node_size(job, choice if claim is None else StorageChoice(storage.describe_claim(claim)))
             upload = _Upload(draft.files, Path(directory, "source.tar.gz"), self._report)
             if previous is not None:
                 self._check_unchanged(previous, upload.add_digest(job), is_repeated=draft.files is None)
@@ -220,6 +224,20 @@ class RunStarter:
             requested = {"storageClassName": self._installation.default_storage_class} | requested
         return storage.choose_storage(requested, storage.count_pods(job["spec"]), self._claims.list_classes())
 
+    def _check_node_size(self, job: Manifest, choice: StorageChoice) -> None:
+        """Refuse a job whose claim keeps it on one node if it fits on none. Only warn if a node may be added."""
+        spec = fill_short_fields(self._apply_runtime(job["spec"]))
+        workers = count_required_workers(spec)
+        if workers == 1 or storage.SHARED in choice.volume["accessModes"]:
+            return
+        nodes = (node for node in self._client.nodes() or () if node.has_labels(spec.get("nodeSelector") or {}))
+        sizes = (quantity.parse_amounts(node.allocatable) for node in nodes)
+        if (shortage := describe_node_shortage(workers, sum_requests(spec), sizes)) is None:
+            return
+        if not storage.may_add_nodes(self._transport):
+            raise errors.BadInput(shortage + (f" ({choice.note})" if choice.note else ""), hint=ONE_NODE_FIXES)
+        self._report(f"{shortage}. Unless an autoscaler adds a larger node, {ONE_NODE_FIXES}")
+
     def _check_unchanged(self, previous: Job, job: Manifest, *, is_repeated: bool) -> None:
         """Refuse a changed run while the earlier job, which the new one replaces, is still there."""
         failure = previous.condition("Failed")
@@ -267,6 +285,7 @@ class RunStarter:
         self._claims.delete(claim_name, wait=True)
         note = storage.describe_refusal(refusal)
         choice = StorageChoice({**choice.volume, "accessModes": [storage.ONE_NODE]}, note=note)
+        self._check_node_size(job, choice)
         return self._upload(set_volume(job, choice.volume), None, choice, upload, is_folder_expected=False)
 
     def _create_claim(self, job: str, volume: Raw) -> Raw:

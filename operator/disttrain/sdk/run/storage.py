@@ -138,6 +138,18 @@ def describe_storage(claim: str, volume: Raw, spec: Raw, note: str = "") -> str:
     return f"storage: claim {claim} ({details}); {placement}{copies}" + (f" ({note})" if note else "")
 
 
+def may_add_nodes(transport: Transport) -> bool:
+    """Return whether the cluster has Karpenter or the Cluster Autoscaler, or the user may not find that out."""
+    query = {"fieldSelector": "metadata.name=cluster-autoscaler-status"}
+    try:
+        with suppress(errors.NotFound):
+            transport.send(Request(method="GET", path="/apis/karpenter.sh"))
+            return True
+        return bool(transport.send(Request(method="GET", path="/api/v1/configmaps", query=query)).body.get("items"))
+    except errors.Refused:
+        return True
+
+
 class Claims:
     """Reads, creates and deletes the claims of one namespace."""
 

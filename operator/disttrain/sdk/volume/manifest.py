@@ -131,6 +131,11 @@ def is_bound(claim: Raw) -> bool:
     return bool(claim["spec"].get("volumeName"))
 
 
+def count_required_workers(spec: Raw) -> int:
+    """Return the number of workers without which a job cannot train."""
+    return int(raw.obj(spec, "elastic").get("minWorkers") or spec.get("workers") or 1)
+
+
 def count_devices_for_binding(request: AccessRequest, claim: Raw) -> dict[str, str]:
     """Return the GPUs and other devices that the pod must request, which is usually none.
 
@@ -140,7 +145,7 @@ def count_devices_for_binding(request: AccessRequest, claim: Raw) -> dict[str, s
     if is_bound(claim) or is_shared(claim):
         return {}
     limits = get_limits(request.spec)
-    workers = int(request.spec.get("workers") or 1)
+    workers = count_required_workers(request.spec)
     return {name: str(int(n) * workers) for name, n in limits.items() if "/" in name and str(n).isdigit() and int(n)}
 
 

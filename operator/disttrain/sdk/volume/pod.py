@@ -17,7 +17,7 @@ from disttrain.sdk.volume.manifest import AccessRequest
 from disttrain.sdk.volume.protocol import IDLE_SECONDS, Session, build_command
 from disttrain_contract import labels, names
 from disttrain_contract.paths import BUNDLE_PYTHON, CHECKPOINT_MOUNT
-from disttrain_operator.core.scheduling import is_volume_wait
+from disttrain_operator.core.scheduling import ONE_NODE_FIXES, is_volume_wait
 from disttrain_operator.manifests.pod import RuntimeImage
 
 Raw = Mapping[str, Any]
@@ -188,6 +188,9 @@ class AccessPod:
         """Return advice if the job's own GPUs, selector or tolerations keep the pod from being scheduled."""
         if not self.request.writable or is_volume_wait(message):
             return ""
+        workers = manifest.count_required_workers(self.request.spec)
+        if self._has_devices and workers > 1 and "Insufficient" in message:
+            return f"wait for a node with free devices for all {workers} workers, {ONE_NODE_FIXES}"
         spec = {**self.request.spec, "resources": self.request.spec.get("resources") if self._has_devices else {}}
         return "; ".join(pending.explain_pending("Unschedulable", message, spec))
 
