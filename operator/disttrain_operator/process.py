@@ -21,6 +21,7 @@ from disttrain_operator.core import node_health
 from disttrain_operator.core.model import GangScheduler, Job
 from disttrain_operator.kube import logs
 from disttrain_operator.kube.apply import Applier
+from disttrain_operator.kube.autoscalers import read_scale_ups
 from disttrain_operator.kube.cache import Cache, Key
 from disttrain_operator.kube.client import KubeClient
 from disttrain_operator.kube.discovery import Discovery
@@ -128,20 +129,26 @@ class Operator:
             accepting_seconds=lambda: self.hub.accepting_seconds,
             is_leader=self.leader,
             now=now,
-            owned=OwnedObjects(self.cluster, self.discovery, self._list_owned_kinds()),
+            owned=OwnedObjects(self.cluster, self.discovery, self._list_owned_kinds(now)),
             workloads=self.workloads,
             gang=self.settings.gang,
+            read_scale_ups=partial(read_scale_ups, self.cluster),
             trusted_nodes=self.settings.trusted_nodes,
             unhealthy_nodes=self.nodes.problems,
             node_sizes=self.nodes.sizes,
             may_drill=self.settings.allow_drills,
         )
 
-    def _list_owned_kinds(self) -> list[OwnedKind]:
+    def _list_owned_kinds(self, now: Callable[[], datetime]) -> list[OwnedKind]:
         kinds: list[OwnedKind] = []
         if self.settings.disruption_budgets:
-            budget = disruption_budget.build_spec
-            kinds.append(OwnedKind(kind=DISRUPTION_BUDGETS, name="PodDisruptionBudget", build_spec=budget))
+            kinds.append(
+                OwnedKind(
+                    kind=DISRUPTION_BUDGETS,
+                    name="PodDisruptionBudget",
+                    build_spec=lambda job: disruption_budget.build_spec(job, self.settings.gang, now()),
+                )
+            )
         if (gang := self.settings.gang).scheduler in POD_GROUPS:
             kinds.append(
                 OwnedKind(

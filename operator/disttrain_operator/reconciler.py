@@ -8,7 +8,7 @@ since it was read. The actions are idempotent, and any later reconcile that sees
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from http import HTTPStatus
@@ -100,6 +100,7 @@ class Reconciler:
         owned: Maintains the objects beside the pods. A local run has none.
         workloads: The connection to Kueue, or None without a cluster.
         gang: How jobs get all their pods or none.
+        read_scale_ups: Returns `JobSnapshot.scale_ups` for a namespace.
         trusted_nodes: Nodes that are never avoided.
         unhealthy_nodes: `NodeWatch.problems`, which the watch keeps up to date.
         node_sizes: `NodeWatch.sizes`.
@@ -122,6 +123,7 @@ class Reconciler:
     owned: OwnedObjects | None = None
     workloads: Workloads | None = None
     gang: GangPolicy = field(default_factory=GangPolicy)
+    read_scale_ups: Callable[[str], Awaitable[dict[str, datetime]]] | None = None
     trusted_nodes: frozenset[str] = frozenset()
     unhealthy_nodes: dict[str, str] = field(default_factory=dict)
     node_sizes: dict[str, Amounts] = field(default_factory=dict)
@@ -238,7 +240,10 @@ class Reconciler:
         return memory
 
     async def _plan(self, snapshot: JobSnapshot, now: datetime) -> Plan:
-        """Plan a job, after reading its runtime if that is needed."""
+        """Plan a job, after reading its runtime and the autoscalers' events if they are needed."""
+        release_at = snapshot.job.status.gang.release_at
+        if self.read_scale_ups is not None and release_at is not None and release_at <= now:
+            snapshot = replace(snapshot, scale_ups=await self.read_scale_ups(snapshot.job.namespace))
         ref = snapshot.job.spec.runtime
         if ref is None or not runtime.is_needed(snapshot):
             return plan(snapshot, now)

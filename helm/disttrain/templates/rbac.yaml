@@ -54,7 +54,7 @@
 # Events for `kubectl describe`.
 - apiGroups: [events.k8s.io]
   resources: [events]
-  verbs: [create]
+  verbs: [create, list]  # The list shows whether an autoscaler is adding a node for a worker.
 {{- end }}
 {{- if .Values.rbac.create }}
 {{- $name := include "disttrain.fullname" . }}

@@ -12,11 +12,21 @@ import hashlib
 from collections.abc import Iterable
 from dataclasses import replace
 from datetime import datetime, timedelta
+from itertools import takewhile
 
 from disttrain_operator.core import group, progress, timing, waiting
 from disttrain_operator.core.actions import Plan
 from disttrain_operator.core.conditions import ConditionType, find, is_true
-from disttrain_operator.core.model import GangScheduler, GangStatus, Job, JobSnapshot, Pod, Status
+from disttrain_operator.core.model import (
+    GangPolicy,
+    GangScheduler,
+    GangStatus,
+    Job,
+    JobSnapshot,
+    Pod,
+    Status,
+    TimeBucket,
+)
 from disttrain_operator.core.scheduling import PODS_RELEASED, is_volume_wait
 from disttrain_operator.core.wording import format_count
 
@@ -27,6 +37,9 @@ BACKOFF, MAX_BACKOFF = timedelta(seconds=20), timedelta(minutes=2)
 
 The maximum is well below the ten minutes after which the Cluster Autoscaler removes the nodes that it added for a job.
 """
+SCALE_UP_TIME = timedelta(minutes=15)
+"""How long a job waits for a node that an autoscaler has announced. The Cluster Autoscaler waits equally long."""
+_INTERRUPTIONS = frozenset({TimeBucket.DETECTING, TimeBucket.RECOVERING, TimeBucket.QUEUED, TimeBucket.STARTING})
 _UNSCHEDULED_REASONS = frozenset({"Unschedulable", "SchedulingGated"})
 
 
@@ -52,13 +65,22 @@ def update_timeout(snapshot: JobSnapshot, status: Status, now: datetime) -> Stat
     timeout = policy.recovery_timeout if group.is_reforming(status) else policy.timeout
     if not timeout or job.spec.queue is not None or not _is_partial(snapshot):
         release_at = None
-    elif release_at is None or release_at > now + timing.CLOCK_SKEW_FACTOR * timeout:
+    elif release_at is None or release_at > now + timing.CLOCK_SKEW_FACTOR * timeout or _expects_node(snapshot, now):
         release_at = now + timeout * (1 + TIMEOUT_JITTER * _compute_jitter(job, "timeout"))
     startup_deadline = None if progress.has_run(status) else timing.startup_deadline(job)
     deadline = timing.earliest(startup_deadline, timing.active_deadline(job))
     if release_at is not None and deadline is not None and deadline <= release_at + _compute_backoff(job):
         release_at = None  # The job fails before its next attempt, and should do so on time and with the cause.
     return replace(status, gang=replace(status.gang, release_at=release_at))
+
+
+def compute_drain_deadline(status: Status, policy: GangPolicy) -> datetime | None:
+    """Return when a job that is not training stops blocking drains. Further failures do not postpone that."""
+    interruption = takewhile(lambda entry: entry[0] in _INTERRUPTIONS, reversed(status.goodput.timeline))
+    since = timing.earliest(*(start for bucket, start in interruption if bucket is not TimeBucket.DETECTING))
+    if since is None or status.first_run is None or not policy.recovery_timeout:
+        return None
+    return since + policy.recovery_timeout
 
 
 def release_pods(snapshot: JobSnapshot, status: Status, now: datetime) -> Plan:
@@ -88,6 +110,12 @@ def _is_partial(snapshot: JobSnapshot) -> bool:
         return bool(pods)
     unscheduled = sum(_is_unscheduled(job, pod) for pod in pods)
     return refused + unscheduled > spare and any(pod.node is not None for pod in pods)
+
+
+def _expects_node(snapshot: JobSnapshot, now: datetime) -> bool:
+    """Return whether an autoscaler is adding a node for one of the pods."""
+    announced = (snapshot.scale_ups.get(pod.uid) for pod in snapshot.pods if _is_alive(pod) and pod.node is None)
+    return any(at is not None and now < at + SCALE_UP_TIME for at in announced)
 
 
 def _is_alive(pod: Pod) -> bool:

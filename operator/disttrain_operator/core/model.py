@@ -563,6 +563,8 @@ class JobSnapshot:
     other_node_failures: tuple[tuple[NodeFailure, ...], ...] = ()
     """The node failures recorded by the other jobs, one tuple per job."""
     gang: GangPolicy = GangPolicy()
+    scale_ups: Mapping[str, datetime] = field(default_factory=dict)
+    """When an autoscaler first announced a node, by pod UID. It is read only when the job would release its pods."""
     trusted_nodes: frozenset[str] = frozenset()
     """Nodes that the administrator has exempted from being avoided."""
     unhealthy_nodes: Mapping[str, str] = field(default_factory=dict)

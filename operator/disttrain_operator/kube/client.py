@@ -138,16 +138,23 @@ class KubeClient:
         self, kind: Kind, namespace: str | None, selector: str = ""
     ) -> AsyncIterator[ObjectVersion]:
         """Yield the matching objects from a consistent, paginated list of metadata."""
+        async for item in self.list_objects(kind, namespace, {"labelSelector": selector}, METADATA_MEDIA_TYPE):
+            meta = item.get("metadata", {})
+            yield ObjectVersion(
+                meta.get("namespace", ""), meta["name"], meta.get("uid", ""), meta.get("resourceVersion", "")
+            )
+
+    async def list_objects(
+        self, kind: Kind, namespace: str | None, selectors: dict[str, str], accept: str = "application/json"
+    ) -> AsyncIterator[Raw]:
+        """Yield the objects that match the query parameters in `selectors`, one page at a time."""
         token: str | None = ""
         while token is not None:
-            query = {"limit": str(PAGE_SIZE), "labelSelector": selector, "continue": token}
+            query = {"limit": str(PAGE_SIZE), **selectors, "continue": token}
             path = f"{kind.path(namespace)}?{urlencode({k: v for k, v in query.items() if v})}"
-            response = await self._request("list", kind, path, accept=METADATA_MEDIA_TYPE)
+            response = await self._request("list", kind, path, accept=accept)
             for item in response.get("items") or []:
-                meta = item.get("metadata", {})
-                yield ObjectVersion(
-                    meta.get("namespace", ""), meta["name"], meta.get("uid", ""), meta.get("resourceVersion", "")
-                )
+                yield item
             token = response.get("metadata", {}).get("continue") or None
 
     async def watch_metadata(self, kind: Kind, namespace: str | None, selector: str) -> AsyncIterator[Raw | None]:

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from datetime import datetime
+
 from disttrain_contract import labels
-from disttrain_operator.core import admission, group, program
+from disttrain_operator.core import admission, gang, group, program
 from disttrain_operator.core.conditions import ConditionType, is_true
-from disttrain_operator.core.model import Job
+from disttrain_operator.core.model import GangPolicy, Job
 from disttrain_operator.manifests.meta import Manifest, child_labels
 
 
-def build_spec(job: Job) -> Manifest | None:
-    """Return the spec, or None if the job has no group that is training or recovering.
+def build_spec(job: Job, policy: GangPolicy, now: datetime) -> Manifest | None:
+    """Return the spec, or None if the job has no group that is training or recovering within the policy's timeout.
 
     A replacement pod is Ready before it has received the training state, so no eviction is allowed during a recovery.
     `maxUnavailable` would not do: it counts from `spec.workers`, which includes no standbys and ignores a shrunk group.
@@ -29,6 +31,8 @@ def build_spec(job: Job) -> Manifest | None:
         selector["matchExpressions"] = [{"key": labels.WORKER_INDEX, "operator": "In", "values": indices}]
     is_restoring = program.is_managed(spec, status) and not _has_restored(job)
     evictions = 1 if len(members) == 1 or (is_running and not is_restoring) else 0
+    if not evictions and (deadline := gang.compute_drain_deadline(status, policy)) is not None and deadline <= now:
+        return None
     return {
         "selector": selector,
         "minAvailable": max(0, len(members) - len(status.finished) - evictions),

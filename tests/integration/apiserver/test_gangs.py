@@ -15,7 +15,7 @@ from disttrain.sdk import Client
 from disttrain_contract.messages import AgentState, Report
 from disttrain_operator.core.model import GangScheduler
 from disttrain_operator.kube.errors import ClusterError
-from disttrain_operator.kube.kinds import DISRUPTION_BUDGETS, POD_GROUPS, PODS, Raw
+from disttrain_operator.kube.kinds import DISRUPTION_BUDGETS, POD_GROUPS, PODS, Kind, Raw
 from support.harness.apiserver import render_rbac
 from support.harness.control_plane import create_node, run_controllers, run_scheduler
 from support.harness.operator_harness import OperatorHarness
@@ -173,6 +173,44 @@ async def test_drain_takes_one_worker_at_a_time(harness: OperatorHarness, tmp_pa
 
         harness.server.kubectl("patch", "dtj/mnist", "-n", "team", "--type=merge", "-p", '{"spec": {"suspend": true}}')
         await harness.driver.until(lambda: not harness.server.kubectl("get", "pdb", "-n", "team", "-o", "name"))
+
+
+@pytest.mark.more
+async def test_stuck_replacement_ends_the_budget(harness: OperatorHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("DISTTRAIN_GANG_RECOVERY_TIMEOUT", "5")
+    harness.start_operator()
+    kubectl = harness.server.kubectl
+    await harness.run_job("mnist")
+    await harness.driver.until(lambda: kubectl("get", "pdb", "-n", "team", "-o", "name"))
+    kubectl("delete", "pod/mnist-1", "-n", "team", "--force")
+    await harness.driver.until(lambda: not kubectl("get", "pdb", "-n", "team", "-o", "name"))
+    assert await count_pods(harness, "mnist") == 2
+
+
+@pytest.mark.more
+async def test_job_keeps_its_node_during_a_scale_up(harness: OperatorHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("DISTTRAIN_GANG_TIMEOUT", "3")
+    harness.start_operator()
+    await harness.submit("mnist")
+    await wait_for_pods(harness, "mnist", 2)
+    await harness.driver.start_pod("mnist-0")
+    pod = await harness.driver.api.get(PODS, "team", "mnist-1")
+    subject = {"kind": "Pod", "namespace": "team", "name": "mnist-1", "uid": pod["metadata"]["uid"]}
+    event = {"metadata": {"name": "up", "namespace": "team"}, "reason": "TriggeredScaleUp", "involvedObject": subject}
+    await harness.driver.api.create(Kind("api/v1", "events"), event)
+    pod["status"]["conditions"] = [{"type": "PodScheduled", "status": "False", "reason": "Unschedulable"}]
+    await harness.driver.api.replace(PODS, pod, "status")
+    deadlines = set()
+
+    async def is_postponed() -> bool:
+        status = (await harness.driver.job("mnist"))["status"]
+        assert status["state"] != "PodsReleased"
+        deadlines.add(json.dumps(status["gang"]) if status.get("gang") else None)
+        return len(deadlines - {None}) > 1
+
+    await harness.driver.until(is_postponed)
+    harness.server.kubectl("delete", "event/up", "-n", "team")
+    assert (await harness.condition("mnist", "Admitted", "False"))["reason"] == "PodsReleased"
 
 
 def build_pod_group_crd(group: str, version: str, fields: dict[str, str]) -> Raw:

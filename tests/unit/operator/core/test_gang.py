@@ -12,12 +12,14 @@ from disttrain_operator.core import gang
 from disttrain_operator.core.actions import DeletePod, Plan
 from disttrain_operator.core.conditions import ConditionType
 from disttrain_operator.core.model import GangPolicy, GangScheduler, GangStatus, Job, Pod, Status, TimeBucket
+from disttrain_operator.manifests import disruption_budget
 from disttrain_operator.manifests.status import from_wire, to_wire
 from support.snapshots import (
     NOW,
     active,
     condition,
     created_indices,
+    dead,
     idle,
     later,
     make_job,
@@ -145,3 +147,24 @@ def test_unplaced_gang_is_explained() -> None:
     assert explain(0, others, others, pod_create_error=QUOTA)[0] == "PodRefused"
     assert explain(29, None, None, None)[0] == "WaitingForWorkers"
     assert explain(30, None, None, None)[0] == "WaitingForScheduler"
+
+
+@pytest.mark.parametrize("fails_again", [False, True])
+def test_stuck_recovery_stops_blocking_drains(fails_again: bool) -> None:
+    job = PlannedJob(running(members=(0, 1), first_run=NOW), workers=2)
+    job.plan(0, active(0, step=5), active(1, step=5))
+    job.plan(100, active(0, step=5))
+    if fails_again:
+        assert job.plan(200, idle(0, 2), dead(1, uid="second", incarnation=2)).status.incarnation == 3
+    stuck = make_pod(1, uid="new", waiting=("CreateContainerConfigError", ""))
+    assert job.plan(399, idle(0, 2), stuck).requeue_at == later(400)
+    assert disruption_budget.build_spec(job.job, POLICY, later(399))["minAvailable"] == 2
+    assert disruption_budget.build_spec(job.job, POLICY, later(400)) is None
+
+
+def test_job_waits_for_autoscaler_for_limited_time() -> None:
+    job = PlannedJob()
+    pods = idle(0), idle(1), unplaced(2)
+    job.plan(0, *pods)
+    assert job.plan(800, *pods, scale_ups={"uid-2": NOW}).status.state == "Unschedulable"
+    assert job.plan(901, *pods, scale_ups={"uid-2": NOW, "uid-1": later(800)}).status.state == "PodsReleased"

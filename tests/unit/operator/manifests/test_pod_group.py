@@ -42,7 +42,7 @@ def test_no_group_if_suspended_or_job_has_its_own(spec: dict[str, Any]) -> None:
 
 
 def get_min_available(job: Job) -> int | None:
-    spec = disruption_budget.build_spec(job)
+    spec = disruption_budget.build_spec(job, GangPolicy(), NOW)
     return spec["minAvailable"] if spec is not None else None
 
 
@@ -67,7 +67,7 @@ def test_job_on_one_node_has_no_budget(mode: str, expected: int | None) -> None:
 
 
 def test_budget_counts_only_unfinished_members() -> None:
-    spec = disruption_budget.build_spec(make_job(min_workers=1, status=running(members=(3, 0))))
+    spec = disruption_budget.build_spec(make_job(min_workers=1, status=running(members=(3, 0))), GangPolicy(), NOW)
     assert spec is not None and spec["minAvailable"] == 1
     assert spec["selector"]["matchExpressions"][0]["values"] == ["0", "3"]
     assert get_min_available(make_job(status=running(finished=(0,)))) == 1
