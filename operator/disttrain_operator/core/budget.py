@@ -23,13 +23,16 @@ REFILL_RUN_TIME = timedelta(hours=1)
 MIN_COMMAND_RUN_TIME = timedelta(minutes=1)
 """A command whose steps are unknown and that fails sooner than this has probably not made progress."""
 
-_DETERMINISTIC_CLASSES = frozenset({FailureClass.CODE, FailureClass.NON_FINITE, FailureClass.RECOVERY})
+_DETERMINISTIC_CLASSES = frozenset(
+    {FailureClass.CODE, FailureClass.OOM, FailureClass.NON_FINITE, FailureClass.RECOVERY}
+)
 """A step is a function of the state, the data and the seed, so these failures recur. Others may be transient."""
 _VARIABLE_TEXT = re.compile(
     r"(?P<code>\b(?:code|status|signal|errno|error):? \d+)|0x[0-9a-f]+|(?<![\w.])\d+(?:\.\d+)?(?:e[-+]?\d+)?(?!\w)",
     re.IGNORECASE,
 )
 """Addresses and numbers, which differ between ranks. Error codes and digits in names such as `layer2` are retained."""
+_BARE_EXIT_CODE = re.compile(r"exit code \d+( \([^)]*\))?(: Error)?$")
 _TRACEBACK_FRAME = re.compile(r'^ *File ".*", line \d+.*$', re.MULTILINE)
 
 
@@ -103,9 +106,13 @@ def describe_repeated_error(usage: BudgetUsage, previous: Recovery | None, curre
     """Return a message if the same deterministic error has recurred at the same step, so that the job should fail."""
     if usage.without_progress < SAME_ERROR_LIMIT or current.failure_class not in _DETERMINISTIC_CLASSES:
         return None
-    if current.step is None and current.traceback is None:
+    if current.step is None and current.traceback is None and _BARE_EXIT_CODE.search(current.cause):
         return None  # An exit code alone shows neither where nor why the program failed.
-    if previous is None or not is_same_error(previous, current):
+    if previous is None:
+        return None
+    # Which allocation fails, and which process the kernel kills, differs between attempts.
+    is_out_of_memory = previous.failure_class is current.failure_class is FailureClass.OOM
+    if not (is_out_of_memory or is_same_error(previous, current)):
         return None
     step = f" at step {current.step}" if current.step is not None else ""
     return (
@@ -118,8 +125,9 @@ def is_same_error(previous: Recovery, current: Recovery) -> bool:
     """Compare two failures, possibly of different ranks. Messages may differ in numbers if the source line matches."""
     if (previous.failure_class, previous.step) != (current.failure_class, current.step):
         return False
+    causes = {recovery.cause.removeprefix(f"pod {recovery.pod}") for recovery in (previous, current)}
     # Each rank can notice the same NaN in a different place.
-    if previous.cause == current.cause or current.failure_class is FailureClass.NON_FINITE:
+    if len(causes) == 1 or current.failure_class is FailureClass.NON_FINITE:
         return True
     fingerprint = _compute_fingerprint(current)
     return fingerprint is not None and fingerprint == _compute_fingerprint(previous)

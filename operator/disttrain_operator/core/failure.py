@@ -323,7 +323,7 @@ def classify_dead_pod(pod: Pod) -> tuple[FailureClass, str]:
     """Return the failure class and a message for a pod that has exited, is lost or is terminating."""
     exited = pod.exit
     if exited is not None and exited.reason == "OOMKilled" and exited.init_container is None:
-        hint = "raise spec.resources.limits.memory or use less"
+        hint = "raise spec.resources.limits.memory (run --memory) or use less"
         return FailureClass.OOM, f"pod {pod.name} was killed for lack of memory (OOMKilled): {hint}"
     if exited is not None and exited.exceeded_disk_limit:
         hint = "raise spec.resources.limits.ephemeral-storage, or write to the checkpoint volume"

@@ -72,6 +72,11 @@ def record_failure(failures: tuple[NodeFailure, ...], new: NodeFailure, now: dat
     return (*recent, new)[-MAX_RECORDED:]
 
 
+def list_shared_failures(failures: tuple[NodeFailure, ...]) -> tuple[NodeFailure, ...]:
+    """Return the failures that count against a node. The others only make their own job try another one."""
+    return tuple(f for f in failures if f.failure_class in SHARED_FAILURE_CLASSES)
+
+
 def score_nodes(
     jobs: Iterable[tuple[NodeFailure, ...]],
     now: datetime,
@@ -89,7 +94,7 @@ def score_nodes(
     scores: dict[str, float] = defaultdict(float)
     counts: Counter[str] = Counter()
     last: dict[str, datetime] = {}
-    shared = (tuple(f for f in job if f.failure_class in SHARED_FAILURE_CLASSES) for job in jobs)
+    shared = map(list_shared_failures, jobs)
     for failures in (own_failures, *shared):
         recent = tuple(f for f in failures if now - f.at < MAX_AGE)
         max_faulty = MAX_RECORDED if failures is own_failures else MAX_HARDWARE_NODES

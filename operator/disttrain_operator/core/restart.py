@@ -197,14 +197,22 @@ def _decide(snapshot: JobSnapshot, cause: MemberFailure, pods_to_replace: tuple[
             f"{format_count(len(usage.charges), 'failure')}, but spec.recovery.budget.failures is {spec.max_failures}"
         )
         return finish.fail(snapshot, status, now, "BudgetExhausted", f"{limit}; last: {message}")
+    is_stuck = charged and not progressed
+    suspect = _find_suspect_pod(snapshot, previous, cause) if is_stuck and previous is not None else None
+    has_failed_elsewhere = any(
+        earlier.pod != cause.pod and earlier.failure_class is cause.failure_class
+        for earlier in status.earlier_recoveries[1 - budget.SAME_ERROR_LIMIT :]
+    )
+    repetition = budget.describe_repeated_error(usage, previous, recovery) if charged else None
+    if repetition and (suspect is None or has_failed_elsewhere):
+        status = replace(status, node_failures=node_health.list_shared_failures(status.node_failures))
+        return finish.fail(snapshot, status, now, "NoProgress", f"{origin} {repetition}")
     if cause.failure_class is FailureClass.HARDWARE:
         pods_to_replace += _find_pods_to_move(snapshot, cause, progressed=progressed)
-    elif charged and not progressed and previous is not None and (uid := _find_suspect_pod(snapshot, previous, cause)):
+    elif suspect is not None and previous is not None:
         status = replace(status, node_failures=_record_repeated_failure(status, previous, recovery, now))
-        pods_to_replace += (uid,)
+        pods_to_replace += (suspect,)
         message += f"; again without progress, so pod {cause.pod} is replaced"
-    elif charged and (repetition := budget.describe_repeated_error(usage, previous, recovery)):
-        return finish.fail(snapshot, status, now, "NoProgress", f"{origin} {repetition}")
 
     delay = timing.restart_delay(usage.without_progress, charged=charged, progressed=progressed)
     if status.restart_after is not None and timing.is_backing_off(status, now):
@@ -346,9 +354,10 @@ def _get_detection_time(recovery: Recovery) -> datetime:
 
 
 def _list_node_avoided_events(snapshot: JobSnapshot, status: Status, now: datetime) -> Iterator[Event]:
-    """Yield an event for each node whose score has just reached the threshold."""
-    before = {s.node for s in node_health.list_avoided_scores(snapshot, snapshot.job.status.node_failures, now)}
-    for score in node_health.list_avoided_scores(snapshot, status.node_failures, now):
+    """Yield an event for each node whose score has just reached the threshold, without the program's own errors."""
+    earlier = node_health.list_shared_failures(snapshot.job.status.node_failures)
+    before = {s.node for s in node_health.list_avoided_scores(snapshot, earlier, now)}
+    for score in node_health.list_avoided_scores(snapshot, node_health.list_shared_failures(status.node_failures), now):
         if score.node not in before:
             failures = format_count(score.failures, "recent failure")
             minutes = max(1, round(score.avoided_for.total_seconds() / 60))

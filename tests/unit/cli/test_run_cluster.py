@@ -217,6 +217,21 @@ def test_claim_of_unconfirmed_job_is_not_reused(
     assert start(cli, *TRAIN) != name
 
 
+def test_repeated_command_replaces_failed_run(cli: Cli, cluster: FakeCluster) -> None:
+    def fail_and_repeat() -> dict[str, Any]:
+        cluster.api.status("first", **FAILED)
+        return cluster.api.objects[JOBS, "ml", start(cli, "--name=first", *TRAIN)]["spec"]
+
+    start(cli, "--name=first", "--memory=300Mi", *TRAIN)
+    unchanged = fail_and_repeat()
+    assert "resources" not in unchanged and "resume" not in unchanged["checkpoint"]
+    Path("train.py").write_text("print('fixed')")
+    edited = fail_and_repeat()
+    assert edited["source"] != unchanged["source"] and edited["checkpoint"]["resume"] == "Never"
+    cluster.api.status("first", **SUCCEEDED)
+    assert "already exists" in cli("run", "--name=first", *TRAIN).err
+
+
 def test_resume(cli: Cli, cluster: FakeCluster) -> None:
     def get_job() -> dict[str, Any]:
         return cluster.api.objects[JOBS, "ml", "first"]

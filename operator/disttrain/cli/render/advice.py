@@ -47,7 +47,7 @@ def _failed_run_suggestions(job: Job, command: Callable[[str], str]) -> Iterator
         return
     is_launch_error = failed is not None and failed.reason == FailureClass.LAUNCH
     yield LAUNCH_ADVICE if is_launch_error else f"see the errors: {command('logs')} --errors"
-    yield "after fixing the cause: repeat the command for a new run, without --name or with another name"
+    yield "after fixing the cause: repeat the command; with the same --name, it replaces this job"
     if job.status.checkpoint is not None and job.status.checkpoint.last_committed is not None:
         yield f"to continue from its checkpoint, add {resume}, and --checkpoint-resume Always if you changed anything"
 

@@ -76,8 +76,12 @@ class RunStarter:
 
     def start(self, *, dry_run: bool = False) -> tuple[Job, Manifest]:
         """Upload the files and submit the job, unless `dry_run` is set. Return the job and its manifest."""
-        options, previous = self._options, self._find_previous()
-        draft = draft_job(options, self._client.namespace, previous, self._report)
+        failed = self._find_failed_run()
+        if failed is not None:  # The new job takes over its name and folder, but none of its options.
+            self._options = replace(self._options, resume_job=failed.name)
+        options = self._options
+        previous = failed or self._find_previous()
+        draft = draft_job(options, self._client.namespace, None if failed else previous, self._report)
         job = self._add_cluster_settings(self._read_runtime(draft.job), may_create=not dry_run)
         prefix = job["metadata"]["name"]
         # The API server would take the name of a job that is resumed for an update of its immutable fields.
@@ -87,12 +91,14 @@ class RunStarter:
         with PendingUpload(repr(key)) as pending, tempfile.TemporaryDirectory(prefix="disttrain-") as directory:
             abandoned = None if dry_run or options.resume_job else pending.take_abandoned(self._has_only_claim)
             job = set_name(job, abandoned or options.resume_job or options.name or generate_name(prefix))
-            claim = self._find_claim(job, previous, has_files=draft.files is not None, is_own=abandoned is not None)
+            claim = self._find_claim(job, previous, has_files=draft.files is not None, is_own=bool(abandoned or failed))
             choice = self._choose_storage(job, claim)
             job = set_volume(job, choice.volume)
             self._check_node_size(job, choice if claim is None else StorageChoice(storage.describe_claim(claim)))
             upload = _Upload(draft.files, Path(directory, "source.tar.gz"), self._report)
-            if previous is not None:
+            if failed is not None:
+                job = self._choose_resume_policy(failed, upload.add_digest(job))
+            elif previous is not None:
                 self._check_unchanged(previous, upload.add_digest(job), is_repeated=draft.files is None)
             if dry_run:
                 self._report_storage(job, claim, choice)
@@ -111,6 +117,23 @@ class RunStarter:
             return self._client.get(name)
         except errors.NotFound:
             return None
+
+    def _find_failed_run(self) -> Job | None:
+        """Return the failed run that has the chosen name, so that its command can be repeated after a fix."""
+        name = None if self._options.resume_job else self._options.name
+        job = self._find_job(name) if name else None
+        return job if job is not None and job.failed and "archive" in (job.spec.get("source") or {}) else None
+
+    def _choose_resume_policy(self, failed: Job, job: Manifest) -> Manifest:
+        """Start from step 0 if the run differs from the failed one, unless the user has chosen a policy."""
+        changes = list_changes(failed.spec, self._apply_runtime(job["spec"]))
+        if not changes or "resume" in job["spec"]["checkpoint"]:
+            return job
+        self._report(
+            f"this run differs from the failed job {failed.name} in {' and '.join(changes)}, so it starts from step 0; "
+            f"what that job saved moves to {failed.name}/{paths.PREVIOUS_RUNS}"
+        )
+        return apply_options(job, JobOptions(resume="Never"))
 
     def _find_previous(self) -> Job | None:
         """Return the job to resume, or None if there is none or it has been deleted."""
@@ -204,7 +227,7 @@ class RunStarter:
                 f"claim {claim_name} has the files of an earlier job named {name}",
                 hint=_describe_name_choices(name),
             )
-        if claim is None and is_resumed and not (has_files and job["spec"]["checkpoint"].get("remote")):
+        if claim is None and is_resumed and not (is_own or (has_files and job["spec"]["checkpoint"].get("remote"))):
             raise errors.BadInput(
                 f"there is nothing to resume, because {self._client.location} has no claim {claim_name}",
                 hint="check the name; if the job used an existing claim, name it with --claim",

@@ -123,7 +123,7 @@ def test_similar_errors_do_not_match(before: str, now: str, line: int) -> None:
 OTHER_FAILURES = {
     "another step": {"step": 6},
     "another message": {"message": "ValueError: bad as well"},
-    "another class": {"kind": FailureClass.OOM},
+    "another class": {"kind": FailureClass.SIGNAL},
     "an outage": {"kind": FailureClass.OUTAGE},
 }
 
@@ -202,3 +202,26 @@ def test_exit_code_alone_is_not_a_repeated_error() -> None:
 def test_rarely_crashing_command_restarts_without_limit() -> None:
     command = make_job(workers=1, status=running(), runs_task=False)
     assert fail_repeatedly(command, "RuntimeError: again", FailureClass.CODE, lasts=7200.0) == ("", 100 * 7200.0)
+
+
+@pytest.mark.parametrize("indices", [(0, 0, 0), (0, 1, 1), (0, 1, 0)])
+@pytest.mark.parametrize(
+    ("kind", "message"), [(FailureClass.OOM, "cannot allocate {} GiB"), (FailureClass.CODE, "exit code 1: set --data")]
+)
+def test_mistake_fails_third_attempt_and_blames_no_node(
+    indices: tuple[int, ...], kind: FailureClass, message: str
+) -> None:
+    job = make_job(workers=2, status=running(), runs_task=False)
+    identities = [{"uid": f"uid-{index}", "incarnation": 1} for index in range(2)]
+    for n, index in enumerate(indices, 1):
+        pods = [replace(active(i, n), **identity) for i, identity in enumerate(identities)]
+        job = replace(job, status=run_plan(job, *pods, now=later(10 * n)).status)
+        failure = replace(failed(message.format(n), kind), traceback="", step=None)
+        pods[index] = replace(crashed(index, n, failure=failure), **identities[index])
+        decision = run_plan(job, *pods, now=later(10 * n + 1))
+        assert "NodeAvoided" not in [event.reason for event in decision.events]
+        if decision.status.replacing:
+            identities[index] = {"uid": "new", "incarnation": n + 1}
+        job = replace(job, status=decision.status)
+    assert condition(decision, ConditionType.FAILED).reason == "NoProgress"
+    assert (job.status.attempts, job.status.node_failures) == (3, ())

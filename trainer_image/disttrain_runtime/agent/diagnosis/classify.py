@@ -191,7 +191,7 @@ def _is_oom_kill(rank_exit: RankExit, last_line: str) -> bool:
 def _build_oom_failure(rank_exit: RankExit, code: int, traceback: str) -> Failure:
     limit = f" at the container's limit of {_format_size(rank_exit.memory_limit)}" if rank_exit.memory_limit else ""
     message = "out of memory: killed by the kernel" + choose_wording(
-        cluster=f"{limit}; raise resources.limits.memory or reduce memory use",
+        cluster=f"{limit}; raise spec.resources.limits.memory (run --memory) or reduce memory use",
         local="; use fewer workers or reduce memory use",
     )
     return _build_failure(rank_exit, code, FailureClass.OOM, message, traceback)

@@ -203,7 +203,8 @@ def describe_pip_failure(code: int, lines: Sequence[str]) -> str:
     elif code < 0:
         cause = f"pip was killed by signal {-code}"
         fix = choose_wording(
-            cluster="If it ran out of memory, raise spec.resources.limits.memory", local="It may have run out of memory"
+            cluster="If it ran out of memory, raise spec.resources.limits.memory (run --memory)",
+            local="It may have run out of memory",
         )
     return f"cannot install spec.pip: {cause[:600].rstrip('.')}. {fix}"
 
