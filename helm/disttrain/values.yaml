@@ -73,6 +73,9 @@ jobDisruptionBudget:
 #   training: {hostNetwork: true, hostPaths: [/dev/infiniband], capabilities: [IPC_LOCK], root: true}
 podPermissions: {}
 
+# Set this if the cluster assigns user and group IDs to pods, as OpenShift does. No pod then asks for UID 1000.
+assignedUserIds: false
+
 # CustomResourceDefinitions
 crds:
   enabled: true
@@ -147,7 +150,7 @@ resources:
     memory: 256Mi
   limits:
     memory: 512Mi
-runAsUser: 1000  # Set to null on OpenShift, which assigns its own.
+runAsUser: 1000  # Ignored with assignedUserIds.
 podLabels: {}
 podAnnotations: {}
 nodeSelector: {}

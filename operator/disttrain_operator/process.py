@@ -250,6 +250,7 @@ class Operator:
             url=self.settings.stream_url,
             ca=self.certificates.ca if self.certificates is not None else "",
             image=self.settings.runtime_image,
+            assigned_user_ids=self.settings.assigned_user_ids,
         )
 
     def _assign(self, pod_uid: str, assignment: Assignment) -> bool:

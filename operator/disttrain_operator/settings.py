@@ -53,6 +53,8 @@ class Settings:
     """The ingress rules that each job's NetworkPolicy has besides that for its own pods. None creates no policies."""
     pod_permissions: Mapping[str, dict[str, Any]] = field(default_factory=dict)
     """What worker pods may use beyond the `restricted` Pod Security Standard, by namespace."""
+    assigned_user_ids: bool = False
+    """Whether the cluster assigns the user and group IDs of pods, as OpenShift does."""
     metrics_max_jobs: int = DEFAULT_METRICS_MAX_JOBS
     """The maximum number of jobs that have their own Prometheus series."""
     gang: GangPolicy = field(default_factory=GangPolicy)
@@ -98,6 +100,8 @@ class Settings:
             == "true",
             job_ingress=_parse_rules("JOB_INGRESS", read("JOB_INGRESS", "[]")),
             pod_permissions=_parse_permissions("POD_PERMISSIONS", read("POD_PERMISSIONS", "{}")),
+            assigned_user_ids=_parse_choice("ASSIGNED_USER_IDS", read("ASSIGNED_USER_IDS", "false"), ("true", "false"))
+            == "true",
             metrics_max_jobs=_parse_count("METRICS_MAX_JOBS", read("METRICS_MAX_JOBS", str(DEFAULT_METRICS_MAX_JOBS))),
             gang=GangPolicy(
                 scheduler=GangScheduler(

@@ -12,7 +12,7 @@ seccompProfile:
 
 {{- define "disttrain.podSecurityContext" -}}
 runAsNonRoot: true
-{{- with .Values.runAsUser }}
+{{- with and (not .Values.assignedUserIds) .Values.runAsUser }}
 runAsUser: {{ int64 . }}
 runAsGroup: {{ int64 . }}
 fsGroup: {{ int64 . }}

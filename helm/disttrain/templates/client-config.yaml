@@ -15,6 +15,7 @@ data:
   pullSecrets: {{ join "," $.Values.runtimeImage.pullSecrets | quote }}
   defaultImage: {{ include "disttrain.defaultImage" $ | quote }}
   defaultStorageClass: {{ $.Values.defaultStorageClass | quote }}
+  assignedUserIds: {{ $.Values.assignedUserIds | default false | quote }}
   version: {{ $.Chart.AppVersion | quote }}
   operatorNamespace: {{ $.Release.Namespace | quote }}
   operatorName: {{ include "disttrain.fullname" $ | quote }}

@@ -91,6 +91,8 @@ spec:
               value: {{ .Values.jobDisruptionBudget.enabled | quote }}
             - name: DISTTRAIN_JOB_INGRESS
               value: {{ ternary (toJson .Values.jobNetworkPolicy.extraIngress) "null" .Values.jobNetworkPolicy.enabled | quote }}
+            - name: DISTTRAIN_ASSIGNED_USER_IDS
+              value: {{ .Values.assignedUserIds | default false | quote }}
             - name: DISTTRAIN_POD_PERMISSIONS
               value: {{ toJson .Values.podPermissions | quote }}
             - name: DISTTRAIN_METRICS_MAX_JOBS

@@ -25,6 +25,8 @@ class Installation:
     operator_name: str
     """The name of the operator's Deployment."""
     lease_name: str
+    assigned_user_ids: bool = False
+    """Whether the cluster assigns the user and group IDs of pods, as OpenShift does."""
     default_image: str = ""
     """The image of a run that names none."""
     default_storage_class: str = ""
@@ -47,6 +49,7 @@ def find_installation(transport: Transport, namespace: str) -> Installation | No
                 operator_namespace=data.get("operatorNamespace", ""),
                 operator_name=data.get("operatorName", ""),
                 lease_name=data.get("leaseName", ""),
+                assigned_user_ids=data.get("assignedUserIds") == "true",
                 default_image=data.get("defaultImage", ""),
                 default_storage_class=data.get("defaultStorageClass", ""),
             )

@@ -79,6 +79,8 @@ class AgentEndpoint:
     ca: str = ""
     """In PEM format, or empty for ws://."""
     image: RuntimeImage = field(default_factory=RuntimeImage)
+    assigned_user_ids: bool = False
+    """Whether the cluster assigns the user and group IDs of pods, as OpenShift does."""
 
 
 def build_pod(job: Job, index: int, incarnation: int, endpoint: AgentEndpoint, avoid: Sequence[str] = ()) -> Manifest:
@@ -161,7 +163,10 @@ def _check_reserved_fields(job: Job, requested: Mapping[str, Any]) -> None:
 def _build_pod_spec(
     job: Job, index: int, endpoint: AgentEndpoint, requested: Mapping[str, Any], avoid: Sequence[str]
 ) -> Manifest:
-    context, wanted = build_security_context(raw.obj(requested, "securityContext")), get_trainer(requested)
+    context = build_security_context(
+        raw.obj(requested, "securityContext"), assigned_user_ids=endpoint.assigned_user_ids
+    )
+    wanted = get_trainer(requested)
 
     def secure(container: Mapping[str, Any]) -> Manifest:
         own = raw.obj(container, "securityContext")
@@ -281,7 +286,9 @@ def _build_init_container(
         "terminationMessagePolicy": "FallbackToLogsOnError",
         "securityContext": build_container_security_context() | {"readOnlyRootFilesystem": True},
     }
-    user = trainer["securityContext"].get("runAsUser", pod_context.get("runAsUser")) or DEFAULT_USER
+    user = trainer["securityContext"].get("runAsUser", pod_context.get("runAsUser"))
+    if user == 0 or (user is None and not trainer["securityContext"]["runAsNonRoot"]):
+        user = DEFAULT_USER
     if user != pod_context.get("runAsUser"):  # The trainer must own the files, unless it is root.
         container["securityContext"]["runAsUser"] = user
     resources = {

@@ -17,15 +17,20 @@ DEFAULT_USER = 1000
 """The UID of the user in the trainer image."""
 
 
-def build_security_context(requested: Raw) -> Manifest:
-    """Return a pod's security context, with defaults for the fields that `requested` does not set."""
+def build_security_context(requested: Raw, *, assigned_user_ids: bool = False) -> Manifest:
+    """Return a pod's security context, with defaults for the fields that `requested` does not set.
+
+    With `assigned_user_ids`, the user and the groups get no defaults, because the cluster fills them in.
+    """
     defaults: Manifest = {
         "runAsNonRoot": requested.get("runAsUser") != 0,
-        "fsGroup": DEFAULT_USER,
         # Changing the owner of every file of a large volume at each pod start takes minutes.
         "fsGroupChangePolicy": "OnRootMismatch",
         "seccompProfile": {"type": "RuntimeDefault"},
     }
+    if assigned_user_ids:
+        return defaults | dict(requested)
+    defaults["fsGroup"] = DEFAULT_USER
     # `runAsNonRoot: false` alone selects the user of the image.
     user = requested.get("runAsUser", None if requested.get("runAsNonRoot") is False else DEFAULT_USER)
     if user is not None:

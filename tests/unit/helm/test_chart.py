@@ -117,7 +117,7 @@ def test_pods_meet_restricted_standard(render: Render, values: dict[str, Any]) -
 
 
 def test_run_as_user_can_be_unset(render: Render) -> None:
-    for pod in pod_specs(render(runAsUser=None)):
+    for pod in (*pod_specs(render(runAsUser=None)), *pod_specs(render(assignedUserIds=True))):
         assert pod["securityContext"] == {"runAsNonRoot": True, "seccompProfile": {"type": "RuntimeDefault"}}
 
 
@@ -141,6 +141,7 @@ def test_operator_environment(render: Render) -> None:
         "sagemaker.amazonaws.com/node-health-status=Unschedulable",
         "DISTTRAIN_ALLOW_DRILLS": "false",
         "DISTTRAIN_POD_PERMISSIONS": "{}",
+        "DISTTRAIN_ASSIGNED_USER_IDS": "false",
         "DISTTRAIN_JOB_INGRESS": "[]",
         "DISTTRAIN_DISRUPTION_BUDGETS": "true",
         "DISTTRAIN_GANG_SCHEDULER": "kubernetes",

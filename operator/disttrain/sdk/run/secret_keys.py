@@ -70,7 +70,7 @@ def build_pod(secret: str, installation: Installation) -> dict[str, Any]:
         "activeDeadlineSeconds": POD_SECONDS,
         "automountServiceAccountToken": False,
         "imagePullSecrets": [{"name": name} for name in installation.pull_secrets],
-        "securityContext": build_security_context({}),
+        "securityContext": build_security_context({}, assigned_user_ids=installation.assigned_user_ids),
         "containers": [container],
         "volumes": [{"name": "secret", "secret": {"secretName": secret, "optional": True}}],
     }

@@ -53,7 +53,9 @@ class AccessRequest:
     folder: str = ""
 
 
-def build_access_pod(request: AccessRequest, claim: Raw, holders: Sequence[Raw], image: RuntimeImage) -> dict[str, Any]:
+def build_access_pod(
+    request: AccessRequest, claim: Raw, holders: Sequence[Raw], image: RuntimeImage, *, assigned_user_ids: bool = False
+) -> dict[str, Any]:
     """Return a pod that mounts the claim as the job's user and meets the `restricted` Pod Security Standard.
 
     Args:
@@ -61,6 +63,7 @@ def build_access_pod(request: AccessRequest, claim: Raw, holders: Sequence[Raw],
         claim: The claim.
         holders: The result of `find_holders`.
         image: An image with `python3`.
+        assigned_user_ids: Whether the cluster assigns the user and group IDs.
     """
     template = build_user_pod_spec(request.spec)
     devices = count_devices_for_binding(request, claim)
@@ -86,7 +89,7 @@ def build_access_pod(request: AccessRequest, claim: Raw, holders: Sequence[Raw],
         "terminationGracePeriodSeconds": 0,
         "automountServiceAccountToken": False,
         "enableServiceLinks": False,
-        "securityContext": _build_user(template, writable=request.writable),
+        "securityContext": _build_user(template, writable=request.writable, assigned_user_ids=assigned_user_ids),
         "containers": [container],
         "volumes": [{"name": "claim", "persistentVolumeClaim": {"claimName": request.claim}}],
     }
@@ -149,14 +152,15 @@ def count_devices_for_binding(request: AccessRequest, claim: Raw) -> dict[str, s
     return {name: str(int(n) * workers) for name, n in limits.items() if "/" in name and str(n).isdigit() and int(n)}
 
 
-def _build_user(pod_spec: Raw, *, writable: bool) -> dict[str, Any]:
+def _build_user(pod_spec: Raw, *, writable: bool, assigned_user_ids: bool) -> dict[str, Any]:
     """Return a security context with the trainer's user and groups. A job that runs as root gets the default user."""
     requested = {**raw.obj(pod_spec, "securityContext"), **raw.obj(get_trainer(pod_spec), "securityContext")}
     identity = {name: requested[name] for name in _IDENTITY_FIELDS if name in requested}
     if identity.get("runAsUser") == 0:
         del identity["runAsUser"]
-    context = build_security_context(identity)
-    if not writable:  # With fsGroup, the kubelet may change the group of every file on the volume.
+    context = build_security_context(identity, assigned_user_ids=assigned_user_ids)
+    # With fsGroup, the kubelet may change the group of every file on the volume.
+    if not writable and "fsGroup" in context:
         del context["fsGroupChangePolicy"]
         context["supplementalGroups"] = [*context.get("supplementalGroups", ()), context.pop("fsGroup")]
     return context

@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import Any
 
 from disttrain.sdk import errors, paths, pending
-from disttrain.sdk.installation import CONFIG_MAP, PUBLIC_NAMESPACE, find_installation
+from disttrain.sdk.installation import CONFIG_MAP, PUBLIC_NAMESPACE, Installation, find_installation
 from disttrain.sdk.job import Event, Worker, parse_time
 from disttrain.sdk.transport import Request, Transport
 from disttrain.sdk.volume import manifest
@@ -61,7 +61,9 @@ class AccessPod:
     def start(self) -> None:
         """Create the pod, without waiting for it."""
         pods = self._get("pods")["items"]
-        image, claim = self._find_image(pods), self._get_claim_once_bound()
+        release = find_installation(self._transport, self._namespace)
+        image = self._find_image(release, pods)
+        claim = self._get_claim_once_bound()
         if "deletionTimestamp" in claim["metadata"]:
             raise errors.VolumeError(f"claim {self.request.claim} is being deleted, so no pod can mount it")
         for pod in pods:
@@ -71,7 +73,9 @@ class AccessPod:
         self._worker = find_usable_worker(self.request, holders)
         if self._worker is not None and "ReadWriteOncePod" in manifest.get_access_modes(claim):
             return
-        body = manifest.build_access_pod(self.request, claim, holders, image)
+        body = manifest.build_access_pod(
+            self.request, claim, holders, image, assigned_user_ids=release is not None and release.assigned_user_ids
+        )
         self._has_devices = bool(manifest.count_devices_for_binding(self.request, claim))
         # The name is chosen here, so that `close` can delete the pod even if the response never arrives.
         body["metadata"]["name"] = body["metadata"].pop("generateName") + os.urandom(4).hex()
@@ -201,11 +205,11 @@ class AccessPod:
             hint=pending.add_namespace(pending.explain_refusal(reason), self._namespace),
         )
 
-    def _find_image(self, pods: Sequence[Raw]) -> RuntimeImage:
+    def _find_image(self, found: Installation | None, pods: Sequence[Raw]) -> RuntimeImage:
         """Return the image that workers copy the runtime from, which every namespace with jobs can therefore pull."""
         if name := os.environ.get(IMAGE_VARIABLE):
             return RuntimeImage(name=name)
-        if (found := find_installation(self._transport, self._namespace)) is not None:
+        if found is not None:
             return RuntimeImage(name=found.image, pull_policy=found.pull_policy, pull_secrets=found.pull_secrets)
         for pod in pods:
             for container in pod["spec"].get("initContainers") or ():
