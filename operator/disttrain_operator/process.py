@@ -236,13 +236,16 @@ class Operator:
     async def _process_queue(self) -> None:
         """Process the queue once the cache is current. The previous leader may have handled missed events."""
         await self.resync.wait_until_current()
+        self._add_all_jobs()
+        await self.queue.run()
+
+    def _add_all_jobs(self) -> None:
         for cached in list(self.cache.jobs()):
             self.queue.add((cached.job.namespace, cached.job.name))
-        await self.queue.run()
 
     async def _renew_certificates(self) -> None:
         if self.certificates is not None:
-            await self.certificates.run()
+            await self.certificates.run(self._add_all_jobs)
         await asyncio.Event().wait()
 
     def _get_agent_endpoint(self) -> AgentEndpoint:

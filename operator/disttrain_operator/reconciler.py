@@ -16,7 +16,16 @@ from http import HTTPStatus
 from disttrain_contract import labels
 from disttrain_operator.agent_server.hub import AgentStatus
 from disttrain_operator.core import runtime
-from disttrain_operator.core.actions import Action, CreateClaim, CreatePod, CreateService, DeletePod, Event, Plan
+from disttrain_operator.core.actions import (
+    Action,
+    CreateClaim,
+    CreatePod,
+    CreateService,
+    DeletePod,
+    Event,
+    Plan,
+    UpdateCa,
+)
 from disttrain_operator.core.admission import CONTROLLER_NAME, apply_claim_access_modes
 from disttrain_operator.core.conditions import ConditionType, is_true
 from disttrain_operator.core.finish import is_finished
@@ -48,6 +57,9 @@ from disttrain_operator.workqueue import MAX_BACKOFF
 REQUEUE_NOW = 0.0
 EVENT_WAIT_SECONDS = 0.5
 """How long a reconcile waits for its events to be written. Agents may be waiting for the next reconcile."""
+CA_RETRY = timedelta(seconds=5)
+CA_DELIVERY_TIME = timedelta(seconds=90)
+"""How long a kubelet may take to pass a new CA to an agent: its sync period with jitter. It usually takes a second."""
 REFUSED_JOBS_PER_SECOND = 5
 """The rate at which the jobs of one namespace eventually retry refused pods, however many they are."""
 
@@ -87,6 +99,9 @@ class JobMemory:
     pending_events: tuple[PendingEvents, ...] = ()
     """Events that are deferred to the reconcile that acts on their status write, so that they do not delay it."""
     owned: OwnedRecord | None = None
+    ca_retry_at: datetime | None = None
+    ca_delivered_at: datetime | None = None
+    """Set while agents may still be waiting for a new CA. Their silence then says nothing about their nodes."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -163,6 +178,7 @@ class Reconciler:
 
         queue = await self.workloads.observe(job, now) if self.workloads is not None else None
         pods = self.cache.pods(key, job.uid) + self.lookups.list_unlabeled_pods(key, now)
+        await self._distribute_ca(key, job, now)
         if (seconds := self._get_reconnect_wait(job, pods)) is not None:
             return seconds
         pods_only = self._burst.may_postpone(job.status, now) and not self._has_agent(pods)
@@ -203,8 +219,27 @@ class Reconciler:
             memory.pod_timers.next_deadline,
             now + RECHECK_INTERVAL if pods_only else owned_check,
             memory.pod_retries.next_retry,
+            memory.ca_retry_at,
+            memory.ca_delivered_at,
         )
         return max(0.0, (requeue_at - now).total_seconds()) if requeue_at is not None else None
+
+    async def _distribute_ca(self, key: Key, job: Job, now: datetime) -> None:
+        """Update the pods that trust another CA. This precedes the plan, which waits for their agents to connect."""
+        memory = self._get_memory(key, job)
+        if memory.ca_delivered_at is not None and memory.ca_delivered_at <= now:
+            memory.ca_delivered_at = None
+        if memory.ca_retry_at is not None and now < memory.ca_retry_at:
+            return
+        current = hash(self.applier.get_endpoint().ca)
+        alive = (pod for pod in self.cache.pods(key, job.uid) if not pod.foreign and pod.exit is None)
+        updates = [UpdateCa(pod.name, pod.uid) for pod in alive if pod.ca_hash not in (None, current)]
+        failed = await self.applier.apply(job, updates, now) if updates else ()
+        memory.ca_retry_at = now + CA_RETRY if failed else None
+        if len(failed) < len(updates):
+            memory.ca_delivered_at = now + CA_DELIVERY_TIME
+        if refusal := next((f.message for f in failed if _is_reportable(f.error)), None):
+            await self.recorder.record_warning(job, "ActionRefused", refusal, now)
 
     def _get_write_time(
         self, job: Job, decision: Plan, memory: JobMemory, now: datetime, *, pods_only: bool
@@ -283,7 +318,7 @@ class Reconciler:
     ) -> JobSnapshot:
         return JobSnapshot(
             job=job,
-            pods=tuple(replace(pod, agent=self._get_agent_view(job, pod)) for pod in pods),
+            pods=tuple(replace(pod, agent=self._get_agent_view(job, pod, memory)) for pod in pods),
             claim=children.claim if children is not None else None,
             service_exists=children is None or children.service_exists,
             pod_create_error=memory.pod_create_error,
@@ -299,8 +334,10 @@ class Reconciler:
             never_seen=frozenset(member_indices(job)) - memory.seen_indices,
         )
 
-    def _get_agent_view(self, job: Job, pod: Pod) -> AgentView | None:
+    def _get_agent_view(self, job: Job, pod: Pod, memory: JobMemory) -> AgentView | None:
         view = observe_agent.build_agent_view(self.get_agent_status(pod.uid))
+        if memory.ca_delivered_at is not None:
+            return view
         return view or observe_agent.build_missing_agent_view(job, pod, self.accepting_seconds())
 
     async def _write_status(self, cached: CachedJob, decision: Plan, memory: JobMemory, now: datetime) -> str | None:

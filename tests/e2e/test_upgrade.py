@@ -6,12 +6,18 @@ import json
 
 import pytest
 
+from disttrain_contract import paths
 from support.harness.cluster import SLOW_HANG_DETECTION, Cluster, job
 from support.helm import CHART, Helm
 
 pytestmark = [pytest.mark.cluster, pytest.mark.more, pytest.mark.disruptive, pytest.mark.timeout(900)]
 
 WAIT = ("--wait", "--timeout", "180s")
+
+
+def list_operators(system: Cluster) -> set[str]:
+    pods = system.list("pods", "app.kubernetes.io/component=operator")
+    return {pod["metadata"]["uid"] for pod in pods if pod["status"]["phase"] == "Running"}
 
 
 def test_upgrade_and_rollback_lose_no_step(cluster: Cluster, system: Cluster) -> None:
@@ -24,15 +30,11 @@ def test_upgrade_and_rollback_lose_no_step(cluster: Cluster, system: Cluster) ->
     train = cluster.job("train")
     train.wait_checkpoint(10)
 
-    def list_operators() -> set[str]:
-        pods = system.list("pods", "app.kubernetes.io/component=operator")
-        return {pod["metadata"]["uid"] for pod in pods if pod["status"]["phase"] == "Running"}
-
     def change_release(*command: str) -> None:
         """Run helm, and check that the job is undisturbed and that the new operator recovers it."""
-        operators, pods, before = list_operators(), train.uids(), train.status
+        operators, pods, before = list_operators(system), train.uids(), train.status
         helm(*command, *WAIT)
-        system.until("the old operators are gone", lambda: operators.isdisjoint(list_operators()), 120)
+        system.until("the old operators are gone", lambda: operators.isdisjoint(list_operators(system)), 120)
         train.wait_step(train.status["progress"]["step"] + 10)
         assert (train.uids(), train.status["incarnation"]) == (pods, before["incarnation"])
 
@@ -51,3 +53,25 @@ def test_upgrade_and_rollback_lose_no_step(cluster: Cluster, system: Cluster) ->
         helm("rollback", "disttrain", str(revision), *WAIT)
         raise
     change_release("rollback", "disttrain", str(revision))
+
+
+def test_job_survives_new_ca(cluster: Cluster, system: Cluster) -> None:
+    cluster.apply(job("train", workers=2, args=["--epochs", "9999"], recovery=SLOW_HANG_DETECTION))
+    train = cluster.job("train")
+    train.wait_step(10)
+    pods = train.uids()
+    read_ca = f"cat {paths.OPERATOR_CA_FILE}"
+    old_ca = train.sh(0, read_ca)
+
+    operators = list_operators(system)
+    system.kubectl("delete", "secret", "disttrain-tls")
+    Helm(system.kubeconfig, system.namespace)("upgrade", "disttrain", str(CHART), "--reuse-values", *WAIT)
+    system.until("the old operators are gone", lambda: operators.isdisjoint(list_operators(system)), 120)
+    train.wait_step(train.status["progress"]["step"] + 10)
+    train.wait("WorkersReady")
+    assert train.sh(0, read_ca) != old_ca
+    assert (train.uids(), train.status["incarnation"]) == (pods, 1)
+
+    cluster.kubectl("delete", "pod", "train-1", "--grace-period=0", "--force")
+    cluster.until("the job has recovered", lambda: "recoverSeconds" in train.status["recovery"].get("last", {}), 180)
+    assert train.status["recovery"]["last"]["lostSteps"] == 0

@@ -21,6 +21,8 @@ JOB_UID = f"{GROUP}/job-uid"
 """Annotation that distinguishes a job's children from those of a deleted job with the same name."""
 SPEC_GENERATION = f"{GROUP}/generation"
 """Annotation with the generation of the job spec from which a pod was built."""
+OPERATOR_CA = f"{GROUP}/operator-ca"
+"""Pod annotation with the operator's current CA in PEM format, which the kubelet passes to the agent as a file."""
 EXCLUDED_NODES = f"{GROUP}/excluded-nodes"
 """Annotation with the unhealthy nodes that a pod may not use, separated by spaces."""
 

@@ -5,6 +5,7 @@ from pathlib import PurePosixPath
 CHECKPOINT_MOUNT = PurePosixPath("/checkpoints")
 TOKEN_DIR = PurePosixPath("/var/run/secrets/disttrain")
 TOKEN_FILE = TOKEN_DIR / "token"
+OPERATOR_CA_FILE = TOKEN_DIR / "ca.crt"
 SCRATCH = PurePosixPath("/scratch")
 """An emptyDir volume for HOME, TMPDIR and caches, so that every user can write to them in every image."""
 BUNDLE = PurePosixPath("/disttrain")

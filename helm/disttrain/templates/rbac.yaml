@@ -18,7 +18,7 @@
 # The objects that a job consists of.
 - apiGroups: [""]
   resources: [pods]
-  verbs: [get, list, watch, create, update, delete]  # An update stops the sidecars of a finished job.
+  verbs: [get, list, watch, create, update, delete]  # An update stops sidecars or passes on a new CA.
 - apiGroups: [""]
   resources: [services, persistentvolumeclaims]
   verbs: [get, create]

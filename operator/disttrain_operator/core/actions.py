@@ -61,6 +61,14 @@ class StopPod:
 
 
 @dataclass(frozen=True, slots=True)
+class UpdateCa:
+    """Give a pod the operator's current CA. It travels through the API server, which the pod's kubelet trusts."""
+
+    name: str
+    uid: str
+
+
+@dataclass(frozen=True, slots=True)
 class Assign:
     """Send an assignment to a pod's agent."""
 
@@ -73,7 +81,7 @@ class DeleteJob:
     """Delete the job because `spec.ttlSecondsAfterFinished` has expired."""
 
 
-Action = CreateService | CreateClaim | CreatePod | DeletePod | StopPod | Assign | DeleteJob
+Action = CreateService | CreateClaim | CreatePod | DeletePod | StopPod | UpdateCa | Assign | DeleteJob
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,6 +126,8 @@ def describe(action: Action) -> str:
             return f"{'force-delete' if force else 'delete'} pod {name}"
         case StopPod(name, _):
             return f"stop the sidecars of pod {name}"
+        case UpdateCa(name, _):
+            return f"give pod {name} the operator's new CA"
         case Assign(pod_uid, assignment):
             if (drill := assignment.drill) is not None:
                 return f"ask pod {pod_uid} to inject {drill.fault} into rank {drill.rank}"

@@ -515,6 +515,8 @@ class Pod:
     """The reason, such as ImagePullBackOff or Unschedulable, and the message while the container cannot start."""
     image_digest: str | None = ""
     """None until the kubelet reports the trainer container's start. Empty if it reports no digest."""
+    ca_hash: int | None = None
+    """The `hash` of the CA that the pod trusts, or None if the pod cannot be given another."""
     agent: AgentView | None = None
     foreign: bool = False
     """Whether the pod has the job's label or a worker's name but is not one of the job's workers."""

@@ -42,6 +42,7 @@ SCHEDULER_RESPONSE_TIME = timedelta(seconds=30)
 
 CHECKS_PENDING = "ChecksPending"
 PREFLIGHT_RUNNING = "PreflightRunning"
+STATUS_STALE = "StatusStale"
 STARTED_OVER = "StartedOver"
 NON_FINITE_WEIGHTS = "NonFiniteWeights"
 MAX_STACK_LENGTH = 2500
@@ -136,6 +137,8 @@ def compute_state(status: Status) -> str:
     if admitted is not None and admitted.status == "False":
         return admitted.reason
     if is_true(status.conditions, ConditionType.RUNNING):
+        if _is_stale(status):
+            return STATUS_STALE
         if is_true(status.conditions, ConditionType.STALLED):
             return "Stalled"
         return NON_FINITE_WEIGHTS if has_non_finite_weights(status) else "Running"
@@ -145,6 +148,11 @@ def compute_state(status: Status) -> str:
     if ready is not None and ready.status == "False" and ready.reason not in {*_ROUTINE_REASONS, "Stopped"}:
         return ready.reason
     return "Restarting" if is_true(status.conditions, ConditionType.RESTARTING) else "Starting"
+
+
+def _is_stale(status: Status) -> bool:
+    ready = find(status.conditions, ConditionType.WORKERS_READY)
+    return ready is not None and ready.reason == STATUS_STALE
 
 
 def has_non_finite_weights(status: Status) -> bool:
@@ -200,6 +208,7 @@ def _update_workers_ready(snapshot: JobSnapshot, status: Status, now: datetime) 
         return set_job_condition(snapshot, status, kind, True, "WorkersReady", message, now)
     reason, message = (
         _check_node_size(snapshot, members)
+        or _check_reports(snapshot, status, members)
         or _check_volume(snapshot, status, members, now)
         or _check_pod_group(snapshot, status, members, now)
         or _check_pods(snapshot, status, members, now)
@@ -375,6 +384,20 @@ def _check_pod_start(snapshot: JobSnapshot, members: frozenset[int], now: dateti
     )
 
 
+def _check_reports(snapshot: JobSnapshot, status: Status, members: frozenset[int]) -> Blocker | None:
+    """Report members of a running group that the operator does not hear from. They may well be training."""
+    limit = 0.0 if _is_stale(status) else AGENT_CONNECT_SECONDS  # The timers restart with the operator.
+    silent = sorted(name for name, seconds in _list_unconnected_pods(snapshot, members) if seconds >= limit)
+    if not silent or not is_true(status.conditions, ConditionType.RUNNING):
+        return None
+    others = f" and {len(silent) - 1} more" if len(silent) > 1 else ""
+    fix = f". Check its node, NetworkPolicies, DNS and the operator's certificate, and see kubectl logs {silent[0]}"
+    return STATUS_STALE, (
+        f"the status may be out of date, because no reports arrive from worker {silent[0]}{others}. Training may "
+        f"continue meanwhile{'' if snapshot.is_local else fix}"
+    )
+
+
 def _check_agents(snapshot: JobSnapshot, members: frozenset[int]) -> Blocker | None:
     """Report an agent that cannot connect. Only its own log shows why."""
     unconnected = _list_unconnected_pods(snapshot, members)
@@ -397,11 +420,15 @@ def next_connect_warning(snapshot: JobSnapshot, now: datetime) -> datetime | Non
 
 
 def _list_unconnected_pods(snapshot: JobSnapshot, members: frozenset[int]) -> Iterator[tuple[str, float]]:
-    """Yield the name and running time of each running member whose agent has never reported."""
+    """Yield the name of each running member whose agent is not connected, and for how many seconds."""
+    is_running = is_true(snapshot.job.status.conditions, ConditionType.RUNNING)
     for pod in snapshot.pods:
-        is_unconnected = pod.index in members and not pod.foreign and pod.agent is None and pod.exit is None
-        if is_unconnected and pod.running_seconds is not None:
+        if pod.index not in members or pod.foreign or pod.exit is not None or pod.running_seconds is None:
+            continue
+        if pod.agent is None:
             yield pod.name, pod.running_seconds
+        elif is_running and not pod.agent.connected:
+            yield pod.name, pod.agent.silent_seconds
 
 
 # Running and FastRestart

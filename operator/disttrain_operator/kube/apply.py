@@ -14,7 +14,7 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import assert_never
 
-from disttrain_contract import names
+from disttrain_contract import labels, names
 from disttrain_contract.messages import Assignment
 from disttrain_operator.core.actions import (
     Action,
@@ -25,6 +25,7 @@ from disttrain_operator.core.actions import (
     DeleteJob,
     DeletePod,
     StopPod,
+    UpdateCa,
     describe,
 )
 from disttrain_operator.core.model import ClaimSpec, Job
@@ -152,6 +153,8 @@ class Applier:
                 await self._delete_pod(job, name, uid, force)
             case StopPod(name, uid):
                 await self._stop_pod(job, name, uid)
+            case UpdateCa(name, uid):
+                await self._update_ca(job, name, uid)
             case Assign(pod_uid, assignment):
                 self.assign(pod_uid, assignment)
             case DeleteJob():
@@ -210,6 +213,13 @@ class Applier:
                 self.cache.update_pod(await self.api.replace(PODS, current | {"spec": spec}))
         except (NotFound, Rejected):  # Releasing the pod's GPUs matters more than keeping its logs.
             await self._delete_pod(job, name, uid, force=False)
+
+    async def _update_ca(self, job: Job, name: str, uid: str) -> None:
+        with suppress(NotFound):
+            current = await self.api.get(PODS, job.namespace, name)
+            if current["metadata"]["uid"] == uid:
+                current["metadata"].setdefault("annotations", {})[labels.OPERATOR_CA] = self.get_endpoint().ca
+                self.cache.update_pod(await self.api.replace(PODS, current))
 
     async def _delete_job(self, job: Job) -> None:
         try:

@@ -40,6 +40,7 @@ def parse_pod(obj: Raw) -> Pod:
     index = _parse_number(pod_labels.get(labels.WORKER_INDEX))
     name = raw.text(meta, "name") or ""
     terminated, gang = _parse_exit(status), raw.text(pod_labels, labels.GANG)
+    ca = raw.text(raw.obj(meta, "annotations"), labels.OPERATOR_CA)
     return Pod(
         name=name,
         uid=raw.text(meta, "uid") or "",
@@ -64,6 +65,7 @@ def parse_pod(obj: Raw) -> Pod:
         waiting=(_check_kueue_gate(obj) or _parse_waiting(status)) if terminated is None else None,
         running_seconds=0.0 if "running" in raw.obj(_get_trainer_status(status), "state") else None,
         image_digest=_read_image_digest(_get_trainer_status(status)),
+        ca_hash=hash(ca) if ca else None,
         foreign=index is None or name != names.pod_name(raw.text(pod_labels, labels.JOB) or "", index),
     )
 

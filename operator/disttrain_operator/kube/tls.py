@@ -6,6 +6,7 @@ import asyncio
 import hashlib
 import logging
 import ssl
+from collections.abc import Callable
 from pathlib import Path
 
 logger = logging.getLogger(__name__)
@@ -25,7 +26,7 @@ class Certificates:
         self.context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
         self.context.minimum_version = ssl.TLSVersion.TLSv1_2
         self.ca = ""
-        """The CA certificate in PEM format, which is passed to new worker pods."""
+        """The CA certificate in PEM format, which is passed to worker pods."""
         self._loaded_mtimes = self._read_mtimes()
         self._load()
         self.secret_key = hashlib.sha256((directory / "tls.key").read_bytes()).digest()
@@ -48,11 +49,12 @@ class Certificates:
         logger.info("new certificate loaded from %s", self._directory)
         return True
 
-    async def run(self) -> None:
-        """Call `refresh` periodically until cancelled."""
+    async def run(self, on_change: Callable[[], None]) -> None:
+        """Call `refresh` periodically until cancelled, and `on_change` after each reload."""
         while True:
             await asyncio.sleep(REFRESH_SECONDS)
-            self.refresh()
+            if self.refresh():
+                on_change()
 
     def _load(self) -> None:
         ca = (self._directory / "ca.crt").read_text()

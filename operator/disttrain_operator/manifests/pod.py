@@ -106,7 +106,7 @@ def build_pod(job: Job, index: int, incarnation: int, endpoint: AgentEndpoint, a
             "namespace": job.namespace,
             "labels": metadata["labels"] | {labels.WORKER_INDEX: str(index), labels.INCARNATION: str(incarnation)},
             "annotations": metadata["annotations"]
-            | {labels.JOB_UID: job.uid, labels.SPEC_GENERATION: str(job.generation)},
+            | {labels.JOB_UID: job.uid, labels.SPEC_GENERATION: str(job.generation), labels.OPERATOR_CA: endpoint.ca},
             "ownerReferences": [build_owner_reference(job)],
         },
         "spec": template["spec"] | {"hostname": name, "subdomain": names.service_name(job.name)},
@@ -363,7 +363,14 @@ def _list_runtime_volumes(job: Job) -> Iterator[Manifest]:
     yield {"name": "scratch", "emptyDir": {}}
     yield {"name": "shared-memory", "emptyDir": {"medium": "Memory", "sizeLimit": shared_memory_size(job)}}
     token = {"path": paths.TOKEN_FILE.name, "audience": names.TOKEN_AUDIENCE, "expirationSeconds": TOKEN_SECONDS}
-    yield {"name": "token", "projected": {"sources": [{"serviceAccountToken": token}]}}
+    ca = {
+        "path": paths.OPERATOR_CA_FILE.name,
+        "fieldRef": {"fieldPath": f"metadata.annotations['{labels.OPERATOR_CA}']"},
+    }
+    yield {
+        "name": "token",
+        "projected": {"sources": [{"serviceAccountToken": token}, {"downwardAPI": {"items": [ca]}}]},
+    }
 
 
 def _build_source_volume(job: Job) -> Manifest | None:

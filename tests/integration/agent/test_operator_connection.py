@@ -203,6 +203,16 @@ async def test_untrusted_operator_gets_no_token(rig: Rig, connected_agent: MakeA
     assert rig.reviews == 0
 
 
+async def test_ca_file_replaces_first_ca(rig: Rig, connected_agent: MakeAgent, tmp_path_factory: Any) -> None:
+    agent = connected_agent(SLEEPER)
+    (agent.folder / "ca.crt").write_text(make_certificates(tmp_path_factory.mktemp("other"), "other").ca)
+    agent.start()
+    await until(lambda: "certificate verify failed" in agent.output)
+    assert rig.reviews == 0
+    (agent.folder / "ca.crt").write_text(rig.certificates.ca)
+    await wait_for_state(rig, AgentState.IDLE, 0)
+
+
 async def test_connect_to_dead_replica_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     """The replica's node has failed but the Service still routes to it, so there is no answer at all."""
     monkeypatch.setattr(operator_client, "CONNECT_TIMEOUT_SECONDS", 0.2)

@@ -34,12 +34,13 @@ class OperatorProcess:
         self.name = name
         self.stream_port, self.health_port = free_ports(2)
         self.log = folder / f"{name}-{time.monotonic_ns()}.log"
+        scheme = "wss" if "DISTTRAIN_TLS_DIR" in os.environ else "ws"
         env = os.environ | {
             "KUBECONFIG": str(server.kubeconfig(OPERATOR)),
             "PYTHONPATH": f"{code / 'operator'}:{code / 'trainer_image'}",
             "DISTTRAIN_OPERATOR_NAMESPACE": "disttrain-system",
             "DISTTRAIN_OPERATOR_POD": name,
-            "DISTTRAIN_STREAM_URL": f"ws://127.0.0.1:{self.stream_port}",
+            "DISTTRAIN_STREAM_URL": f"{scheme}://127.0.0.1:{self.stream_port}",
             "DISTTRAIN_STREAM_PORT": str(self.stream_port),
             "DISTTRAIN_HEALTH_PORT": str(self.health_port),
             "DISTTRAIN_LEASE_NAME": "disttrain",

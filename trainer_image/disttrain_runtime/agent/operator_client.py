@@ -12,7 +12,7 @@ import random
 import socket
 import ssl
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path, PurePosixPath
 from urllib.parse import urlsplit
@@ -20,7 +20,7 @@ from urllib.parse import urlsplit
 from websockets.asyncio.client import ClientConnection, connect
 from websockets.exceptions import InvalidStatus
 
-from disttrain_contract import compat
+from disttrain_contract import compat, paths
 from disttrain_contract.messages import (
     HEARTBEAT_SECONDS,
     LEASE_SECONDS,
@@ -49,7 +49,10 @@ the Service also routes to the replica that is not the leader."""
 
 @dataclass(frozen=True, slots=True)
 class OperatorEndpoint:
-    """The operator's URL, its CA certificate in PEM format, and the file with the pod's service account token."""
+    """The operator's URL, its CA certificate in PEM format, and the file with the pod's service account token.
+
+    `ca` dates from the pod's creation. A CA file beside the token replaces it.
+    """
 
     url: str
     ca: str
@@ -95,7 +98,6 @@ class OperatorClient:
         self._report = report
         self._on_assignment = on_assignment
         self._on_change = on_change
-        self._tls = _tls(endpoint)
         self._changed = asyncio.Event()
         self._urgent = asyncio.Event()
         self._flush: asyncio.Event | None = None
@@ -142,14 +144,15 @@ class OperatorClient:
     async def _run_connection(self) -> None:
         """Open one connection and use it until it closes.
 
-        The token is read each time, because the kubelet rotates it.
+        The token and the CA are read each time, because the kubelet updates them.
         """
         token = Path(self._endpoint.token_file).read_text().strip()
+        tls = _build_tls_context(self._endpoint)
         sock = await open_socket(self._endpoint.url)
         async with connect(
             self._endpoint.url.rstrip("/") + STREAM_PATH,
             sock=sock,
-            ssl=self._tls,
+            ssl=tls,
             additional_headers={"Authorization": f"Bearer {token}"},
             user_agent_header="disttrain-agent",
             proxy=None,
@@ -216,12 +219,15 @@ def _without_age(report: Report) -> Report:
     return report if report.failure is None else replace(report, failure=replace(report.failure, seconds_ago=0.0))
 
 
-def _tls(endpoint: OperatorEndpoint) -> ssl.SSLContext | None:
+def _build_tls_context(endpoint: OperatorEndpoint) -> ssl.SSLContext | None:
     """Create a TLS context that trusts only the operator's CA, or return None for a plain `ws:` URL."""
     if not endpoint.url.startswith("wss:"):
         return None
+    current = ""
+    with suppress(FileNotFoundError):
+        current = Path(endpoint.token_file).with_name(paths.OPERATOR_CA_FILE.name).read_text()
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.load_verify_locations(cadata=endpoint.ca)
+    context.load_verify_locations(cadata=current or endpoint.ca)
     return context
 
 

@@ -50,7 +50,7 @@ BAD = frozenset(
         ("Learning", "False"),
     }
 )
-BAD_REASONS = frozenset({"StartedOver", "NonFiniteWeights", "SkippedCorrupt", "PreflightInconclusive"})
+BAD_REASONS = frozenset({"StartedOver", "NonFiniteWeights", "SkippedCorrupt", "PreflightInconclusive", "StatusStale"})
 """Reasons that are bad news whatever the status of their condition."""
 GOOD = frozenset({("Succeeded", "True"), ("Running", "True"), ("RecoveryExact", "True")})
 REPEATED_EVENTS = frozenset({"FailedScheduling"})

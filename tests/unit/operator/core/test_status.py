@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from disttrain_operator.core.conditions import ConditionType
 from disttrain_operator.core.model import Claim, ClaimSpec, Pod
-from support.snapshots import active, condition, later, make_job, make_pod, run_plan, running, starting
+from support.snapshots import CommandJob, active, condition, later, make_job, make_pod, run_plan, running, starting
 
 PENDING = Claim(name="data", phase="Pending")
 JOB = make_job(workers=2, status=starting(), claim=ClaimSpec(name="data", size="1Gi"))
@@ -100,3 +100,13 @@ def test_pod_stuck_in_creation_is_reported_after_delay() -> None:
     assert condition(run_plan(job, pod, now=later(600)), ConditionType.WORKERS_READY).reason == "WaitingForWorkers"
     decision = run_plan(job, pod, now=later(900))
     assert decision.status.state == "PodNotStarted" and "PodNotStarted" in [e.reason for e in decision.events]
+
+
+def test_silent_workers_make_status_stale() -> None:
+    job = CommandJob(workers=1)
+    assert job.plan(10, active(0, connected=False, silent=10, running_seconds=99)).requeue_at == later(30)
+    assert job.status.state == "Running"
+    job.plan(30, active(0, connected=False, silent=30, running_seconds=119))
+    job.plan(40, make_pod(0, running_seconds=0))  # The operator has restarted.
+    assert job.status.state == "StatusStale" and [e.reason for e in job.events if e.warning] == ["StatusStale"]
+    assert job.plan(50, active(0, running_seconds=10)).status.state == "Running"
