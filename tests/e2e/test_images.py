@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import re
+import subprocess
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from dev.access import environment, image
+from dev.cluster.node import ctr
+from dev.cluster.paths import Paths
 from disttrain.sdk.log_lines import find_errors, parse
 from support.harness.cluster import SLOW_HANG_DETECTION, Cluster, Job, Wire, job, python
 
@@ -255,3 +258,24 @@ def test_task_recovers_in_process(cluster: Cluster, target: str) -> None:
     task.wait("Succeeded", timeout=300)
     status = task.status
     assert (status["recovery"]["last"]["source"], status["checkpoint"]["lastCommitted"]["step"]) == ("survivor", 3000)
+
+
+@pytest.mark.more
+def test_moved_tag_is_reported(cluster: Cluster) -> None:
+    tag = f"example.com/{cluster.namespace}/model:main"
+
+    def run_on_nodes(*arguments: str) -> None:
+        for node in cluster.kubectl("get", "nodes", "-o", "jsonpath={.items[*].metadata.name}").stdout.split():
+            subprocess.run([*ctr(Paths.from_env(environment()), node), "images", *arguments], check=True)
+
+    run_on_nodes("tag", find_image("trainer"), tag)
+    try:
+        cluster.apply(job("moved", workers=2, image=tag, command=python("import time; time.sleep(600)")))
+        moved = cluster.job("moved")
+        moved.wait("Running")
+        assert not moved.condition("SameImage")
+        run_on_nodes("tag", "--force", find_image("operator"), tag)
+        cluster.kubectl("delete", "pod", "moved-1", "--wait=false")
+        assert "in pod moved-" in moved.wait("SameImage", "False")["message"]
+    finally:
+        run_on_nodes("remove", tag)

@@ -20,9 +20,9 @@ class Condition(ApiModel):
     """A standard Kubernetes condition (metav1.Condition)."""
 
     type: Annotated[str, Field(max_length=316)] = Field(
-        description="Admitted, WorkersReady, StandbyReady, NodesHealthy, PreflightPassed, Running, Restarting, "
-        "FastRestart, Checkpointed, RemoteCopied, RestoreSourceValid, RecoveryExact, Stalled, Straggler, Learning, "
-        "Suspended, Succeeded or Failed."
+        description="Admitted, WorkersReady, StandbyReady, NodesHealthy, SameImage, PreflightPassed, Running, "
+        "Restarting, FastRestart, Checkpointed, RemoteCopied, RestoreSourceValid, RecoveryExact, Stalled, Straggler, "
+        "Learning, Suspended, Succeeded or Failed."
     )
     status: Literal["True", "False", "Unknown"] = Field(description="True, False or Unknown.")
     observed_generation: int | None = Field(
@@ -96,6 +96,13 @@ class ProgressStatus(ApiModel):
         "step is kept.",
     )
     ended: TrainingEnd | None = Field(None, description="Set if training finished before its last step.")
+
+
+class ImageStatus(ApiModel):
+    """The image with which the job started. The SameImage condition reports a worker that runs another digest."""
+
+    name: str = Field(description="The trainer's image as the spec or the runtime names it.")
+    digest: str = Field(description="The digest that the first worker's node reported for it.")
 
 
 class SourceStatus(ApiModel):
@@ -403,6 +410,7 @@ class DistTrainJobStatus(ApiModel):
     gang: GangStatus | None = Field(None, description="Present only while the job cannot get all its pods.")
     workers: Workers | None = Field(None, description="Counts of worker pods.")
     progress: ProgressStatus | None = Field(None, description="Training progress.")
+    image: ImageStatus | None = Field(None, description="The image with which the job started.")
     source: SourceStatus | None = Field(None, description="The code that the job runs. Absent until it is unpacked.")
     runtime: RuntimeStatus | None = Field(
         None, description="The runtime of spec.runtimeRef as it was when the job was accepted. Later edits are ignored."

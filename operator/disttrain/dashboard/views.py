@@ -30,6 +30,7 @@ _PROBLEMS = (
     ("Stalled", "True"),
     ("Straggler", "True"),
     ("NodesHealthy", "False"),
+    ("SameImage", "False"),
     ("PreflightPassed", "False"),
     ("Learning", "False"),
     ("Checkpointed", "False"),

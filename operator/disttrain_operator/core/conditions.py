@@ -22,6 +22,8 @@ class ConditionType(StrEnum):
     """Present only if the job requests standbys."""
     NODES_HEALTHY = "NodesHealthy"
     """Present, and False, only while a worker is on a node that has a configured condition or taint."""
+    SAME_IMAGE = "SameImage"
+    """Present, and False, only once workers have run different digests of the job's image."""
     PREFLIGHT_PASSED = "PreflightPassed"
     """Present only with `spec.preflight`."""
     RUNNING = "Running"

@@ -352,6 +352,14 @@ class GoodputLedger:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class ImageVersion:
+    """The trainer's image as the spec names it, and the digest that this name had for the first worker."""
+
+    name: str
+    digest: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Status:
     """The job's status, which contains all state that must survive a crash of the operator."""
 
@@ -395,6 +403,7 @@ class Status:
     """The last step before a resize, or before a command was suspended. Cleared when the next group passes it."""
     instrumentation: Instrumentation | None = None
     """What is attached to the program while it trains. None until a rank has reported it."""
+    image: ImageVersion | None = None
     source: SourceVersion | None = None
     """The version of `spec.source` that the job runs. None until an agent has reported it."""
     runtime: Runtime | None = None
@@ -431,6 +440,8 @@ class Job:
     """Why this operator cannot run the spec, for example because the CRD is older or newer."""
     has_invalid_pod: bool = False
     """Whether `invalid` is set because no pod can be built from the spec."""
+    image: str = ""
+    """The trainer's image, from the spec, its template or its runtime."""
     raw_spec: Mapping[str, object] = field(default_factory=dict)
     labels: Mapping[str, str] = field(default_factory=dict)
     """The labels of the job that its pods inherit."""

@@ -25,7 +25,7 @@ from disttrain_operator.core import (
 )
 from disttrain_operator.core.actions import Event
 from disttrain_operator.core.conditions import Condition, ConditionType, find, is_true, remove_condition, set_condition
-from disttrain_operator.core.model import JobSnapshot, Pod, Status
+from disttrain_operator.core.model import ImageVersion, JobSnapshot, Pod, Status
 from disttrain_operator.core.scheduling import ONE_NODE_FIXES, describe_node_shortage, is_volume_wait
 from disttrain_operator.core.wording import format_count
 
@@ -58,6 +58,7 @@ _WARNING_TRANSITIONS = frozenset(
         (ConditionType.WORKERS_READY, "False"),
         (ConditionType.STANDBY_READY, "False"),
         (ConditionType.NODES_HEALTHY, "False"),
+        (ConditionType.SAME_IMAGE, "False"),
         (ConditionType.PREFLIGHT_PASSED, "False"),
         (ConditionType.RESTARTING, "True"),
         (ConditionType.FAST_RESTART, "False"),
@@ -113,6 +114,7 @@ def update_conditions(snapshot: JobSnapshot, status: Status, now: datetime) -> S
     status = _update_workers_ready(snapshot, status, now)
     status = _update_standby_ready(snapshot, status, now)
     status = _update_nodes_healthy(snapshot, status, now)
+    status = _update_same_image(snapshot, status, now)
     status = _update_running(snapshot, status, now)
     status = _update_restart_outcome(snapshot, status, now)
     status = _update_fast_restart(snapshot, status, now)
@@ -241,6 +243,31 @@ def _update_nodes_healthy(snapshot: JobSnapshot, status: Status, now: datetime) 
     outcome = f"stays, because {obstacle}" if obstacle else "moves once a pod is ready on a healthy node"
     message = f"{relocation.describe_reason_to_leave(snapshot, leaving[0])}. The worker {outcome}"
     return set_job_condition(snapshot, status, kind, False, "NodeUnhealthy", message, now)
+
+
+def _update_same_image(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
+    """Record the first member's image digest, and report any member that runs another, even long afterwards.
+
+    Later pods are not pinned to that digest, because it cannot always be pulled: the image may have been loaded onto
+    the nodes directly, and registries delete images that have lost their tag.
+    """
+    kind = ConditionType.SAME_IMAGE
+    name = snapshot.job.image
+    digests = {pod.name: pod.image_digest for pod in group.member_pods(snapshot).values() if pod.image_digest}
+    if not digests or not name or snapshot.is_local:
+        return status
+    first = status.image
+    if first is None or first.name != name:  # The image can be edited while the job is suspended.
+        first = ImageVersion(name=name, digest=next(iter(digests.values())))
+        status = replace(status, image=first, conditions=remove_condition(status.conditions, kind))
+    other = next((pod for pod, digest in digests.items() if digest != first.digest), None)
+    if other is None or "@" in name:  # A node can report another digest of the same content.
+        return status
+    message = (
+        f"image {name} is {digests[other]} in pod {other}, but the job started with {first.digest}, so its workers may "
+        "have run different code. Name the image by digest, or use a new tag for each build"
+    )
+    return set_job_condition(snapshot, status, kind, False, "ImagesDiffer", message, now)
 
 
 def _describe_shrunk_group(snapshot: JobSnapshot, status: Status, now: datetime) -> str:

@@ -155,9 +155,10 @@ def _parse_drill_result(annotation: str | None) -> DrillRecord | None:
 def _check_pod_manifest(job: Job) -> Job:
     """Build a pod once, so that an unusable spec or launch line is rejected before anything is created."""
     try:
-        pod_manifest.build_pod(job, 0, 1, _DUMMY_ENDPOINT)
+        pod = pod_manifest.build_pod(job, 0, 1, _DUMMY_ENDPOINT)
     except SpecError as error:
         return replace(job, invalid=str(error), has_invalid_pod=True)
+    job = replace(job, image=pod["spec"]["containers"][0]["image"])
     problem = find_spec_problem(job.raw_spec)
     return replace(job, invalid=f"spec.command: {problem}") if problem else job
 

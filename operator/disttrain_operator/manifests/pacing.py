@@ -68,6 +68,7 @@ def _strip_volatile_fields(status: Status) -> Status:
         stripped = replace(stripped, instrumentation=None)
     return replace(
         stripped,
+        image=None,
         source=None,
         inherited_path=None,
         first_run=None,

@@ -29,6 +29,7 @@ from disttrain_operator.core.model import (
     CheckResults,
     GangStatus,
     GoodputLedger,
+    ImageVersion,
     NodeFailure,
     Recovery,
     StandbyFailures,
@@ -71,6 +72,7 @@ def to_wire(status: Status, *, eta_seconds: int | None = None) -> Wire:
         gang=_write_gang(status.gang),
         workers=_write_workers(status.workers),
         progress=_write_progress(status.progress, eta_seconds) if status.progress else None,
+        image={"name": image.name, "digest": image.digest} if (image := status.image) else None,
         source=_omit_none(digest=source.digest, commit=source.commit or None) if (source := status.source) else None,
         runtime=runtime.to_wire(status.runtime) if status.runtime else None,
         instrumentation=_write_instrumentation(status.instrumentation),
@@ -129,6 +131,7 @@ def from_wire(wire: object) -> Status:
         inherited_path=raw.text(raw.obj(data, "checkpoint"), "inheritedPath"),
         lost_steps=raw.integer(raw.obj(data, "checkpoint"), "lostSteps"),
         resized_at_step=raw.integer(raw.obj(data, "checkpoint"), "resizedAtStep"),
+        image=_read_image(raw.obj(data, "image")),
         source=_read_source(raw.obj(data, "source")),
         runtime=runtime.from_wire(raw.obj(data, "runtime")),
         instrumentation=_read_instrumentation(raw.obj(data, "instrumentation")),
@@ -288,6 +291,11 @@ def _read_progress(wire: Mapping[str, Any]) -> Progress | None:
         best=_read_best(raw.obj(wire, "best")),
         ended=_read_ended(raw.obj(wire, "ended")),
     )
+
+
+def _read_image(wire: Mapping[str, Any]) -> ImageVersion | None:
+    digest = raw.text(wire, "digest")
+    return ImageVersion(name=raw.text(wire, "name") or "", digest=digest) if digest is not None else None
 
 
 def _read_source(wire: Mapping[str, Any]) -> SourceVersion | None:

@@ -65,3 +65,14 @@ async def test_running_job_learns_new_ca(
     finally:
         connection.cancel()
         await asyncio.gather(connection, return_exceptions=True)
+
+
+async def test_moved_tag_is_reported(harness: OperatorHarness) -> None:
+    driver = harness.driver
+    first, second = (f"sha256:{digit * 64}" for digit in "12")
+    harness.start_operator()
+    await harness.submit("moved")
+    await driver.start_pod("moved-0", image_id=f"docker.io/library/trainer@{first}")
+    await driver.start_pod("moved-1", image_id=second)  # An image that was loaded onto the node has no repository.
+    assert f"{second} in pod moved-1" in (await harness.condition("moved", "SameImage", "False"))["message"]
+    assert (await driver.job("moved"))["status"]["image"] == {"name": "trainer:1", "digest": first}

@@ -111,7 +111,7 @@ class ClusterDriver:
         reply = await self.api._rest.request("PATCH", url, headers, {"metadata": {"annotations": annotations}})  # type: ignore[no-untyped-call]
         assert reply.status == 200, await reply.text()
 
-    async def start_pod(self, name: str, bind: bool = True) -> Raw:
+    async def start_pod(self, name: str, bind: bool = True, image_id: str = "x") -> Raw:
         """Mark a pod as running with an IP address, after binding it to a node if `bind` is set."""
         await self.until(lambda: self.api.get(PODS, "team", name))
         if bind:
@@ -124,7 +124,7 @@ class ClusterDriver:
             "ready": True,
             "restartCount": 0,
             "image": "x",
-            "imageID": "x",
+            "imageID": image_id,
             "state": {"running": {}},
         }
         ip = f"198.18.0.{index + 1}"

@@ -1921,9 +1921,9 @@ spec:
                   type: object
                   properties:
                     type:
-                      description: Admitted, WorkersReady, StandbyReady, NodesHealthy, PreflightPassed, Running, Restarting,
-                        FastRestart, Checkpointed, RemoteCopied, RestoreSourceValid, RecoveryExact, Stalled, Straggler, Learning,
-                        Suspended, Succeeded or Failed.
+                      description: Admitted, WorkersReady, StandbyReady, NodesHealthy, SameImage, PreflightPassed, Running,
+                        Restarting, FastRestart, Checkpointed, RemoteCopied, RestoreSourceValid, RecoveryExact, Stalled, Straggler,
+                        Learning, Suspended, Succeeded or Failed.
                       maxLength: 316
                       type: string
                     status:
@@ -2114,6 +2114,19 @@ spec:
                         description: A human-readable explanation.
                         maxLength: 32768
                         type: string
+              image:
+                description: The image with which the job started.
+                required:
+                - name
+                - digest
+                type: object
+                properties:
+                  name:
+                    description: The trainer's image as the spec or the runtime names it.
+                    type: string
+                  digest:
+                    description: The digest that the first worker's node reported for it.
+                    type: string
               source:
                 description: The code that the job runs. Absent until it is unpacked.
                 required:
