@@ -100,6 +100,7 @@ nav:
       - Tenants: admin/tenants.md
       - Scale: admin/scale.md
       - Upgrades: admin/upgrades.md
+      - GitOps and backups: admin/gitops.md
   - Strategies:
       - Overview: strategies/README.md
       - Hub models: strategies/models.md

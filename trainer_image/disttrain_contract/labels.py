@@ -29,6 +29,8 @@ EXCLUDED_NODES = f"{GROUP}/excluded-nodes"
 DRILL = f"{GROUP}/drill"
 """Job annotation with the `DrillMarker` of a running drill, or with the result of a completed one."""
 
+EXCLUDE_FROM_BACKUP = "velero.io/exclude-from-backup"
+"""Label on objects that the operator creates again, and whose restored copies would have no owner to delete them."""
 MANAGED_BY = "app.kubernetes.io/managed-by"
 COMPONENT = "app.kubernetes.io/component"
 MANAGER = "disttrain-operator"

@@ -526,6 +526,10 @@ class Pod:
     """The reason, such as ImagePullBackOff or Unschedulable, and the message while the container cannot start."""
     image_digest: str | None = ""
     """None until the kubelet reports the trainer container's start. Empty if it reports no digest."""
+    former_job_uid: str | None = None
+    """The job for which the pod was created, if the pod has no owner any more."""
+    is_restoring_volumes: bool = False
+    """Whether a backup tool has yet to fill the pod's volumes."""
     ca_hash: int | None = None
     """The `hash` of the CA that the pod trusts, or None if the pod cannot be given another."""
     agent: AgentView | None = None

@@ -39,6 +39,7 @@ from disttrain_operator.core import (
     group,
     launch,
     membership,
+    orphans,
     preflight,
     program,
     progress,
@@ -102,7 +103,9 @@ def _decide(snapshot: JobSnapshot, now: datetime) -> Plan:
     if job.spec.suspend:
         return finish.suspend(snapshot, now)
     decision = runtime.record_copy(snapshot, now) or refusal.keep_suspended(snapshot, now)
-    if (decision := decision or refusal.fail_if_refused(snapshot, now)) is not None:
+    if (
+        decision := decision or refusal.fail_if_refused(snapshot, now) or orphans.remove_orphans(snapshot, now)
+    ) is not None:
         return decision
     if status.incarnation == 0:
         return _admit(snapshot, now)

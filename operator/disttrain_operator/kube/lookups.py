@@ -127,7 +127,7 @@ def _build_children(job: Job, service: Raw | None, claim: Raw | None, now: datet
         warnings.append(f"PersistentVolumeClaim {requested.name} was not created for this job and is used as it is")
     waiting = (
         service is None
-        or is_from_earlier_job
+        or (is_from_earlier_job and controller_uid(service) is not None)  # Without an owner it stays, and works.
         or (requested is not None and (observed is None or observed.phase != "Bound" or observed.deleting))
     )
     expires_at = now + (PENDING_TTL if waiting else CONFLICT_TTL if warnings else STABLE_TTL)

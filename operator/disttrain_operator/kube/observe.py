@@ -61,8 +61,16 @@ MAX_SPEC_SIZE = 256 * 1024
 
 All jobs are cached, and a few hundred of 1.4 MB would exhaust the memory.
 """
-_UNINHERITED_LABELS = ("kueue.x-k8s.io/", "applyset.kubernetes.io/")
-"""On a pod, these would make Kueue queue it a second time, or `kubectl apply --prune` delete it."""
+_UNINHERITED_LABELS = (
+    "kueue.x-k8s.io/",
+    "applyset.kubernetes.io/",
+    "argocd.argoproj.io/",
+    "kustomize.toolkit.fluxcd.io/",
+    "helm.toolkit.fluxcd.io/",
+    "velero.io/backup-name",
+    "velero.io/restore-name",
+)
+"""On a pod, these would make Kueue queue it a second time, or another tool count it as its own and prune it."""
 _DUMMY_ENDPOINT = pod_manifest.AgentEndpoint(url="")
 
 

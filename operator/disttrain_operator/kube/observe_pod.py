@@ -30,6 +30,8 @@ _DISRUPTION_REASONS = frozenset(
     {"Evicted", "Preempting", "Preempted", "NodeLost", "Shutdown", "NodeShutdown", "Terminated"}
 )
 """The values of `status.reason` with which the cluster, rather than the program, ends a pod."""
+_RESTORE_CONTAINER = "restore-wait"
+"""The init container that Velero adds to a restored pod. It exits once the files are back in the pod's volumes."""
 _AGENT_LINE = re.compile(r"^\[(?:agent|spare|rank \d+)\] .*", re.MULTILINE)
 
 
@@ -41,6 +43,8 @@ def parse_pod(obj: Raw) -> Pod:
     name = raw.text(meta, "name") or ""
     terminated, gang = _parse_exit(status), raw.text(pod_labels, labels.GANG)
     ca = raw.text(raw.obj(meta, "annotations"), labels.OPERATOR_CA)
+    has_worker_name = index is not None and name == names.pod_name(raw.text(pod_labels, labels.JOB) or "", index)
+    is_orphan = has_worker_name and not meta.get("ownerReferences")
     return Pod(
         name=name,
         uid=raw.text(meta, "uid") or "",
@@ -66,8 +70,18 @@ def parse_pod(obj: Raw) -> Pod:
         running_seconds=0.0 if "running" in raw.obj(_get_trainer_status(status), "state") else None,
         image_digest=_read_image_digest(_get_trainer_status(status)),
         ca_hash=hash(ca) if ca else None,
-        foreign=index is None or name != names.pod_name(raw.text(pod_labels, labels.JOB) or "", index),
+        former_job_uid=raw.text(raw.obj(meta, "annotations"), labels.JOB_UID) if is_orphan else None,
+        is_restoring_volumes=is_orphan and _is_restoring_volumes(obj),
+        foreign=not has_worker_name,
     )
+
+
+def _is_restoring_volumes(obj: Raw) -> bool:
+    has_container = any(
+        c.get("name") == _RESTORE_CONTAINER for c in raw.objects(raw.obj(obj, "spec"), "initContainers")
+    )
+    state = dict(_list_init_containers(raw.obj(obj, "status"))).get(_RESTORE_CONTAINER, {})
+    return has_container and raw.obj(state, "terminated").get("exitCode") != 0
 
 
 def _parse_number(value: object) -> int | None:

@@ -18,7 +18,7 @@ def build_service(job: Job) -> Manifest:
         "metadata": {
             "name": names.service_name(job.name),
             "namespace": job.namespace,
-            "labels": child_labels(job),
+            "labels": child_labels(job) | {labels.EXCLUDE_FROM_BACKUP: "true"},
             "ownerReferences": [build_owner_reference(job)],
         },
         "spec": {

@@ -95,7 +95,7 @@ def build_workload(job: Job, request: Request, template: Raw, priority: Raw, pen
     meta = raw.obj(pending or {}, "metadata") or {
         "name": second if request.replaces == first else first,
         "namespace": job.namespace,
-        "labels": child_labels(job) | {f"{GROUP}/job-uid": job.uid},
+        "labels": child_labels(job) | {f"{GROUP}/job-uid": job.uid, labels.EXCLUDE_FROM_BACKUP: "true"},
         "ownerReferences": [build_owner_reference(job)],
     }
     annotations = {k: v for k, v in raw.strings(meta, "annotations").items() if k not in (_ELASTIC, _REPLACES)}

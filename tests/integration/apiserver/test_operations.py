@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from pathlib import Path, PurePosixPath
 
 import pytest
 
 from disttrain_contract import labels, paths
 from disttrain_contract.messages import AgentState, Progress, Report
-from disttrain_operator.kube.kinds import PODS
+from disttrain_operator.kube.kinds import JOBS, PODS, Raw
 from disttrain_runtime.agent.operator_client import OperatorClient, OperatorEndpoint
 from support.harness import operator_process
 from support.harness.agent_server import make_certificates
@@ -76,3 +77,76 @@ async def test_moved_tag_is_reported(harness: OperatorHarness) -> None:
     await driver.start_pod("moved-1", image_id=second)  # An image that was loaded onto the node has no repository.
     assert f"{second} in pod moved-1" in (await harness.condition("moved", "SameImage", "False"))["message"]
     assert (await driver.job("moved"))["status"]["image"] == {"name": "trainer:1", "digest": first}
+
+
+@pytest.mark.more
+async def test_syncs_do_not_disturb_job(harness: OperatorHarness) -> None:
+    driver = harness.driver
+    kubectl = harness.server.kubectl
+    tracking = {"argocd.argoproj.io/instance": "app", "kustomize.toolkit.fluxcd.io/name": "app"}
+    spec = {
+        "image": "trainer:1",
+        "command": ["python", "x.py"],
+        "workers": 2,
+        "checkpoint": {"volume": {"size": "1Gi"}},
+    }
+    metadata = {"name": "synced", "namespace": "team", "labels": tracking | {"app.kubernetes.io/instance": "app"}}
+    manifest = json.dumps({"apiVersion": labels.API_VERSION, "kind": labels.KIND, "metadata": metadata, "spec": spec})
+    harness.start_operator()
+    kubectl("apply", "-f", "-", text=manifest)
+    agents = await harness.start_agents("synced")
+    await harness.form_group("synced", agents, 1)
+    pods = await driver.pods("synced")
+
+    for command in (["apply"], ["apply", "--server-side", "--force-conflicts", "--field-manager=flux"], ["replace"]):
+        await asyncio.to_thread(kubectl, *command, "-f", "-", text=manifest)
+    await driver.annotate("synced", **{"argocd.argoproj.io/tracking-id": "app"})
+    agents[0].send_report(Report(incarnation=1, state=AgentState.RUNNING, progress=Progress(step=2)))
+
+    async def has_advanced() -> bool:
+        return bool((await driver.job("synced"))["status"]["progress"]["step"] == 2)
+
+    await driver.until(has_advanced)
+    job = await driver.job("synced")
+    assert (job["metadata"]["generation"], job["status"]["incarnation"], await driver.pods("synced")) == (1, 1, pods)
+    for child in json.loads(kubectl("get", "pods,svc,pvc,pdb", "-n", "team", "-o", "json"))["items"]:
+        found = child["metadata"]
+        assert tracking.keys().isdisjoint(found["labels"])
+        assert found.get("ownerReferences") or "app.kubernetes.io/instance" not in found["labels"]
+
+
+def strip_like_velero(obj: Raw) -> Raw:
+    kept = {
+        key: value for key, value in obj["metadata"].items() if key in ("name", "namespace", "labels", "annotations")
+    }
+    return {"apiVersion": obj["apiVersion"], "kind": obj["kind"], "metadata": kept, "spec": obj["spec"]}
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize("has_status", [False, True])
+async def test_restored_job_replaces_restored_pods(harness: OperatorHarness, has_status: bool) -> None:
+    driver = harness.driver
+    harness.start_operator()
+    await harness.run_job("mnist")
+    job = await driver.job("mnist")
+    pods = await driver.pods("mnist")
+    harness.server.kubectl("delete", "dtj,pods,svc", "--all", "-n", "team", "--grace-period=0", "--force")
+
+    pods[1]["spec"]["initContainers"].insert(0, pods[1]["spec"]["initContainers"][0] | {"name": "restore-wait"})
+    for pod in pods:
+        del pod["spec"]["nodeName"]
+        await driver.api.create(PODS, strip_like_velero(pod))
+    restored = await driver.api.create(JOBS, strip_like_velero(job))
+    if has_status:
+        await harness.condition("mnist", "Admitted", "False")
+        await driver.api.replace(JOBS, await driver.job("mnist") | {"status": job["status"]}, "status")
+    assert (await harness.condition("mnist", "Admitted", "False"))["reason"] == "RestoringVolumes"
+
+    pod = await driver.api.get(PODS, "team", "mnist-1")
+    pod["status"]["initContainerStatuses"] = [{"name": "restore-wait", "state": {"terminated": {"exitCode": 0}}}]
+    await driver.api.replace(PODS, pod, "status")
+    await harness.condition("mnist", "Admitted", "True")
+    await harness.form_group("mnist", await harness.start_agents("mnist"), 1 + has_status)
+    owners = {pod["metadata"]["ownerReferences"][0]["uid"] for pod in await driver.pods("mnist")}
+    assert owners == {restored["metadata"]["uid"]}
+    assert (await driver.job("mnist"))["status"]["attempts"] == 0
