@@ -53,7 +53,8 @@ STUCK_SECONDS = 300.0
 
 A reconcile makes a few requests of 30 s at most.
 """
-ALL_INTERFACES = "0.0.0.0"
+ALL_INTERFACES = ""
+"""All IPv4 addresses, and all IPv6 addresses if the kernel supports them."""
 
 
 class Operator:

@@ -39,8 +39,11 @@ class AgentServer:
         self._task: asyncio.Task[None] | None = None
 
     async def start(self, host: str, port: int) -> int:
-        """Start listening and return the bound port. Port 0 selects a free one."""
-        listener = socket.create_server((host, port))
+        """Start listening and return the bound port. Port 0 selects a free one, and an empty host all addresses."""
+        if not host and socket.has_dualstack_ipv6():
+            listener = socket.create_server((host, port), family=socket.AF_INET6, dualstack_ipv6=True)
+        else:
+            listener = socket.create_server((host, port))
         await self.serve(listener)
         bound: int = listener.getsockname()[1]
         return bound

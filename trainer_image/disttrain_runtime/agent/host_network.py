@@ -11,11 +11,27 @@ import fcntl
 import secrets
 import socket
 import struct
-from contextlib import suppress
+from contextlib import ExitStack, suppress
+from pathlib import Path
 
 from disttrain_contract.topology import HOST_PORT_BLOCKS, PORT_SPAN
 
 _SIOCGIFADDR = 0x8915
+
+
+def bind_port(port: int, *, reuse_address: bool) -> socket.socket:
+    """Return a socket that is bound to a port on all addresses, as TCPStore binds it. Raises OSError."""
+    has_ipv6 = socket.has_dualstack_ipv6()
+    sock = socket.socket(socket.AF_INET6 if has_ipv6 else socket.AF_INET)
+    try:
+        if has_ipv6:
+            sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, reuse_address)
+        sock.bind(("", port))
+    except OSError:
+        sock.close()
+        raise
+    return sock
 
 
 def reserve_port_block(blocks: range = HOST_PORT_BLOCKS) -> socket.socket:
@@ -28,16 +44,11 @@ def reserve_port_block(blocks: range = HOST_PORT_BLOCKS) -> socket.socket:
     """
     start = secrets.randbelow(len(blocks))
     for first in (*blocks[start:], *blocks[:start]):
-        lock = socket.socket()
-        try:
-            lock.bind(("", first))
+        with suppress(OSError), ExitStack() as cleanup:
+            lock = cleanup.enter_context(bind_port(first, reuse_address=False))
             for port in range(first + 1, first + PORT_SPAN):
-                with socket.socket() as probe:
-                    probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # As TCPStore does.
-                    probe.bind(("", port))
-        except OSError:
-            lock.close()
-        else:
+                bind_port(port, reuse_address=True).close()
+            cleanup.pop_all()
             return lock
     raise OSError(
         errno.EADDRINUSE,
@@ -47,10 +58,15 @@ def reserve_port_block(blocks: range = HOST_PORT_BLOCKS) -> socket.socket:
 
 
 def build_interface_env(address: str) -> dict[str, str]:
-    """Return the variable that makes gloo use the interface with this IPv4 address, or nothing if there is none.
+    """Return the variable that makes gloo use the interface with this IP address, or nothing if there is none.
 
     By default gloo uses the address of the host name, which is a loopback address on many nodes.
     """
+    with suppress(OSError):  # It is not an IPv6 address.
+        digits = socket.inet_pton(socket.AF_INET6, address).hex()
+        for line in Path("/proc/net/if_inet6").read_text().splitlines():
+            if line.startswith(digits):
+                return {"GLOO_SOCKET_IFNAME": line.split()[-1]}
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         for _, name in socket.if_nameindex():
             with suppress(OSError):  # The interface has no address.

@@ -243,9 +243,9 @@ async def open_socket(url: str) -> socket.socket:
         parts.hostname, parts.port, type=socket.SOCK_STREAM
     ):
         with ExitStack() as cleanup:
-            sock = cleanup.enter_context(socket.socket(family, kind, protocol))
-            sock.setblocking(False)
             try:
+                sock = cleanup.enter_context(socket.socket(family, kind, protocol))  # The kernel may lack IPv6.
+                sock.setblocking(False)
                 async with compat.timeout(CONNECT_TIMEOUT_SECONDS):
                     await loop.sock_connect(sock, address)
                 cleanup.pop_all()

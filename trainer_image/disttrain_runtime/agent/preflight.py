@@ -29,6 +29,7 @@ from disttrain_contract.preflight import (
 )
 from disttrain_contract.topology import rank_env
 from disttrain_runtime.agent.execute import detach_popen
+from disttrain_runtime.agent.host_network import bind_port
 from disttrain_runtime.agent.launch import build_default_environment
 from disttrain_runtime.agent.memory import MemoryMonitor
 from disttrain_runtime.system.devices import count_visible_gpus
@@ -81,9 +82,7 @@ class PreflightRunner:
     def _reserve_port(self) -> int:
         """Return a port that the kernel gives to no other pod on a host network, but on which TCPStore can listen."""
         if self._port_lock is None:
-            self._port_lock = socket.socket()
-            self._port_lock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            self._port_lock.bind(("", 0))
+            self._port_lock = bind_port(0, reuse_address=True)
         return int(self._port_lock.getsockname()[1])
 
     async def _record_round(self, request: PreflightRequest, report: PreflightReport, *, has_ranks: bool) -> None:
