@@ -54,3 +54,37 @@ subjects:
   {{- end }}
 {{- end }}
 {{- end }}
+{{- if and .Values.rbac.create .Values.rbac.clientGroups }}
+---
+# The Lease tells the CLI whether the operator is keeping the status of jobs up to date.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: {{ include "disttrain.fullname" . }}-heartbeat
+  namespace: {{ .Release.Namespace }}
+  labels:
+    {{- $labels | nindent 4 }}
+rules:
+  - apiGroups: [coordination.k8s.io]
+    resources: [leases]
+    resourceNames: [{{ include "disttrain.leaseName" . | quote }}]
+    verbs: [get]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: {{ include "disttrain.fullname" . }}-heartbeat
+  namespace: {{ .Release.Namespace }}
+  labels:
+    {{- $labels | nindent 4 }}
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: Role
+  name: {{ include "disttrain.fullname" . }}-heartbeat
+subjects:
+  {{- range .Values.rbac.clientGroups }}
+  - apiGroup: rbac.authorization.k8s.io
+    kind: Group
+    name: {{ . | quote }}
+  {{- end }}
+{{- end }}

@@ -58,6 +58,7 @@ def describe(
     events = _if_allowed(lambda: client.events(job))
     _print_events(console, events, now, printed)
     _print_next_steps(console, job, list_nodes, events or ())
+    session.warn_if_stale(client, job)
     return CliExitCode.SUCCEEDED
 
 

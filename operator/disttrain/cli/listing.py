@@ -40,6 +40,7 @@ def list_jobs(
         session.err().print(f"no jobs in {where}")
         return CliExitCode.SUCCEEDED
     _print(session.out(), jobs, output, all_namespaces, many=True)
+    session.warn_if_stale(client, *jobs)
     return CliExitCode.SUCCEEDED
 
 
@@ -51,8 +52,10 @@ def get(
     kubeconfig: options.Kubeconfig = None,
 ) -> int:
     """Show one job."""
-    job = session.client(kubeconfig, context, namespace).get(name)
+    client = session.client(kubeconfig, context, namespace)
+    job = client.get(name)
     _print(session.out(), [job], output, namespaces=False, many=False)
+    session.warn_if_stale(client, job)
     return CliExitCode.SUCCEEDED
 
 

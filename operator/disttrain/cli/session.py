@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 
     from disttrain.sdk import Client, Job
 
+OPERATOR_DOWN_SECONDS = 120
+"""The age of the operator's heartbeat at which it counts as down. It allows for an election and for clock skew."""
 PIPE_WIDTH = 1000
 """The console width for a pipe, large enough that nothing is wrapped or truncated."""
 
@@ -62,6 +64,16 @@ def note(text: str) -> None:
     from disttrain.sdk.escape import escape_control_chars
 
     err().print(escape_control_chars(text), soft_wrap=True)
+
+
+def warn_if_stale(cluster: Client, *jobs: Job) -> None:
+    """Warn if the operator is down, because it then cannot say in the status that the status is out of date."""
+    heartbeat = None if all(job.finished for job in jobs) else cluster.read_operator_heartbeat()
+    if heartbeat is not None and (seconds := (now() - heartbeat).total_seconds()) > OPERATOR_DOWN_SECONDS:
+        note(
+            f"warning: the status may be out of date, because the operator has not been active for {seconds // 60:.0f} "
+            f"minutes. Run {prog()} doctor"
+        )
 
 
 @contextmanager

@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
+from datetime import datetime
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING, Any
 
@@ -18,6 +19,7 @@ from disttrain.sdk import errors, logs, paths, updates
 from disttrain.sdk.drill.faults import FaultInjector
 from disttrain.sdk.drill.runner import DrillRunner
 from disttrain.sdk.drill.state import DrillOptions
+from disttrain.sdk.installation import read_operator_heartbeat
 from disttrain.sdk.job import Event, Job, Worker
 from disttrain.sdk.log_lines import LogLine
 from disttrain.sdk.nodes import Node
@@ -437,6 +439,10 @@ class Client:
         ]
         items = (Event(raw) for raw in raws)
         return sorted((e for e in items if updates.is_event_of_job(e, job)), key=lambda e: str(e.time))
+
+    def read_operator_heartbeat(self) -> datetime | None:
+        """Return when the operator was last active, or None if that is unknown. No status changes while it is down."""
+        return read_operator_heartbeat(self._transport, self.namespace)
 
     def nodes(self) -> Sequence[Node] | None:
         """Return the cluster's nodes, or None if they cannot be listed, which many users may not do."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from datetime import datetime
 
 from disttrain.sdk import errors, paths
 from disttrain.sdk.transport import Request, Transport
@@ -54,3 +55,15 @@ def find_installation(transport: Transport, namespace: str) -> Installation | No
                 default_storage_class=data.get("defaultStorageClass", ""),
             )
     return None
+
+
+def read_operator_heartbeat(transport: Transport, namespace: str) -> datetime | None:
+    """Return when the operator that serves a namespace last renewed its Lease, or None if that cannot be read."""
+    try:
+        if (release := find_installation(transport, namespace)) is None or not release.lease_name:
+            return None
+        path = f"{paths.leases(release.operator_namespace)}/{release.lease_name}"
+        renewed = (transport.send(Request(method="GET", path=path)).body.get("spec") or {}).get("renewTime")
+    except errors.DisttrainError:
+        return None
+    return datetime.fromisoformat(renewed) if renewed else None

@@ -4,18 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import json
+from datetime import timedelta
 from pathlib import Path, PurePosixPath
 
 import pytest
 
+from disttrain.cli import session
 from disttrain_contract import labels, paths
 from disttrain_contract.messages import AgentState, Progress, Report
 from disttrain_operator.kube.kinds import JOBS, PODS, Raw
 from disttrain_runtime.agent.operator_client import OperatorClient, OperatorEndpoint
+from support.cli import run_cli
 from support.harness import operator_process
 from support.harness.agent_server import make_certificates
 from support.harness.apiserver import free_ports
 from support.harness.operator_harness import OperatorHarness
+from support.helm import CHART, Helm
 
 pytestmark = [pytest.mark.server, pytest.mark.timeout(600)]
 
@@ -150,3 +154,28 @@ async def test_restored_job_replaces_restored_pods(harness: OperatorHarness, has
     owners = {pod["metadata"]["ownerReferences"][0]["uid"] for pod in await driver.pods("mnist")}
     assert owners == {restored["metadata"]["uid"]}
     assert (await driver.job("mnist"))["status"]["attempts"] == 0
+
+
+@pytest.mark.more
+async def test_cli_warns_while_operator_is_down(
+    harness: OperatorHarness, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    kubectl = harness.server.kubectl
+    kubeconfig = harness.server.kubeconfig("admin")
+    rendered = Helm(kubeconfig, "disttrain-system")(
+        "template", "disttrain", str(CHART), "-s", "templates/client-config.yaml"
+    )
+    options = ["--kubeconfig", str(kubeconfig), "-n", "team"]
+    harness.start_operator()
+    await harness.run_job("mnist")
+    kubectl("apply", "-f", "-", text=rendered)
+    try:
+        assert "out of date" not in run_cli(["list", *options], capfd).err
+        harness.operators[0].end()
+        later = session.now() + timedelta(minutes=5)
+        monkeypatch.setattr(session, "now", lambda: later)
+        for command in (["list"], ["get", "mnist"], ["describe", "mnist"]):
+            assert "out of date" in run_cli([*command, *options], capfd).err
+        kubectl("get", "lease", "disttrain", "-n", "disttrain-system", "--as=jane")
+    finally:
+        kubectl("delete", "-f", "-", text=rendered)

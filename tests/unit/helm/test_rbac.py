@@ -54,7 +54,7 @@ def collect_bound_grants(objects: Objects) -> dict[tuple[str, str], Grants]:
     }
     result: dict[tuple[str, str], Grants] = {}
     for binding in of_kind(objects, "RoleBinding", "ClusterRoleBinding"):
-        if binding["metadata"]["name"] in ("disttrain-client", "disttrain-runtime-viewer"):
+        if binding["metadata"]["name"] in ("disttrain-client", "disttrain-heartbeat", "disttrain-runtime-viewer"):
             continue
         assert binding["subjects"] == [{"kind": "ServiceAccount", "name": "disttrain", "namespace": "disttrain-system"}]
         namespace = binding["metadata"].get("namespace", "")
