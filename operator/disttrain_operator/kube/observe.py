@@ -208,7 +208,7 @@ def _parse_spec(spec: Raw, name: str) -> Spec:
         budget_window=_parse_duration(budget, "windowSeconds"),
         refill_on_progress=budget.get("refillOnProgress") is not False,
         claim=_parse_claim_spec(raw.obj(checkpoint, "volume"), name) if checkpoint else None,
-        requests=sum_requests(spec),
+        requests=sum_requests({} if raw.is_deeper_than(spec, MAX_SPEC_DEPTH) else spec),
         has_pod_affinity=bool(raw.items(pod_affinity, "requiredDuringSchedulingIgnoredDuringExecution")),
         runtime=runtime.parse_ref(spec),
         keep=raw.integer(checkpoint, "keep") or 3,
