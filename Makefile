@@ -74,6 +74,10 @@ lock: .venv/.demo-ready ## update uv.lock and dev/locks/ (OPTIONS='--upgrade-pac
 demo: .venv/.demo-ready ## train a model and kill a worker, on a new cluster or, without root, as local processes
 	@$(PY) -m dev.demo
 
+.PHONY: deploy
+deploy: .venv/.demo-ready ## build, push and install on your own cluster (IMAGE_REGISTRY=registry.example.com/disttrain)
+	@$(PY) -m dev.deploy --registry "$(IMAGE_REGISTRY)" --arch "$(ARCH)" --values $(VALUES) $(if $(filter-out 0,$(TRAINER)),--trainer) $(OPTIONS)
+
 .PHONY: test
 test: check test-local test-cluster ## run the checks and all test layers, from unit tests to the cluster
 	$(STEP) "all layers passed"
@@ -195,7 +199,7 @@ image-load: .venv/.demo-ready ## build both images and load them into the cluste
 	@$(PY) -m dev.cluster image-load
 
 .PHONY: install
-install: cluster-up image-load ## install the operator into the cluster with Helm
+install: cluster-up image-load ## install the operator into the development cluster with Helm
 	@$(PY) -m dev.install
 
 .PHONY: bench-setup

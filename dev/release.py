@@ -71,17 +71,22 @@ def extract_notes(changelog: str, version: str) -> str:
     return section[1].strip() + "\n"
 
 
+def check_registry(registry: str) -> None:
+    """Raise ReleaseError unless `registry` is a host and a path."""
+    if not _REGISTRY.fullmatch(registry):
+        raise ReleaseError(
+            f"IMAGE_REGISTRY is {registry!r}. Set it to a host and a path in lower case, such as "
+            "registry.example.com/disttrain. For the release workflow, it is a repository variable."
+        )
+
+
 def set_chart_registry(values: str, registry: str) -> str:
     """Return the text of values.yaml with the operator image of `registry`. The chart derives the trainer's from it.
 
     Raises:
         ReleaseError: The registry is invalid, or values.yaml lacks the value.
     """
-    if not _REGISTRY.fullmatch(registry):
-        raise ReleaseError(
-            f"IMAGE_REGISTRY is {registry!r}. Set it to a host and a path in lower case, such as "
-            "registry.example.com/disttrain. For the release workflow, it is a repository variable."
-        )
+    check_registry(registry)
     values, count = re.subn(r"^(image:\n  repository: )\S+", rf"\g<1>{registry}/operator", values, flags=re.M)
     if count != 1:
         raise ReleaseError("image.repository was not found in values.yaml. Make it the first key of image.")

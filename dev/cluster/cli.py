@@ -6,6 +6,7 @@ import os
 import shlex
 import shutil
 import sys
+from collections.abc import Mapping, Sequence
 from typing import Annotated, assert_never
 
 import typer
@@ -139,12 +140,17 @@ def image_build(
         raise ClusterError(f"there is no image {unknown[0]}. Choose from {', '.join(known)}.")
     if succeeds(["docker", "info"]) and select_provider(paths).provider is not Provider.LOCAL:
         build.build(paths, os.environ, docker=True, targets=targets)
-        return
+    else:
+        build_with_buildah(paths, os.environ, targets)
+
+
+def build_with_buildah(paths: Paths, env: Mapping[str, str], targets: Sequence[str]) -> None:
+    """Check the machine, install buildah if it is missing, and build the images."""
     prerequisites.check_machine(paths)
     _install_packages(paths, *prerequisites.IMAGES)
     with local.locked(paths, "images"):
-        prerequisites.check_disk(paths, (), os.environ)
-        build.build(paths, os.environ, docker=False, targets=targets)
+        prerequisites.check_disk(paths, (), env)
+        build.build(paths, env, docker=False, targets=targets)
 
 
 @app.command("image-load")

@@ -19,7 +19,7 @@ runtimeImage:
   pullSecrets: []  # Names of Secrets that exist in every namespace with jobs.
 
 # Defaults of `disttrain run` and `Client.train`
-defaultImage: ""  # Defaults to the trainer image next to image.repository, with the same tag.
+defaultImage: ""  # Defaults to the trainer image next to image.repository, with the same tag. With none, runs need --image.
 defaultStorageClass: ""  # Preferably a class with ReadWriteMany. Defaults to the cluster's default class.
 
 # One replica holds the Lease, and the other takes over within seconds if it fails. Both are Ready. The follower answers

@@ -87,11 +87,16 @@ class Buildah:
                 "--storage-driver", "overlay"]  # fmt: skip
 
 
-def build(paths: Paths, env: Mapping[str, str], *, docker: bool, targets: Sequence[str] = TARGETS) -> list[str]:
-    """Build each of the targets whose inputs have changed, and return their names."""
+def build(
+    paths: Paths, env: Mapping[str, str], *, docker: bool, targets: Sequence[str] = TARGETS, platforms: str = ""
+) -> list[str]:
+    """Build each of the targets whose inputs have changed, and return their names.
+
+    `platforms` is the value of Docker's `--platform`. buildah builds only for this machine.
+    """
     build_args = arguments(env)
     paths.images.mkdir(parents=True, exist_ok=True)
-    digests = {target: inputs.digest(REPOSITORY, target, build_args) for target in targets}
+    digests = {target: inputs.digest(REPOSITORY, target, build_args) + platforms for target in targets}
     stale = [target for target in targets if not _is_current(paths, target, digests[target], docker)]
     for target in targets:
         if target not in stale:
@@ -104,7 +109,7 @@ def build(paths: Paths, env: Mapping[str, str], *, docker: bool, targets: Sequen
 
     def build_target(target: str) -> None:
         if docker:
-            _build_with_docker(target, build_args, machine)
+            _build_with_docker(target, build_args, machine, platforms)
             _record(paths, target, digests[target], docker=True)
         else:
             _build_stages(paths, (*STAGES.get(target, ()), target), build_args, machine)
@@ -168,7 +173,7 @@ def _build_stage(paths: Paths, stage: str, build_args: Mapping[str, str], machin
         current.note = ""
 
 
-def _build_with_docker(target: str, build_args: Mapping[str, str], machine: PackageSettings) -> None:
+def _build_with_docker(target: str, build_args: Mapping[str, str], machine: PackageSettings, platforms: str) -> None:
     with (
         tempfile.TemporaryDirectory() as scratch,
         _secrets(machine, Path(scratch)) as (secrets, _),
@@ -176,6 +181,8 @@ def _build_with_docker(target: str, build_args: Mapping[str, str], machine: Pack
     ):
         argv = ["docker", "build", "--progress=plain", *secrets, *_format_build_args(build_args), "--target", target,
                 "--tag", image_name(target), str(REPOSITORY)]  # fmt: skip
+        if platforms:
+            argv.append(f"--platform={platforms}")
         stream(argv, lambda text: setattr(current, "note", text.strip()), env={"DOCKER_BUILDKIT": "1"})
         current.note = ""
 

@@ -54,7 +54,8 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 
 {{/* The trainer image is published next to the operator's, with the same tag. */}}
 {{- define "disttrain.defaultImage" -}}
-{{- if .Values.defaultImage -}}
+{{- if eq (toString .Values.defaultImage) "none" -}}
+{{- else if .Values.defaultImage -}}
 {{ .Values.defaultImage }}
 {{- else if hasSuffix "operator" .Values.image.repository -}}
 {{ trimSuffix "operator" .Values.image.repository }}trainer:{{ .Values.image.tag | default .Chart.AppVersion }}

@@ -150,6 +150,7 @@ def test_default_image_of_runs(render: Render) -> None:
 
     assert get_default(**{"image.repository": "a.example/our-operator", "image.tag": "7"}) == "a.example/our-trainer:7"
     assert get_default(**{"image.repository": "a.example/other"}) == ""
+    assert get_default(defaultImage="none") == ""
     assert get_default(defaultImage="a.example/mine:1") == "a.example/mine:1"
 
 
