@@ -44,6 +44,10 @@ nav:
       - Overview: README.md
       - Quickstart: quickstart.md
       - Installation: guides/install.md
+      - Platforms:
+          - Amazon EKS: platforms/eks.md
+          - GKE: platforms/gke.md
+          - OpenShift: platforms/openshift.md
       - Comparison: comparison.md
       - Migrate:
           - From torchrun: migrate/torchrun.md
