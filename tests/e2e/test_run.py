@@ -211,3 +211,17 @@ def test_verify_reports_identical_runs_and_removes_its_jobs(project: Project) ->
         lambda: "verify-" not in cluster.kubectl("get", "disttrainjobs,pvc", "-o", "name").stdout,
         120,
     )
+
+
+@pytest.mark.more
+def test_too_little_memory_is_fixed_under_limit_range(project: Project) -> None:
+    cluster = project.cluster
+    limits = [{"type": "Container", "min": {"cpu": "100m", "memory": "128Mi"}}]
+    cluster.apply({"apiVersion": "v1", "kind": "LimitRange", "metadata": {"name": "team"}, "spec": {"limits": limits}})
+    (project.directory / "train.py").write_text("open('model.txt', 'w').write(str(len(b'x' * 400_000_000)))")
+    output = project.run("run", "--name=first", "--memory=300Mi", "--", "python", "train.py", code=1)
+    assert "run --memory" in output and "NodeAvoided" not in output
+    assert cluster.job("first").status["attempts"] == 3
+    project.run("run", "--name=first", "--memory=1536Mi", "--", "python", "train.py")
+    project.run("cp", "first:model.txt", "model.txt")
+    assert (project.directory / "model.txt").read_text() == "400000000"

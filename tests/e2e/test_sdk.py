@@ -103,7 +103,7 @@ def test_doctor(cluster: Cluster, tmp_path: Path, capfd: pytest.CaptureFixture[s
 
     code, statuses = diagnose(cluster)
     assert code == 0 and all(statuses[check] == "ok" for check in ("crd", "nodes", "quotas", "permissions")), statuses
-    assert statuses["operator"] != "unknown"
+    assert statuses["operator"] != "unknown" and statuses["pods"] == statuses["dns"] == "ok"
 
     cluster.kubectl("create", "serviceaccount", "user")
     config = yaml.safe_load(cluster.kubectl("config", "view", "--minify", "--flatten").stdout)

@@ -78,6 +78,11 @@ _REFUSAL_ADVICE = (
         "limitrange)",
     ),
     (
+        r"(?s)(runAsUser|fsGroup).*(range|allowed group)",
+        "if the cluster assigns user IDs, as OpenShift does, ask an administrator to set the chart value "
+        "assignedUserIds to true, and set no user in spec.template",
+    ),
+    (
         r"serviceaccount \S+ not found",
         "the service account does not exist; create it, or correct spec.template.spec.serviceAccountName",
     ),

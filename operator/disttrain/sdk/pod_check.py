@@ -12,15 +12,26 @@ from typing import Any
 
 from disttrain.sdk import errors, paths
 from disttrain.sdk.errors import FieldError
+from disttrain.sdk.helper_pods import is_admission_refusal
+from disttrain.sdk.installation import Installation
 from disttrain.sdk.transport import Request, Transport
 from disttrain_operator.core.refusal import classify_refusal
 from disttrain_operator.manifests import quantity, raw
+from disttrain_operator.manifests.pod import AgentEndpoint, RuntimeImage
 from disttrain_operator.manifests.template import list_containers
 
 Raw = Mapping[str, Any]
 
 _SCALARS = {"str": (str, "a string"), "int": (int, "an integer"), "bool": (bool, "true or false")}
 _QUANTITY = re.compile(r"\.(resources\.(limits|requests)|overhead)\.|\.(sizeLimit|divisor)$")
+
+
+def build_endpoint(release: Installation | None) -> AgentEndpoint:
+    """Return what a release's operator adds to a pod, as far as admission depends on it."""
+    if release is None:
+        return AgentEndpoint(url="")
+    image = RuntimeImage(name=release.image, pull_policy=release.pull_policy, pull_secrets=release.pull_secrets)
+    return AgentEndpoint(url="", image=image, assigned_user_ids=release.assigned_user_ids)
 
 
 def check_pod_on_server(transport: Transport, pod: Raw) -> str | None:
@@ -44,7 +55,7 @@ def check_pod_on_server(transport: Transport, pod: Raw) -> str | None:
         if classify_refusal(message) is not None:
             fields = refusal.fields or (FieldError("", message),)
             raise errors.Invalid("the API server rejects the job's pods", status=422, fields=fields) from refusal
-        if refusal.status not in (400, 403, 422) or (isinstance(refusal, errors.NotAllowed) and refusal.permission):
+        if not is_admission_refusal(refusal):
             raise
         return message
     return None

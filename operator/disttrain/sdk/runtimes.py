@@ -57,15 +57,20 @@ def check_runtime(obj: Raw, spec: Raw) -> Runtime:
     return runtime
 
 
+def build_sample_pod(spec: Raw, endpoint: AgentEndpoint, namespace: str = "") -> Raw:
+    """Return the worker pod of a job with this spec, one worker and a claim. Raises SpecError if there is none."""
+    job = Job(namespace=namespace, name="sample", uid="", generation=0, created=_EPOCH, spec=_SPEC, raw_spec=spec)
+    return build_pod(job, 0, 1, endpoint)
+
+
 def describe_runtime_problem(obj: Raw) -> str | None:
     """Return why the pods of a job without overrides would be invalid, as far as that is known without a dry run."""
     runtime = parse_runtime(obj)
     if isinstance(runtime, RuntimeProblem):
         return runtime.message
     spec = apply_runtime({"image": "image", "command": ["true"]}, runtime)
-    job = Job(namespace="", name="job", uid="", generation=0, created=_EPOCH, spec=_SPEC, raw_spec=spec)
     try:
-        problems = [f"{e.field}: {e.message}" for e in check_pod_offline(build_pod(job, 0, 1, AgentEndpoint(url="")))]
+        problems = [f"{e.field}: {e.message}" for e in check_pod_offline(build_sample_pod(spec, AgentEndpoint(url="")))]
     except SpecError as error:
         problems = [str(error)]
     return f"{runtime.ref.describe()} is invalid: {problems[0]}" if problems else None

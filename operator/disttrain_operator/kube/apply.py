@@ -7,6 +7,7 @@ failed action does not stop the others. The reconciler gets the failures and dec
 from __future__ import annotations
 
 import asyncio
+import re
 import time
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -184,11 +185,24 @@ class Applier:
             if request.gang is not None:
                 body = pod_group.add_to_group(body, job, request.gang)
             check_permissions(body, self.pod_permissions)
-            created = await self.api.create(PODS, body)
+            created = await self._create_with_default_requests(job, body)
         except AlreadyExists:
             created = await self.api.get(PODS, job.namespace, names.pod_name(job.name, index))
         if self.cache.update_pod(created) != (job.namespace, job.name):
             self._record_unlabeled_pod(job, index, created, now)
+
+    async def _create_with_default_requests(self, job: Job, body: Raw) -> Raw:
+        """Create a pod that is not BestEffort, unless that would keep it from being admitted.
+
+        Kueue never admits a request for a resource that the ClusterQueue does not cover, so queued jobs get none.
+        """
+        if job.spec.queue is None and (sized := pod.add_default_requests(body)) is not None:
+            try:
+                return await self.api.create(PODS, sized)
+            except Rejected as error:
+                if not re.search(r"cpu|memory|resources|limits|requests|denied", str(error), re.IGNORECASE):
+                    raise
+        return await self.api.create(PODS, body)
 
     def _record_unlabeled_pod(self, job: Job, index: int, obj: Raw, now: datetime) -> None:
         """Remember a pod that has a worker's name but lacks the job label, because the watch does not show it."""

@@ -33,6 +33,7 @@ from disttrain_operator.manifests.template import (
     get_limits,
     get_trainer,
     list_containers,
+    merge_templates,
 )
 
 AGENT = [f"{paths.BUNDLE}/bin/sh", f"{paths.BUNDLE}/bin/start"]
@@ -41,6 +42,8 @@ BUNDLE_SOURCE = "/opt/bundle"
 """The bundle in the operator's image."""
 SHARED_GIB_PER_GPU = 4
 """Room for the prefetched batches of a rank's data loader workers, and for NCCL's buffers."""
+DEFAULT_REQUESTS = {"cpu": "50m", "memory": "256Mi"}
+"""They keep a pod out of the QoS class BestEffort, and are small so that it still fits on a busy node."""
 TOKEN_SECONDS = 3600
 """The lifetime of the projected token. The kubelet renews it after 80 % of that."""
 TMP = "/tmp"
@@ -291,14 +294,33 @@ def _build_init_container(
         user = DEFAULT_USER
     if user != pod_context.get("runAsUser"):  # The trainer must own the files, unless it is root.
         container["securityContext"]["runAsUser"] = user
+    if resources := get_compute_resources(trainer):
+        container["resources"] = resources
+    return container
+
+
+def get_compute_resources(container: Mapping[str, Any]) -> Manifest:
+    """Return a container's requests and limits, without those for devices."""
     resources = {
         kind: {name: amount for name, amount in amounts.items() if name in ("cpu", "memory", "ephemeral-storage")}
-        for kind, amounts in raw.obj(trainer, "resources").items()
+        for kind, amounts in raw.obj(container, "resources").items()
         if kind in ("requests", "limits")
     }
-    if any(resources.values()):
-        container["resources"] = {kind: amounts for kind, amounts in resources.items() if amounts}
-    return container
+    return {kind: amounts for kind, amounts in resources.items() if amounts}
+
+
+def add_default_requests(pod: Manifest) -> Manifest | None:
+    """Return the pod with `DEFAULT_REQUESTS`, or None if it has CPU or memory settings of its own.
+
+    They go to the init container. That determines the pod's QoS class and minimum size as well, and the trainer still
+    gets the defaults of a LimitRange.
+    """
+    spec = pod["spec"]
+    settings = (raw.obj(owner, "resources") for owner in (spec, *list_containers(spec)))
+    if any(DEFAULT_REQUESTS.keys() & raw.obj(s, kind).keys() for s in settings for kind in ("requests", "limits")):
+        return None
+    installer = {"name": names.INIT_CONTAINER, "resources": {"requests": DEFAULT_REQUESTS}}
+    return merge_templates(pod, {"spec": {"initContainers": [installer]}})
 
 
 def _find_explicit_python(job: Job) -> str | None:

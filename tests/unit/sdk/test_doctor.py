@@ -70,6 +70,7 @@ HEALTHY = ClusterState(
     claims=[],
     quotas=[],
     limit_ranges=[],
+    dns_slices=[{"endpoints": [{"conditions": {"ready": True}}]}],
     denied=frozenset(),
 )  # fmt: skip
 PENDING_CLAIM = {

@@ -10,7 +10,7 @@ from enum import StrEnum
 from typing import Any
 
 from disttrain.api.crd import crd
-from disttrain.sdk import errors
+from disttrain.sdk import errors, pending
 from disttrain.sdk.doctor.state import ClusterState, Unknown, get_environment
 from disttrain.sdk.job import GPU_SUFFIX, Job, parse_time
 from disttrain.sdk.nodes import Node, describe_device_plugin
@@ -77,6 +77,8 @@ def run_checks(state: ClusterState, now: datetime, *, gpus: int = 0) -> list[Fin
         *check_nodes(state),
         *check_gpus(state, gpus),
         *check_quotas(state, gpus),
+        *check_pods(state),
+        *check_dns(state),
         *check_runtimes(state),
         *check_permissions(state),
     ]
@@ -389,6 +391,61 @@ def _check_required_settings(quota: Raw, state: ClusterState) -> Iterator[Findin
         options = " or pass --cpus and --memory" if "limits.cpu" not in missing else ""
         fix = f"set them in spec.resources{options}, or ask an administrator for a LimitRange with defaults"
         yield Finding("quotas", Severity.WARNING, message, fix)
+
+
+def check_pods(state: ClusterState) -> Iterator[Finding]:
+    """Report the pods that the API server has refused in a dry run, once for each cause."""
+    if isinstance(state.pod_refusals, Unknown):
+        yield _report_unknown("pods", state.pod_refusals)
+        return
+    causes: dict[str, list[str]] = {}
+    for purpose, message in state.pod_refusals.items():
+        causes.setdefault(re.sub(r'^pods "[^"]*" is forbidden: ', "", message), []).append(purpose)
+    for cause, purposes in causes.items():
+        fix = pending.explain_refusal(cause) or (
+            "set what the rule requires in a job file (run -f) or a runtime (run --runtime), or ask an administrator"
+        )
+        # `check_quotas` decides whether a quota stops every job.
+        severity = Severity.WARNING if " quota: " in cause or purposes == ["--secret"] else Severity.ERROR
+        message = f"the default pods for {', '.join(purposes)} are refused: {cause}"
+        yield Finding("pods", severity, message, pending.add_namespace(fix, state.namespace))
+    if not causes:
+        yield Finding("pods", Severity.OK, "a dry run admits the pods for workers, uploads, downloads and --secret")
+
+
+def check_dns(state: ClusterState) -> Iterator[Finding]:
+    """Check that a DNS server is ready and that workers may reach it. They find the operator by its name."""
+    policies = () if isinstance(state.network_policies, Unknown) else state.network_policies
+    egress = [policy for policy in policies if "Egress" in (policy["spec"].get("policyTypes") or ())]
+    for_all_pods = [policy["metadata"]["name"] for policy in egress if not policy["spec"].get("podSelector")]
+    if for_all_pods and not any(
+        _has_dns_port(rule) for policy in egress for rule in policy["spec"].get("egress") or ()
+    ):
+        message = f"NetworkPolicy {_format_names(for_all_pods)} restricts egress, and no NetworkPolicy allows DNS"
+        fix = "allow egress to UDP and TCP port 53, to the operator, and between the pods of a job"
+        yield Finding("dns", Severity.WARNING, message, fix)
+    if isinstance(state.dns_slices, Unknown):
+        yield _report_unknown("dns", state.dns_slices)
+        return
+    endpoints = (endpoint for found in state.dns_slices for endpoint in found.get("endpoints") or ())
+    if not state.dns_slices:
+        yield _report_unknown("dns", Unknown("the cluster has no DNS Service with a usual name"))
+    elif any((endpoint.get("conditions") or {}).get("ready", True) for endpoint in endpoints):
+        yield Finding("dns", Severity.OK, "the cluster's DNS Service has a ready endpoint")
+    else:
+        message = "the cluster's DNS Service has no ready endpoint, so workers cannot find the operator"
+        fix = f"see why its pods are not ready: kubectl get pods -n {state.dns_slices[0]['metadata']['namespace']}"
+        yield Finding("dns", Severity.ERROR, message, fix)
+
+
+def _has_dns_port(rule: Raw) -> bool:
+    """Return whether an egress rule includes port 53, or 5353 as on OpenShift. A named port may be either."""
+    return any(
+        not isinstance(first := port.get("port"), int)
+        or any(first <= n <= port.get("endPort", first) for n in (53, 5353))
+        for port in rule.get("ports") or [{}]
+        if port.get("protocol", "UDP") == "UDP"
+    )
 
 
 def check_runtimes(state: ClusterState) -> Iterator[Finding]:

@@ -4,13 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 from disttrain.sdk import errors, paths
+from disttrain.sdk.helper_pods import create_helper_pod, is_admission_refusal
 from disttrain.sdk.installation import Installation, find_installation
 from disttrain.sdk.permissions import REQUIRED, Permission
+from disttrain.sdk.pod_check import build_endpoint, check_pod_on_server
+from disttrain.sdk.run import secret_keys
+from disttrain.sdk.runtimes import build_sample_pod
 from disttrain.sdk.transport import Request, Transport
+from disttrain.sdk.volume.manifest import AccessRequest, build_access_pod
 from disttrain_contract import labels
 
 Raw = Mapping[str, Any]
@@ -42,6 +47,8 @@ class ClusterState:
         jobs: The jobs in the namespace, as are `claims`, `quotas` and `limit_ranges`.
         runtimes: The TrainRuntimes of the namespace and the ClusterTrainRuntimes, as far as the user may list them.
         denied: The permissions of the commands that the user lacks.
+        pod_refusals: Why a dry run has refused the pods of a job without options, by their purpose.
+        dns_slices: The EndpointSlices of the cluster's DNS Service.
     """
 
     namespace: str
@@ -59,6 +66,9 @@ class ClusterState:
     limit_ranges: Sequence[Raw] | Unknown
     denied: frozenset[Permission] | Unknown
     runtimes: Sequence[Raw] = ()
+    pod_refusals: Mapping[str, str] | Unknown = field(default_factory=dict)
+    dns_slices: Sequence[Raw] | Unknown = ()
+    network_policies: Sequence[Raw] | Unknown = ()
 
 
 class StateReader:
@@ -95,7 +105,50 @@ class StateReader:
             limit_ranges=self._list("LimitRanges", paths.core(namespace, "limitranges")),
             denied=_try_read("review your permissions", self._read_denied),
             runtimes=self._read_runtimes(),
+            pod_refusals=_try_read("create pods", lambda: self._dry_run_pods(installation)),
+            dns_slices=_try_read("list the EndpointSlices of the DNS Service", self._read_dns_slices),
+            network_policies=self._list(
+                "NetworkPolicies", f"/apis/networking.k8s.io/v1/namespaces/{namespace}/networkpolicies"
+            ),
         )
+
+    def _dry_run_pods(self, release: Installation | None) -> Mapping[str, str] | Unknown:
+        if release is None:
+            return Unknown("the operator's settings are unknown")
+        endpoint = build_endpoint(release)
+        spec = {"image": release.default_image or release.image, "command": ["true"]}
+        try:
+            message = check_pod_on_server(self._transport, build_sample_pod(spec, endpoint, self._namespace))
+        except errors.Invalid as invalid:
+            message = "; ".join(f"{error.field} {error.message}".strip() for error in invalid.fields)
+        refusals = {"workers": message} if message else {}
+        helpers = {
+            purpose: build_access_pod(
+                AccessRequest(claim="sample", writable=not volume),
+                {"metadata": {}, "spec": {"volumeName": volume}},
+                (),
+                endpoint.image,
+                assigned_user_ids=release.assigned_user_ids,
+            )
+            for purpose, volume in (("uploads", ""), ("downloads", "sample"))
+        }
+        for purpose, pod in (helpers | {"--secret": secret_keys.build_pod("sample", release, spec)}).items():
+            try:
+                create_helper_pod(self._transport, self._namespace, pod, spec, dry_run=True)
+            except errors.Refused as refusal:
+                if not is_admission_refusal(refusal):
+                    raise
+                refusals[purpose] = refusal.server_message
+        return refusals
+
+    def _read_dns_slices(self) -> list[Raw]:
+        query = {"labelSelector": "kubernetes.io/service-name in (kube-dns,coredns,dns-default)"}
+        for namespace in ("kube-system", "openshift-dns"):
+            if found := self._get(f"/apis/discovery.k8s.io/v1/namespaces/{namespace}/endpointslices", query).get(
+                "items"
+            ):
+                return list(found)
+        return []
 
     def _read_runtimes(self) -> list[Raw]:
         lists = (self._list(kind, paths.runtimes(kind, self._namespace)) for kind in labels.RUNTIME_PLURALS)

@@ -17,6 +17,7 @@ from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING, Any
 
 from disttrain.sdk import errors
+from disttrain.sdk.helper_pods import add_job_labels
 from disttrain.sdk.installation import Installation, find_installation
 from disttrain.sdk.job import Job
 from disttrain.sdk.run import storage
@@ -182,10 +183,11 @@ class RunStarter:
                     "defaultImage; disttrain doctor checks the operator",
                 )
             job = job | {"spec": {"image": image} | job["spec"]}
+        spec = add_job_labels(self._apply_runtime(job["spec"]), job["metadata"])
         complete = []
         for name, keys in map(parse_secret, self._options.secrets):
             installation = self._installation if may_create and not keys else None
-            keys = keys or list_secret_keys(self._transport, self._client.namespace, name, installation)
+            keys = keys or list_secret_keys(self._transport, self._client.namespace, name, installation, spec)
             complete.append(f"{name}:{','.join(keys)}")
         # --env is applied again, because it overrides a Secret and may refer to its keys.
         return apply_options(job, JobOptions(secrets=tuple(complete), env=self._options.env))
@@ -293,7 +295,7 @@ class RunStarter:
         if upload.files is None and not choice.is_guess and not must_find_folder:
             self._report_storage(job, claim, choice)
             return job
-        spec = self._apply_runtime(job["spec"])  # It decides the user and the nodes of the pod.
+        spec = add_job_labels(self._apply_runtime(job["spec"]), job["metadata"])  # The pod resembles the workers.
         with self._client.open_volume(claim_name, spec, writable=True, on_status=self._report) as volume:
             job = upload.add_digest(job)  # The pod starts in the meantime.
             refusal = self._claims.wait_for_refusal(claim_name) if choice.is_guess else None

@@ -14,6 +14,7 @@ from datetime import datetime
 from typing import Any, Literal, Self
 
 from disttrain.sdk import errors, paths
+from disttrain.sdk.helper_pods import add_job_labels
 from disttrain.sdk.job import Job
 from disttrain.sdk.log_lines import LogLine
 from disttrain.sdk.transport import Request, Transport
@@ -254,8 +255,9 @@ class JobFilesFinder:
         if not self._has_volume(claim):
             message = f"job {name} has no files, because claim {claim} does not exist or has no volume yet"
             raise errors.NoSuchFile(message, code=errno.ENOENT, hint=f"disttrain describe {name} -n {self._namespace}")
-        volume = self._make_volume(claim, job.spec, folder=name)
-        return JobFiles(name, job, volume, lambda other: self._make_volume(other, job.spec))
+        spec = add_job_labels(job.spec, job.raw["metadata"])
+        volume = self._make_volume(claim, spec, folder=name)
+        return JobFiles(name, job, volume, lambda other: self._make_volume(other, spec))
 
     def _find_deleted(self, name: str, claim: str | None, missing: errors.NotFound) -> Volume:
         """Return the volume that has the folder of a deleted job, or raise NotFound."""

@@ -89,7 +89,7 @@ def build_access_pod(
         "terminationGracePeriodSeconds": 0,
         "automountServiceAccountToken": False,
         "enableServiceLinks": False,
-        "securityContext": _build_user(template, writable=request.writable, assigned_user_ids=assigned_user_ids),
+        "securityContext": build_user(template, writable=request.writable, assigned_user_ids=assigned_user_ids),
         "containers": [container],
         "volumes": [{"name": "claim", "persistentVolumeClaim": {"claimName": request.claim}}],
     }
@@ -152,7 +152,7 @@ def count_devices_for_binding(request: AccessRequest, claim: Raw) -> dict[str, s
     return {name: str(int(n) * workers) for name, n in limits.items() if "/" in name and str(n).isdigit() and int(n)}
 
 
-def _build_user(pod_spec: Raw, *, writable: bool, assigned_user_ids: bool) -> dict[str, Any]:
+def build_user(pod_spec: Raw, *, writable: bool, assigned_user_ids: bool) -> dict[str, Any]:
     """Return a security context with the trainer's user and groups. A job that runs as root gets the default user."""
     requested = {**raw.obj(pod_spec, "securityContext"), **raw.obj(get_trainer(pod_spec), "securityContext")}
     identity = {name: requested[name] for name in _IDENTITY_FIELDS if name in requested}

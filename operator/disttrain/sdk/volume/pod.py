@@ -9,6 +9,7 @@ from contextlib import suppress
 from typing import Any
 
 from disttrain.sdk import errors, paths, pending
+from disttrain.sdk.helper_pods import create_helper_pod
 from disttrain.sdk.installation import CONFIG_MAP, PUBLIC_NAMESPACE, Installation, find_installation
 from disttrain.sdk.job import Event, Worker, parse_time
 from disttrain.sdk.transport import Request, Transport
@@ -81,7 +82,7 @@ class AccessPod:
         body["metadata"]["name"] = body["metadata"].pop("generateName") + os.urandom(4).hex()
         self._pod = body
         try:
-            self._transport.send(Request(method="POST", path=paths.core(self._namespace, "pods"), body=body))
+            create_helper_pod(self._transport, self._namespace, body, self.request.spec)
         except errors.Refused as refusal:
             self._pod = None
             if isinstance(refusal, errors.NotAllowed) and refusal.permission is not None:

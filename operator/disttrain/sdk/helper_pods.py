@@ -1,0 +1,87 @@
+"""Creates the CLI's short-lived pods wherever a job's workers are admitted.
+
+A client cannot read the rules of webhooks and admission policies. So the smallest pod is tried first, and after each
+refusal one that has more in common with a worker.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from disttrain.sdk import errors, paths
+from disttrain.sdk.transport import Request, Transport
+from disttrain_contract import labels
+from disttrain_operator.core.refusal import classify_refusal
+from disttrain_operator.manifests import raw, workload
+from disttrain_operator.manifests.pod import get_compute_resources
+from disttrain_operator.manifests.template import build_user_template, get_trainer, merge_templates
+
+Raw = Mapping[str, Any]
+
+
+def add_job_labels(spec: Raw, metadata: Raw) -> Raw:
+    """Return a job's spec with the job's own labels in its pod template, because workers inherit them."""
+    inherited = {"metadata": {"labels": raw.strings(metadata, "labels")}}
+    return {**spec, "template": merge_templates(inherited, raw.obj(spec, "template"))}
+
+
+def create_helper_pod(transport: Transport, namespace: str, pod: Raw, spec: Raw, *, dry_run: bool = False) -> None:
+    """Create the first variant of a single-container pod that is admitted. `spec` is that of the job, if known.
+
+    Raises:
+        Refused: No variant is admitted.
+    """
+    query = {"dryRun": "All"} if dry_run else {}
+    refusals: list[errors.Refused] = []
+    tried: list[Raw] = []
+    for variant in _list_variants(pod, spec):
+        if variant in tried:
+            continue
+        tried.append(variant)
+        try:
+            transport.send(Request(method="POST", path=paths.core(namespace, "pods"), query=query, body=variant))
+        except errors.Refused as refusal:
+            if not is_admission_refusal(refusal):
+                raise
+            refusals.append(refusal)
+        else:
+            return
+    # A full quota or a policy says more than the wrong size of one variant.
+    raise next((r for r in reversed(refusals) if classify_refusal(r.server_message) is None), refusals[-1])
+
+
+def is_admission_refusal(refusal: errors.Refused) -> bool:
+    """Return whether the object was refused for its contents, and not for the user's permissions."""
+    return refusal.status in (400, 403, 422) and not (isinstance(refusal, errors.NotAllowed) and refusal.permission)
+
+
+def _list_variants(pod: Raw, spec: Raw) -> Iterator[Raw]:
+    worker = build_user_template(spec)
+
+    def select(*fields: str) -> dict[str, Any]:
+        return {name: worker["spec"][name] for name in fields if name in worker["spec"]}
+
+    metadata = dict(pod["metadata"])
+    for kind in ("labels", "annotations"):
+        entries = raw.strings(raw.obj(worker, "metadata"), kind)
+        if kept := {k: v for k, v in entries.items() if not k.startswith((workload.GROUP, labels.GROUP))}:
+            metadata[kind] = kept | metadata.get(kind, {})
+    # A deadline puts a pod into another quota scope.
+    similar = {name: value for name, value in pod["spec"].items() if name != "activeDeadlineSeconds"}
+    similar["tolerations"] = [entry for entry in raw.objects(similar, "tolerations") if entry.get("key")]
+    similar |= select("serviceAccountName", "priorityClassName")
+    placed = similar | select("nodeSelector", "runtimeClassName", "schedulerName", "activeDeadlineSeconds")
+    placed["tolerations"] = raw.items(worker["spec"], "tolerations")
+
+    (container,) = pod["spec"]["containers"]
+    devices = {"limits": {name: n for name, n in container["resources"]["limits"].items() if "/" in name}}
+    like_trainer = merge_templates(get_compute_resources(get_trainer(worker["spec"])), devices)
+    for meta, fields in (
+        (pod["metadata"], pod["spec"]),
+        (metadata, pod["spec"]),
+        (metadata, similar),
+        (metadata, placed),
+    ):
+        for resources in (container["resources"], devices, like_trainer):  # The second gets a LimitRange's defaults.
+            yield {**pod, "metadata": meta, "spec": fields | {"containers": [container | {"resources": resources}]}}
