@@ -28,23 +28,34 @@ def explain(
 
     The output describes what the job creates, how it trains, what it saves, how it recovers and how it finishes, as the
     operator would decide. If a cluster is reachable, its API server validates the job and a worker pod in a dry run.
-    The file may also contain the job's runtime, which is otherwise read from the cluster.
+    The file may also contain the job's runtime, which is otherwise read from the cluster. Other objects in it are not
+    checked.
     """
+    from disttrain.sdk import manifest
+
+    jobs, objects = manifest.read_all(filename)
+    client = None if offline else _connect(kubeconfig, context, namespace)
+    for document in jobs:
+        raw = manifest.prepare(document, client.namespace if client is not None else namespace or "default")
+        if not raw["metadata"].get("name"):  # The API server appends five random characters.
+            raw["metadata"]["name"] = f"{raw['metadata']['generateName']}xxxxx"
+        _explain_job(filename, raw, objects, client)
+    return CliExitCode.SUCCEEDED
+
+
+def _explain_job(filename: str, raw: dict[str, Any], objects: list[dict[str, Any]], client: Client | None) -> None:
     from rich.text import Text
 
     from disttrain.cli.describe import format_program
     from disttrain.cli.render import explanation
-    from disttrain.sdk import check, manifest
+    from disttrain.sdk import check
     from disttrain.sdk.errors import BadInput, Invalid
     from disttrain.sdk.job import Job
     from disttrain_operator.kube import observe
 
-    document, runtimes = manifest.read_with_runtimes(filename)
-    client = None if offline else _connect(kubeconfig, context, namespace)
-    raw = manifest.prepare(document, client.namespace if client is not None else namespace or "default")
     if field_errors := check.check(raw):
         raise Invalid(f"{filename} would be rejected", status=422, fields=tuple(field_errors))
-    defaulted = _add_runtime(check.with_defaults(raw), runtimes, client)
+    defaulted = _add_runtime(check.with_defaults(raw), objects, client)
     view, job = Job(defaulted), observe.parse_job(defaulted)
     if job.invalid is not None:
         raise BadInput(f"{filename} would not be admitted: {job.invalid}")
@@ -63,7 +74,6 @@ def explain(
     ):
         for n, line in enumerate(lines):
             console.print(Text.assemble((f"{title if n == 0 else '':<10}", "dim"), line), soft_wrap=True)
-    return CliExitCode.SUCCEEDED
 
 
 def _connect(kubeconfig: str | None, context: str | None, namespace: str | None) -> Client | None:
@@ -91,7 +101,7 @@ def _add_runtime(job: dict[str, Any], in_file: list[dict[str, Any]], client: Cli
 
     if (ref := parse_ref(job["spec"])) is None:
         return job
-    named = (o for o in in_file if (o["kind"], raw.obj(o, "metadata").get("name")) == (ref.kind, ref.name))
+    named = (o for o in in_file if (o.get("kind"), raw.obj(o, "metadata").get("name")) == (ref.kind, ref.name))
     found: Mapping[str, Any] | None = next(named, None)
     if found is not None and (field_errors := check.check_runtime_schema(found)):
         raise errors.Invalid(f"{ref.describe()} would be rejected", status=422, fields=tuple(field_errors))
@@ -113,14 +123,15 @@ def _validate(client: Client | None, manifest: dict[str, Any], job: Job) -> str:
     """
     from disttrain.sdk import errors
     from disttrain.sdk.escape import escape_control_chars
-    from disttrain.sdk.pod_check import check_pod_offline
+    from disttrain.sdk.pod_check import build_endpoint, check_pod_offline
     from disttrain_operator.manifests.pod import AgentEndpoint, build_pod
 
     pod, cause = build_pod(job, 0, 1, AgentEndpoint(url="")), ""
     if client is not None:
         try:
             client.submit(manifest, dry_run=True, force_conflicts=True)
-            waiting = client.check_pod(pod)
+            endpoint = build_endpoint(client.find_installation(job.namespace))
+            waiting = client.check_pod(build_pod(job, 0, 1, endpoint))
         except errors.Invalid:
             raise
         except (errors.Refused, errors.Unreachable) as error:

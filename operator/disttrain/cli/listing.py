@@ -134,9 +134,9 @@ def format_document(raws: list[dict[str, Any]], output: Output, many: bool) -> s
         import json
 
         return json.dumps(content, indent=2) + "\n"
-    import yaml
+    from disttrain.sdk.documents import dump
 
-    return str(yaml.safe_dump(content, sort_keys=False, explicit_start=not many))
+    return dump(content, explicit_start=not many)
 
 
 def table(jobs: Iterable[Job], now: datetime, wide: bool, namespaces: bool, note: str = "") -> Table:

@@ -107,9 +107,9 @@ def print_object(manifest: Mapping[str, Any], output: str) -> None:
 
         print(json.dumps(manifest, indent=2), flush=True)
     else:
-        import yaml
+        from disttrain.sdk.documents import dump
 
-        print(yaml.safe_dump(dict(manifest), sort_keys=False), end="", flush=True)
+        print(dump(dict(manifest)), end="", flush=True)
 
 
 def now() -> datetime:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import copy
 import difflib
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cache
 from typing import Any
@@ -18,12 +19,38 @@ from disttrain.sdk.errors import FieldError
 Schema = Mapping[str, Any]
 RULES = "x-kubernetes-validations"
 UNKNOWN = "unknown field"
+_DNS_LABEL = "[a-z0-9]([-a-z0-9]*[a-z0-9])?"
+_KEY = re.compile(rf"((?=.{{1,253}}/){_DNS_LABEL}(\.{_DNS_LABEL})*/)?[A-Za-z0-9]([-A-Za-z0-9_.]{{0,61}}[A-Za-z0-9])?")
 
 
 def check(manifest: Mapping[str, Any]) -> list[FieldError]:
     """Return the validation errors of a manifest, or an empty list if it is valid."""
     cleaned: dict[str, Any] = without_nulls(manifest)
-    return _check_models(cleaned) or _check_rules(cleaned)
+    return _check_models(cleaned) or [
+        *_check_keys(cleaned["metadata"]),
+        *_find_unknown_nulls(manifest["spec"], _schema()["properties"]["spec"], "spec"),
+        *_check_rules(cleaned),
+    ]
+
+
+def _check_keys(metadata: Mapping[str, Any]) -> Iterator[FieldError]:
+    for kind in ("labels", "annotations"):
+        for key in metadata.get(kind, ()):
+            if not _KEY.fullmatch(key if kind == "labels" else key.lower()):
+                yield FieldError(f"metadata.{kind}", f"{key!r} is not a valid key, such as team or example.com/team")
+
+
+def _find_unknown_nulls(value: Any, schema: Schema, path: str) -> Iterator[FieldError]:
+    """Yield the unknown fields that the models have not seen, because their value is null."""
+    if isinstance(value, list):
+        for i, item in enumerate(value):
+            yield from _find_unknown_nulls(item, schema.get("items", {}), f"{path}[{i}]")
+    elif isinstance(value, Mapping) and "properties" in schema:
+        for name, inner in value.items():
+            if name in schema["properties"]:
+                yield from _find_unknown_nulls(inner, schema["properties"][name], f"{path}.{name}")
+            elif inner is None and not schema.get("x-kubernetes-preserve-unknown-fields"):
+                yield add_suggestion(FieldError(f"{path}.{name}", UNKNOWN))
 
 
 def check_runtime_schema(manifest: Mapping[str, Any]) -> list[FieldError]:

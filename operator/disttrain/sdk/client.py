@@ -19,7 +19,7 @@ from disttrain.sdk import errors, logs, paths, updates
 from disttrain.sdk.drill.faults import FaultInjector
 from disttrain.sdk.drill.runner import DrillRunner
 from disttrain.sdk.drill.state import DrillOptions
-from disttrain.sdk.installation import read_operator_heartbeat
+from disttrain.sdk.installation import Installation, find_installation, read_operator_heartbeat
 from disttrain.sdk.job import Event, Job, Worker
 from disttrain.sdk.log_lines import LogLine
 from disttrain.sdk.nodes import Node
@@ -190,6 +190,10 @@ class Client:
         from disttrain.sdk.runtimes import fetch_runtime
 
         return fetch_runtime(self._transport, namespace or self.namespace, name, kind)
+
+    def find_installation(self, namespace: str | None = None) -> Installation | None:
+        """Return the settings of the operator that serves a namespace, or None if they cannot be read."""
+        return find_installation(self._transport, namespace or self.namespace)
 
     def check_pod(self, pod: Mapping[str, Any]) -> str | None:
         """Validate a worker pod in a dry run. Return why it would have to wait, or None if it is accepted.

@@ -36,24 +36,23 @@ def read(path: str) -> dict[str, Any]:
     return job
 
 
-def read_with_runtimes(path: str) -> tuple[dict[str, Any], list[dict[str, Any]]]:
-    """Return the one DistTrainJob of a file, and the runtimes in it.
-
-    Raises:
-        BadInput: If the file cannot be read or parsed, or contains anything else.
-    """
-    job, objects = read_with_objects(path)
-    if any(str(obj.get("kind")) not in labels.RUNTIME_PLURALS for obj in objects):
-        kinds = _list_kinds([job, *objects])
-        raise BadInput(f"{path} contains other objects besides the job: {kinds}", hint=KUBECTL_HINT)
-    return job, objects
-
-
 def read_with_objects(path: str) -> tuple[dict[str, Any], list[dict[str, Any]]]:
     """Return the one DistTrainJob of a file, and the other objects in it.
 
     Raises:
         BadInput: If the file cannot be read or parsed, or does not contain exactly one job.
+    """
+    jobs, objects = read_all(path)
+    if len(jobs) > 1:
+        raise BadInput(f"{path} contains {len(jobs)} jobs; submit each from its own file")
+    return jobs[0], objects
+
+
+def read_all(path: str) -> tuple[list[dict[str, Any]], list[dict[str, Any]]]:
+    """Return the DistTrainJobs of a file, and the other objects in it. A `List` stands for its items.
+
+    Raises:
+        BadInput: If the file cannot be read or parsed, or contains no job.
     """
     import yaml
 
@@ -66,18 +65,30 @@ def read_with_objects(path: str) -> tuple[dict[str, Any], list[dict[str, Any]]]:
     except UnicodeDecodeError as error:
         raise BadInput(f"{path} is not a text file: {error.reason}") from error
     try:
-        documents = load_all(text)
+        documents = [_convert_whole_numbers(item) for document in load_all(text) for item in _list_items(document)]
     except yaml.YAMLError as error:
         raise BadInput(f"{path} is not valid YAML: {_describe_yaml_error(error)}") from error
     jobs = [d for d in documents if isinstance(d, dict) and d.get("kind") == labels.KIND]
-    if len(jobs) > 1:
-        raise BadInput(f"{path} contains {len(jobs)} jobs; submit each from its own file")
     kinds = _list_kinds(documents)
     if not jobs:
         raise BadInput(f"{path} contains no {labels.KIND}" + (f", only: {kinds}" if kinds else ": it is empty"))
     if not all(isinstance(d, dict) for d in documents):
         raise BadInput(f"{path} contains other objects besides the job: {kinds}", hint=KUBECTL_HINT)
-    return jobs[0], [d for d in documents if d is not jobs[0]]
+    return jobs, [d for d in documents if d not in jobs]
+
+
+def _list_items(document: Any) -> list[Any]:
+    items = document.get("items") if isinstance(document, dict) else None
+    return items if isinstance(items, list) else [document]
+
+
+def _convert_whole_numbers(value: Any) -> Any:
+    """Turn numbers such as `2.0` and `1e3` into integers, as kubectl does."""
+    if isinstance(value, dict):
+        return {key: _convert_whole_numbers(inner) for key, inner in value.items()}
+    if isinstance(value, list):
+        return [_convert_whole_numbers(item) for item in value]
+    return int(value) if isinstance(value, float) and value.is_integer() and abs(value) < 2**63 else value
 
 
 def _list_kinds(documents: list[Any]) -> str:
@@ -110,5 +121,6 @@ def prepare(job: Mapping[str, Any] | DistTrainJob, namespace: str) -> dict[str, 
     metadata = manifest.get("metadata")
     if not isinstance(metadata, Mapping) or not (metadata.get("name") or metadata.get("generateName")):
         raise BadInput("metadata.name is missing")
-    manifest["metadata"] = {"namespace": namespace, **{k: v for k, v in metadata.items() if k not in SERVER_METADATA}}
+    manifest["metadata"] = {k: v for k, v in metadata.items() if k not in SERVER_METADATA}
+    manifest["metadata"]["namespace"] = metadata.get("namespace") or namespace
     return manifest

@@ -10,7 +10,7 @@ import yaml
 
 from disttrain.sdk import BadInput
 from disttrain.sdk.check import check
-from disttrain.sdk.documents import load_all
+from disttrain.sdk.documents import dump, load_all
 from disttrain.sdk.manifest import prepare, read
 from support.api_objects import job
 
@@ -58,6 +58,11 @@ def test_scalars_are_parsed_like_kubectl() -> None:
     assert values == [1e-5, "2030-01-01", "1:30", 7, 16, 1.5, True, None, -300.0]
     assert load_all("[1234e567, 0x_, ._, 1_000]") == [["1234e567", "0x_", "._", 1000]]
     assert load_all('{\n\t"kind": "List"\n}') == [{"kind": "List"}], "JSON may be indented with tabs"
+
+
+def test_dumped_strings_remain_strings() -> None:
+    values = ["1e-5", "n", "08", "0o7"]
+    assert load_all(dump(values)) == [values]
 
 
 def test_prepare_removes_server_metadata() -> None:
