@@ -111,7 +111,7 @@ def test_sharded_recovery_sources(cli: Cli, file: File, recovery: dict[str, Any]
             {"volumeMounts": [{"name": "nvme", "mountPath": "/scratch"}]},
             "Choose another mountPath",
         ),
-        ({"volumeMounts": [{"name": n, "mountPath": "/a"} for n in "xy"]}, "duplicate mountPath"),
+        ({"volumeMounts": [{"name": n, "mountPath": "/a"} for n in "ab"]}, "duplicate mountPath"),
         (
             {"strategy": {"parallelism": {"tensor": 2}}, "processesPerWorker": 1},
             "must divide workers × processesPerWorker",

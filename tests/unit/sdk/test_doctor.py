@@ -88,7 +88,7 @@ def find_problems(gpus: int = 0, **changes: Any) -> list[Finding]:
 def test_healthy_cluster() -> None:
     findings = run_checks(HEALTHY, NOW)
     assert {finding.status for finding in findings} == {OK}
-    assert " ".join(f.check for f in findings) == "cluster crd operator storage nodes gpus quotas permissions"
+    assert " ".join(f.check for f in findings) == "cluster crd operator storage nodes gpus quotas pods dns permissions"
 
 
 @pytest.mark.parametrize(

@@ -28,9 +28,9 @@ def write_search(folder: Path, **changes: Any) -> Path:
 
 def test_job_path_is_relative_to_search_file(tmp_path: Path) -> None:
     (tmp_path / "job.yaml").write_text(
-        yaml.safe_dump({"kind": "DistTrainJob", "spec": {"image": "y", "entrypoint": "a:b"}})
+        yaml.safe_dump({"kind": "DistTrainJob", "spec": {"image": "other", "entrypoint": "a:b"}})
     )
-    assert read(write_search(tmp_path, job="job.yaml")).job["spec"]["image"] == "y"
+    assert read(write_search(tmp_path, job="job.yaml")).job["spec"]["image"] == "other"
 
 
 @pytest.mark.parametrize(

@@ -94,7 +94,8 @@ def test_worker_is_used_if_no_pod_can_start(client: Client, pods: VolumePods, jo
     pods.api.put("pods", make_worker())
     pods.add_claim("mnist-checkpoints", "ReadWriteOncePod" if obstacle == "ReadWriteOncePod" else "ReadWriteOnce")
     if obstacle == "quota":
-        pods.api.fail("POST", "/pods$", 403, status_body(403, "Forbidden", "exceeded quota: pods"))
+        for _ in range(12):  # Each variant of the pod is refused.
+            pods.api.fail("POST", "/pods$", 403, status_body(403, "Forbidden", "exceeded quota: pods"))
     pods.status = {"phase": "Pending", "conditions": [UNSCHEDULABLE]}
     with client.open_files("mnist") as files:
         assert files.read("a") == b"data"
@@ -115,9 +116,11 @@ def test_pod_that_cannot_start_is_explained(
     pods.status = {"phase": "Pending", "containerStatuses": [{"name": "files", "state": waiting}]}
     with pytest.raises(VolumeError, match="cannot start with image operator:1: ImagePullBackOff: not found"):
         client.list_files("mnist")
-    pods.api.fail("POST", "/pods$", 403, status_body(403, "Forbidden", "exceeded quota: pods"))
+    for _ in range(12):  # Each variant of the pod is refused.
+        pods.api.fail("POST", "/pods$", 403, status_body(403, "Forbidden", "exceeded quota: pods"))
     with pytest.raises(VolumeError, match="cannot be created: exceeded quota"):
         client.list_files("mnist")
+    pods.api.faults.clear()
 
     def give_up(message: str) -> None:
         raise RuntimeError(message)
