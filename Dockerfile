@@ -43,7 +43,7 @@ FROM installer AS requirements
 COPY pyproject.toml uv.lock /tmp/project/
 RUN list() { name=$1; shift; uv export --quiet --project /tmp/project --frozen --no-emit-project --no-header "$@" -o "/tmp/$name.txt"; } \
  && list operator --extra operator \
- && list trainer --extra worker --extra s3 --extra examples --prune torch \
+ && list trainer --extra worker --extra examples --prune torch \
  && list conda --only-group conda \
  && list constraints --extra dev --extra worker --no-hashes --prune torch \
  && touch --date=@0 /tmp/operator.txt /tmp/trainer.txt /tmp/conda.txt /tmp/constraints.txt
@@ -123,25 +123,26 @@ RUN --mount=type=secret,id=packages --mount=type=secret,id=certificates \
 
 # ---------------------------------------------------------------- bundle: what an init container copies into worker pods
 # It must work with every supported Python. Compiled modules have the version in their names, so they share a directory.
-# Only xxhash needs one for each version. botocore's descriptions of other services would be 2,000 more files to copy.
+# Only xxhash needs one for each version. obstore has one for 3.10, and one with the stable ABI for later versions.
 FROM installer AS bundle-packages
-COPY dev/locks/bundle.txt dev/locks/bundle-s3.txt dev/locks/bundle-git.txt dev/locks/bundle-pip.txt /tmp/
+COPY dev/locks/bundle.txt dev/locks/bundle-remote.txt dev/locks/bundle-git.txt dev/locks/bundle-pip.txt /tmp/
 WORKDIR /opt/bundle
 RUN --mount=type=secret,id=packages --mount=type=secret,id=certificates \
     if [ -f /run/secrets/packages ]; then . /run/secrets/packages; fi \
  && add() { uv pip install --quiet --no-deps --require-hashes --only-binary :all: --python-version "$1" \
       --python-platform "$(uname -m)-manylinux_2_28" --target "$2" --requirements "$3"; } \
- && add 3.10 packages /tmp/bundle.txt && add 3.10 s3 /tmp/bundle-s3.txt && add 3.10 /tmp/pip /tmp/bundle-pip.txt \
+ && add 3.10 packages /tmp/bundle.txt && add 3.10 /tmp/pip /tmp/bundle-pip.txt \
  && add 3.10 git /tmp/bundle-git.txt \
- && find packages s3 git -name '*.cpython-*.so' -delete \
+ && find packages git -name '*.cpython-*.so' -delete \
  && sed -n '/^xxhash==/,/[^\\]$/p' /tmp/bundle.txt > /tmp/xxhash.txt \
  && for version in 3.10 3.11 3.12 3.13 3.14 3.15; do \
       add $version /tmp/$version /tmp/xxhash.txt && cp /tmp/$version/xxhash/*.so packages/xxhash || exit 1; done \
- && find s3/botocore/data -mindepth 1 -maxdepth 1 -type d ! -name s3 ! -name sts ! -name 'sso*' ! -name signin -exec rm -r {} + \
+ && add 3.10 remote /tmp/bundle-remote.txt && add 3.11 /tmp/remote /tmp/bundle-remote.txt \
+ && cp /tmp/remote/obstore/*.abi3.so remote/obstore \
  && (cd /tmp/pip && python -m zipfile --create /opt/bundle/pip.zip pip) \
  && apt-get update -qq && (cd /tmp && apt-get download -qq busybox-static 2> /dev/null && dpkg --extract busybox-static_*.deb busybox) \
  && install -D "$(find /tmp/busybox -type f -name busybox -perm -u+x -size +100k)" bin/sh \
- && rm -rf packages/bin s3/bin git/bin packages/.lock s3/.lock git/.lock /tmp/* /var/lib/apt/lists/* /var/cache/apt
+ && rm -rf packages/bin git/bin packages/.lock remote/.lock git/.lock /tmp/* /var/lib/apt/lists/* /var/cache/apt
 
 # ---------------------------------------------------------------- operator
 FROM installer AS operator-packages

@@ -5,6 +5,8 @@ from __future__ import annotations
 import uuid
 from pathlib import Path
 
+from obstore.store import MemoryStore
+
 from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
 from disttrain_runtime.checkpoint.remote.claim import parse_step
 from disttrain_runtime.checkpoint.remote.store import Store
@@ -16,10 +18,7 @@ from support.checkpoints import CheckpointDir
 
 def memory_store() -> Store:
     """Return an empty store that exists only in this process."""
-    import fsspec
-
-    root = f"/{uuid.uuid4().hex}"
-    return Store(fsspec.filesystem("memory"), root, f"memory:/{root}")
+    return Store(MemoryStore(), "memory://")
 
 
 def commit_fake_checkpoint(job: CheckpointDir, step: int, header: bytes = b"header") -> Path:

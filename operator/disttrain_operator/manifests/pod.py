@@ -277,9 +277,10 @@ def _build_init_container(
     It has the trainer's CPU and memory settings. Kubernetes takes the maximum of the two, so the pod's size and QoS
     class stay the same, and a quota that requires these settings accepts it.
     """
-    uses_s3 = (raw.text(raw.obj(job.raw_spec, "checkpoint"), "remote") or "").startswith("s3:")
+    uses_remote = bool(raw.text(raw.obj(job.raw_spec, "checkpoint"), "remote"))
     uses_git = bool(raw.obj(raw.obj(job.raw_spec, "source"), "git"))
-    parts = ["bin", "lib", "packages", "tools", "pip.zip", *(["s3"] if uses_s3 else []), *(["git"] if uses_git else [])]
+    parts = ["bin", "lib", "packages", "tools", "pip.zip"]
+    parts += [*(["remote"] if uses_remote else []), *(["git"] if uses_git else [])]
     container: Manifest = {
         "name": names.INIT_CONTAINER,
         "image": image.name,

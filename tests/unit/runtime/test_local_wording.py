@@ -42,7 +42,7 @@ MESSAGES: dict[str, Callable[[], object]] = {
     "permission": lambda: describe_exit(1, TRACEBACK + "PermissionError: [Errno 13] Permission denied: '/usr/out'\n"),
     "memory": lambda: describe_exit(-9, oom_kills=1),
     "torch": lambda: describe_old_torch("2.1.0", "recovery"),
-    "remote": lambda: to_store_error(ImportError("s3fs"), "s3://bucket"),
+    "remote": lambda: to_store_error(ImportError("obstore"), "s3://bucket"),
     "full": lambda: describe_write(errno.ENOSPC),
     "read-only": lambda: describe_write(errno.EROFS),
     "disk": lambda: describe_write(errno.EIO),

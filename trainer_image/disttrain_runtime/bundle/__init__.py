@@ -5,7 +5,7 @@ An init container copies the bundle from the operator's image into the pod:
     bin/        a static shell, and the scripts that find the image's Python and start the agent
     lib/        disttrain_runtime, disttrain_contract and sitecustomize.py; the only part on the ranks' PYTHONPATH
     packages/   the runtime's dependencies (see `packages`)
-    s3/         s3fs and its dependencies, if the job stores checkpoints in S3
+    remote/     obstore and CA certificates, if the job uses remote storage
     git/        Dulwich and its dependencies, if the job's source is a git repository
     tools/      a `pip` command for images that have none
 

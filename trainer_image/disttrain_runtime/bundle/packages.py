@@ -47,9 +47,9 @@ def prefer_bundled_package(name: str) -> None:
         sys.meta_path.insert(0, _BundleFinder(name))
 
 
-def prefer_bundled_s3() -> None:
-    """Use the bundled s3fs and its dependencies, whose versions must match. Only the mirror process calls this."""
-    _prefer_directory("s3")
+def prefer_bundled_remote() -> None:
+    """Use the bundled obstore even if the image has one. Only the mirror process calls this."""
+    _prefer_directory("remote")
 
 
 def prefer_bundled_git() -> None:

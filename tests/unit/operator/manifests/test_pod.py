@@ -124,10 +124,10 @@ def test_init_container_keeps_size_and_qos_class() -> None:
     assert init["resources"] == {"requests": amounts, "limits": amounts}
 
 
-@pytest.mark.parametrize(("remote", "expected"), [("s3://b", True), ("gs://b", False)])
-def test_s3_packages_are_copied_only_if_needed(remote: str, expected: bool) -> None:
+@pytest.mark.parametrize(("remote", "expected"), [("s3://b", True), ("gs://b", True), ("", False)])
+def test_remote_packages_are_copied_only_if_needed(remote: str, expected: bool) -> None:
     (init,) = render(checkpoint={"volume": {"size": "1Gi"}, "remote": remote})["spec"]["initContainers"]
-    assert ("/opt/bundle/s3" in init["command"]) is expected
+    assert ("/opt/bundle/remote" in init["command"]) is expected
 
 
 def test_runtime_image_and_pull_secrets() -> None:

@@ -176,9 +176,9 @@ def record_uploads(store: Store, monkeypatch: pytest.MonkeyPatch) -> list[str]:
     paths: list[str] = []
     write = store.write
 
-    def record(path: str, chunks: Any) -> None:
+    def record(path: str, chunks: Any, size: int) -> None:
         paths.append(path)
-        write(path, chunks)
+        write(path, chunks, size)
 
     monkeypatch.setattr(store, "write", record)
     return paths

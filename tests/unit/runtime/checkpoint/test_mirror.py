@@ -15,11 +15,10 @@ import pytest
 from disttrain_contract.messages import RemoteCopy
 from disttrain_runtime.checkpoint.fence import FenceHolder
 from disttrain_runtime.checkpoint.remote.mirror import RETRY_SECONDS, Mirror
-from disttrain_runtime.checkpoint.remote.store import Store, connect
+from disttrain_runtime.checkpoint.remote.store import PART_BYTES, Store, StoreError, connect
 from support.checkpoints import CheckpointDir
+from support.harness.s3_server import BUCKET, SECRET, S3Server
 from support.remote_checkpoints import commit_fake_checkpoint, list_remote_steps, new_volume
-
-BUCKET = "checkpoints"
 
 
 @pytest.fixture
@@ -32,28 +31,16 @@ def mirrors() -> Iterator[list[Mirror]]:
 
 
 @pytest.fixture(scope="module")
-def endpoint() -> Iterator[str]:
-    """The URL of an S3 server on loopback."""
-    pytest.importorskip("s3fs")
-    from moto.server import ThreadedMotoServer
-
-    server = ThreadedMotoServer(ip_address="127.0.0.1", port=0, verbose=False)
-    server.start()
-    host, port = server.get_host_and_port()
-    yield f"http://{host}:{port}"
-    server.stop()
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]:
+    with S3Server(tmp_path_factory.mktemp("s3")) as running:
+        yield running
 
 
 @pytest.fixture
-def s3(endpoint: str, monkeypatch: pytest.MonkeyPatch) -> str:
+def s3(server: S3Server, monkeypatch: pytest.MonkeyPatch) -> str:
     """A unique S3 URL. The endpoint and credentials are set in the environment, as in a pod."""
-    monkeypatch.setenv("AWS_ENDPOINT_URL", endpoint)
-    for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
-        monkeypatch.setenv(name, "testing")
-    monkeypatch.setenv("AWS_DEFAULT_REGION", "us-east-1")
-    bucket = connect(f"s3://{BUCKET}")._fs
-    if not bucket.exists(BUCKET):
-        bucket.mkdir(BUCKET)
+    for name, value in server.env.items():
+        monkeypatch.setenv(name, value)
     return f"s3://{BUCKET}/{uuid.uuid4().hex}/default/mnist"
 
 
@@ -204,21 +191,21 @@ def test_fetch_ignores_response_of_pending_upload(job: CheckpointDir, tmp_path: 
 
 
 def test_mirror_killed_during_upload_is_replaced(job: CheckpointDir, tmp_path: Path, mirrors: list[Mirror]) -> None:
-    """A FIFO in place of a file blocks the upload until the process is killed."""
     url = f"file://{tmp_path}/remote"
     mirror = make_mirror(job, url, mirrors)
     copy(job, mirror, 10)
     commit_fake_checkpoint(job, 20)
     directory = tmp_path / "remote" / "checkpoints" / f"step-00000020-{job.fence.claimant[:8]}"
     directory.mkdir()
-    os.mkfifo(directory / "structure.json")
+    (directory / "structure.json#1").touch()  # obstore gives such a name to an unfinished file.
+    assert mirror.pid
+    os.kill(mirror.pid, signal.SIGSTOP)
     mirror.offer(job.fence, 20)
     assert mirror.poll() == []
     os.kill(mirror.pid or 0, signal.SIGKILL)
     (event,) = wait_for_results(mirror)
     assert (event.reason, event.step) == ("MirrorDied", 20)
     assert "SIGKILL" in event.message
-    (directory / "structure.json").unlink()
     assert copy(job, mirror, 30).reason == ""
     assert list_remote_steps(connect(url)) == [30, 10]
     assert not directory.exists(), "the incomplete upload is deleted"
@@ -234,3 +221,76 @@ def test_failure_to_start_mirror_is_reported(
     commit_fake_checkpoint(job, 10)
     (event,) = make_mirror(job, f"file://{tmp_path}/remote", mirrors).offer(job.fence, 10)
     assert (event.reason, event.step) == ("MirrorDied", 10)
+
+
+def test_retention_passes_emptied_directories(job: CheckpointDir, s3: str, mirrors: list[Mirror]) -> None:
+    """SeaweedFS still lists a directory for a while after its last file is gone."""
+    mirror = make_mirror(job, s3, mirrors, keep=3)
+    assert {copy(job, mirror, step).message for step in range(10, 101, 10)} == {""}
+    assert list_remote_steps(connect(s3)) == [100, 90, 80]
+
+
+def test_interrupted_write_keeps_old_file(s3: str) -> None:
+    def fail_midway() -> Iterator[bytes]:
+        yield bytes(2 * PART_BYTES)
+        raise OSError("the volume is gone")
+
+    store = connect(s3)
+    data = os.urandom(2 * PART_BYTES + 1)
+    store.write("a/b [1]%é", [data], len(data))
+    with pytest.raises(StoreError, match="the volume is gone"):
+        store.write("a/b [1]%é", fail_midway(), len(data))
+    assert b"".join(store.read("a/b [1]%é")) == data
+    store.remove("a", first="absent")
+    assert not store.exists("a/b [1]%é")
+
+
+def test_renewed_credentials_file_is_used(
+    job: CheckpointDir, s3: str, mirrors: list[Mirror], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("AWS_ACCESS_KEY_ID")
+    monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")
+    monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", str(tmp_path / "keys"))
+    monkeypatch.setenv("AWS_PROFILE", "team")
+    mirror = make_mirror(job, s3, mirrors)
+    for key, reason in (("unknown", "RemoteDenied"), ("reader", "RemoteDenied"), ("writer", "")):
+        (tmp_path / "keys").write_text(f"[team]\naws_access_key_id = {key}\naws_secret_access_key = {SECRET}\n")
+        assert copy(job, mirror, 10).reason == reason
+
+
+def test_image_needs_no_certificates(s3: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SSL_CERT_FILE", "/absent")
+    monkeypatch.setenv("SSL_CERT_DIR", "/absent")
+    assert connect(s3).list_directories("") == ()
+
+
+CLOSED = "http://127.0.0.1:1"
+
+
+@pytest.mark.parametrize(
+    ("url", "env", "reason"),
+    [
+        ("s3://b", {"AWS_METADATA_ENDPOINT": CLOSED}, "RemoteDenied"),
+        ("s3://b", {"AWS_ACCESS_KEY_ID": "alone"}, "RemoteDenied"),
+        ("gs://b", {"GOOGLE_APPLICATION_CREDENTIALS": "/absent"}, "RemoteDenied"),
+        ("gs://b", {"GOOGLE_SERVICE_ACCOUNT_KEY": "{}"}, "RemoteDenied"),
+        ("az://b", {}, "RemoteMissing"),
+        ("az://b", {"AZURE_STORAGE_ACCOUNT_NAME": "a", "AZURE_STORAGE_ACCOUNT_KEY": "!"}, "RemoteDenied"),
+        (
+            "az://b",
+            {"AZURE_STORAGE_ACCOUNT_NAME": "a", "AZURE_ENDPOINT": CLOSED, "AZURE_STORAGE_SAS_KEY": "sig=hidden"},
+            "RemoteUnreachable",
+        ),
+    ],
+)
+def test_errors_are_classified(
+    url: str, env: dict[str, str], reason: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in [name for name in os.environ if name.startswith(("AWS_", "AZURE_", "GOOGLE_"))]:
+        monkeypatch.delenv(name)
+    for name, value in (env | {"HOME": str(tmp_path)}).items():
+        monkeypatch.setenv(name, value)
+    with pytest.raises(StoreError) as caught:
+        connect(url).list_directories("")
+    assert caught.value.reason == reason, str(caught.value)
+    assert "hidden" not in str(caught.value)

@@ -22,7 +22,7 @@ from disttrain_runtime.checkpoint.remote.claim import (
     make_directory_name,
     select_trusted,
 )
-from disttrain_runtime.checkpoint.remote.store import Store, StoreError, clear_client_cache, connect, to_store_error
+from disttrain_runtime.checkpoint.remote.store import Store, StoreError, connect
 from disttrain_runtime.checkpoint.volume import CheckpointReader
 from disttrain_runtime.errors import FencedError
 from disttrain_runtime.system.durable import write_file
@@ -129,7 +129,7 @@ def fail_nth_write(patch: pytest.MonkeyPatch, store: Store, at: int) -> None:
 
 
 def wrap_write(call: Callable[..., None], calls: Any, at: int) -> Callable[..., None]:
-    def write(path: str, data: Any) -> None:
+    def write(path: str, data: Any, *_: int) -> None:
         if next(calls) == at:
             if not isinstance(data, bytes):  # Only the beginning of a large file arrives.
                 call(path, [next(iter(data))[:100]])
@@ -147,7 +147,7 @@ def test_damaged_copy_is_skipped(job: CheckpointDir, store: Store, file: str, da
     data = store.get(path, 10**6) or b""
     middle = len(data) // 2
     if damage == "missing":
-        store._fs.rm_file(store._path(path))
+        store._client.delete(path)
     else:
         flipped = data[:middle] + bytes([data[middle] ^ 1]) + data[middle + 1 :]
         store.put(path, {"flip": flipped, "truncate": data[:middle], "empty": b"", "longer": data + b" x"}[damage])
@@ -180,7 +180,7 @@ def test_source_can_be_deleted_during_upload(job: CheckpointDir, store: Store, m
     commit_fake_checkpoint(job, 20)
     original = store.write
 
-    def write(path: str, chunks: Any) -> None:
+    def write(path: str, chunks: Any, _: int) -> None:
         job.volume.try_discard(job.volume.path(20))
         original(path, chunks)
 
@@ -205,7 +205,7 @@ def test_upload_fenced_midway_is_not_committed(
     commit_fake_checkpoint(job, 20)
     original = store.write
 
-    def write(path: str, chunks: Any) -> None:
+    def write(path: str, chunks: Any, _: int) -> None:
         original(path, chunks)
         monkeypatch.setattr(store, "write", original)
         download_as(job, store, FenceHolder("uid", 2))
@@ -302,25 +302,6 @@ def test_unsupported_scheme_is_refused() -> None:
         connect("reference://somewhere")
 
 
-@pytest.mark.parametrize(
-    ("error", "reason"),
-    [
-        (PermissionError("Forbidden"), "RemoteDenied"),
-        (type("NoCredentialsError", (Exception,), {})("none"), "RemoteDenied"),
-        (FileNotFoundError("The specified bucket does not exist"), "RemoteMissing"),
-        (type("EndpointConnectionError", (Exception,), {})("no"), "RemoteUnreachable"),
-        (TimeoutError(), "RemoteUnreachable"),
-        (ImportError("Install gcsfs"), "RemoteUnsupported"),
-        (OSError(errno.ENOSPC, "full"), "RemoteFull"),
-        (ValueError("odd"), "RemoteFailed"),
-    ],
-)
-def test_library_errors_are_classified(error: Exception, reason: str) -> None:
-    found = to_store_error(error, "s3://bucket/prefix")
-    assert found.reason == reason
-    assert "s3://bucket/prefix" in str(found)
-
-
 NAMES = st.lists(
     st.builds(make_directory_name, st.integers(0, 10**9), st.sampled_from(["a" * 32, "b" * 32])), unique=True
 )
@@ -357,12 +338,3 @@ def test_download_respects_volume_fence(job: CheckpointDir, store: Store) -> Non
     with pytest.raises(FencedError):
         remote.fetch(fresh.volume, fresh.expected, ())
     assert fresh.volume.steps() == ()
-
-
-def test_clearing_cache_creates_new_client() -> None:
-    """Otherwise fsspec would keep using the first credentials that it found."""
-    url = "file:///tmp/anywhere"
-    assert connect(url)._fs is connect(url)._fs
-    before = connect(url)._fs
-    clear_client_cache(url)
-    assert connect(url)._fs is not before

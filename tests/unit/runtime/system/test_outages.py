@@ -15,7 +15,6 @@ import botocore.exceptions
 import pytest
 import requests
 import urllib3
-from s3fs.errors import translate_boto_error
 from torch._utils import ExceptionWrapper
 
 from disttrain_runtime.errors import classify_failure
@@ -57,8 +56,6 @@ OUTAGES: dict[str, Exception] = {
     "botocore": botocore.exceptions.EndpointConnectionError(endpoint_url=URL),
     "botocore 503": from_s3("503", "Service Unavailable"),
     "botocore slow down": from_s3("SlowDown", "Please reduce your request rate."),
-    "s3fs slow down": translate_boto_error(from_s3("SlowDown", "Please reduce your request rate.")),
-    "s3fs internal": translate_boto_error(from_s3("InternalError", "We encountered an internal error.")),
     "aiohttp": aiohttp.ServerDisconnectedError(),
     "aiohttp payload": aiohttp.ClientPayloadError("Response payload is not completed"),
     "wrapped": wrapped(ConnectionAbortedError("gone")),
@@ -74,7 +71,6 @@ BUGS: dict[str, Exception] = {
     "rights": PermissionError(errno.EACCES, "Permission denied"),
     "requests 404": http_error(404, "Not Found"),
     "s3 403": from_s3("403", "Forbidden"),
-    "s3fs key": translate_boto_error(from_s3("NoSuchKey", "The specified key does not exist.")),
     "a damaged file": OSError("image file is truncated (12 bytes not processed)"),
 }
 

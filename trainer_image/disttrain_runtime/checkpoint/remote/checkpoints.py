@@ -208,7 +208,7 @@ class RemoteCheckpoints:
                 if is_shared_file(entry.name) and self._has_shared_file(path, entry):
                     continue
                 sent = _StreamDigest()
-                self._store.write(path, sent.track(iter(partial(source.read, CHUNK), b"")))
+                self._store.write(path, sent.track(iter(partial(source.read, CHUNK), b"")), entry.bytes)
                 if not sent.matches(entry):
                     raise RejectedError(f"{entry.name} on the volume does not match its digest")
                 self._verify(path, entry)

@@ -23,7 +23,7 @@ PROGRAM = (
     "import sys; sys.path.insert(0, sys.argv[1]); "
     "from disttrain_runtime.checkpoint.remote.mirror_main import main; main(int(sys.argv[2]), int(sys.argv[3]))"
 )
-"""Runs isolated (-I) but with site packages, which provide fsspec and the storage library."""
+"""Runs isolated (-I) but with site packages, which provide obstore outside a pod."""
 RETRY_SECONDS = 30.0
 """The delay before a failed upload is retried, unless a newer checkpoint is offered first."""
 FLUSH_TIMEOUT_SECONDS = 240.0

@@ -1,7 +1,7 @@
 """The entry point of the mirror process, which copies checkpoints between the volume and remote storage.
 
 It uploads only committed checkpoints, so neither training nor the writer waits for it. It does not import torch, and it
-keeps the storage libraries, with their event loops, threads and memory, out of the rank. The rank's end of the
+keeps the storage library, with its threads and memory, out of the rank. The rank's end of the
 connection is `mirror`.
 """
 
@@ -10,16 +10,13 @@ from __future__ import annotations
 import os
 import signal
 import socket
-import sys
-from contextlib import suppress
 from pathlib import Path
 
-from disttrain_contract.env import PACKAGES_PATH
 from disttrain_runtime.checkpoint.fence import Fence
 from disttrain_runtime.checkpoint.manifest import RejectedError
 from disttrain_runtime.checkpoint.remote.checkpoints import RemoteCheckpoints
 from disttrain_runtime.checkpoint.remote.mirror_request import MirrorRequest, MirrorResponse, decode_request
-from disttrain_runtime.checkpoint.remote.store import StoreError, clear_client_cache, connect
+from disttrain_runtime.checkpoint.remote.store import StoreError, connect
 from disttrain_runtime.checkpoint.volume import Volume
 from disttrain_runtime.checkpoint.writer import classify_os_error, describe_os_error
 from disttrain_runtime.errors import FencedError, RunChangedError
@@ -38,18 +35,11 @@ def main(fd: int, rank_pid: int) -> None:
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)  # These are meant for the rank.
     os.nice(NICENESS)
-    _add_job_packages()
     connection = socket.socket(fileno=fd)
     verified: set[str] = set()
     with connection.makefile("rb") as requests:
         for text in requests:
             connection.sendall(attempt(decode_request(text), verified).encode())
-
-
-def _add_job_packages() -> None:
-    """Find a storage library that `spec.pip` has installed. An isolated interpreter ignores the agent's PYTHONPATH."""
-    position = next((i for i, entry in enumerate(sys.path) if entry.endswith("-packages")), len(sys.path))
-    sys.path[position:position] = filter(None, os.environ.get(PACKAGES_PATH, "").split(os.pathsep))
 
 
 def attempt(request: MirrorRequest, verified: set[str] | None = None) -> MirrorResponse:
@@ -69,8 +59,6 @@ def attempt(request: MirrorRequest, verified: set[str] | None = None) -> MirrorR
             foreign=fetched.foreign,
         )
     except StoreError as error:
-        with suppress(Exception):  # The storage library may not be installed.
-            clear_client_cache(request.url)
         return MirrorResponse(step=step, reason=error.reason, message=str(error))
     except FencedError as error:
         return MirrorResponse(step=step, reason=FENCED, message=str(error))

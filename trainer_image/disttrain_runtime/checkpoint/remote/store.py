@@ -1,42 +1,58 @@
-"""A small wrapper around fsspec with the operations that remote checkpoints need.
+"""A small wrapper around obstore with the operations that remote checkpoints need.
 
-Errors of all storage libraries are converted to `StoreError`, which tells the user what to fix.
+Its errors are converted to `StoreError`, which tells the user what to fix.
 """
 
 from __future__ import annotations
 
-import errno
+import configparser
+import os
+import re
+import shutil
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from datetime import timedelta
+from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
 from disttrain_contract.remote import SCHEMES
-from disttrain_runtime.bundle.packages import prefer_bundled_s3
+from disttrain_runtime.bundle.packages import prefer_bundled_remote
 from disttrain_runtime.checkpoint.manifest import RejectedError
 from disttrain_runtime.system.wording import choose_wording
 
-READ_BLOCK_BYTES = 16 * 1024 * 1024
-"""The read-ahead size."""
-UPLOAD_PART_BYTES = 64 * 1024 * 1024
-"""The part size of a multipart upload. Object stores allow 10,000 parts, so a file can have 640 GB."""
-CONNECT_SECONDS, READ_SECONDS, ATTEMPTS = 10, 60, 3
-"""Detects an unreachable store within about a minute, instead of the 15 minutes of botocore's defaults."""
-_S3_CONFIG = {"connect_timeout": CONNECT_SECONDS, "read_timeout": READ_SECONDS, "retries": {"max_attempts": ATTEMPTS}}
-OPTIONS: dict[str, dict[str, Any]] = {
-    "file": {"auto_mkdir": True},
-    "s3": {"config_kwargs": _S3_CONFIG, "use_listings_cache": False},
-}
-"""fsspec options by URL scheme. Each library reads its credentials from the pod's environment."""
-_DENIED_ERRORS = {"NoCredentialsError", "PartialCredentialsError", "TokenRetrievalError", "CredentialRetrievalError"}
-_UNREACHABLE_ERRORS = {
-    "EndpointConnectionError",
-    "ConnectTimeoutError",
-    "ReadTimeoutError",
-    "ConnectionClosedError",
-    "FSTimeoutError",
-}
-"""Exceptions are matched by class name, so that their libraries need not be imported."""
+PART_BYTES = 8 * 1024 * 1024
+"""The size of a read, and the least size of one part of an upload."""
+MAX_PARTS = 9000
+"""Object stores allow 10,000 parts in a file."""
+CONCURRENT_PARTS = 4
+# The default `timeout` would end any download after 30 s. HTTP is used only if the user's endpoint asks for it.
+_CLIENT_OPTIONS = {"allow_http": True, "connect_timeout": "5s", "read_timeout": "120s", "timeout": "24h"}
+_RETRY_CONFIG = {"max_retries": 4, "retry_timeout": timedelta(seconds=15)}
+
+_UNREACHABLE = ("RemoteUnreachable", "cannot be reached", "check the endpoint and the network")
+_CREDENTIALS_FIX = "check the credentials in the job's environment or service account, and their permissions"
+_ERRORS = {
+    r"status code: 507|QuotaExceeded|os error (28|122)\b": (
+        "RemoteFull", "is full", "free up space or lower checkpoint.keep",
+    ),
+    r"status code: (408|429|50[0234])|RequestTimeout": _UNREACHABLE,
+    # Without other credentials, obstore asks the cloud's metadata server.
+    r"/latest/(api/token|meta-data)|/computeMetadata/|/metadata/identity/": (
+        "RemoteDenied", "needs credentials, but none were found", _CREDENTIALS_FIX,
+    ),
+    r"HTTP error|response body": _UNREACHABLE,
+    r"configured region|AuthorizationHeaderMalformed": (
+        "RemoteMissing", "is in another region", "set AWS_REGION to that of the bucket",
+    ),
+    r"Account must be specified": ("RemoteMissing", "names no account", "set AZURE_STORAGE_ACCOUNT_NAME"),
+    r"status code: 404": ("RemoteMissing", "does not exist", "create the bucket or correct checkpoint.remote"),
+    r"status code: 40[13]|os error (13|30)\b|^Permission|(Expired|Invalid\w*)Token"
+    r"|token request|Access ?Key|credential|service account": (
+        "RemoteDenied", "denies access", _CREDENTIALS_FIX,
+    ),
+}  # fmt: skip
+"""The reason, problem and fix for the first pattern that matches. obstore raises one class for most of these."""
 
 
 class StoreError(Exception):
@@ -48,48 +64,61 @@ class StoreError(Exception):
 
 
 def connect(url: str) -> Store:
-    """Create a client without contacting the store. Raises StoreError if the URL's scheme is not supported."""
+    """Create a client with the current credentials, without contacting the store. Raises StoreError."""
     scheme = urlsplit(url).scheme
     if scheme not in SCHEMES:
         raise StoreError(
             "RemoteUnsupported", f"checkpoint.remote must use one of the schemes {', '.join(SCHEMES)}, not {scheme}"
         )
-    if scheme == "s3":
-        prefer_bundled_s3()
+    prefer_bundled_remote()
     with _convert_errors(url):
-        from fsspec.core import url_to_fs
+        from obstore.store import LocalStore, from_url
 
-        fs, root = url_to_fs(url, **OPTIONS.get(scheme, {}))
-    return Store(fs, root, url)
+        if scheme == "file":
+            return Store(LocalStore(Path(url.removeprefix("file://")).absolute(), mkdir=True), url)
+        client = dict(_CLIENT_OPTIONS)
+        options: dict[str, Any] = {"client_options": client, "retry_config": _RETRY_CONFIG}
+        if scheme == "s3":
+            options |= _read_aws_profile()
+            if authorities := os.environ.get("AWS_CA_BUNDLE"):
+                client["root_certificate"] = Path(authorities).read_bytes()
+        try:
+            return Store(from_url(url, **options), url)
+        except Exception as error:
+            if "No CA certificates" not in str(error):
+                raise
+        import certifi  # The bundle has it for images without certificates.
+
+        client["root_certificate"] = Path(certifi.where()).read_bytes()
+        return Store(from_url(url, **options), url)
 
 
-def clear_client_cache(url: str) -> None:
-    """Clear fsspec's cached clients, so that the next `connect` reads the credentials again."""
-    from fsspec import get_filesystem_class
-
-    get_filesystem_class(urlsplit(url).scheme).clear_instance_cache()
+def _read_aws_profile() -> dict[str, str]:
+    """Return the keys in AWS's credentials file, which obstore ignores. Unlike a variable, a file can be renewed."""
+    if os.environ.keys() & {"AWS_ACCESS_KEY_ID", "AWS_WEB_IDENTITY_TOKEN_FILE"}:
+        return {}
+    path = os.environ.get("AWS_SHARED_CREDENTIALS_FILE", "~/.aws/credentials")
+    profiles = configparser.RawConfigParser()
+    try:
+        profiles.read(os.path.expanduser(path))  # noqa: PTH111 - pathlib raises an error for a user without a home
+    except configparser.Error:  # Its message would quote the keys.
+        raise StoreError("RemoteDenied", f"{path} is not a valid AWS credentials file: correct it") from None
+    name = os.environ.get("AWS_PROFILE", "default")
+    keys = ("aws_access_key_id", "aws_secret_access_key", "aws_session_token")
+    return {key: profiles[name][key] for key in keys if profiles.has_option(name, key)}
 
 
 class Store:
-    """A directory in an fsspec file system. Paths are relative to it, and methods raise StoreError."""
+    """A directory in an object store. Paths are relative to it, and methods raise StoreError."""
 
-    def __init__(self, fs: Any, root: str, url: str) -> None:
-        self._fs, self._root, self._url = fs, root.rstrip("/"), url
-
-    @property
-    def url(self) -> str:
-        """The URL of the directory, for use in messages."""
-        return self._url
+    def __init__(self, client: Any, url: str) -> None:
+        self._client = client
+        self.url = url
 
     def list_directories(self, path: str) -> tuple[str, ...]:
-        """Return the names of the subdirectories of `path`, which need not exist."""
-        with _convert_errors(self._url):
-            self._fs.invalidate_cache()
-            try:
-                info = self._fs.ls(self._path(path), detail=True)
-            except FileNotFoundError:
-                return ()
-            return tuple(e["name"].rstrip("/").rpartition("/")[2] for e in info if e["type"] == "directory")
+        """Return the names of the subdirectories of `path`, which need not exist. Some may be empty."""
+        with _convert_errors(self.url):
+            return tuple(name.rpartition("/")[2] for name in self._client.list_with_delimiter(path)["common_prefixes"])
 
     def exists(self, path: str) -> bool:
         """Return whether a file exists."""
@@ -97,96 +126,69 @@ class Store:
 
     def size(self, path: str) -> int | None:
         """Return the size of a file in bytes, or None if it does not exist."""
-        with _convert_errors(self._url):
-            try:
-                info = self._fs.info(self._path(path))
-            except FileNotFoundError:
-                return None
-            return int(info["size"]) if info["type"] == "file" else None
+        with _convert_errors(self.url), suppress(FileNotFoundError):
+            return int(self._client.head(path)["size"])
+        return None
 
     def get(self, path: str, at_most: int) -> bytes | None:
         """Read a small file. Return None if it does not exist, and empty bytes if it exceeds `at_most` bytes."""
-        size = self.size(path)
-        if size is None:
-            return None
-        with _convert_errors(self._url):
-            data: bytes = self._fs.cat_file(self._path(path)) if 0 < size <= at_most else b""
-            return data
+        with _convert_errors(self.url), suppress(FileNotFoundError):
+            response = self._client.get(path)
+            return bytes(response.bytes()) if response.meta["size"] <= at_most else b""
+        return None
 
     def put(self, path: str, data: bytes) -> None:
-        """Write a small file in one request, which is atomic on object stores."""
-        with _convert_errors(self._url):
-            self._create_parents(path)
-            self._fs.pipe_file(self._path(path), data)
+        """Write a small file atomically."""
+        with _convert_errors(self.url):
+            self._client.put(path, data, use_multipart=False)
 
     def read(self, path: str) -> Iterator[bytes]:
         """Stream a large file in chunks. A missing file yields nothing and so fails its digest check."""
-        with _convert_errors(self._url):
-            try:
-                file = self._fs.open(self._path(path), "rb", block_size=READ_BLOCK_BYTES)
-            except FileNotFoundError:
-                return
-            with file:
-                while chunk := file.read(READ_BLOCK_BYTES):
-                    yield chunk
+        with _convert_errors(self.url), suppress(FileNotFoundError), Path(os.devnull).open("wb") as null:
+            for chunk in self._client.get(path).stream(PART_BYTES):
+                null.write(chunk)  # Hang detection reads the kernel's I/O counters, which omit received data.
+                yield bytes(chunk)
 
-    def write(self, path: str, chunks: Iterable[bytes]) -> None:
-        """Stream chunks into a large file."""
-        with _convert_errors(self._url):
-            self._create_parents(path)
-            with self._fs.open(self._path(path), "wb", block_size=UPLOAD_PART_BYTES) as file:
-                for chunk in chunks:
-                    file.write(chunk)
+    def write(self, path: str, chunks: Iterable[bytes], size: int = 0) -> None:
+        """Stream about `size` bytes into a file, which appears only if all chunks have arrived."""
+        part = max(PART_BYTES, size // MAX_PARTS)
+        with _convert_errors(self.url):
+            data = iter(chunks) if size > part else b"".join(chunks)
+            self._client.put(path, data, chunk_size=part, max_concurrency=CONCURRENT_PARTS)
 
     def remove(self, path: str, first: str) -> None:
         """Delete a directory, starting with the file `first`, so that a partly deleted checkpoint has no manifest."""
-        with _convert_errors(self._url):
-            if self._fs.exists(f"{self._path(path)}/{first}"):
-                self._fs.rm_file(f"{self._path(path)}/{first}")
-            self._fs.rm(self._path(path), recursive=True)
-
-    def _path(self, path: str) -> str:
-        return f"{self._root}/{path}"
-
-    def _create_parents(self, path: str) -> None:
-        """Create parent directories on real file systems. On an object store, this could create a bucket."""
-        if getattr(self._fs, "auto_mkdir", False):
-            self._fs.makedirs(self._path(path).rpartition("/")[0], exist_ok=True)
+        with _convert_errors(self.url):
+            files = [entry["path"] for entry in self._client.list(path).collect()]
+            for file in sorted(files, key=lambda name: name != f"{path}/{first}"):
+                with suppress(FileNotFoundError):
+                    self._client.delete(file)
+            if self.url.startswith("file:"):  # obstore lists neither directories nor its own unfinished files.
+                shutil.rmtree(self._client.prefix / path, ignore_errors=True)
 
 
 @contextmanager
 def _convert_errors(url: str) -> Iterator[None]:
-    """Convert the exceptions of storage libraries to StoreError."""
     try:
         yield
-    except (StoreError, RejectedError, GeneratorExit):
+    except (StoreError, RejectedError):
         raise
     except Exception as error:
         raise to_store_error(error, url) from error
 
 
 def to_store_error(error: Exception, url: str) -> StoreError:
-    """Return the StoreError that explains a library's exception and how to fix it."""
-    kind, detail = type(error).__name__, f"{type(error).__name__}: {str(error)[:300]}"
-    number = error.errno if isinstance(error, OSError) else None
+    """Return the StoreError that explains an exception of obstore and how to fix it."""
     if isinstance(error, ImportError):
-        message = choose_wording(
-            cluster=f"the image has no library for {url} ({detail}): add it to the image",
-            local=f"this Python has no library for {url} ({detail}): install it",
-        )
-        return StoreError("RemoteUnsupported", message)
-    if isinstance(error, PermissionError) or kind in _DENIED_ERRORS:
-        return StoreError(
-            "RemoteDenied", f"{url} denies access ({detail}): check the credentials in spec.env and their permissions"
-        )
-    if isinstance(error, FileNotFoundError):
-        return StoreError(
-            "RemoteMissing", f"{url} does not exist ({detail}): create the bucket or correct checkpoint.remote"
-        )
-    if number in (errno.ENOSPC, errno.EDQUOT):
-        return StoreError("RemoteFull", f"{url} is full ({detail}): free up space or lower checkpoint.keep")
-    if isinstance(error, ConnectionError | TimeoutError) or kind in _UNREACHABLE_ERRORS:
-        return StoreError(
-            "RemoteUnreachable", f"{url} cannot be reached ({detail}): check the endpoint and the network"
-        )
-    return StoreError("RemoteFailed", f"{url} failed ({detail}): check the storage service")
+        fix = choose_wording(cluster="use an image with glibc and a standard CPython", local="install obstore")
+        return StoreError("RemoteUnsupported", f"the library for {url} cannot be loaded ({error}): {fix}")
+    summary, _, causes = str(error).partition("Debug source:")
+    # A query can hold a token, and a duration would make each repetition of the error a new event.
+    summary = re.sub(r"(?<!<)\?\S+| in [\d.]+\S?s\b.*?(?= - )", "", " ".join(summary.split()))
+    code = re.search(r"<Code>(\w+)", summary)
+    detail = (summary.partition("<")[0].split("Error performing ")[-1][:300] + (code[1] if code else "")).rstrip(": ")
+    if "InvalidCertificate" in causes:
+        return StoreError("RemoteDenied", f"{url} has an untrusted certificate ({detail}): set SSL_CERT_FILE to its CA")
+    matches = (found for pattern, found in _ERRORS.items() if re.search(pattern, f"{type(error).__name__} {summary}"))
+    reason, problem, fix = next(matches, ("RemoteFailed", "failed", "check the storage service"))
+    return StoreError(reason, f"{url} {problem} ({detail}): {fix}")
