@@ -36,6 +36,8 @@ class FailureClass(StrEnum):
     """A collective failed because of another rank or the network, not because of the rank that reports it."""
     OUTAGE = "Outage"
     """An external service did not respond, such as a data store or an experiment tracker. Does not imply a bug."""
+    REMOTE_OUTAGE = "RemoteOutage"
+    """The job has waited for `spec.checkpoint.remote`, and restarts to wait again."""
     RECOVERY = "RecoveryFailed"
     """A method of recovery could not be completed. All ranks restart, and it does not count as another failure."""
     INEXACT = "InexactRecovery"
@@ -61,7 +63,7 @@ NEVER_RETRIED = frozenset({
     FailureClass.PACKAGES, FailureClass.INEXACT,
 })  # fmt: skip
 """Failures that only a change to the job can fix. They fail the job unless a recovery rule says otherwise."""
-NEVER_CHARGED = frozenset({FailureClass.NODE, FailureClass.POD})
+NEVER_CHARGED = frozenset({FailureClass.NODE, FailureClass.POD, FailureClass.REMOTE_OUTAGE})
 """Failures that the job did not cause, and that therefore do not count against its failure budget."""
 SECONDARY_CLASSES = frozenset({FailureClass.NETWORK, FailureClass.RECOVERY, FailureClass.DEVICE})
 """Failures that often follow from the failure of another rank."""

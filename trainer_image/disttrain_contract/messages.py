@@ -166,7 +166,10 @@ class CheckpointProblem:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RemoteCopy:
-    """The result of copying a committed checkpoint to remote storage. Training continues if the copy fails."""
+    """The result of copying a committed checkpoint to remote storage.
+
+    A failure at step 0 means that the start waits for the store. A message without a reason is a retention problem.
+    """
 
     step: int
     url: str

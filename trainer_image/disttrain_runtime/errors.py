@@ -66,6 +66,12 @@ class StorageError(WorkerError):
     exit_code = ExitCode.STORAGE_ERROR
 
 
+class RemoteOutageError(WorkerError):
+    """Remote storage does not respond, and the job can neither start nor succeed without it."""
+
+    failure_class = FailureClass.REMOTE_OUTAGE
+
+
 class SharedMemoryError(WorkerError):
     """/dev/shm is full. The original error would read like a full disk."""
 

@@ -21,6 +21,7 @@ FailureReason = Literal[
     "DeviceError",
     "Network",
     "Outage",
+    "RemoteOutage",
     "Node",
     "PodLost",
     "Image",

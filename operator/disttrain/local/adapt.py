@@ -78,6 +78,10 @@ def adapt_job(
     if spec.get("checkpoint"):
         moved[str(paths.job_dir(paths.CHECKPOINT_MOUNT, job["metadata"]["name"]))] = output_dir
         moved[str(paths.CHECKPOINT_MOUNT)] = output_dir
+        # Local checkpoints belong to their output directory, so two directories must not share their copies.
+        if (remote := spec["checkpoint"].get("remote")) and output_dir.name != job["metadata"]["name"]:
+            remote = f"{remote.rstrip('/')}/{re.sub(r'[^A-Za-z0-9._-]', '_', output_dir.name)}"
+            spec["checkpoint"] = spec["checkpoint"] | {"remote": remote}
     for entry, volume in template.list_mounts(spec):
         if not volume:
             raise BadInput(f"spec.volumeMounts refers to the volume {entry['name']}, which is not in spec.volumes")

@@ -590,9 +590,14 @@ def _update_remote_copied(snapshot: JobSnapshot, status: Status, now: datetime) 
     if copy is None:
         return status
     if copy.reason:
-        message = f"step {copy.step} could not be copied to {copy.url}, but training continues: {copy.message}"
+        problem = f"step {copy.step} is not yet at {copy.url}" if copy.step else "the start had to wait for the store"
+        message = f"{problem}: {copy.message}"
         return set_job_condition(snapshot, status, kind, False, copy.reason, message, now)
     message = f"step {copy.step} is at {copy.url} as {copy.digest[:19]}…, read back and verified"
+    if copy.message:
+        return set_job_condition(
+            snapshot, status, kind, False, "RemoteNotDeleted", f"{message}, but {copy.message}", now
+        )
     return set_job_condition(snapshot, status, kind, True, "Copied", message, now)
 
 

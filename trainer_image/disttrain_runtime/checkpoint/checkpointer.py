@@ -59,6 +59,7 @@ class Checkpointer:
         reporter: Reporter,
         heartbeat: Heartbeat,
         record_state: Callable[[bool], Mapping[str, Any]] = lambda _: {},
+        is_cancelled: Callable[[], bool] = lambda: False,
     ) -> None:
         """Record the fingerprint of `state`. Buffers that a model creates in its first forward pass must exist.
 
@@ -70,7 +71,7 @@ class Checkpointer:
         self.loaded_world_size: int | None = None
         """The size of the group that wrote that checkpoint. Only rank zero knows it."""
         self._config, self._state, self._reporter, self._heartbeat = config, state, reporter, heartbeat
-        self._store = CheckpointStore(config, reporter)
+        self._store = CheckpointStore(config, reporter, is_cancelled)
         self._loaded_digest = ""
         """The digest of the checkpoint that the current group has loaded, if it has loaded one."""
         self._saved_step = 0

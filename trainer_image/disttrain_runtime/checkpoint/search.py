@@ -16,13 +16,13 @@ from disttrain_runtime.checkpoint.manifest import (
     RejectedError,
     UnreadableError,
 )
-from disttrain_runtime.checkpoint.remote.mirror_main import FENCED, RUN_CHANGED
+from disttrain_runtime.checkpoint.remote.mirror import make_remote_error
+from disttrain_runtime.checkpoint.remote.mirror_main import RUN_CHANGED
 from disttrain_runtime.checkpoint.remote.mirror_request import MirrorResponse
 from disttrain_runtime.checkpoint.restore import VerifiedCheckpoint, verify
 from disttrain_runtime.checkpoint.volume import Volume
 from disttrain_runtime.checkpoint.writer import convert_os_errors
 from disttrain_runtime.errors import (
-    FencedError,
     ForeignCheckpointError,
     InexactRecoveryError,
     RunChangedError,
@@ -95,7 +95,8 @@ def search(
     Raises:
         ForeignCheckpointError: There are intact checkpoints, but only of another task.
         InexactRecoveryError: There are intact checkpoints, but this job has failed to restore each of them.
-        StorageError: The only candidates cannot be read at the moment, or remote storage cannot be reached.
+        StorageError: The only candidates cannot be read at the moment.
+        WorkerError: Remote storage cannot be used. See `make_remote_error`.
     """
     with convert_os_errors(volume):
         result = find_latest(volume, expected, verify)
@@ -138,15 +139,10 @@ def truncate_reasons(reasons: Sequence[str]) -> tuple[str, ...]:
 
 def _check_fetch_response(response: MirrorResponse) -> None:
     """Raise an error if remote storage may hold a checkpoint that was not downloaded."""
-    if response.reason == FENCED:
-        raise FencedError(response.message)
     if response.reason == RUN_CHANGED:
         raise RunChangedError(response.message)
     if response.reason:
-        raise StorageError(
-            "training was not started, because the volume holds no valid checkpoint and remote storage cannot be "
-            f"reached: {response.message}"
-        )
+        raise make_remote_error(response.reason, f"training was not started, because {response.message}")
     if not response.name and response.foreign:
         raise _make_foreign_error("checkpoint.remote", truncate_reasons(response.foreign), "them")
 

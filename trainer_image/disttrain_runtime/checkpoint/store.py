@@ -11,7 +11,8 @@ import hashlib
 import json
 import logging
 import math
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from functools import partial
@@ -28,12 +29,14 @@ from disttrain_runtime.checkpoint.previous_run import (
     write_record,
 )
 from disttrain_runtime.checkpoint.read_back import mark_verified
-from disttrain_runtime.checkpoint.remote.mirror import Mirror
+from disttrain_runtime.checkpoint.remote.mirror import OUTAGES, Mirror, make_remote_error
+from disttrain_runtime.checkpoint.remote.mirror_request import MirrorResponse
 from disttrain_runtime.checkpoint.restore import VerifiedCheckpoint
 from disttrain_runtime.checkpoint.search import SearchResult, Verify, make_inexact_error, search, truncate_reasons
 from disttrain_runtime.checkpoint.volume import CheckpointReader, Volume
 from disttrain_runtime.checkpoint.writer import convert_os_errors
 from disttrain_runtime.config import JobIdentity, WorkerConfig
+from disttrain_runtime.errors import PeerGoneError
 from disttrain_runtime.rank.reporting import Reporter
 from disttrain_runtime.run_record import Action, RunRecord, build_record
 from disttrain_runtime.system.durable import replace_file, sync_directory
@@ -43,6 +46,9 @@ logger = logging.getLogger(__name__)
 
 MAX_SAVE_FRACTION = 0.1
 """The fraction of the time that training may wait for time-based checkpoints. Slow saves become less frequent."""
+OUTAGE_WAIT_SECONDS = 300.0
+"""How long one incarnation waits for remote storage. The next one waits again, before this would count as a hang."""
+_OUTAGE_RETRY_SECONDS = 3.0
 REJECTIONS = "rejected"
 """The directory with one file for each checkpoint that a job has failed to restore. The file holds the reason."""
 _MAX_REASON_CHARS = 480
@@ -72,7 +78,11 @@ class CheckpointStore:
         save_seconds: How long training waited for the last save. The client sets it.
     """
 
-    def __init__(self, config: WorkerConfig, reporter: Reporter) -> None:
+    def __init__(
+        self, config: WorkerConfig, reporter: Reporter, is_cancelled: Callable[[], bool] = lambda: False
+    ) -> None:
+        """`is_cancelled` ends a wait for remote storage."""
+        self._is_cancelled = is_cancelled
         self._config = config
         self._reporter = reporter
         self._identity = config.identity
@@ -166,10 +176,12 @@ class CheckpointStore:
                 if not self._locate_rejection(digest).exists():
                     self.reject(digest, "a survivor wrote it, and the ranks made no new step from it")
         mirror = self._open_mirror(volume.call)
-        fetch = partial(mirror.fetch, self.fence, expected) if mirror is not None else None
+        fetch = partial(self._fetch, mirror, self.fence, expected) if mirror is not None else None
         result = search(
             volume, expected, fetch, partial(self._verify, verify), partial(self._verify, verify_download or verify)
         )
+        if mirror is not None and result.source == "volume" and self._identity.incarnation == 1:
+            mirror.check_access(self.fence)
         with convert_os_errors(volume):
             write_record(volume.job_dir, self.fence, self._run)
         skipped = truncate_reasons(result.skipped)
@@ -295,10 +307,44 @@ class CheckpointStore:
         if self._mirror is not None:
             self._report_uploads(self._mirror.poll())
 
-    def wait_for_uploads(self) -> None:
-        """Wait for the last upload, at the end of training."""
-        if self._mirror is not None:
-            self._report_uploads(self._mirror.flush())
+    def wait_for_uploads(self, *, is_result: bool = True) -> None:
+        """Wait for the last upload. Unless it is the result of training, it is tried only once and may fail.
+
+        Raises:
+            WorkerError: The result is not in remote storage, so the job must not succeed. See `make_remote_error`.
+        """
+        started = time.monotonic()
+        while self._mirror is not None and (events := self._mirror.flush()):
+            self._report_uploads(events)
+            last = events[-1]
+            if not last.reason or not is_result:
+                return
+            if not self._wait_for_retry(last.reason, started):
+                message = f"training finished, but step {last.step} is only on the volume, because {last.message}"
+                raise make_remote_error(last.reason, message)
+
+    def _fetch(
+        self, mirror: Mirror, fence: Fence, expected: ExpectedCheckpoint, avoid: Collection[str]
+    ) -> MirrorResponse:
+        """Download a checkpoint, and wait during an outage. A start at step 0 could supersede existing work."""
+        started = time.monotonic()
+        access = RemoteCopy(step=0, url=self._config.run.checkpoint.remote or "")
+        response = mirror.fetch(fence, expected, avoid)
+        while response.reason in OUTAGES:
+            self._report_uploads([replace(access, reason=response.reason, message=response.message)])
+            if not self._wait_for_retry(response.reason, started):
+                break
+            response = mirror.fetch(fence, expected, avoid)
+        return response
+
+    def _wait_for_retry(self, reason: str, started: float) -> bool:
+        """Return whether to repeat a failed request, after a pause. Raises PeerGoneError if the group ends."""
+        if reason not in OUTAGES or time.monotonic() - started > OUTAGE_WAIT_SECONDS:
+            return False
+        time.sleep(_OUTAGE_RETRY_SECONDS)
+        if self._is_cancelled():
+            raise PeerGoneError("the group ended while rank 0 was waiting for remote storage")
+        return True
 
     def stop_uploads(self) -> None:
         """Cancel the upload in progress. Call this before uploading from the directory of another call."""

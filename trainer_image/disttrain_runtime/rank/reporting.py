@@ -107,8 +107,10 @@ class Reporter:
     def report_remote_copy(self, event: RemoteCopy) -> None:
         """Report that a checkpoint was copied to remote storage, or that the copy has failed."""
         self._send(RankEvent.REMOTE_COPY, event)
-        if event.reason:
-            logger.warning("checkpoint of step %d was not copied: %s; training continues", event.step, event.message)
+        if event.reason and event.step:
+            logger.warning("checkpoint of step %d was not copied: %s", event.step, event.message)
+        elif event.message:
+            logger.warning("%s%s", "waiting for remote storage: " if event.reason else "", event.message)
         elif self._fd is None:
             logger.info("checkpoint of step %d copied to %s, verified", event.step, event.url)
 

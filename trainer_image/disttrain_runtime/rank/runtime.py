@@ -150,7 +150,7 @@ class RankRuntime:
         sockets = GroupSockets()
         self._set_sockets(sockets)
         self.heartbeat.enter(Phase.RENDEZVOUS)
-        group = form(self.config.rank_info, self._is_cancelled)
+        group = form(self.config.rank_info, self.is_cancelled)
         with self._abort_lock:
             sockets.record_peers()
         if torch.cuda.is_available():
@@ -159,7 +159,7 @@ class RankRuntime:
         if self._aborted_sockets is not None:
             self._aborted_sockets.close()  # All ranks have left that group. No late data may reach our buffers.
         self.heartbeat.enter(Phase.STARTING)
-        if self._is_cancelled():  # The message came before there were sockets to abort.
+        if self.is_cancelled():  # The message came before there were sockets to abort.
             raise PeerGoneError("the process group was cancelled before training started")
         return group
 
@@ -253,7 +253,8 @@ class RankRuntime:
             fenced_by=classified.fenced_by,
         )
 
-    def _is_cancelled(self) -> bool:
+    def is_cancelled(self) -> bool:
+        """Return whether this rank should stop waiting, because it must stop or join another group."""
         return self.is_superseded() or self.stop_requested
 
     def _set_sockets(self, sockets: GroupSockets | None) -> None:

@@ -102,7 +102,12 @@ class RecoveryEngine:
         self._coordinator = Coordinator()
         self._verifier = RestoreVerifier(state, self.checks)
         self.checkpointer = Checkpointer(
-            runtime.config, state, runtime.reporter, runtime.heartbeat, self._verifier.record_state
+            runtime.config,
+            state,
+            runtime.reporter,
+            runtime.heartbeat,
+            self._verifier.record_state,
+            runtime.is_cancelled,
         )
         self._buddies: BuddyReplication | None = None
         if state.shards is not None:

@@ -142,7 +142,8 @@ def connect_for_training(world_size: int | None = None) -> AgentConnection | Non
 def _get_checkpoints(connection: AgentConnection) -> FrameworkCheckpoints:
     configure_logging()
     track_compilation(connection.heartbeat)
-    return FrameworkCheckpoints(connection.runtime.config, connection.runtime.reporter)
+    runtime = connection.runtime
+    return FrameworkCheckpoints(runtime.config, runtime.reporter, is_cancelled=runtime.is_cancelled)
 
 
 class TrainingSession:
@@ -400,7 +401,7 @@ class TrainingSession:
         elif self._sync_point is not None and self.write_without_group is not None:
             self.checkpoints.save_without_group(self._sync_point.step, self._write_sync_point)
         if not is_awaited:  # Otherwise the next rank zero uploads it.
-            self.checkpoints.finish()
+            self.checkpoints.finish(is_result=False)
 
     def _write_sync_point(self, draft: Path) -> None:
         point = self._sync_point

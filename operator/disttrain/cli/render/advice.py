@@ -141,6 +141,8 @@ def _model_locations(job: Job) -> Iterator[str]:
         # A script saves its model itself, and may choose other weights than the last ones.
         is_model = not (job.has_non_finite_weights or job.spec.get("command"))
         yield f"{'the trained model' if is_model else 'the last checkpoint'}: {last}"
+    if (copied := job.condition("RemoteCopied")) is not None:
+        yield f"remote storage: {copied.message}"
 
 
 def _describe_rerun(job: Job) -> str:

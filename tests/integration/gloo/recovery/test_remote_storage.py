@@ -54,23 +54,8 @@ def test_empty_volume_resumes_from_remote_storage(tmp_path: Path) -> None:
 
 
 @pytest.mark.more
-def test_remote_failure_is_reported_and_training_succeeds(tmp_path: Path) -> None:
-    """A file is where the remote directory should be, but the volume has a checkpoint to start from."""
-    remote = tmp_path / "tier"
-    remote.mkdir()
-    (remote / "checkpoints").write_text("in the way")
-    reports = run(tmp_path / "a", tmp_path / "job", config(STEPS, None), [0, 0]).reports
-    reports = run(
-        tmp_path / "b", tmp_path / "job", config(STEPS + 4, f"file://{remote}"), [0, 0], incarnation=2
-    ).reports
-    assert reports.restores[0].source == "volume"
-    assert {c.reason for c in reports.of(RemoteCopy)} == {"RemoteFailed"}
-    assert reports.checkpoints[-1].step == STEPS + 4
-
-
-@pytest.mark.more
-def test_unreachable_remote_storage_prevents_fresh_start(tmp_path: Path) -> None:
+def test_unusable_remote_storage_prevents_fresh_start(tmp_path: Path) -> None:
     (tmp_path / "tier").write_text("not a folder")
     reports = run(tmp_path / "a", tmp_path / "job", config(STEPS, f"file://{tmp_path}/tier"), [74, 1]).reports
     assert reports.failure(0).failure_class == "Storage"
-    assert "remote storage cannot be reached" in reports.failure(0).message
+    assert "training was not started" in reports.failure(0).message

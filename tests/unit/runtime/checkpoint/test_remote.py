@@ -338,3 +338,19 @@ def test_download_respects_volume_fence(job: CheckpointDir, store: Store) -> Non
     with pytest.raises(FencedError):
         remote.fetch(fresh.volume, fresh.expected, ())
     assert fresh.volume.steps() == ()
+
+
+def test_retention_reports_failure_and_goes_on(
+    job: CheckpointDir, store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    upload_steps(job, store, 10, 20)
+    original = store.remove
+
+    def remove(path: str, first: str) -> None:
+        if "step-00000010" in path:
+            raise StoreError("RemoteDenied", "it is locked")
+        original(path, first)
+
+    monkeypatch.setattr(store, "remove", remove)
+    assert "it is locked" in upload_steps(job, store, 30, keep=1).retention_problem
+    assert list_remote_steps(store) == [30, 10]

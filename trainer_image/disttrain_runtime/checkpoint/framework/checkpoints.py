@@ -106,9 +106,15 @@ class FrameworkCheckpoints:
     `restore` or `resume`. Rank zero saves with `create_draft` and `commit`, and ends the call with `finish`.
     """
 
-    def __init__(self, config: WorkerConfig, reporter: Reporter, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(
+        self,
+        config: WorkerConfig,
+        reporter: Reporter,
+        clock: Callable[[], float] = time.monotonic,
+        is_cancelled: Callable[[], bool] = lambda: False,
+    ) -> None:
         self._config, self._reporter, self._clock = config, reporter, clock
-        self._store = CheckpointStore(config, reporter)
+        self._store = CheckpointStore(config, reporter, is_cancelled)
         self._executor = ThreadPoolExecutor(1, "disttrain-checkpoint", _lower_thread_priority)
         self._verifier = ReadBackVerifier(is_urgent=lambda: self._is_waiting)
         self._is_waiting = False
@@ -342,10 +348,10 @@ class FrameworkCheckpoints:
         self._wait_for_commits(0)
         return not self._has_failed
 
-    def finish(self) -> bool:
-        """Wait as `wait` does, and also for the copy to remote storage."""
+    def finish(self, *, is_result: bool = True) -> bool:
+        """Wait as `wait` does, and also for the copy to remote storage. See `CheckpointStore.wait_for_uploads`."""
         is_saved = self.wait()
-        self._store.wait_for_uploads()
+        self._store.wait_for_uploads(is_result=is_result)
         return is_saved
 
     def _wait_for_commits(self, remaining: int) -> None:

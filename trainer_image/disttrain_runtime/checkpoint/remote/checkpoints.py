@@ -18,7 +18,7 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Collection, Iterable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -47,7 +47,7 @@ from disttrain_runtime.checkpoint.remote.claim import (
     parse_step,
     select_trusted,
 )
-from disttrain_runtime.checkpoint.remote.store import Store
+from disttrain_runtime.checkpoint.remote.store import Store, StoreError
 from disttrain_runtime.checkpoint.retention import select_expired
 from disttrain_runtime.checkpoint.volume import CheckpointReader, Volume
 from disttrain_runtime.errors import FencedError
@@ -87,6 +87,14 @@ class RemoteCheckpoints:
         self._verified = set() if verified is None else verified
         self._store, self._fence, self._run, self._resume = store, fence, run, resume
         self._directory = CHECKPOINTS
+        self.retention_problem = ""
+        """Why `copy` could not delete an old checkpoint, or empty."""
+
+    def prepare_upload(self) -> Claim:
+        """Choose this run's directory and claim it. This needs the same permissions as `copy`."""
+        if self._select_directory(restoring=False):
+            self._write_record()
+        return self.claim()
 
     def claim(self) -> Claim:
         """Claim the remote checkpoints, so that later uploads of older incarnations are ignored.
@@ -112,9 +120,7 @@ class RemoteCheckpoints:
             RejectedError: The source or the uploaded copy does not match the manifest.
             FencedError: A newer incarnation has claimed the remote checkpoints.
         """
-        if self._select_directory(restoring=False):
-            self._write_record()
-        claim = self.claim()
+        claim = self.prepare_upload()
         with CheckpointReader(volume.path(step)) as reader:
             manifest_bytes = reader.read(MANIFEST, at_most=MAX_BYTES)
             manifest, digest = decode(manifest_bytes)
@@ -282,12 +288,12 @@ class RemoteCheckpoints:
             yield chunk
 
     def _apply_retention(self, claim: Claim, latest: int, keep: int) -> None:
-        """Delete expired, replaced, incomplete and untrusted directories. Errors are ignored: the upload succeeded.
+        """Delete expired, replaced, incomplete and untrusted directories. Errors do not fail the upload.
 
         The store has no lock, so the claim is checked after the listing and before each deletion. Whatever is deleted
         therefore existed before a newer holder could have written it.
         """
-        with suppress(Exception):
+        with suppress(FencedError), self._record_retention_problem():
             trusted = select_trusted(self._list_complete(), claim)
             expired = select_expired({parse_step(n) or 0 for n in trusted}, latest, (), keep)
             revisions = {parse_step(n): parse_revision(n) for n in reversed(trusted)}  # The highest of each step.
@@ -297,8 +303,16 @@ class RemoteCheckpoints:
             for name in self._store.list_directories(self._directory):
                 if parse_step(name) is not None and name not in retained:
                     self._check_claim()
-                    self._store.remove(f"{self._directory}/{name}", first=MANIFEST)
+                    with self._record_retention_problem():
+                        self._store.remove(f"{self._directory}/{name}", first=MANIFEST)
             self._delete_unused_shared_files(retained)
+
+    @contextmanager
+    def _record_retention_problem(self) -> Iterator[None]:
+        try:
+            yield
+        except (StoreError, RejectedError) as error:
+            self.retention_problem = f"older copies could not be deleted: {error}"
 
     def _delete_unused_shared_files(self, retained: Collection[str]) -> None:
         """Delete the shared files that no retained checkpoint lists. Raises RejectedError if that is not known."""

@@ -16,7 +16,9 @@ from disttrain_contract.messages import RemoteCopy
 from disttrain_runtime.checkpoint.fence import Fence
 from disttrain_runtime.checkpoint.helper_process import HelperDiedError, HelperProcess
 from disttrain_runtime.checkpoint.manifest import ExpectedCheckpoint
+from disttrain_runtime.checkpoint.remote.mirror_main import FENCED
 from disttrain_runtime.checkpoint.remote.mirror_request import MirrorRequest, MirrorResponse, decode_response
+from disttrain_runtime.errors import EntrypointError, FencedError, RemoteOutageError, StorageError, WorkerError
 from disttrain_runtime.run_record import RunRecord
 
 PROGRAM = (
@@ -28,6 +30,20 @@ RETRY_SECONDS = 30.0
 """The delay before a failed upload is retried, unless a newer checkpoint is offered first."""
 FLUSH_TIMEOUT_SECONDS = 240.0
 """How long the end of training waits for an upload to progress. Twice this is below the limit for a hang."""
+CHECK_SECONDS = 20.0
+"""How long a job that can start from its volume waits to learn whether its credentials are accepted."""
+OUTAGES = frozenset({"RemoteUnreachable", "RemoteSlow"})
+MISTAKES = frozenset({"RemoteDenied", "RemoteMissing", "RemoteUnsupported"})
+"""The reasons that neither waiting nor a restart can fix."""
+
+
+def make_remote_error(reason: str, message: str) -> WorkerError:
+    """Return the error for a failed request that the job cannot do without. Its class decides about a retry."""
+    if reason in OUTAGES:
+        return RemoteOutageError(message)
+    if reason in MISTAKES:
+        return EntrypointError(message)
+    return FencedError(message) if reason == FENCED else StorageError(message)
 
 
 class MirrorProcess(HelperProcess):
@@ -78,6 +94,15 @@ class Mirror:
             expected: What the checkpoint must match.
             avoid: Names of remote checkpoints that were downloaded before and could not be loaded.
         """
+        return self._request(fence, expected, avoid)
+
+    def check_access(self, fence: Fence) -> None:
+        """Raise EntrypointError if the store refuses this job. An outage is not an error."""
+        response = self._request(fence, None, ())
+        if response.reason in MISTAKES:
+            raise EntrypointError(f"training was not started, because {response.message}")
+
+    def _request(self, fence: Fence, expected: ExpectedCheckpoint | None, avoid: Collection[str]) -> MirrorResponse:
         if self._uploading_step is not None:  # Otherwise the upload's response would be mistaken for ours.
             self._process.close()
             self._uploading_step = None
@@ -87,6 +112,9 @@ class Mirror:
         )  # fmt: skip
         try:
             self._process.send_request(request.send)
+            if expected is None and not self._process.has_response(CHECK_SECONDS):
+                self._process.close()
+                return MirrorResponse(reason="RemoteSlow")
             return decode_response(self._process.read_response())
         except (HelperDiedError, OSError) as error:
             return _make_died_response(0, error)
@@ -116,10 +144,7 @@ class Mirror:
         ):
             events += self.poll()
         if self._uploading_step is not None:
-            message = (
-                f"the upload made no progress for {timeout:.0f} s after the end of training; "
-                "the checkpoint is on the volume"
-            )
+            message = f"the upload to {self._url} made no progress for {timeout:.0f} s: check the network"
             events.append(
                 self._make_event(MirrorResponse(step=self._uploading_step, reason="RemoteSlow", message=message))
             )

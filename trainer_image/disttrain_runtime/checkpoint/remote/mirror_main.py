@@ -48,8 +48,12 @@ def attempt(request: MirrorRequest, verified: set[str] | None = None) -> MirrorR
     fence = Fence(volume.job_dir, request.holder, request.claimant)
     try:
         remote = RemoteCheckpoints(connect(request.url), fence, request.run, request.resume, verified)
+        if request.step is not None:
+            digest = remote.copy(volume, step, request.keep)
+            return MirrorResponse(step=step, digest=digest, message=remote.retention_problem)
         if request.expected is None:
-            return MirrorResponse(step=step, digest=remote.copy(volume, step, request.keep))
+            remote.prepare_upload()
+            return MirrorResponse()
         fetched = remote.fetch(volume, request.expected, request.avoid)
         return MirrorResponse(
             name=fetched.name,

@@ -15,7 +15,7 @@ from disttrain_runtime.run_record import RunRecord
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MirrorRequest:
-    """A self-contained request to upload `step`, or to download a checkpoint that matches `expected`."""
+    """A request to upload `step`, to download a checkpoint that matches `expected`, or else to check the access."""
 
     url: str
     job_dir: str

@@ -1,0 +1,146 @@
+"""Jobs with `checkpoint.remote` on a real S3 server: outages, credentials and reruns."""
+
+from __future__ import annotations
+
+import signal
+import uuid
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from disttrain_runtime.checkpoint.framework.checkpoints import CALL_RECORD
+from disttrain_runtime.checkpoint.remote.store import connect
+from support.harness.local_run import SCRIPTS, LocalRun, with_fault
+from support.harness.s3_server import BUCKET, S3Server
+from support.remote_checkpoints import list_remote_steps
+
+pytestmark = pytest.mark.torch
+
+SCRIPT = """
+import os, time, torch
+from disttrain_runtime import TrainingContext
+from disttrain_runtime.checkpoint import store
+
+store.OUTAGE_WAIT_SECONDS = float(os.environ.get("WAIT_SECONDS", store.OUTAGE_WAIT_SECONDS))
+model = torch.nn.Linear(4, 4)
+
+def train(ctx):
+    ddp = ctx.ddp(model)
+    print(f"begins at step {ctx.completed_steps}", flush=True)
+    for step in range(ctx.completed_steps, 20):
+        while step == 15 and os.path.exists("pause"):
+            time.sleep(0.05)
+        with ctx.step():
+            ddp(torch.ones(4)).sum().backward()
+
+TrainingContext({"model": model}).run(train)
+"""
+NO_BUDGET = {"budget": {"failures": 0}}
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]:
+    with S3Server(tmp_path_factory.mktemp("s3")) as running:
+        yield running
+
+
+@pytest.fixture
+def url(server: S3Server, monkeypatch: pytest.MonkeyPatch) -> str:
+    for name, value in server.env.items():
+        monkeypatch.setenv(name, value)
+    return f"s3://{BUCKET}/{uuid.uuid4().hex}"
+
+
+def start(folder: Path, url: str | None, workers: int = 1, **env: str) -> LocalRun:
+    (folder / "train.py").write_text(SCRIPT)
+    checkpoint = {"everySteps": 10} | ({"remote": url} if url else {})
+    return LocalRun(folder, ["python", "train.py"], env=env, workers=workers, checkpoint=checkpoint, recovery=NO_BUDGET)
+
+
+def wait_for_refusal(run: LocalRun) -> str:
+    assert run.wait()["status"]["incarnation"] == 1
+    assert run.condition("Failed")["reason"] == "EntrypointError"
+    assert "begins at step" not in run.log
+    return run.condition("Failed")["message"]
+
+
+def list_copies(url: str) -> list[int]:
+    namespaces = connect(url).list_directories("")
+    return list_remote_steps(connect(f"{url}/{namespaces[0]}/job")) if namespaces else []
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("restarts", [False, True])
+def test_outages_at_start_and_end_use_no_budget(tmp_path: Path, server: S3Server, url: str, restarts: bool) -> None:
+    def end_outage(waiting: str, failure: str) -> None:
+        run.wait_until(lambda: waiting in run.condition("RemoteCopied").get("message", ""))
+        if restarts:
+            run.wait_until(lambda: failure in run.status.get("recovery", {}).get("last", {}).get("cause", ""))
+        server.start()
+
+    (tmp_path / "pause").touch()
+    server.stop()
+    with start(tmp_path, url, workers=2, WAIT_SECONDS="4" if restarts else "300") as run:
+        end_outage("had to wait", "was not started")
+        run.wait_for_log("begins at step 0")
+        server.stop()
+        (tmp_path / "pause").unlink()
+        end_outage("step 20 is not yet", "only on the volume")
+        status = run.wait()["status"]
+    assert status["state"] == "Succeeded"
+    assert (status["incarnation"] > 1) is restarts
+    assert list_copies(url)[0] == 20
+    assert f"step 20 is at {url}" in " ".join(run.log.split())
+
+
+@pytest.mark.more
+def test_waiting_job_can_be_stopped(tmp_path: Path, url: str) -> None:
+    with start(tmp_path, url, AWS_ENDPOINT_URL="http://127.0.0.1:1") as run:
+        run.wait_for_log("waiting for remote storage")
+        run.process.send_signal(signal.SIGINT)
+        assert run.wait()["status"]["state"] == "Suspended"
+    assert "SIGKILL" not in run.log
+
+
+def test_missing_google_credentials_fail_once(tmp_path: Path) -> None:
+    env = {"GCE_METADATA_HOST": "127.0.0.1:1", "GCE_METADATA_IP": "127.0.0.1:1", "HOME": str(tmp_path)}
+    with start(tmp_path, "gs://ckpt/x", **env) as run:
+        assert "needs credentials" in wait_for_refusal(run)
+
+
+@pytest.mark.more
+def test_wrong_credentials_fail_once(tmp_path: Path, url: str) -> None:
+    with start(tmp_path, url, workers=2, AWS_SECRET_ACCESS_KEY="wrong") as run:
+        assert "SignatureDoesNotMatch" in wait_for_refusal(run)
+    with start(tmp_path, url) as run:
+        assert run.wait()["status"]["state"] == "Succeeded"
+    with start(tmp_path, url, AWS_ACCESS_KEY_ID="reader") as run:  # This one could start from its volume.
+        assert "AccessDenied" in wait_for_refusal(run)
+
+
+@pytest.mark.more
+def test_each_output_directory_has_its_own_copies(tmp_path: Path, url: str) -> None:
+    (tmp_path / "train.py").write_text(SCRIPT)
+    for directory, step in (("runs/a", 0), ("runs/b", 0), ("elsewhere/a", 20)):
+        cli = ["--workers=1", f"--output-dir={directory}", f"--checkpoint-remote={url}", "--", "python", "train.py"]
+        with LocalRun(tmp_path, cli=cli) as run:
+            assert run.wait()["status"]["state"] == "Succeeded"
+        assert f"begins at step {step}" in run.log
+
+
+@pytest.mark.more
+def test_trainer_waits_for_last_copy(tmp_path: Path, server: S3Server, url: str) -> None:
+    """The outage outlasts the wait, and rank 1 has left `train` by then."""
+    script = (SCRIPTS / "hf_trainer.py").read_text()
+    shorten = "\nimport disttrain_runtime.checkpoint.store as s; s.OUTAGE_WAIT_SECONDS = 4\nimport "
+    (tmp_path / "train.py").write_text(script.replace("\nimport ", shorten, 1))
+    command = with_fault("none", 0, 0, tmp_path / "train.py")
+    with LocalRun(tmp_path, command, workers=2, checkpoint={"remote": url}, recovery=NO_BUDGET) as run:
+        run.wait_until(lambda: list(run.job_dir.glob(f"checkpoints/*/{CALL_RECORD}")))
+        server.stop()
+        run.wait_until(lambda: "only on the volume" in run.status.get("recovery", {}).get("last", {}).get("cause", ""))
+        server.start()
+        status = run.wait()["status"]
+    assert status["state"] == "Succeeded"
+    assert f"step {status['checkpoint']['lastCommitted']['step']} is at" in run.condition("RemoteCopied")["message"]
