@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import signal
+import subprocess
+import time
 import uuid
 from collections.abc import Iterator
 from pathlib import Path
@@ -144,3 +147,20 @@ def test_trainer_waits_for_last_copy(tmp_path: Path, server: S3Server, url: str)
         status = run.wait()["status"]
     assert status["state"] == "Succeeded"
     assert f"step {status['checkpoint']['lastCommitted']['step']} is at" in run.condition("RemoteCopied")["message"]
+
+
+@pytest.mark.more
+@pytest.mark.skipif(os.geteuid() != 0 or not Path("/dev/fuse").exists(), reason="mounting needs root and FUSE")
+def test_mounted_bucket_is_refused(tmp_path: Path, server: S3Server) -> None:
+    mount = tmp_path / "job"
+    mount.mkdir()
+    command = server.build_rclone_command("mount", "--vfs-cache-mode=writes", f":s3:{BUCKET}/mounted", str(mount))
+    with subprocess.Popen(command, env={"PATH": str(Path(command[0]).parent), "HOME": str(tmp_path)}) as rclone:
+        try:
+            while not mount.is_mount():
+                assert rclone.poll() is None
+                time.sleep(0.05)
+            with start(tmp_path, None) as run:
+                assert "--checkpoint-remote s3://BUCKET/PATH" in wait_for_refusal(run)
+        finally:
+            rclone.terminate()

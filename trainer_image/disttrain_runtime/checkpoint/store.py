@@ -36,11 +36,13 @@ from disttrain_runtime.checkpoint.search import SearchResult, Verify, make_inexa
 from disttrain_runtime.checkpoint.volume import CheckpointReader, Volume
 from disttrain_runtime.checkpoint.writer import convert_os_errors
 from disttrain_runtime.config import JobIdentity, WorkerConfig
-from disttrain_runtime.errors import PeerGoneError
+from disttrain_runtime.errors import EntrypointError, PeerGoneError
 from disttrain_runtime.rank.reporting import Reporter
 from disttrain_runtime.run_record import Action, RunRecord, build_record
 from disttrain_runtime.system.durable import replace_file, sync_directory
+from disttrain_runtime.system.mounts import find_mount
 from disttrain_runtime.system.schedule import PeriodicSchedule, StepTime
+from disttrain_runtime.system.wording import choose_wording
 
 logger = logging.getLogger(__name__)
 
@@ -126,12 +128,14 @@ class CheckpointStore:
 
         Raises:
             RunChangedError: The checkpoints are from a different run. Nothing has been written.
+            EntrypointError: The volume is a mounted bucket.
             StorageError: The volume cannot be used.
             FencedError: A newer incarnation has claimed the volume.
         """
         self.stop_uploads()
         job_dir = self.volume.job_dir
         with convert_os_errors(self.volume):
+            _refuse_bucket_mount(job_dir)
             action = check_previous_run(job_dir, self._run, self._config.run.checkpoint.resume)
             volume, fence = open_volume(job_dir, self.holder)
             finish_archives(job_dir, fence)
@@ -363,6 +367,20 @@ class CheckpointStore:
     def _report_uploads(self, events: list[RemoteCopy]) -> None:
         for event in events:
             self._reporter.report_remote_copy(event)
+
+
+def _refuse_bucket_mount(job_dir: Path) -> None:
+    mount = find_mount(job_dir.resolve())
+    if mount.bucket_scheme is not None:
+        url = f"{mount.bucket_scheme}://BUCKET/PATH"
+        fix = choose_wording(
+            cluster=f"Use another kind of volume, and add --checkpoint-remote {url} (spec.checkpoint.remote)",
+            local=f"Use an --output-dir on a disk, and add --checkpoint-remote {url}",
+        )
+        raise EntrypointError(
+            f"{job_dir} is in a mounted bucket ({mount.driver}), where locks do not hold across nodes and a saved "
+            f"checkpoint may not be stored yet. {fix}"
+        )
 
 
 def open_volume(job_dir: Path, holder: FenceHolder) -> tuple[Volume, Fence]:

@@ -14,6 +14,7 @@ import re
 from pathlib import Path
 
 from disttrain_contract.failures import FailureClass
+from disttrain_runtime.system.mounts import MOUNTS, find_mount
 
 _ERRNO = re.compile(r"\[Errno (-?\d+)\]")
 _DISK_ERRNOS = frozenset({errno.EIO, errno.ENOSPC, errno.EROFS, errno.EDQUOT, errno.ESTALE})
@@ -45,22 +46,13 @@ _OUTAGE_PHRASES = re.compile(
 _READ_ONLY_PATH = re.compile(rf"\[Errno {errno.EROFS}\][^']*'([^']+)'")
 
 
-def is_read_only_mount_error(last_line: str, mounts: Path = Path("/proc/self/mountinfo")) -> bool:
+def is_read_only_mount_error(last_line: str, mounts: Path = MOUNTS) -> bool:
     """Return whether the exception is a write to the image or to a volume that is mounted read-only on purpose.
 
     A file system that has turned read-only after a fault raises the same error, but its mount options still say `rw`.
     """
     match = _READ_ONLY_PATH.search(last_line)
-    if match is None:
-        return False
-    path, options, deepest = Path(match[1]).absolute(), "", -1
-    for line in mounts.read_text().splitlines():
-        _, _, _, _, mount_point, mount_options, *_ = line.split(" ")
-        if len(Path(mount_point).parts) >= deepest and path.is_relative_to(
-            mount_point
-        ):  # A later mount hides an earlier one.
-            options, deepest = mount_options, len(Path(mount_point).parts)
-    return "ro" in options.split(",")
+    return match is not None and "ro" in find_mount(Path(match[1]).absolute(), mounts).options
 
 
 def classify_external_error(last_line: str) -> FailureClass | None:

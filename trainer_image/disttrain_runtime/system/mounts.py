@@ -1,0 +1,45 @@
+"""Finds the file system that holds a path."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from pathlib import Path
+
+MOUNTS = Path("/proc/self/mountinfo")
+_BUCKET_SCHEMES = {
+    **dict.fromkeys(("s3fs", "mountpoint-s3", "goofys", "geesefs", "tigrisfs", "rclone", "ossfs", "cosfs"), "s3"),
+    "gcsfuse": "gs",
+    "blobfuse": "az",
+    "blobfuse2": "az",
+}
+"""The FUSE drivers whose locks hold only within one mount. Others, such as CephFS and JuiceFS, have real locks."""
+
+
+@dataclass(frozen=True, slots=True)
+class Mount:
+    """One mounted file system."""
+
+    options: tuple[str, ...] = ()
+    driver: str = ""
+    """The type of the file system, or the name of its FUSE driver."""
+
+    @property
+    def bucket_scheme(self) -> str | None:
+        """The URL scheme of the bucket, or None if this is not a mounted bucket."""
+        return _BUCKET_SCHEMES.get(self.driver)
+
+
+def find_mount(path: Path, mounts: Path = MOUNTS) -> Mount:
+    """Return the mount of an absolute path, which need not exist."""
+    found = Mount()
+    deepest = 0
+    for line in mounts.read_text(errors="surrogateescape").splitlines():
+        fields = line.split(" ")
+        point = Path(re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), fields[4]))
+        if len(point.parts) >= deepest and path.is_relative_to(point):  # A later mount hides an earlier one.
+            kind, source, *_ = fields[fields.index("-") + 1 :]
+            # A FUSE driver without a subtype puts its name in the source.
+            found = Mount(tuple(fields[5].split(",")), source if kind == "fuse" else kind.removeprefix("fuse."))
+            deepest = len(point.parts)
+    return found
