@@ -101,7 +101,7 @@ CLUSTER_BUNDLE = Bundle(
 CLIENT_BUNDLE = Bundle("clients", "kubectl and helm", ("kubectl", "helm"), 200)
 LINT_BUNDLE = Bundle("lint", "actionlint and ShellCheck", ("actionlint", "shellcheck"), 100)
 PROMETHEUS_BUNDLE = Bundle("prometheus", "Prometheus", ("prometheus",), 200)
-STORAGE_BUNDLE = Bundle("storage", "SeaweedFS and rclone", ("weed", "rclone", "fusermount3"), 300)
+STORAGE_BUNDLE = Bundle("storage", "SeaweedFS and rclone", ("weed", "rclone"), 300)
 
 
 def choose_version(requested: str, running: str | None, *, prebuilt_supported: bool) -> str:

@@ -279,3 +279,13 @@ def test_moved_tag_is_reported(cluster: Cluster) -> None:
         assert "in pod moved-" in moved.wait("SameImage", "False")["message"]
     finally:
         run_on_nodes("remove", tag)
+
+
+@pytest.mark.more
+def test_remote_storage_needs_no_package(cluster: Cluster) -> None:
+    """One compiled module serves all URL schemes."""
+    command = ["python", "/code/hf_trainer.py", "--steps=4", *OUT]
+    checkpoint = VOLUME | {"remote": "file:///tmp/bucket"}
+    train = submit(cluster, "train", "stock", command=command, workers=1, checkpoint=checkpoint)
+    train.wait("Succeeded", timeout=300)
+    assert train.condition("RemoteCopied")["message"].startswith("step 4 is at")

@@ -590,7 +590,7 @@ def _update_remote_copied(snapshot: JobSnapshot, status: Status, now: datetime) 
     if copy is None:
         return status
     if copy.reason:
-        problem = f"step {copy.step} is not yet at {copy.url}" if copy.step else "the start had to wait for the store"
+        problem = f"step {copy.step} is not yet copied" if copy.step else "the start had to wait for the store"
         message = f"{problem}: {copy.message}"
         return set_job_condition(snapshot, status, kind, False, copy.reason, message, now)
     message = f"step {copy.step} is at {copy.url} as {copy.digest[:19]}…, read back and verified"

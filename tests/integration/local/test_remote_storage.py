@@ -155,7 +155,9 @@ def test_mounted_bucket_is_refused(tmp_path: Path, server: S3Server) -> None:
     mount = tmp_path / "job"
     mount.mkdir()
     command = server.build_rclone_command("mount", "--vfs-cache-mode=writes", f":s3:{BUCKET}/mounted", str(mount))
-    with subprocess.Popen(command, env={"PATH": str(Path(command[0]).parent), "HOME": str(tmp_path)}) as rclone:
+    with subprocess.Popen(
+        command, env={"PATH": str(Path(command[0]).parents[1] / "sbin"), "HOME": str(tmp_path)}
+    ) as rclone:
         try:
             while not mount.is_mount():
                 assert rclone.poll() is None

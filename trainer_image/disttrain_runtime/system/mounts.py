@@ -34,7 +34,7 @@ def find_mount(path: Path, mounts: Path = MOUNTS) -> Mount:
     """Return the mount of an absolute path, which need not exist."""
     found = Mount()
     deepest = 0
-    for line in mounts.read_text(errors="surrogateescape").splitlines():
+    for line in mounts.read_text(errors="surrogateescape").splitlines() if mounts.exists() else ():
         fields = line.split(" ")
         point = Path(re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), fields[4]))
         if len(point.parts) >= deepest and path.is_relative_to(point):  # A later mount hides an earlier one.

@@ -1697,6 +1697,7 @@ spec:
                           - DeviceError
                           - Network
                           - Outage
+                          - RemoteOutage
                           - Node
                           - PodLost
                           - Image

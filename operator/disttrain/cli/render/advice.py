@@ -82,7 +82,7 @@ def _script_advice(job: Job) -> Iterator[str]:
 
 def for_local_run(job: Job, output_dir: Path) -> list[str]:
     """Return suggestions for a run of `disttrain run --local` that has ended."""
-    return [*_script_advice(job), *_local_suggestions(job, output_dir)]
+    return [*_script_advice(job), *_describe_remote_copy(job), *_local_suggestions(job, output_dir)]
 
 
 def _local_suggestions(job: Job, output_dir: Path) -> list[str]:
@@ -141,6 +141,10 @@ def _model_locations(job: Job) -> Iterator[str]:
         # A script saves its model itself, and may choose other weights than the last ones.
         is_model = not (job.has_non_finite_weights or job.spec.get("command"))
         yield f"{'the trained model' if is_model else 'the last checkpoint'}: {last}"
+    yield from _describe_remote_copy(job)
+
+
+def _describe_remote_copy(job: Job) -> Iterator[str]:
     if (copied := job.condition("RemoteCopied")) is not None:
         yield f"remote storage: {copied.message}"
 

@@ -340,7 +340,7 @@ def test_download_respects_volume_fence(job: CheckpointDir, store: Store) -> Non
     assert fresh.volume.steps() == ()
 
 
-def test_retention_reports_failure_and_goes_on(
+def test_retention_reports_failure_and_continues(
     job: CheckpointDir, store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     upload_steps(job, store, 10, 20)

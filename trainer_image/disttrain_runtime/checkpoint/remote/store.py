@@ -187,7 +187,7 @@ def to_store_error(error: Exception, url: str) -> StoreError:
     summary = re.sub(r"(?<!<)\?\S+| in [\d.]+\S?s\b.*?(?= - )", "", " ".join(summary.split()))
     code = re.search(r"<Code>(\w+)", summary)
     detail = (summary.partition("<")[0].split("Error performing ")[-1][:300] + (code[1] if code else "")).rstrip(": ")
-    if "InvalidCertificate" in causes:
+    if "InvalidCertificate(" in causes:
         return StoreError("RemoteDenied", f"{url} has an untrusted certificate ({detail}): set SSL_CERT_FILE to its CA")
     matches = (found for pattern, found in _ERRORS.items() if re.search(pattern, f"{type(error).__name__} {summary}"))
     reason, problem, fix = next(matches, ("RemoteFailed", "failed", "check the storage service"))
