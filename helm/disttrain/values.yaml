@@ -54,6 +54,13 @@ unhealthyNodes:
   taints:  # key or key=value, with any effect.
     - disttrain.dev/unhealthy
     - sagemaker.amazonaws.com/node-health-status=Unschedulable  # HyperPod
+    # The node is about to be removed.
+    - ToBeDeletedByClusterAutoscaler
+    - karpenter.sh/disrupted
+    - cloud.google.com/impending-node-termination
+    - aws-node-termination-handler/spot-itn
+    - aws-node-termination-handler/asg-lifecycle-termination
+    - aws-node-termination-handler/scheduled-maintenance
 
 # Allows jobs to inject faults into themselves (spec.drill). Enable it only on clusters where recovery is tested.
 allowDrills: false

@@ -14,10 +14,12 @@ from datetime import datetime, timedelta
 from http import HTTPStatus
 
 from disttrain_contract import labels
+from disttrain_contract.messages import Assignment
 from disttrain_operator.agent_server.hub import AgentStatus
 from disttrain_operator.core import runtime
 from disttrain_operator.core.actions import (
     Action,
+    Assign,
     CreateClaim,
     CreatePod,
     CreateService,
@@ -159,6 +161,8 @@ class Reconciler:
             ClusterError: A request failed or the lease was lost. The queue retries with a back-off.
         """
         cached = self.cache.job(key)
+        if cached is None or cached.job.deleting:
+            self._stop_terminating_pods(key)
         if cached is None:
             self._forget(key)
             return None
@@ -254,6 +258,13 @@ class Reconciler:
         if is_observation and is_due and not memory.write_limiter.try_acquire(now):
             return now + pacing.PROGRESS_INTERVAL  # A pod keeps changing its report.
         return write_at
+
+    def _stop_terminating_pods(self, key: Key) -> None:
+        """Tell the agents of a deleted job that no replacement is coming."""
+        for uid, owner in self.cache.list_pod_owners(key):
+            if (report := self.get_agent_status(uid).report) is not None and report.holds_sigterm:
+                stop = Assignment(job_uid=owner, incarnation=report.incarnation, stop="the job was deleted")
+                self.applier.send_assignments([Assign(uid, stop)])
 
     def _forget(self, key: Key) -> None:
         self._memory.pop(key, None)

@@ -119,5 +119,5 @@ def test_eviction_loses_no_steps_and_is_not_charged(cluster: Cluster) -> None:
     assert last["class"] == "Node" and last["pod"] == "evicted-1" and "EvictionByEvictionAPI" in last["cause"]
     assert last["source"] == "survivor" and last["lostSteps"] == 0
     status = train.status
-    assert status.get("attempts", 0) == 0 and train.uids()["evicted-1"] != before["evicted-1"]
+    assert status.get("attempts", 0) == 0 and train.uids()[f"evicted-{status['members'][1]}"] not in before.values()
     cluster.kubectl("delete", "dtj", "evicted", "--wait=false")

@@ -360,6 +360,10 @@ class Report:
     """How long ranks of the pod have made progress in sending, saving or loading state in this incarnation."""
     terminating: bool = False
     """The pod was asked to stop while its ranks were running. They get the grace period, and then the agent exits."""
+    holds_sigterm: bool = False
+    """The agent has received SIGTERM but not passed it on. It expects `Assignment.handover_seconds` or `stop`."""
+    is_importing: bool = False
+    """The fork server is starting, so a group would have to wait for this pod."""
     drill: DrillReport | None = None
     """The latest planned fault of this incarnation."""
     instrumentation: Instrumentation | None = None
@@ -430,6 +434,8 @@ class Assignment:
     """The rank whose failure this pod has reported is restarted, even if it waits for the next group with its state."""
     stop_ranks: bool = False
     """Another pod is terminating: stop the ranks with the full grace period, then wait for the next incarnation."""
+    handover_seconds: int = 0
+    """How long the ranks keep training after the agent's SIGTERM, because their replacement is starting."""
     finished_launches: int = 0
     """The number of launchers whose ranks have finished in all pods, and which may therefore return."""
     transfer_minutes: int = 0

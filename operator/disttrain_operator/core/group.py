@@ -16,7 +16,7 @@ from math import gcd
 from disttrain_contract import topology
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import FIRST_VERSION_WITH_SECRET, AgentState, Assignment, Membership, RecoveryMode
-from disttrain_operator.core import admission, node_health, relocation, timing
+from disttrain_operator.core import admission, node_health, program, relocation, timing
 from disttrain_operator.core.actions import Assign, CreatePod, DeletePod
 from disttrain_operator.core.conditions import ConditionType, find, is_true
 from disttrain_operator.core.model import Job, JobSnapshot, Pod, Status
@@ -42,16 +42,20 @@ def desired_indices(snapshot: JobSnapshot) -> tuple[int, ...]:
 
 
 def _needs_move_target(snapshot: JobSnapshot) -> bool:
-    """Return whether the job gets one more pod, to which a member on an unhealthy node can move."""
+    """Return whether the job gets one more pod, to which a member that is evicted or on an unhealthy node can move."""
     job = snapshot.job
-    if not snapshot.unhealthy_nodes or job.spec.queue is not None or job.status.finished:
+    if job.spec.queue is not None or job.status.finished:
         return False
     if len(member_indices(job)) > job.spec.workers:
         return False  # The group shrinks first.
     # The pod is still needed if the member has gone before the operator saw it terminate.
     is_missing = len(all_member_pods(snapshot)) < len(member_indices(job))
     has_left = is_missing and is_true(job.status.conditions, ConditionType.RUNNING)
-    return bool(has_left or find_leaving_members(snapshot)) and relocation.describe_obstacle(snapshot) is None
+    is_evicted = not job.spec.standby and find_evicted_member(snapshot) is not None
+    return (
+        bool(has_left or is_evicted or find_leaving_members(snapshot))
+        and relocation.describe_obstacle(snapshot) is None
+    )
 
 
 def free_indices(snapshot: JobSnapshot) -> Iterator[int]:
@@ -126,6 +130,30 @@ def find_leaving_members(snapshot: JobSnapshot) -> list[Pod]:
     """Return the members that must leave their nodes."""
     pods = member_pods(snapshot).values() if snapshot.unhealthy_nodes else ()
     return [pod for pod in pods if relocation.describe_reason_to_leave(snapshot, pod)]
+
+
+def find_evicted_member(snapshot: JobSnapshot) -> Pod | None:
+    """Return the member that is being evicted from a running group, if all others stay and the runtime saves them."""
+    job = snapshot.job
+    if not any(pod.deleting for pod in snapshot.pods) or not is_true(job.status.conditions, ConditionType.RUNNING):
+        return None
+    members = member_pods(snapshot).values()
+    deleted = [pod for pod in members if pod.deleting]
+    if len(deleted) != 1 or len(members) == 1 or not program.is_managed(job.spec, job.status):
+        return None
+    return deleted[0] if deleted[0].disrupted or deleted[0].node in snapshot.unhealthy_nodes else None
+
+
+def find_starting_targets(snapshot: JobSnapshot) -> list[Pod]:
+    """Return the pod that was added for a move, if it has a healthy node and is starting normally."""
+    target = desired_indices(snapshot)[-1] if _needs_move_target(snapshot) else None
+    pods = (pod for pod in standby_pods(snapshot) if pod.index == target and pod.node and not is_ready(pod))
+    return [pod for pod in pods if may_take_over(snapshot, pod)]
+
+
+def may_take_over(snapshot: JobSnapshot, pod: Pod) -> bool:
+    """Return whether nothing is known that keeps a standby from starting and replacing a member that leaves."""
+    return not (pod.waiting or pod.deleting or pod.exit or pod.lost or pod.node in snapshot.unhealthy_nodes)
 
 
 def find_pod_of_rank(snapshot: JobSnapshot, rank: int) -> Pod | None:

@@ -7,11 +7,14 @@ because they have the training state in memory.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
 
-from disttrain_contract.messages import RecoveryMode
+from disttrain_contract.messages import Assignment, RecoveryMode
 from disttrain_contract.names import pod_name
 from disttrain_operator.core import failure, group, program, progress, relocation
+from disttrain_operator.core.actions import Assign
+from disttrain_operator.core.conditions import ConditionType, is_true
 from disttrain_operator.core.model import JobSnapshot, Pod, Status
 
 WARM_UP_SECONDS = 10.0
@@ -38,6 +41,8 @@ def choose_members(snapshot: JobSnapshot, pods_to_replace: tuple[str, ...]) -> t
         if pod.uid not in pods_to_replace and (min_workers is None or group.is_ready(pod) or may_reconnect(pod))
     }
     standbys = deque(list_compatible_standbys(snapshot, usable.values()))
+    if min_workers is None and any(index not in usable for index in previous):
+        standbys.extend(pod.index for pod in group.find_starting_targets(snapshot))  # A new pod would take longer.
     members = [index if index in usable or not standbys else standbys.popleft() for index in previous]
     if min_workers is None:
         return (*members, *standbys)[: job.spec.workers]
@@ -85,6 +90,7 @@ def list_compatible_standbys(snapshot: JobSnapshot, members: Iterable[Pod]) -> l
     counts = {pod.report.processes for pod in members if pod.report is not None}
     pods = [p for p in group.ready_standbys(snapshot) if not counts or (p.report and p.report.processes in counts)]
     pods.sort(key=lambda pod: pod.agent is not None and pod.agent.known_seconds < WARM_UP_SECONDS)
+    pods.sort(key=lambda pod: pod.report is not None and pod.report.is_importing)
     pods.sort(key=lambda pod: pod.node in snapshot.unhealthy_nodes)
     return [pod.index for pod in pods]
 
@@ -92,20 +98,56 @@ def list_compatible_standbys(snapshot: JobSnapshot, members: Iterable[Pod]) -> l
 def find_member_to_move(snapshot: JobSnapshot, status: Status) -> Pod | None:
     """Return a member that must leave its node, if the group is training and a pod is ready to take its place."""
     leaving = group.find_leaving_members(snapshot)
-    if not leaving or relocation.describe_obstacle(snapshot) is not None:
-        return None
+    return leaving[0] if leaving and _can_move(snapshot, status) and _has_ready_target(snapshot) else None
+
+
+def answer_sigterms(snapshot: JobSnapshot, status: Status) -> Iterator[Assign]:
+    """Let an evicted member train while its replacement starts, and stop every other pod that holds SIGTERM back."""
+    job = snapshot.job
+    evicted = group.find_evicted_member(snapshot)
+    seconds = relocation.compute_handover_seconds(snapshot, status, evicted) if evicted is not None else 0
+    answer = Assignment(job_uid=job.uid, incarnation=job.status.incarnation)
+    for pod in snapshot.pods:
+        if pod is evicted and pod.deleting_seconds < seconds and _is_target_starting(snapshot, status, pod):
+            group_rank = group.member_indices(job).index(pod.index)
+            yield Assign(pod.uid, replace(answer, group_rank=group_rank, handover_seconds=seconds))
+        # The report of SIGTERM can arrive before the deletion that has caused it.
+        elif pod.report is not None and pod.report.holds_sigterm and (pod.deleting or snapshot.is_local):
+            yield Assign(pod.uid, replace(answer, stop="the pod is terminating"))
+
+
+def _is_target_starting(snapshot: JobSnapshot, status: Status, evicted: Pod) -> bool:
+    if not is_true(status.conditions, ConditionType.RUNNING) or not _can_move(snapshot, status, evicted):
+        return False
+    will_be_created = bool(group.missing_indices(snapshot)) and snapshot.pod_create_error is None
+    # In a drain, the previous worker to be evicted may still have the name.
+    awaits_name = any(pod.uid in status.replacing for pod in snapshot.pods)
+    is_starting = any(group.may_take_over(snapshot, pod) for pod in group.standby_pods(snapshot))
+    return (will_be_created or awaits_name or is_starting) and not _has_ready_target(snapshot)
+
+
+def _can_move(snapshot: JobSnapshot, status: Status, evicted: Pod | None = None) -> bool:
+    """Return whether all members are training, and could resume after a move."""
+    if relocation.describe_obstacle(snapshot) is not None:
+        return False
     pods = group.member_pods(snapshot).values()
-    active = sum(group.is_ready(pod) and group.is_active(pod, status.incarnation) for pod in pods)
+    active = sum((pod is evicted or group.is_ready(pod)) and group.is_active(pod, status.incarnation) for pod in pods)
     spec = snapshot.job.spec
+    if active < len(group.member_indices(snapshot.job)):
+        return False
+    # A drain evicts the next worker as soon as the state is restored, which is before the first step.
     is_starting = program.is_managed(spec, status) and progress.find_progress(snapshot) is None
-    if active < len(group.member_indices(snapshot.job)) or is_starting or not program.has_resumed(spec, status):
-        return None
+    if evicted is None and (is_starting or not program.has_resumed(spec, status)):
+        return False
     is_in_process = status.instrumentation is not None and status.instrumentation.recovery is RecoveryMode.IN_PROCESS
-    if is_in_process and not all(pod.report is not None and pod.report.in_process_ranks for pod in pods):
-        return None  # The script is outside its training loop.
-    standbys = list_compatible_standbys(snapshot, pods)
-    has_target = any(pod.index in standbys and pod.node not in snapshot.unhealthy_nodes for pod in snapshot.pods)
-    return leaving[0] if has_target else None
+    is_in_loop = all(pod.report is not None and pod.report.in_process_ranks for pod in pods)
+    return is_in_loop or not is_in_process
+
+
+def _has_ready_target(snapshot: JobSnapshot) -> bool:
+    standbys = list_compatible_standbys(snapshot, group.member_pods(snapshot).values())
+    pods = (pod for pod in snapshot.pods if pod.index in standbys and pod.node not in snapshot.unhealthy_nodes)
+    return any(pod.report is not None and not pod.report.is_importing for pod in pods)
 
 
 def may_reconnect(pod: Pod) -> bool:

@@ -502,6 +502,8 @@ class Pod:
     has_finalizers: bool = False
     grace_seconds: float = 0.0
     """The deletion grace period of a terminating pod."""
+    deleting_seconds: float = 0.0
+    """The time since the operator observed `deleting`."""
     exit: ContainerExit | None = None
     """Set if the trainer container has terminated or will never start."""
     exited_seconds: float = 0.0

@@ -42,6 +42,8 @@ MAX_RECORDED = 32
 """The number of failures that a job records. More in eight hours point to the program or an already avoided node."""
 MAX_AVOIDED = 32
 """The number of nodes that a pod's affinity names. A preference against half of the cluster would be useless."""
+NO_SCHEDULE = ":NoSchedule"
+"""Ends the description of a taint that already keeps new pods off its node."""
 ALL_NODES = "*"
 """The entry of `trustedNodes` that turns avoidance off."""
 
@@ -120,7 +122,9 @@ def find_nodes_to_avoid(snapshot: JobSnapshot, now: datetime) -> tuple[str, ...]
     if not snapshot.job.spec.avoid_unhealthy_nodes:
         return ()
     scored = (score.node for score in list_avoided_scores(snapshot, snapshot.job.status.node_failures, now))
-    return tuple(dict.fromkeys((*scored, *sorted(snapshot.unhealthy_nodes))))[:MAX_AVOIDED]
+    # Nodes are named only where necessary, because some autoscalers add no node for a pod that names any.
+    unhealthy = sorted(node for node, problem in snapshot.unhealthy_nodes.items() if not problem.endswith(NO_SCHEDULE))
+    return tuple(dict.fromkeys((*scored, *unhealthy)))[:MAX_AVOIDED]
 
 
 def _score_one_job(failures: tuple[NodeFailure, ...], max_faulty: int, now: datetime) -> dict[str, float]:

@@ -88,6 +88,8 @@ def plan(snapshot: JobSnapshot, now: datetime) -> Plan:
     """
     decision = queueing.apply_admission(snapshot, _decide(queueing.limit_to_quota(snapshot), now), now)
     status = _update_derived_fields(snapshot, decision.status, now)
+    if decision.requeue_at != now:  # Otherwise the status is written first.
+        decision = replace(decision, actions=(*decision.actions, *membership.answer_sigterms(snapshot, status)))
     if (deadline := gang.compute_drain_deadline(status, snapshot.gang)) is not None and deadline > now:
         decision = replace(decision, requeue_at=timing.earliest(decision.requeue_at, deadline))
     return replace(decision, status=status, events=decision.events + list_events(snapshot.job.status, status))

@@ -3,13 +3,23 @@
 Only the scheduler knows whether there is room elsewhere. So `group` first adds one pod, which may not use an unhealthy
 node, and the job trains on until that pod is ready. The worker is then deleted as in a drain, and the new pod takes its
 place like any standby. Nothing is stored, so a move is called off when the node recovers.
+
+An evicted worker gets such a pod too. It is already terminating, so its agent holds SIGTERM back from the ranks for as
+long as `membership.answer_sigterms` allows.
 """
 
 from __future__ import annotations
 
+from disttrain_contract.env import compute_stop_seconds
 from disttrain_contract.messages import RecoveryMode
 from disttrain_operator.core import admission, program
-from disttrain_operator.core.model import JobSnapshot, Pod
+from disttrain_operator.core.model import JobSnapshot, Pod, Status
+
+SHORTEST_NOTICE_SECONDS = 30
+"""A spot node may be gone this soon after its pods are evicted, whatever their grace period is."""
+STOP_MARGIN_SECONDS = 2
+UNMEASURED_SHARE = 0.25
+"""The share of the grace period that is kept for a save or a step of unknown length, if others have the state too."""
 
 
 def describe_reason_to_leave(snapshot: JobSnapshot, pod: Pod) -> str | None:
@@ -33,10 +43,32 @@ def describe_obstacle(snapshot: JobSnapshot) -> str | None:
         if spec.claim is not None or any(recovery.source == "script" for recovery in recoveries):
             return None  # As after an eviction, the script resumes from its own checkpoint.
         return "the job has no spec.checkpoint.volume, so the script may start over. Delete the pod to move it anyway"
-    attached = job.status.instrumentation or program.TASK
-    is_replicated = len(job.status.members) > 1 and spec.ranks_per_replica == 1 and not spec.resize_needs_checkpoint
-    if is_replicated and attached.recovery is RecoveryMode.IN_PROCESS:
+    if _has_surviving_replica(snapshot):
         return None
     if spec.claim is None or any(pod.report is not None and pod.report.checkpoint_problem for pod in snapshot.pods):
         return "its state cannot be saved to spec.checkpoint.volume"
     return None
+
+
+def compute_handover_seconds(snapshot: JobSnapshot, status: Status, pod: Pod) -> int:
+    """Return how long an evicted worker can train and still finish its step and save. 0 if that is not known."""
+    spec = snapshot.job.spec
+    speed = (status.progress.steps_per_second if status.progress is not None else None) or snapshot.steps_per_second
+    save_seconds = status.checkpoint.seconds if status.checkpoint is not None else 0.0
+    is_replicated = _has_surviving_replica(snapshot)
+    is_measured = speed > 0 and save_seconds > 0
+    if spec.syncs_periodically or not (is_measured or is_replicated):
+        return 0
+    grace = min(spec.grace_seconds, pod.grace_seconds)
+    available = compute_stop_seconds(grace if is_replicated else min(grace, SHORTEST_NOTICE_SECONDS))
+    # An earlier save may be in progress, and the ranks may agree on the stop only in the next step.
+    needed = 2 * save_seconds + (2 / speed if speed > 0 else 0) + STOP_MARGIN_SECONDS
+    needed += 0 if is_measured else UNMEASURED_SHARE * available
+    return int(available - needed) if 0 < needed < available else 0
+
+
+def _has_surviving_replica(snapshot: JobSnapshot) -> bool:
+    spec = snapshot.job.spec
+    status = snapshot.job.status
+    is_replicated = len(status.members) > 1 and spec.ranks_per_replica == 1 and not spec.resize_needs_checkpoint
+    return is_replicated and (status.instrumentation or program.TASK).recovery is RecoveryMode.IN_PROCESS

@@ -86,6 +86,10 @@ class Cache:
         cached = self._pods.get(key, {}).values()
         return tuple(s.pod if s.owner == owner else replace(s.pod, foreign=True) for s in cached)
 
+    def list_pod_owners(self, key: Key) -> list[tuple[str, str]]:
+        """Return the UID of each pod with the job's label, and that of its owner, which may no longer exist."""
+        return [(s.pod.uid, s.owner) for s in self._pods.get(key, {}).values() if s.owner]
+
     def key_of_pod(self, uid: str) -> Key | None:
         """Return the key of the job to which a cached pod belongs."""
         return self._key_of_pod.get(uid)

@@ -10,7 +10,7 @@ import asyncio
 import logging
 from collections.abc import Callable
 
-from disttrain_operator.core.node_health import ALL_NODES
+from disttrain_operator.core.node_health import ALL_NODES, NO_SCHEDULE
 from disttrain_operator.core.scheduling import Amounts
 from disttrain_operator.kube.client import KubeClient
 from disttrain_operator.kube.errors import ClusterError, Rejected
@@ -35,7 +35,7 @@ def describe_problem(node: Raw, settings: Settings) -> str | None:
     for taint in raw.objects(raw.obj(node, "spec"), "taints"):
         for entry in (f"{taint.get('key')}", f"{taint.get('key')}={taint.get('value')}"):
             if entry in settings.unhealthy_taints:
-                return f"the taint {entry}"
+                return f"the taint {entry}{NO_SCHEDULE if taint.get('effect') == 'NoSchedule' else ''}"
     return None
 
 

@@ -32,7 +32,7 @@ class PodTimers:
     """When the next terminating pod becomes overdue. The job must be reconciled again then."""
 
     def update(self, pods: Sequence[Pod], now: datetime) -> tuple[Pod, ...]:
-        """Return the pods with `running_seconds` and `exited_seconds` set, and with overdue pods marked as lost."""
+        """Return the pods with their durations set, and with overdue pods marked as lost."""
         self._exited_since = {p.uid: self._exited_since.get(p.uid, now) for p in pods if p.exit is not None}
         self._running_since = {
             p.uid: self._running_since.get(p.uid, now) for p in pods if p.running_seconds is not None
@@ -50,6 +50,8 @@ class PodTimers:
     def _set_durations(self, pod: Pod, now: datetime) -> Pod:
         if (since := self._running_since.get(pod.uid)) is not None:
             pod = replace(pod, running_seconds=(now - since).total_seconds())
+        if (since := self._deleting_since.get(pod.uid)) is not None:
+            pod = replace(pod, deleting_seconds=(now - since).total_seconds())
         exited = self._exited_since.get(pod.uid)
         return replace(pod, exited_seconds=(now - exited).total_seconds()) if exited is not None else pod
 

@@ -25,10 +25,9 @@ def build_spec(job: Job, policy: GangPolicy, now: datetime) -> Manifest | None:
         return None  # A replacement must join the survivors on the drained node, so all pods have to leave together.
     members = group.member_indices(job)
     selector: Manifest = {"matchLabels": child_labels(job)}
-    if spec.standby or spec.min_workers is not None:
-        # A pod outside the group has no state, and must not count as a reserve that allows a second eviction.
-        indices = [str(index) for index in sorted(members)]
-        selector["matchExpressions"] = [{"key": labels.WORKER_INDEX, "operator": "In", "values": indices}]
+    # A pod outside the group has no state, and must not count as a reserve that allows a second eviction.
+    indices = [str(index) for index in sorted(members)]
+    selector["matchExpressions"] = [{"key": labels.WORKER_INDEX, "operator": "In", "values": indices}]
     is_restoring = program.is_managed(spec, status) and not _has_restored(job)
     evictions = 1 if len(members) == 1 or (is_running and not is_restoring) else 0
     if not evictions and (deadline := gang.compute_drain_deadline(status, policy)) is not None and deadline <= now:

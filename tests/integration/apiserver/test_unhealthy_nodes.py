@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -70,3 +71,20 @@ async def test_worker_moves_once_there_is_room(
         assert "deletionTimestamp" not in (await driver.api.get(PODS, "team", "mnist-1"))["metadata"]
     finally:
         kubectl("delete", "nodes", "--all")
+
+
+@pytest.mark.more
+async def test_job_deletion_ends_handover(harness: OperatorHarness) -> None:
+    kubectl = harness.server.kubectl
+    harness.start_operator()
+    survivor, evicted = await harness.run_job("mnist")
+    survivor.send_report(TRAINING)
+    evicted.send_report(TRAINING)
+    await harness.driver.until(lambda: "InProcess" in kubectl("get", "dtj/mnist", "-n", "team", "-o", "json"))
+    body = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": "mnist-1", "namespace": "team"}}
+    kubectl("create", "--raw", PODS.path("team", "mnist-1", "eviction"), "-f", "-", text=json.dumps(body))
+    evicted.send_report(replace(TRAINING, holds_sigterm=True))
+    await harness.driver.until(lambda: evicted.assignment.handover_seconds)
+    await harness.driver.until(lambda: "mnist-2" in kubectl("get", "pods", "-n", "team"))
+    kubectl("delete", "dtj/mnist", "-n", "team")
+    assert await harness.driver.until(lambda: evicted.assignment.stop) == "the job was deleted"

@@ -138,7 +138,9 @@ def test_operator_environment(render: Render) -> None:
         "DISTTRAIN_UNHEALTHY_CONDITIONS": "KernelDeadlock,ReadonlyFilesystem,AcceleratedHardwareReady=False,GPUMissing,"
         "NVLinkStatusInactive,IBLinkFlapping,NebiusGPUError",
         "DISTTRAIN_UNHEALTHY_TAINTS": "disttrain.dev/unhealthy,"
-        "sagemaker.amazonaws.com/node-health-status=Unschedulable",
+        "sagemaker.amazonaws.com/node-health-status=Unschedulable,ToBeDeletedByClusterAutoscaler,"
+        "karpenter.sh/disrupted,cloud.google.com/impending-node-termination,aws-node-termination-handler/spot-itn,"
+        "aws-node-termination-handler/asg-lifecycle-termination,aws-node-termination-handler/scheduled-maintenance",
         "DISTTRAIN_ALLOW_DRILLS": "false",
         "DISTTRAIN_POD_PERMISSIONS": "{}",
         "DISTTRAIN_ASSIGNED_USER_IDS": "false",

@@ -166,13 +166,14 @@ class App:
         port_block = self._port_lock.getsockname()[1] if self._port_lock is not None else None
         report = replace(report, source=self._source, port_block=port_block, is_idle=self._watchdog.is_idle)
         report = replace(report, transfer_seconds=int(self._watchdog.transfer_seconds))
+        report = replace(report, is_importing=self._fork_server is not None and not self._fork_server.startup.done())
         report = replace(report, preflight=self._preflight.report)
         return replace(report, drill=self._drill, launch=self._command.state, fork_server_error=fork_server_error)
 
     async def run(self, early_signals: Sequence[int] = ()) -> int:
         """Run until the pod is done, and return the exit code. `early_signals` arrived before this call."""
         for number in (signal.SIGTERM, signal.SIGINT):
-            self._loop.add_signal_handler(number, self._handle, sm.SigtermReceived())
+            self._loop.add_signal_handler(number, self._on_sigterm)
         # A partition drill blocks the event loop, so that nothing is sent or received.
         self._loop.add_signal_handler(PARTITION_SIGNAL, time.sleep, PARTITION_SECONDS)
         self._loop.set_exception_handler(self._on_loop_error)
@@ -418,6 +419,11 @@ class App:
             self._notify_operator()
 
     # Callbacks
+
+    def _on_sigterm(self) -> None:
+        modes = {attached.recovery for attached in self._rank_reports.instrumentation.values()}
+        is_managed = self._config.runs_task or bool(modes - {RecoveryMode.RESTART})
+        self._handle(sm.SigtermReceived(may_hand_over=is_managed and not self._watchdog.is_whole_group))
 
     def _on_rank_lines(self, spec: RankSpec, lines: list[bytes]) -> None:
         if self._output.is_refused is not None and self._has_trained():

@@ -176,4 +176,5 @@ def build_report(
         ranks_with_state=len(agent.ranks_with_state),
         kept_ranks=len(agent.kept),
         terminating=agent.stop_reason is StopReason.STOP,
+        holds_sigterm=agent.hold_until is not None,
     )

@@ -31,6 +31,8 @@ ABANDON_SECONDS = 2.0
 
 It lets a nearly finished checkpoint complete.
 """
+HANDOVER_REPLY_SECONDS = 0.5
+"""How long SIGTERM is held back if the operator neither announces a replacement nor tells the pod to stop."""
 MIN_SAVE_BYTES_PER_SECOND = 100_000
 """A save that is slower than this makes no progress."""
 FLUSH_BYTES_PER_SECOND = 20_000_000
@@ -89,6 +91,8 @@ class AgentSnapshot:
     stop_reason: StopReason | None = None
     graceful: bool = False
     """The ranks that are being stopped have been given the full grace period."""
+    sigterm_at: float | None = None
+    """When a SIGTERM arrived that was held back. The grace period counts from then."""
     kill_at: float | None = None
     killed: bool = False
     """SIGKILL has been sent, because `kill_at` has passed."""
@@ -132,9 +136,17 @@ class AgentSnapshot:
         """The local ranks that may write a checkpoint without their group."""
         return (self.in_process | self.can_save) - self.failing
 
+    @property
+    def hold_until(self) -> float | None:
+        """When the ranks get the SIGTERM that is being held back, or None if there is none."""
+        if self.sigterm_at is None or self.stop_reason is StopReason.STOP or self.exit_code is not None:
+            return None
+        return self.sigterm_at + max(HANDOVER_REPLY_SECONDS, self.assignment.handover_seconds if self.assignment else 0)
+
     def next_deadline(self) -> float | None:
         """Return the time at which the next `Tick` is due, or None if no timer is running."""
-        return min((t for t in (self.kill_at, self.give_up_at, self.report_failure_at) if t is not None), default=None)
+        deadlines = (self.kill_at, self.give_up_at, self.report_failure_at, self.hold_until)
+        return min((t for t in deadlines if t is not None), default=None)
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,6 +199,9 @@ class ConnectionChanged:
 @dataclass(frozen=True, slots=True)
 class SigtermReceived:
     """The agent has received SIGTERM or SIGINT."""
+
+    may_hand_over: bool = False
+    """Whether the operator could let this program train until a replacement is ready."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -255,6 +270,9 @@ def transition(config: AgentConfig, agent: AgentSnapshot, event: AgentEvent, now
     if agent.exit_code is not None:
         return agent, ()
     agent, actions = _dispatch(config, agent, event, now)
+    if agent.hold_until is not None and (now >= agent.hold_until or not _can_keep_training(agent)):
+        agent, stop = _shut_down(config, agent, now)
+        actions += stop
     agent = _shorten_deadline(agent, now)
     report_at, give_up_at = _compute_report_time(agent, now), _compute_give_up_time(config, agent, now)
     return replace(agent, report_failure_at=report_at, give_up_at=give_up_at), actions
@@ -274,10 +292,15 @@ def _dispatch(config: AgentConfig, agent: AgentSnapshot, event: AgentEvent, now:
             return _on_rank_exited(config, agent, local_rank, exit_failure, now)
         case ConnectionChanged(connected):
             return replace(agent, connected=connected), ()
-        case SigtermReceived():
-            return _shut_down(config, agent, now)
+        case SigtermReceived(may_hand_over):
+            holds = may_hand_over and agent.sigterm_at is None and _can_keep_training(agent)
+            return (replace(agent, sigterm_at=now), ()) if holds else _shut_down(config, agent, now)
         case Tick(saved_bytes):
             return _on_tick(config, _extend_deadline(config, agent, saved_bytes, now), now)
+
+
+def _can_keep_training(agent: AgentSnapshot) -> bool:
+    return agent.connected and agent.state is AgentState.RUNNING and agent.stop_reason is None and bool(agent.live)
 
 
 def _on_rank_mode_changed(agent: AgentSnapshot, event: RankModeChanged) -> AgentSnapshot:
@@ -364,7 +387,7 @@ def _on_assignment(config: AgentConfig, agent: AgentSnapshot, new: Assignment, n
     if new.membership is not None and new.membership.incarnation != new.incarnation:
         return agent, ()  # The assignment is inconsistent.
     agent, previous = replace(agent, assignment=new), agent.assignment
-    if new.stop is not None:
+    if new.stop is not None or (agent.hold_until is not None and new.incarnation != agent.incarnation):
         return _shut_down(config, agent, now)
     if new.stop_ranks and new.incarnation == agent.incarnation:
         return _stop_ranks_gracefully(config, agent, StopReason.ABANDON, now) if agent.live else (agent, ())
@@ -441,7 +464,7 @@ def _stop_ranks_gracefully(config: AgentConfig, agent: AgentSnapshot, reason: St
     A shorter deadline is extended: a rank often fails on a peer's exit just before the agent learns that the stop is
     orderly, and another rank of the pod may be saving.
     """
-    deadline = now + config.stop_seconds
+    deadline = (now if agent.sigterm_at is None else agent.sigterm_at) + config.stop_seconds
     agent, actions = _stop_ranks(agent, reason, deadline)
     if not agent.graceful and not agent.killed:
         agent = replace(agent, graceful=True, kill_at=max(deadline, agent.kill_at or deadline))

@@ -22,6 +22,7 @@ from support.harness.gloo_ranks import free_port
 from support.snapshots import make_job, make_pod, run_plan
 from tests.support.harness.agent_process import AgentProcess, is_alive, until
 from tests.support.harness.agent_server import Rig, pod
+from tests.support.harness.local_run import parse_digests, reference_digests, with_fault
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(240)]
 
@@ -50,7 +51,7 @@ class LocalJob:
     """A job of two workers whose pods are local agent processes."""
 
     def __init__(self, rig: Rig, folder: Path, run: RunConfig, standby: int) -> None:
-        self.job = make_job(workers=2, standby=standby, runs_task=False)
+        self.job = make_job(workers=2, standby=standby, runs_task=False, grace_seconds=int(run.grace_seconds))
         self.agents: dict[str, AgentProcess] = {}
         self._rig, self._folder, self._run = rig, folder, run
         self._pods: dict[str, Pod] = {}
@@ -61,7 +62,9 @@ class LocalJob:
 
     def evict(self, index: int) -> None:
         name = next(name for name, found in self._pods.items() if found.index == index)
-        self._pods[name] = replace(self._pods[name], deleting=True)
+        self._pods[name] = replace(
+            self._pods[name], deleting=True, disrupted="evicted", grace_seconds=self._run.grace_seconds
+        )
         self.agents[name].signal(signal.SIGTERM)
 
     def list_start_steps(self) -> list[int]:
@@ -123,5 +126,32 @@ async def test_eviction_keeps_save_in_other_pod(
             for agent in running:
                 agent.signal(signal.SIGTERM)
             await until(lambda: not any(is_alive(agent.pid) for agent in running), "the agents to exit", seconds=70)
+        for agent in job.agents.values():
+            agent.cleanup()
+
+
+@pytest.mark.more
+@pytest.mark.timeout(400)
+async def test_trainer_runs_until_replacement_has_imported(
+    rig: Rig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    expected = reference_digests("hf_trainer.py", "--steps=120")
+    monkeypatch.setenv("STEP_SECONDS", "0.4")
+    command = (sys.executable, *with_fault("none", 0, 0, "hf_trainer.py", "--steps=120")[1:])
+    job = LocalJob(rig, tmp_path, RunConfig(command=command, processes_per_worker=1, grace_seconds=120), standby=0)
+    try:
+        await job.reconcile_until(lambda: job.job.status.progress and job.job.status.progress.step > 3, "training")
+        job.evict(0)
+        await job.reconcile_until(lambda: "sending SIGTERM" in job.agents["pod-0"].output, "the switch")
+        assert "the fork server imported" in job.agents["pod-2"].output
+        await job.reconcile_until(
+            lambda: job.job.status.last_recovery and job.job.status.last_recovery.recover_seconds is not None, "a step"
+        )
+        status = job.job.status
+        assert (status.members, status.incarnation, status.attempts) == ((2, 1), 2, 0)
+        assert (status.last_recovery.source, status.last_recovery.lost_steps) == ("survivor", 0)
+        await until(lambda: not any(is_alive(agent.pid) for agent in job.agents.values()), "the end", seconds=100)
+        assert parse_digests("".join(agent.output for agent in job.agents.values())) == expected
+    finally:
         for agent in job.agents.values():
             agent.cleanup()

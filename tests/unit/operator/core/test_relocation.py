@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from disttrain_contract.failures import FailureClass
+from disttrain_contract.messages import AgentState, Checkpoint
 from disttrain_operator.core import node_health
 from disttrain_operator.core.actions import DeletePod, Plan
 from disttrain_operator.core.conditions import ConditionType
@@ -20,6 +21,7 @@ from support.snapshots import (
     crashed,
     created_indices,
     failed,
+    get_assignments,
     idle,
     make_job,
     make_pod,
@@ -30,6 +32,10 @@ from support.snapshots import (
 
 SINGLE_NODE_CLAIM = ClaimSpec(name="data", access_modes=("ReadWriteOnce",))
 MEMBERS = [make_pod(i, make_report(step=5, in_process_ranks=1), node=node) for i, node in enumerate(["good", "bad"])]
+IMPORTING = make_pod(2, make_report(0, AgentState.IDLE, is_importing=True))
+EVICTED = make_pod(
+    1, make_report(step=5, in_process_ranks=1, holds_sigterm=True), deleting=True, disrupted="evicted", grace_seconds=30
+)
 
 
 def report_fault(job: CommandJob, step: int) -> Plan:
@@ -91,6 +97,7 @@ def plan_move(*pods: Pod, **spec: Any) -> Plan:
         (make_pod(2, node=None, excluded_nodes=("bad",)), []),
         (make_pod(2, node=None, excluded_nodes=("bad", "repaired")), ["mnist-2"]),
         (idle(2, node="bad"), ["mnist-2"]),
+        (IMPORTING, []),
         (idle(2, node="good"), ["mnist-1"]),
     ],
 )
@@ -119,3 +126,47 @@ def test_worker_stays_if_move_would_harm_job(spec: dict[str, Any]) -> None:
     decision = plan_move(*MEMBERS, **spec)
     assert not decision.actions
     assert "The worker stays" in condition(decision, ConditionType.NODES_HEALTHY).message
+
+
+def plan_eviction(*pods: Pod, save: float = 1, spec: dict[str, Any] | None = None, **fields: Any) -> Plan:
+    checkpoint = Checkpoint(step=4, digest="d", path="p", incarnation=1, time="", seconds=save)
+    job = make_job(workers=2, status=running(members=(0, 1), checkpoint=checkpoint), **spec or {})
+    return run_plan(job, *pods, **{"steps_per_second": 1.0, **fields})
+
+
+@pytest.mark.parametrize("target", [[], [make_pod(2, node=None)], [IMPORTING]])
+def test_evicted_worker_trains_while_replacement_starts(target: list[Pod]) -> None:
+    decision = plan_eviction(MEMBERS[0], EVICTED, *target)
+    assert get_assignments(decision)["uid-1"].handover_seconds == 21
+    assert created_indices(decision) == ([] if target else [2])
+
+
+@pytest.mark.parametrize(
+    ("pods", "fields"),
+    [
+        ([EVICTED, idle(2)], {}),
+        ([EVICTED, make_pod(2, node=None, waiting=("Unschedulable", ""))], {}),
+        ([EVICTED], {"pod_create_error": "exceeded quota"}),
+        ([EVICTED], {"save": 12}),
+        ([EVICTED], {"steps_per_second": 0.05}),
+        ([EVICTED], {"save": 0, "spec": {"resize_needs_checkpoint": True, "claim": ClaimSpec(name="data")}}),
+        ([EVICTED], {"spec": {"claim": SINGLE_NODE_CLAIM}}),
+        ([EVICTED, IMPORTING], {"spec": {"suspend": True}}),
+        ([replace(EVICTED, grace_seconds=5)], {}),
+        ([replace(EVICTED, deleting_seconds=22)], {}),
+        ([replace(EVICTED, disrupted=None)], {}),
+    ],
+)
+def test_evicted_worker_stops(pods: list[Pod], fields: dict[str, Any]) -> None:
+    assert get_assignments(plan_eviction(MEMBERS[0], *pods, **fields))["uid-1"].stop
+
+
+def test_preemption_of_all_pods_stops_them() -> None:
+    decision = plan_eviction(replace(EVICTED, index=0, uid="uid-0"), EVICTED)
+    assert [bool(assignment.stop) for assignment in get_assignments(decision).values()] == [True, True]
+    assert not created_indices(decision)
+
+
+@pytest.mark.parametrize(("node", "members"), [("good", (0, 2)), (None, (0, 1))])
+def test_late_replacement_is_kept_if_it_has_a_node(node: str | None, members: tuple[int, ...]) -> None:
+    assert plan_eviction(MEMBERS[0], make_pod(2, node=node)).status.members == members

@@ -337,3 +337,20 @@ def test_each_incarnation_gets_its_own_deadline() -> None:
     assert pod.agent.next_deadline() == pod.now + ABANDON_SECONDS
     pod.send(SigtermReceived())
     assert pod.agent.next_deadline() == pod.now + CONFIG.stop_seconds
+
+
+@pytest.mark.parametrize(
+    ("event", "now"),
+    [
+        (Tick(), 110),
+        *((event, 105) for event in (assign_stop(1), assign(2), ConnectionChanged(False), SigtermReceived(True))),
+    ],
+)
+def test_handover_ends_within_grace_period(event: AgentEvent, now: float) -> None:
+    handover = Assignment(job_uid=CONFIG.job_uid, incarnation=1, group_rank=0, handover_seconds=10)
+    agent, actions = transition(CONFIG, running().agent, SigtermReceived(may_hand_over=True), 100)
+    assert (actions, agent.next_deadline()) == ((), 100.5)
+    agent, actions = transition(CONFIG, agent, Assigned(handover), 100.1)
+    assert (actions, agent.next_deadline()) == ((), 110)
+    agent, actions = transition(CONFIG, agent, event, now)
+    assert (actions, agent.next_deadline()) == ((TerminateRanks(),), 100 + CONFIG.stop_seconds)

@@ -1,0 +1,60 @@
+"""Tests that a Hugging Face Trainer job keeps training while a drain moves a worker. This needs two nodes."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+from dev.access import environment, image
+from disttrain_contract import labels
+from support.harness.cluster import Cluster, job
+
+pytestmark = [pytest.mark.cluster, pytest.mark.disruptive, pytest.mark.more, pytest.mark.timeout(1200)]
+
+SCRIPTS = Path(__file__).parents[1] / "support" / "scripts"
+
+
+def test_drained_worker_trains_until_replacement_is_ready(cluster: Cluster) -> None:
+    if len(cluster.kubectl("get", "nodes", "-o", "name").stdout.split()) < 2:
+        pytest.skip("two nodes are needed: make cluster-up NODES=2")
+    files = {name: (SCRIPTS / name).read_text() for name in ("hf_trainer.py", "with_fault.py")}
+    cluster.apply({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "code"}, "data": files})
+    script = ["/code/hf_trainer.py", "--steps=160", "--output-dir=$(DISTTRAIN_JOB_DIR)/out"]
+    spec = {
+        "image": image("stock", environment()),
+        "workers": 2,
+        "checkpoint": {"volume": {"size": "256Mi"}},
+        "template": {"spec": {"terminationGracePeriodSeconds": 120}},
+        "volumes": [{"name": "code", "configMap": {"name": "code"}}],
+        "volumeMounts": [{"name": "code", "mountPath": "/code"}],
+    }
+    slowed = ["python", "/code/with_fault.py", "none", "0", "0", *script]
+    cluster.apply(job("train", command=slowed, env=[{"name": "STEP_SECONDS", "value": "0.4"}], **spec))
+    train = cluster.job("train")
+    train.wait_step(5, timeout=300)
+    node = train.pods()["train-1"]["spec"]["nodeName"]
+    try:
+        cluster.kubectl(
+            "drain",
+            node,
+            "--delete-emptydir-data",
+            f"--pod-selector={labels.JOB}=train,{labels.WORKER_INDEX}=1",
+            timeout=200,
+        )
+    finally:
+        cluster.kubectl("uncordon", node)
+    cluster.apply(job("undisturbed", command=["python", *script], **spec))
+
+    train.wait("Succeeded", timeout=400)
+    status = train.status
+    last = status["recovery"]["last"]
+    assert (status["members"], status["incarnation"], status["attempts"]) == ([0, 2], 2, 0)
+    assert (last["class"], last["source"], last["lostSteps"]) == ("Node", "survivor", 0)
+    assert train.pods()["train-2"]["spec"]["nodeName"] != node
+    log = train.wait_logs(2, "digest=")
+    assert log.index("the fork server imported") < log.index("incarnation 2:")
+    undisturbed = cluster.job("undisturbed")
+    undisturbed.wait("Succeeded", timeout=400)
+    assert len(set(re.findall(r"digest=(\w+)", log + undisturbed.wait_logs(1, "digest=")))) == 1
