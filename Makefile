@@ -310,6 +310,10 @@ bench-shard-memory: setup ## compare the peak memory of a sharded rank with hand
 bench-storm: setup install ## check that random faults on the cluster leave the final weights bit-identical (SECONDS=600 SEED=…)
 	@$(PY) -m benchmarks.recovery.storm --seconds $(or $(SECONDS),600) $(if $(SEED),--seed $(SEED))
 
+.PHONY: bench-drain-pause
+bench-drain-pause: setup ## compare the pause in a drain with that of commit 8e519496 (two nodes; see OPTIONS=--help)
+	@$(PY) -m benchmarks.scripts.drain_pause $(OPTIONS)
+
 .PHONY: bench-partition
 bench-partition: setup ## partition and heal a node of the local two-node cluster (ROUNDS=5)
 	@$(MAKE) --no-print-directory install NODES=2
