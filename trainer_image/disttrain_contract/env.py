@@ -76,6 +76,9 @@ RESERVED = frozenset(
 )  # fmt: skip
 """Variables that the runtime sets. A job may not set these, nor any variable that starts with PREFIX."""
 
+DEFAULT_KEEP = 3
+"""With this `spec.checkpoint.keep`, the lower limit of a Trainer or Lightning script applies."""
+
 
 class LaunchMode(StrEnum):
     """How often a job's command runs."""
@@ -110,7 +113,7 @@ class CheckpointConfig:
 
     every_steps: int | None = None
     every_seconds: float | None = None
-    keep: int = 3
+    keep: int = DEFAULT_KEEP
     asynchronous: bool = True
     remote: str | None = None
     """The job's URL in remote storage, such as `s3://bucket/prefix/namespace/job`."""

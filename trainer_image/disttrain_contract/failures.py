@@ -52,6 +52,8 @@ class FailureClass(StrEnum):
     """The image lacks something that the job needs, such as Python, torch or a package. Never retried."""
     PATH_NOT_WRITABLE = "PathNotWritable"
     """The program wrote to a directory of the image, or of a read-only volume, without permission. Never retried."""
+    VOLUME_FULL = "VolumeFull"
+    """A save has waited for room on the job's volume in vain. Never retried."""
     SOURCE = "SourceError"
     """`spec.source` cannot be fetched or unpacked. Never retried."""
     PACKAGES = "PackageError"
@@ -60,7 +62,7 @@ class FailureClass(StrEnum):
 
 NEVER_RETRIED = frozenset({
     FailureClass.ENTRYPOINT, FailureClass.UNUSABLE_IMAGE, FailureClass.PATH_NOT_WRITABLE, FailureClass.SOURCE,
-    FailureClass.PACKAGES, FailureClass.INEXACT,
+    FailureClass.PACKAGES, FailureClass.INEXACT, FailureClass.VOLUME_FULL,
 })  # fmt: skip
 """Failures that only a change to the job can fix. They fail the job unless a recovery rule says otherwise."""
 NEVER_CHARGED = frozenset({FailureClass.NODE, FailureClass.POD, FailureClass.REMOTE_OUTAGE})

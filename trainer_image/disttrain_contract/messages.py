@@ -162,6 +162,8 @@ class CheckpointProblem:
     reason: str
     """DiskFull, ReadOnly, IOError, Fenced, WriterDied, StateChanged, PartMissing or NotVerified."""
     message: str
+    needed_bytes: int = 0
+    """For DiskFull, an estimate of the volume size that the job needs, or 0 if there is none."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -17,6 +17,8 @@ from disttrain_contract.messages import MAX_TRACEBACK
 from disttrain_runtime.system.gpu_errors import GpuError, find_gpu_error
 from disttrain_runtime.system.outages import classify_external_error
 
+STAYED_FULL = "the job's volume stayed full"
+"""The words by which the agent recognizes a save that has waited for room in vain."""
 FAILED = 1
 """Python's exit code after an uncaught exception."""
 

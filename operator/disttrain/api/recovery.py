@@ -27,6 +27,7 @@ FailureReason = Literal[
     "Image",
     "UnusableImage",
     "PathNotWritable",
+    "VolumeFull",
     "SourceError",
     "PackageError",
 ]

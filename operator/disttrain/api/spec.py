@@ -140,7 +140,8 @@ class CheckpointSpec(ApiModel):
         le=1000,
         description="Number of committed checkpoints to keep. The newest is always kept. With 2 or more, "
         "so is the last "
-        "one that was read back and verified.",
+        "one that was read back and verified. Fewer are kept on a full volume. With the default, a lower limit of a "
+        "Trainer or Lightning script applies instead.",
     )
     asynchronous: bool = Field(
         True,

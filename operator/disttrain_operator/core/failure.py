@@ -84,7 +84,8 @@ class MemberFailure:
     @property
     def is_node_suspect(self) -> bool:
         """Whether the node may be the cause. That excludes exceptions, out-of-memory kills and non-finite values."""
-        return self.is_own and self.failure_class in SUSPICIOUS_CLASSES
+        is_volume_full = any(text in self.message for text in ("No space left", "volume is full", "volume is used up"))
+        return self.is_own and self.failure_class in SUSPICIOUS_CLASSES and not is_volume_full
 
 
 def find_failures(snapshot: JobSnapshot) -> tuple[MemberFailure, ...]:

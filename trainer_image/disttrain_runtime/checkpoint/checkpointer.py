@@ -12,12 +12,13 @@ import secrets
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from disttrain_contract.messages import Checkpoint, CheckpointProblem, Restore
 from disttrain_contract.stall import Phase
-from disttrain_runtime.checkpoint import emergency
+from disttrain_runtime.checkpoint import emergency, space
 from disttrain_runtime.checkpoint.buffers import Constants
 from disttrain_runtime.checkpoint.fence import Fence
 from disttrain_runtime.checkpoint.loading import (
@@ -37,7 +38,7 @@ from disttrain_runtime.checkpoint.store import MAX_SAVE_FRACTION, CheckpointStor
 from disttrain_runtime.checkpoint.writer import commit_orphaned_drafts, convert_os_errors, make_checkpoint_event
 from disttrain_runtime.config import JobIdentity, WorkerConfig
 from disttrain_runtime.distributed.group import Group
-from disttrain_runtime.errors import StorageError
+from disttrain_runtime.errors import STAYED_FULL, StorageError
 from disttrain_runtime.rank.heartbeat import Heartbeat
 from disttrain_runtime.rank.reporting import Reporter
 from disttrain_runtime.serialization.tensor_file import write_full_model
@@ -88,6 +89,7 @@ class Checkpointer:
         """Writes this rank's shard in a collective save, and never commits."""
         self._sharded_save: ShardedSave | None = None
         """The collective save in progress."""
+        self._store.protect_script_saves(lambda: None)
 
     def join(self, group: Group, identity: JobIdentity) -> None:
         """Attach to a new process group. Either `restore` or `resume` must follow."""
@@ -169,6 +171,7 @@ class Checkpointer:
             self._saver.best_steps = (
                 None if best is None else tuple(s for s in best if s == step or self.has_checkpoint(s))
             )
+            self._protect_script_saves()
 
     def save_best(self, step: int, now: float, is_cancelled: Callable[[], bool] = lambda: False) -> None:
         """Save the step with the best evaluation, unless the volume stays busy or `is_cancelled`. Collective."""
@@ -392,16 +395,38 @@ class Checkpointer:
         """
         if step == self._restored_step and self._group.is_rank_zero:  # The restore may not have read these files.
             self._repair_shared_files()
-        if not self.save_and_wait(step, now, overwrite=overwrite):
+        if not self._save_when_room(step, now, overwrite):
+            cause = f", because {STAYED_FULL} ({problem.message})" if (problem := self._full_volume_problem) else ""
             committed = self._saver.committed_step if self._saver else None
             raise StorageError(
-                f"training finished, but its result (step {step}) could not be saved. Make room on the volume and "
-                f"run the job again, and it will resume from {f'step {committed}' if committed else 'the start'}"
+                f"training finished, but its result (step {step}) could not be saved{cause}. Make room on the volume "
+                f"and run the job again, and it will resume from {f'step {committed}' if committed else 'the start'}"
             )
         if self._state.is_sharded and self._group.is_rank_zero and self._config.job_dir is not None:
             self._export_full_model(self._store.volume.path(step))
         self._heartbeat.enter(Phase.SAVING)
         self._store.wait_for_uploads()
+
+    def _save_when_room(self, step: int, now: float, overwrite: bool) -> bool:
+        """Repeat `save_and_wait` for a limited time while the volume is full. Collective if `is_collective`."""
+        deadline = time.monotonic() + space.get_wait_seconds()
+        while True:
+            is_saved = self.save_and_wait(step, now, overwrite=overwrite)
+            remaining = deadline - time.monotonic()
+            must_wait = not is_saved and self._full_volume_problem is not None and remaining > 0
+            if must_wait:
+                logger.warning("the result stays in memory and waits for room for another %.0f s", remaining)
+            if self.is_collective:
+                self._heartbeat.enter(Phase.REPORTING)  # The others only wait for rank zero's commit.
+                must_wait = bool(self._group.all_reduce_max([must_wait])[0])
+            if not must_wait:
+                return is_saved
+            time.sleep(space.RETRY_SECONDS)
+
+    @property
+    def _full_volume_problem(self) -> CheckpointProblem | None:
+        problem = self._store.problem
+        return problem if problem is not None and problem.reason == "DiskFull" else None
 
     def _export_full_model(self, checkpoint: Path) -> None:
         """Write the unsharded model next to the committed shards, for use in other programs."""
@@ -485,12 +510,24 @@ class Checkpointer:
             committed=committed,
             rejected=rejected,
         )
+        self._protect_script_saves()
 
     def _drop_saver(self) -> None:
         """Cancel any save in progress, because this is no longer rank zero or it is about to load a checkpoint."""
         if self._saver is not None:
             self._saver.close()
         self._saver = None
+        self._protect_script_saves()
+
+    def _protect_script_saves(self) -> None:
+        """Say which checkpoints may go. The script may save after training, which must not keep the state alive."""
+        saver = self._saver
+        if saver is None or self.fence is None or saver.committed_step is None or saver.best_steps is None:
+            self._store.protect_script_saves(lambda: None)
+        else:
+            self._store.protect_script_saves(
+                partial(space.make_room, self._store.volume, self.fence, saver.committed_step, saver.best_steps)
+            )
 
     def _build_metadata(self, step: int) -> CheckpointMetadata:
         epoch, position = self._state.data_position(step)
@@ -509,4 +546,5 @@ class Checkpointer:
             self._store.report_save(event)
             if isinstance(event, Checkpoint) and self._saver is not None:
                 self._num_commits += 1
+                self._protect_script_saves()
                 self._known_steps = self._known_steps | {event.step} if self._known_steps is not None else None

@@ -7,6 +7,7 @@ is collective.
 
 from __future__ import annotations
 
+import errno
 import hashlib
 import json
 import logging
@@ -20,6 +21,7 @@ from pathlib import Path
 
 from disttrain_contract.decode import build, parse_object
 from disttrain_contract.messages import Checkpoint, CheckpointProblem, RemoteCopy, Restore
+from disttrain_runtime.checkpoint import script_saves, space
 from disttrain_runtime.checkpoint.fence import Fence, FenceHolder, file_lock
 from disttrain_runtime.checkpoint.manifest import ExpectedCheckpoint, LoadFailedError, RejectedError
 from disttrain_runtime.checkpoint.previous_run import (
@@ -34,7 +36,7 @@ from disttrain_runtime.checkpoint.remote.mirror_request import MirrorResponse
 from disttrain_runtime.checkpoint.restore import VerifiedCheckpoint
 from disttrain_runtime.checkpoint.search import SearchResult, Verify, make_inexact_error, search, truncate_reasons
 from disttrain_runtime.checkpoint.volume import CheckpointReader, Volume
-from disttrain_runtime.checkpoint.writer import convert_os_errors
+from disttrain_runtime.checkpoint.writer import convert_os_errors, describe_os_error
 from disttrain_runtime.config import JobIdentity, WorkerConfig
 from disttrain_runtime.errors import EntrypointError, PeerGoneError
 from disttrain_runtime.rank.reporting import Reporter
@@ -76,6 +78,7 @@ class CheckpointStore:
 
     Attributes:
         fence: Rank zero's claim on the job's directory. It is None on other ranks and without a volume.
+        problem: Why the last save has failed, or None if it has not.
         last_save: When the last save began, or training started. The client sets it.
         save_seconds: How long training waited for the last save. The client sets it.
     """
@@ -96,6 +99,7 @@ class CheckpointStore:
         self.fence: Fence | None = None
         self.last_save = StepTime(0, 0.0)
         self.save_seconds = 0.0
+        self.problem: CheckpointProblem | None = None
 
     @property
     def holder(self) -> FenceHolder:
@@ -255,10 +259,33 @@ class CheckpointStore:
 
     def report_save(self, event: Checkpoint | CheckpointProblem, call: str = "") -> None:
         """Report the outcome of a save, and upload it if it was committed. `call` is that of its `Volume`."""
+        if isinstance(event, CheckpointProblem):
+            event = self._add_needed_bytes(event)
+        elif self._last_commit is None and not space.has_room(self.volume.job_dir, event.bytes):
+            advice = space.describe_needed_bytes(space.estimate_needed_bytes(self.volume.job_dir, event.bytes))
+            logger.warning("the volume may have no room for another checkpoint: %s", advice)
+        self.problem = event if isinstance(event, CheckpointProblem) else None
         self._reporter.report_checkpoint(event)
         if isinstance(event, Checkpoint):
             self._last_commit = event
             self.upload(event.step, call, is_new=True)
+
+    def protect_script_saves(self, make_room: Callable[[], object]) -> None:
+        """Have `make_room` called when a save of the script finds the volume full. See `script_saves`."""
+        if self._config.job_dir is not None:
+            script_saves.register(self._config.job_dir, make_room, self._report_waiting_file)
+
+    def _report_waiting_file(self, name: str) -> str:
+        cause = describe_os_error(OSError(errno.ENOSPC, ""), self.volume)
+        problem = self._add_needed_bytes(CheckpointProblem(step=self.last_save.step, reason="DiskFull", message=cause))
+        logger.warning("the save of %s waits for room: %s", name, problem.message)
+        if self.fence is not None:  # Only a commit in the same pod resolves the problem.
+            self._reporter.report_waiting_save(problem)
+        return problem.message
+
+    def _add_needed_bytes(self, problem: CheckpointProblem) -> CheckpointProblem:
+        size = self._last_commit.bytes if self._last_commit is not None else 0
+        return space.add_needed_bytes(problem, self.volume.job_dir, size)
 
     def save_without_group(self, volume: Volume, step: int, save: Callable[[], object]) -> None:
         """Call `save` unless another rank has saved `step` or a later one. Survivors take turns.

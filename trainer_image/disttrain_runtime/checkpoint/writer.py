@@ -254,16 +254,10 @@ def describe_os_error(error: OSError, volume: Volume) -> str:
     directory = volume.job_dir
     match classify_os_error(error):
         case "DiskFull" if error.errno == errno.EDQUOT:
-            return (
-                f"the quota of the checkpoint volume is used up (at {directory}): "
-                "request a larger quota or lower checkpoint.keep"
-            )
+            return f"the quota of the checkpoint volume is used up (at {directory}): request a larger quota"
         case "DiskFull":
             fix = choose_wording(cluster="enlarge the claim", local="free some space")
-            return (
-                f"the checkpoint volume is full ({_format_free_space(directory)} free at {directory}): "
-                f"{fix} or lower checkpoint.keep"
-            )
+            return f"the checkpoint volume is full ({_format_free_space(directory)} free at {directory}): {fix}"
         case "ReadOnly":
             fix = choose_wording(cluster="check the claim's access mode and fsGroup", local="use another --output-dir")
             return f"the checkpoint volume is read-only at {directory} ({error.strerror}): {fix}"

@@ -7,13 +7,16 @@ simply be replaced. The rank's end of the connection is `writer_process`.
 
 from __future__ import annotations
 
+import errno
 import os
 import signal
 import socket
+import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 
 from disttrain_contract.messages import Checkpoint, CheckpointProblem, RankEvent, encode_rank_message
+from disttrain_runtime.checkpoint import space
 from disttrain_runtime.checkpoint.fence import WRITER_LOCK, Fence, file_lock
 from disttrain_runtime.checkpoint.manifest import RejectedError
 from disttrain_runtime.checkpoint.read_back import ReadBackVerifier
@@ -92,10 +95,16 @@ def attempt(
         writer: Carries what is known about shared files from one request to the next.
     """
     verifier = verifier or ReadBackVerifier()
-    event = _execute(request, sweep, verifier, writer or FileWriter())
+    writer = writer or FileWriter()
+    event = _execute(request, sweep, verifier, writer)
     commits = request.sharded is None or request.sharded.shard is None
     if commits and isinstance(event, CheckpointProblem) and event.reason == "DiskFull":
-        _free_space(request, verifier)
+        has_deleted = _make_room(request)
+        if has_deleted and request.sharded is None:
+            event = _execute(request, sweep, verifier, writer)
+    if isinstance(event, CheckpointProblem) and request.sharded is None:
+        size = sum(len(part) for file in request.snapshot.files.values() for part in file.parts)
+        return space.add_needed_bytes(event, request.job_dir, size)
     return event
 
 
@@ -116,6 +125,9 @@ def _execute(
         )
         return CheckpointProblem(step=step, reason="NotVerified", message=message)
     except ShardError as error:
+        if error.reason == "PartMissing" and space.is_full(volume.job_dir):  # Not even the receipt had room.
+            message = describe_os_error(OSError(errno.ENOSPC, ""), volume)
+            return CheckpointProblem(step=step, reason="DiskFull", message=message)
         return CheckpointProblem(step=step, reason=error.reason, message=str(error))
     except FencedError as error:
         return CheckpointProblem(step=step, reason=FENCED, message=str(error))
@@ -123,18 +135,18 @@ def _execute(
         return CheckpointProblem(step=step, reason=classify_os_error(error), message=describe_os_error(error, volume))
 
 
-def _free_space(request: SaveRequest, verifier: ReadBackVerifier) -> None:
-    """Apply retention after a save failed on a full volume.
-
-    Extra checkpoints are kept while the best step is unknown, and they may block the commit that would delete them.
-    """
+def _make_room(request: SaveRequest, committed: CommittedCheckpoint | None = None) -> bool:
+    """Make room for another checkpoint like `committed`, or as much as possible after a failed save."""
+    if request.keep == sys.maxsize:  # Any checkpoint may be the best.
+        return False
     volume = Volume(request.job_dir)
-    with suppress(OSError, RejectedError):
-        valid_steps = [s for s in volume.steps() if s < request.metadata.step and s not in request.rejected]
-        if valid_steps:
-            apply_retention(
-                volume, request.fence, valid_steps[0], request.rejected, request.keep, request.best, verifier
-            )
+    best = [step for step in request.best if step not in request.rejected]
+    if committed is not None:
+        return space.make_room(volume, request.fence, committed.step, best, committed.bytes)
+    with suppress(OSError):
+        steps = [s for s in volume.steps() if s <= request.metadata.step and s not in request.rejected]
+        return bool(steps) and space.make_room(volume, request.fence, steps[0], best)
+    return False
 
 
 def _sweep(volume: Volume, fence: Fence, request: SaveRequest) -> None:
@@ -165,4 +177,5 @@ def _save(
         committed = write_checkpoint(volume, fence, request.snapshot, request.metadata, writer)
     event = make_checkpoint_event(committed, request.holder.incarnation, request.began)
     apply_retention(volume, fence, committed.step, request.rejected, request.keep, request.best, verifier)
+    _make_room(request, committed)
     return event

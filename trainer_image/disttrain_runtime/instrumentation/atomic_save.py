@@ -9,6 +9,7 @@ consist of several files.
 from __future__ import annotations
 
 import functools
+import io
 import os
 import re
 import stat
@@ -36,6 +37,7 @@ def install() -> None:
     """Wrap `torch.save`, and have the weights checked before it or safetensors writes them."""
     import torch
 
+    from disttrain_runtime.checkpoint.script_saves import retry_when_full
     from disttrain_runtime.instrumentation.observer import check_before_save, record_save
 
     original = torch.save
@@ -48,7 +50,14 @@ def install() -> None:
 
         def write(destination: Any) -> None:
             record_save(f if is_path else getattr(f, "name", None))  # Not before staging, as it may add a hard link.
-            original(obj, destination, *args, **kwargs)
+            attempt = functools.partial(original, obj, destination, *args, **kwargs)
+            if is_path:
+                retry_when_full(f, attempt, lambda: Path(destination).write_bytes(b""))
+            elif type(f) is io.BufferedWriter and getattr(f, "mode", "") == "wb" and f.seekable():
+                start = f.tell()
+                retry_when_full(f.name, attempt, lambda: f.truncate(f.seek(start)))
+            else:
+                attempt()
 
         if is_path:
             write_atomically(f, write)
@@ -60,8 +69,9 @@ def install() -> None:
 
         def check_and_serialize(*args: Any, **kwargs: Any) -> Any:
             check_before_save()
-            record_save(args[1] if len(args) > 1 else kwargs.get("filename"))
-            return serialize_file(*args, **kwargs)
+            path = args[1] if len(args) > 1 else kwargs.get("filename")
+            record_save(path)
+            return retry_when_full(path, lambda: serialize_file(*args, **kwargs))
 
         module.serialize_file = check_and_serialize
 

@@ -104,6 +104,10 @@ class Reporter:
             self._send(RankEvent.CHECKPOINT_PROBLEM, event)
             logger.warning("checkpoint of step %d was not saved: %s; training continues", event.step, event.message)
 
+    def report_waiting_save(self, problem: CheckpointProblem) -> None:
+        """Report that a save of the script waits for room on the volume."""
+        self._send(RankEvent.CHECKPOINT_PROBLEM, problem)
+
     def report_remote_copy(self, event: RemoteCopy) -> None:
         """Report that a checkpoint was copied to remote storage, or that the copy has failed."""
         self._send(RankEvent.REMOTE_COPY, event)

@@ -1603,7 +1603,8 @@ spec:
                   keep:
                     default: 3
                     description: Number of committed checkpoints to keep. The newest is always kept. With 2 or more, so is
-                      the last one that was read back and verified.
+                      the last one that was read back and verified. Fewer are kept on a full volume. With the default, a lower
+                      limit of a Trainer or Lightning script applies instead.
                     maximum: 1000
                     minimum: 1
                     type: integer
@@ -1703,6 +1704,7 @@ spec:
                           - Image
                           - UnusableImage
                           - PathNotWritable
+                          - VolumeFull
                           - SourceError
                           - PackageError
                           type: string

@@ -191,9 +191,9 @@ def test_training_survives_killed_writer(tmp_path: Path) -> None:
 
 
 def test_unsaved_result_fails_job(tmp_path: Path, disk: SmallDisk) -> None:
-    with start_with_gates(tmp_path, disk.path / "job", 22) as (ranks, (full,)):
-        with full:
-            disk.fill()
+    with start_with_gates(tmp_path, disk.path / "job", 22) as (ranks, (gate,)):
+        with gate:
+            disk.read_only()
         assert ranks.wait_for_exit()[0] == 74
         failure = ranks.reports.failure(0)
     assert failure.failure_class == "Storage"

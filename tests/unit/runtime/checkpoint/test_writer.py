@@ -230,7 +230,7 @@ def test_retention_renames_all_before_deleting(tmp_path: Path, monkeypatch: pyte
 @pytest.mark.parametrize(
     ("number", "name", "advice"),
     [
-        (errno.ENOSPC, "DiskFull", "enlarge the claim or lower checkpoint.keep"),
+        (errno.ENOSPC, "DiskFull", "enlarge the claim"),
         (errno.EDQUOT, "DiskFull", "the quota of the checkpoint volume is used up"),
         (errno.EROFS, "ReadOnly", "access mode"),
         (errno.EACCES, "ReadOnly", "fsGroup"),

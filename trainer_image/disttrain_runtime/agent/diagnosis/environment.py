@@ -11,6 +11,7 @@ from disttrain_contract import env, paths
 from disttrain_contract.exits import from_signal
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Failure
+from disttrain_runtime.errors import STAYED_FULL
 from disttrain_runtime.system.outages import is_read_only_mount_error
 from disttrain_runtime.system.wording import is_local_run
 
@@ -44,6 +45,8 @@ def explain_failure(failure: Failure) -> Failure:
         return failure
     if failure.exit_code > from_signal(0):  # A shell reports a signal, so the exception is one that was only logged.
         return failure
+    if STAYED_FULL in failure.message:
+        return replace(failure, failure_class=FailureClass.VOLUME_FULL)
     if match := _MISSING_MODULE.search(failure.message) or _MISSING_LIBRARY.search(failure.message):
         advice = f"the image lacks {match[1]}, or the command's Python does not find it; install it in the image"
         advice += " or with spec.pip (disttrain run --pip)" if match.re is _MISSING_MODULE else ""

@@ -22,8 +22,9 @@ from functools import partial
 from pathlib import Path
 
 from disttrain_contract import paths
-from disttrain_contract.env import ResumePolicy
+from disttrain_contract.env import DEFAULT_KEEP, ResumePolicy
 from disttrain_contract.messages import Checkpoint, CheckpointProblem, Restore
+from disttrain_runtime.checkpoint import space
 from disttrain_runtime.checkpoint.fence import Fence
 from disttrain_runtime.checkpoint.framework.calls import (
     CALL_RECORD,
@@ -125,6 +126,10 @@ class FrameworkCheckpoints:
         self._calls: list[CallRecord] = []
         self._used: frozenset[str] = frozenset()
         """The directories of earlier programs of the command."""
+        self._latest: dict[str, int] = {}
+        """The step that this process has last committed or restored, by the directory of its call."""
+        self.script_limit: int | None = None
+        """How many checkpoints the script keeps in the current call, if it has a limit. The integration sets it."""
         self._stalled_seconds = 0.0
         self._reset_call()
 
@@ -146,6 +151,7 @@ class FrameworkCheckpoints:
         """Start a call of `train()` or `fit()`. Every rank must do so for every call, in the script's order."""
         self.wait()
         self._store.stop_uploads()
+        self._store.protect_script_saves(self._make_room_after_commits)
         self._calls.append(
             CallRecord(
                 identity=identity,
@@ -214,10 +220,12 @@ class FrameworkCheckpoints:
             volume, self._expected, verify_checkpoint, partial(self._verify_download, [])
         )
         self._rejected = result.rejected
+        self._latest.pop(volume.call, None)
         skipped = [*_describe_torn_drafts(volume, message.step), *result.skipped]
         first = _choose_first_start(recorded, named, fence.holder.job_uid, allow_changes=self._allows_changes)
         if result.verified is not None:
             start = self._make_starting_point(volume, result.verified)
+            self._latest[volume.call] = start.step
         elif named is None and first is not None and not first.exists():
             raise EntrypointError(
                 f"this training call first started from {first}, which no longer exists, and it has no verified "
@@ -395,6 +403,10 @@ class FrameworkCheckpoints:
             if is_owner:
                 keep = self._config.run.checkpoint.keep
                 apply_retention(volume, fence, step, self._rejected, keep, verifier=self._verifier)
+                self._latest[volume.call] = step
+                if self.script_limit and keep == DEFAULT_KEEP:
+                    list(space.delete_older(volume, fence, step, self._verifier, keep=self.script_limit))
+                self._make_room(committed.bytes)
             return replace(event, stalled_seconds=round(self._stalled_seconds, 3))
         except (OSError, RejectedError, SourceChangedError) as error:
             return self._describe_problem(step, error)
@@ -403,6 +415,16 @@ class FrameworkCheckpoints:
                 script.close()
             volume.try_discard(draft)
             self._drafts.pop(draft, None)
+
+    def _make_room(self, size: int | None = None) -> None:
+        """Delete older checkpoints of all calls. See `space.make_room`. Runs in the background thread."""
+        if (fence := self._store.fence) is not None and not self._is_alone:
+            for call, step in list(self._latest.items()):
+                space.make_room(Volume(self._store.volume.job_dir, call), fence, step, size=size)
+
+    def _make_room_after_commits(self) -> None:
+        with suppress(RuntimeError):  # The thread has ended if the script saves at exit.
+            self._executor.submit(self._make_room).result()
 
     def _sweep(self, volume: Volume, fence: Fence) -> None:
         """Delete the drafts of failed groups, under the fence so that a newer holder's draft is never deleted."""
@@ -416,6 +438,8 @@ class FrameworkCheckpoints:
             return
         self._store.report_save(event, self._volume.call if self._volume is not None else "")
         self._has_failed = isinstance(event, CheckpointProblem)
+        if isinstance(event, CheckpointProblem) and event.reason == "DiskFull":
+            self._make_room_after_commits()
         if isinstance(event, Checkpoint):
             self.committed_step = event.step
 

@@ -67,6 +67,13 @@ def read_global_step(path: Path) -> int:
         return 0
 
 
+def count_kept_checkpoints(callbacks: list[Any]) -> int | None:
+    """Return how many files the script's checkpoint callbacks keep together, or None if they have no limit."""
+    limits = [getattr(callback, "save_top_k", -1) for callback in callbacks]
+    last_files = sum(getattr(callback, "save_last", None) is True for callback in callbacks)
+    return None if -1 in limits else sum(limits) + last_files or None
+
+
 def list_checkpoints(directory: Any) -> list[str]:
     """Return the paths in the local directory of a `ModelCheckpoint`, spelled as that callback spells them."""
     path = to_local_path(directory)

@@ -75,6 +75,7 @@ def run_fit(
     named = files.to_local_path(ckpt_path)
     client = FitCall(package, trainer, session, initial, run, ckpt_path, options)
     session.write_without_group = client.write_without_group
+    session.checkpoints.script_limit = files.count_kept_checkpoints(trainer.checkpoint_callbacks)
     if named is not None and trainer.is_global_zero and files.is_torn_last_checkpoint(named):
         session.add_note(f"{named} was skipped, because it is incomplete")
         named = None

@@ -105,6 +105,7 @@ class TrainerCall:
         self._has_begun = False
         self._has_layout = False
         session.write_without_group = self._write_without_group
+        session.checkpoints.script_limit = max(trainer.args.save_total_limit or 0, 0)
 
     def run(self) -> Any:
         """Train, and return the trainer's result. Collective."""

@@ -1,0 +1,51 @@
+"""Trains a model of 4 MiB. Usage: full_volume.py context | shards | saves | trainer COPIES."""
+
+import os
+import sys
+
+import torch
+
+kind = sys.argv[1]
+out = os.environ["DISTTRAIN_JOB_DIR"]
+torch.manual_seed(0)
+layer = torch.nn.Linear(1024, 1024, bias=False)
+
+if kind == "trainer":
+    from transformers import Trainer, TrainingArguments
+
+    class Model(torch.nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.layer = layer
+
+        def forward(self, x):
+            return {"loss": self.layer(x).square().mean()}
+
+    arguments = TrainingArguments(
+        f"{out}/out", max_steps=60, save_steps=10, save_total_limit=1, disable_tqdm=True, use_cpu=True
+    )
+    trainer = Trainer(model=Model(), args=arguments, train_dataset=[{"x": torch.ones(1024)}] * 256)
+    trainer.train()
+    for copy in range(int(sys.argv[2])):
+        trainer.save_model(f"{out}/model-{copy}")
+else:
+    from disttrain_runtime import TrainingContext
+
+    optimizer = torch.optim.SGD(layer.parameters(), lr=0.01)
+
+    def train(ctx):
+        ddp = ctx.ddp(layer)
+        for _ in range(ctx.completed_steps, 60):
+            with ctx.step():
+                optimizer.zero_grad()
+                ddp(torch.ones(1024)).sum().backward()
+                optimizer.step()
+
+    local = {"rank_local": {"own": torch.nn.BatchNorm1d(2, affine=False)}} if kind == "shards" else {}
+    TrainingContext({"model": layer, "optimizer": optimizer}, **local).run(train)
+    if kind == "saves":
+        result = layer.weight.detach().repeat(2, 1)
+        torch.save(result, f"{out}/by-path.pt")
+        with open(f"{out}/by-file.pt", "wb") as file:
+            torch.save(result, file)
+        assert all(torch.equal(torch.load(f"{out}/by-{way}.pt"), result) for way in ("path", "file"))
