@@ -65,6 +65,9 @@ unhealthyNodes:
 # Allows jobs to inject faults into themselves (spec.drill). Enable it only on clusters where recovery is tested.
 allowDrills: false
 
+# A claim that was created for a job and is too small is expanded up to this size. "" turns that off.
+claimExpansionLimit: 100Gi
+
 # All pods of a job or none (docs/admin/gangs.md)
 gang:
   scheduler: kubernetes  # Or volcano, coscheduling or none. kubernetes takes effect if the cluster serves PodGroups.

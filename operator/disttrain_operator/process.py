@@ -138,6 +138,7 @@ class Operator:
             unhealthy_nodes=self.nodes.problems,
             node_sizes=self.nodes.sizes,
             may_drill=self.settings.allow_drills,
+            max_claim_bytes=self.settings.max_claim_bytes,
         )
 
     def _list_owned_kinds(self, now: Callable[[], datetime]) -> list[OwnedKind]:

@@ -25,6 +25,7 @@ from disttrain_operator.core.actions import (
     CreateService,
     DeletePod,
     Event,
+    ExpandClaim,
     Plan,
     UpdateCa,
 )
@@ -121,6 +122,7 @@ class Reconciler:
         trusted_nodes: Nodes that are never avoided.
         unhealthy_nodes: `NodeWatch.problems`, which the watch keeps up to date.
         node_sizes: `NodeWatch.sizes`.
+        max_claim_bytes: The size up to which claims are expanded.
         may_drill: Whether jobs may use `spec.drill`.
         is_local: Whether this is `disttrain run --local`.
         paces_writes: Whether status writes that only record observations are delayed, to protect the API server.
@@ -145,6 +147,7 @@ class Reconciler:
     unhealthy_nodes: dict[str, str] = field(default_factory=dict)
     node_sizes: dict[str, Amounts] = field(default_factory=dict)
     may_drill: bool = False
+    max_claim_bytes: int = 0
     is_local: bool = False
     paces_writes: bool = True
     _memory: dict[Key, JobMemory] = field(default_factory=dict)
@@ -340,6 +343,7 @@ class Reconciler:
             unhealthy_nodes=dict(self.unhealthy_nodes),
             node_sizes=tuple(self.node_sizes.values()),
             may_drill=self.may_drill,
+            max_claim_bytes=self.max_claim_bytes,
             is_local=self.is_local,
             steps_per_second=memory.steps_per_second,
             never_seen=frozenset(member_indices(job)) - memory.seen_indices,
@@ -427,6 +431,10 @@ class Reconciler:
         _record_pod_failures(memory, refused, now, self._get_max_pod_backoff(job.namespace) if refused else MAX_BACKOFF)
         claim_errors = (f.message for f in failed if isinstance(f.action, CreateClaim) and _is_reportable(f.error))
         memory.claim_create_error = next(claim_errors, None)
+        for action in actions:
+            if isinstance(action, ExpandClaim) and all(f.action != action for f in failed):
+                message = f"claim {action.name} is too small, and is being expanded to {action.size_bytes >> 20}Mi"
+                await self.recorder.record_warning(job, "ClaimExpanding", message, now)
         await self._report_errors(job, children, [f for f in failed if not isinstance(f.action, CreatePod)], now)
         # No watch event may follow for a pod that turned out to be gone already.
         removed_pod = any(isinstance(a, DeletePod) and self.cache.key_of_pod(a.uid) is None for a in actions)
@@ -504,7 +512,7 @@ def _is_retried_by_lookup(failure: FailedAction) -> bool:
 
     A group can train without its Service.
     """
-    return isinstance(failure.action, CreateService | CreateClaim) and isinstance(failure.error, Rejected)
+    return isinstance(failure.action, CreateService | CreateClaim | ExpandClaim) and isinstance(failure.error, Rejected)
 
 
 def _is_reportable(error: Exception) -> bool:

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from disttrain_operator.core.model import GangPolicy, GangScheduler
+from disttrain_operator.manifests import quantity
 from disttrain_operator.manifests.pod import RuntimeImage
 
 PREFIX = "DISTTRAIN_"
@@ -47,6 +48,8 @@ class Settings:
     """The node conditions that workers move away from, each as `Type`, which means True, or as `Type=Status`."""
     unhealthy_taints: tuple[str, ...] = ()
     """The same for taints, each as `key` or `key=value`."""
+    max_claim_bytes: int = 0
+    """The size up to which the claims that were created for jobs are expanded."""
     allow_drills: bool = False
     """Whether jobs may inject faults with `spec.drill`. Intended for test clusters."""
     job_ingress: tuple[dict[str, Any], ...] | None = ()
@@ -96,6 +99,7 @@ class Settings:
             trusted_nodes=frozenset(_parse_names(env, "TRUSTED_NODES")),
             unhealthy_conditions=_parse_names(env, "UNHEALTHY_CONDITIONS"),
             unhealthy_taints=_parse_names(env, "UNHEALTHY_TAINTS"),
+            max_claim_bytes=_parse_size("MAX_CLAIM_SIZE", read("MAX_CLAIM_SIZE", "0")),
             allow_drills=_parse_choice("ALLOW_DRILLS", read("ALLOW_DRILLS", "false").lower(), ("true", "false"))
             == "true",
             job_ingress=_parse_rules("JOB_INGRESS", read("JOB_INGRESS", "[]")),
@@ -158,6 +162,13 @@ def _parse_count(name: str, text: str) -> int:
     if not text.isdecimal():
         raise SettingsError(f"{PREFIX}{name}: {text!r} is not a non-negative integer")
     return int(text)
+
+
+def _parse_size(name: str, text: str) -> int:
+    size = quantity.parse(text)
+    if size is None or size < 0:
+        raise SettingsError(f"{PREFIX}{name}: {text!r} is not a size such as 100Gi")
+    return int(size)
 
 
 def _parse_seconds(name: str, text: str) -> timedelta:

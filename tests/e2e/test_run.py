@@ -225,3 +225,11 @@ def test_too_little_memory_is_fixed_under_limit_range(project: Project) -> None:
     project.run("run", "--name=first", "--memory=1536Mi", "--", "python", "train.py")
     project.run("cp", "first:model.txt", "model.txt")
     assert (project.directory / "model.txt").read_text() == "400000000"
+
+
+@pytest.mark.more
+def test_volume_that_fits_the_script_suffices(project: Project) -> None:
+    shutil.copy(SCRIPTS / "full_volume.py", project.directory)
+    options = ["--storage-class=disttrain-sized", "--storage-size=48Mi", "--image", image("stock", environment())]
+    project.run("run", *options, "--", "python", "full_volume.py", "trainer", "1")
+    assert [job["status"]["incarnation"] for job in project.cluster.list("dtj")] == [1]

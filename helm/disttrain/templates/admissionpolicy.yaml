@@ -86,6 +86,16 @@ spec:
         object.metadata.?labels.orValue({}) == oldObject.metadata.?labels.orValue({}))
       message: the operator may not change the containers, labels or scheduling gates of a pod
       reason: Forbidden
+    - expression: >-
+        request.operation != 'UPDATE' || variables.kind != 'PersistentVolumeClaim' ||
+        (['volumeName', 'storageClassName', 'volumeAttributesClassName'].all(f,
+        variables.spec[?f] == dyn(oldObject).spec[?f]) &&
+        ['labels', 'annotations', 'ownerReferences', 'finalizers'].all(f,
+        dyn(object).metadata[?f] == dyn(oldObject).metadata[?f]) &&
+        !quantity(variables.spec.resources.requests.storage).isGreaterThan(
+        quantity({{ .Values.claimExpansionLimit | default "0" | toJson }})))
+      message: the operator may change only the size of a claim, up to the chart's claimExpansionLimit
+      reason: Forbidden
     - expression: variables.kind != 'DistTrainJob' || variables.spec == dyn(oldObject).spec
       message: the operator may not change the spec of a job
       reason: Forbidden

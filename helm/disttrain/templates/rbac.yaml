@@ -22,6 +22,11 @@
 - apiGroups: [""]
   resources: [services, persistentvolumeclaims]
   verbs: [get, create]
+{{- if .Values.claimExpansionLimit }}
+- apiGroups: [""]
+  resources: [persistentvolumeclaims]
+  verbs: [update]
+{{- end }}
 {{- if .Values.jobDisruptionBudget.enabled }}
 - apiGroups: [policy]
   resources: [poddisruptionbudgets]

@@ -21,6 +21,14 @@ class CreateService:
 
 
 @dataclass(frozen=True, slots=True)
+class ExpandClaim:
+    """Raise the size that the checkpoint PersistentVolumeClaim requests."""
+
+    name: str
+    size_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
 class CreateClaim:
     """Create the checkpoint PersistentVolumeClaim."""
 
@@ -81,7 +89,7 @@ class DeleteJob:
     """Delete the job because `spec.ttlSecondsAfterFinished` has expired."""
 
 
-Action = CreateService | CreateClaim | CreatePod | DeletePod | StopPod | UpdateCa | Assign | DeleteJob
+Action = CreateService | CreateClaim | ExpandClaim | CreatePod | DeletePod | StopPod | UpdateCa | Assign | DeleteJob
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,6 +125,8 @@ def describe(action: Action) -> str:
     match action:
         case CreateService():
             return "create the headless Service"
+        case ExpandClaim(name, size):
+            return f"expand PersistentVolumeClaim {name} to {size >> 20}Mi"
         case CreateClaim(claim):
             return f"create PersistentVolumeClaim {claim.name} of {claim.size}"
         case CreatePod(index, incarnation, avoid):

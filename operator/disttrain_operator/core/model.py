@@ -559,6 +559,8 @@ class Claim:
     phase: str = "Bound"
     access_modes: tuple[str, ...] = ()
     capacity_bytes: int | None = None
+    is_expandable: bool = False
+    """Whether it was created for this job, is not being resized, and has not refused an expansion recently."""
     deleting: bool = False
 
 
@@ -592,6 +594,8 @@ class JobSnapshot:
     """The allocatable resources of each node. It is empty if the operator does not watch nodes."""
     is_local: bool = False
     """Whether the job runs under `disttrain run --local`, which changes only the advice in messages."""
+    max_claim_bytes: int = 0
+    """The size up to which claims are expanded."""
     may_drill: bool = True
     """Whether the operator allows `spec.drill`."""
     steps_per_second: float = 0.0

@@ -30,6 +30,7 @@ from disttrain_operator.core import (
     elastic,
     etcd_rollback,
     exactness,
+    expansion,
     failure,
     fallback,
     finish,
@@ -204,6 +205,7 @@ def _reconcile_group(snapshot: JobSnapshot, now: datetime, *, observe_only: bool
         # Agents start their ranks when an assignment contains a membership. Until then they wait.
         must_wait = backing_off or saving or preflight.is_due(snapshot) or group.describe_process_mismatch(snapshot)
         actions += _create_service_and_claim(snapshot)
+        actions += expansion.expand_claim(snapshot)
         actions += group.reconcile_pods(snapshot, now)
         members = None if must_wait else group.build_membership(snapshot, launch.count_completed_launches(snapshot))
         actions += group.assign_agents(snapshot, members)

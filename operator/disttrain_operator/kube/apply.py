@@ -25,6 +25,7 @@ from disttrain_operator.core.actions import (
     CreateService,
     DeleteJob,
     DeletePod,
+    ExpandClaim,
     StopPod,
     UpdateCa,
     describe,
@@ -35,7 +36,7 @@ from disttrain_operator.kube.errors import AlreadyExists, ClusterError, Conflict
 from disttrain_operator.kube.kinds import CLAIMS, JOBS, PODS, SERVICES, Api, Raw
 from disttrain_operator.kube.lookups import Lookups
 from disttrain_operator.kube.observe_pod import STOP_DEADLINE_SECONDS, parse_pod
-from disttrain_operator.manifests import claim, pod, pod_group, service, workload
+from disttrain_operator.manifests import claim, pod, pod_group, quantity, service, workload
 from disttrain_operator.manifests.errors import SpecError
 from disttrain_operator.manifests.meta import controller_uid
 from disttrain_operator.manifests.permissions import check_permissions
@@ -148,6 +149,8 @@ class Applier:
                 await self._create_service(job)
             case CreateClaim(request):
                 await self._create_claim(job, request)
+            case ExpandClaim(name, size):
+                await self._expand_claim(job, name, size)
             case CreatePod():
                 await self._create_pod(job, action, now)
             case DeletePod(name, uid, force):
@@ -174,6 +177,17 @@ class Applier:
     async def _create_claim(self, job: Job, request: ClaimSpec) -> None:
         with suppress(AlreadyExists):
             await self.api.create(CLAIMS, claim.build_claim(job, request))
+        self.lookups.invalidate(job)
+
+    async def _expand_claim(self, job: Job, name: str, size: int) -> None:
+        current = await self.api.get(CLAIMS, job.namespace, name)
+        if claim.is_created_for(job, current) and claim.read_requested_bytes(current) < size:
+            resources = {**current["spec"]["resources"], "requests": {"storage": quantity.format_mebibytes(size)}}
+            try:
+                await self.api.replace(CLAIMS, {**current, "spec": {**current["spec"], "resources": resources}})
+            except Rejected:
+                self.lookups.record_expansion_refused(job)
+                raise
         self.lookups.invalidate(job)
 
     async def _create_pod(self, job: Job, request: CreatePod, now: datetime) -> None:

@@ -16,6 +16,7 @@ from disttrain_operator.kube.cache import Key
 from disttrain_operator.kube.errors import NotFound
 from disttrain_operator.kube.kinds import CLAIMS, SERVICES, Api, Kind, Raw
 from disttrain_operator.manifests import raw
+from disttrain_operator.manifests.claim import is_created_for, read_requested_bytes
 from disttrain_operator.manifests.meta import controller_uid
 
 STABLE_TTL = timedelta(minutes=5)
@@ -72,6 +73,13 @@ class Lookups:
             expires_at = cached.expires_at + STABLE_TTL if is_claim_stable else cached.expires_at
             self._children_by_job[key] = (uid, replace(cached, service_exists=True, expires_at=expires_at))
 
+    def record_expansion_refused(self, job: Job) -> None:
+        """Keep the claim from being expanded until the cached result expires."""
+        key = (job.namespace, job.name)
+        uid, cached = self._children_by_job.get(key, ("", None))
+        if cached is not None and cached.claim is not None:
+            self._children_by_job[key] = (uid, replace(cached, claim=replace(cached.claim, is_expandable=False)))
+
     def add_unlabeled_pod(self, key: Key, pod: Pod, now: datetime) -> None:
         """Remember a pod that has a worker's name but lacks the job label, so that the watch does not show it."""
         self._unlabeled_pods.setdefault(key, {})[pod.name] = (pod, now + CONFLICT_TTL)
@@ -114,6 +122,10 @@ async def _nothing() -> None:
 
 def _build_children(job: Job, service: Raw | None, claim: Raw | None, now: datetime) -> Children:
     observed = observe.parse_claim(claim) if claim is not None else None
+    is_resizing = False
+    if claim is not None and observed is not None and observed.capacity_bytes:
+        is_resizing = read_requested_bytes(claim) > observed.capacity_bytes
+        observed = replace(observed, is_expandable=is_created_for(job, claim) and not is_resizing)
     requested, warnings = job.spec.claim, []
     is_from_earlier_job = (
         service is not None and controller_uid(service) != job.uid and observe.get_job_label(service) == job.name
@@ -130,7 +142,7 @@ def _build_children(job: Job, service: Raw | None, claim: Raw | None, now: datet
         or (is_from_earlier_job and controller_uid(service) is not None)  # Without an owner it stays, and works.
         or (requested is not None and (observed is None or observed.phase != "Bound" or observed.deleting))
     )
-    expires_at = now + (PENDING_TTL if waiting else CONFLICT_TTL if warnings else STABLE_TTL)
+    expires_at = now + (PENDING_TTL if waiting else CONFLICT_TTL if warnings or is_resizing else STABLE_TTL)
     return Children(service_exists=service is not None, claim=observed, expires_at=expires_at, warnings=tuple(warnings))
 
 

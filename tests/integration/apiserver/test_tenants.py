@@ -203,3 +203,25 @@ async def test_job_runs_under_the_policies_and_is_isolated(operator: Account, ha
     objects = harness.server.kubectl("get", "dtj,pods,events", "-n", "team", "-o", "json")
     assert secret not in objects + process.log.read_text()
     assert "ValidatingAdmissionPolicy" not in objects + process.log.read_text()
+
+
+def test_operator_changes_only_the_size_of_a_claim(operator: Account, server: ApiServer) -> None:
+    name = "growing"
+    storage_class = {"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": name}}
+    metadata = {"name": name, "namespace": "tenant-plain", "labels": {"disttrain.dev/job": name}}
+    spec = {"accessModes": ["ReadWriteOnce"], "storageClassName": name, "resources": {"requests": {"storage": "1Gi"}}}
+    server.apply(
+        storage_class | {"provisioner": "example.com/disk", "allowVolumeExpansion": True},
+        {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata, "spec": spec},
+    )
+    bind = ("--subresource=status", "-p", '{"status": {"phase": "Bound"}}', "-o", "json")
+    claim = json.loads(server.kubectl("patch", "pvc", name, "-n", "tenant-plain", *bind))
+    path = f"{COLLECTIONS['PersistentVolumeClaim'].format('tenant-plain')}/{name}"
+    assert operator.send("PUT", path, change_spec(claim, resources={"requests": {"storage": "100Gi"}})) == ""
+    for changed in (
+        change_spec(claim, resources={"requests": {"storage": "101Gi"}}),
+        change_spec(claim, volumeName="other"),
+        change_metadata(claim, labels={}),
+    ):
+        assert "only the size of a claim" in operator.send("PUT", path, changed)
+    server.kubectl("delete", "storageclass", name)

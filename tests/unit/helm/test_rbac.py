@@ -15,6 +15,7 @@ OPERATOR: Grants = {
     ("disttrain.dev", "trainruntimes", "get"),
     ("disttrain.dev", "disttrainjobs/finalizers", "update"),
     *(("", "pods", verb) for verb in ("get", "list", "watch", "create", "update", "delete")),
+    ("", "persistentvolumeclaims", "update"),
     *(("", resource, verb) for resource in ("services", "persistentvolumeclaims") for verb in ("get", "create")),
     *(("networking.k8s.io", "networkpolicies", verb) for verb in ("get", "create", "update", "delete")),
     *(("policy", "poddisruptionbudgets", verb) for verb in ("get", "create", "update", "delete")),
