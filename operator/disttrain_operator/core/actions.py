@@ -120,7 +120,7 @@ class Plan:
     reason: str = ""
 
 
-def describe(action: Action) -> str:
+def describe(action: Action) -> str:  # noqa: C901 - one case for each action
     """Return an action as an imperative phrase for logs and error messages."""
     match action:
         case CreateService():

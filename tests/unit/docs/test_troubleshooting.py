@@ -30,7 +30,7 @@ NOT_REASONS = {
     # Values of other status fields.
     "Failed", "Resizing", "Stalled", "Succeeded", "SucceededWithNaN", "Task", "TrainingContext",
     # Words in the status of claims and pods.
-    "Bound", "StorageClass", "ContainerCannotRun", "OOMKilled", "StartError",
+    "Bound", "Mi", "StorageClass", "ContainerCannotRun", "OOMKilled", "StartError",
     # Reasons in the status of Kueue's Workloads.
     "Started", "WaitForRecovery", "WorkloadSliceReplaced",
     # Exceptions of storage libraries.

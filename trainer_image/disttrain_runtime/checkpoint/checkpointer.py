@@ -421,6 +421,7 @@ class Checkpointer:
                 must_wait = bool(self._group.all_reduce_max([must_wait])[0])
             if not must_wait:
                 return is_saved
+            self._heartbeat.enter(Phase.SAVING)  # In any other phase, the pause would count as a hang.
             time.sleep(space.RETRY_SECONDS)
 
     @property

@@ -10,8 +10,8 @@ import errno
 import gc
 import os
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TypeVar
@@ -71,15 +71,16 @@ def retry_when_full(path: object, write: Callable[[], T], reset: Callable[[], ob
                 owner.has_given_up = True
                 message = f"{STAYED_FULL}, so {name} could not be saved: {owner.report(name)}"
                 raise (OSError(error.errno, message) if isinstance(error, OSError) else type(error)(message)) from error
-        gc.collect()  # The failed writer must not flush into the next attempt's file.
-        with suppress(OSError):
-            reset()
-        owner.make_room()
-        if deadline is None:
-            deadline = time.monotonic() + space.get_wait_seconds()
-        else:
-            owner.report(name)
-            _pause()
+        with _enter_saving_phase():
+            gc.collect()  # The failed writer must not flush into the next attempt's file.
+            with suppress(OSError):
+                reset()
+            owner.make_room()
+            if deadline is None:
+                deadline = time.monotonic() + space.get_wait_seconds()
+            else:
+                owner.report(name)
+                time.sleep(space.RETRY_SECONDS)
 
 
 def _is_volume_full(error: Exception, path: Path, job_dir: Path) -> bool:
@@ -90,12 +91,11 @@ def _is_volume_full(error: Exception, path: Path, job_dir: Path) -> bool:
     return False
 
 
-def _pause() -> None:
-    """Sleep until the next attempt without counting as hung."""
-    if (connection := get_connection()) is None:
-        time.sleep(space.RETRY_SECONDS)
-        return
-    phase = connection.heartbeat.phase
-    connection.heartbeat.enter(Phase.SAVING)
-    time.sleep(space.RETRY_SECONDS)
-    connection.heartbeat.enter(phase)
+@contextmanager
+def _enter_saving_phase() -> Iterator[None]:
+    """Keep the time inside the block from counting as a hang."""
+    with ExitStack() as stack:
+        if (connection := get_connection()) is not None:
+            stack.callback(connection.heartbeat.enter, connection.heartbeat.phase)
+            connection.heartbeat.enter(Phase.SAVING)
+        yield
