@@ -32,7 +32,8 @@ _VARIABLE_TEXT = re.compile(
     re.IGNORECASE,
 )
 """Addresses and numbers, which differ between ranks. Error codes and digits in names such as `layer2` are retained."""
-_BARE_EXIT_CODE = re.compile(r"exit code \d+( \([^)]*\))?(: Error)?$")
+_INCONCLUSIVE_CAUSE = re.compile(r"exit code \d+( \([^)]*\))?(: Error)?$|^pod \S+: init container |^cannot start ")
+"""A bare exit code, an init container's output, which no agent has checked for outages, or a lack of processes."""
 _TRACEBACK_FRAME = re.compile(r'^ *File ".*", line \d+.*$', re.MULTILINE)
 
 
@@ -106,8 +107,9 @@ def describe_repeated_error(usage: BudgetUsage, previous: Recovery | None, curre
     """Return a message if the same deterministic error has recurred at the same step, so that the job should fail."""
     if usage.without_progress < SAME_ERROR_LIMIT or current.failure_class not in _DETERMINISTIC_CLASSES:
         return None
-    if current.step is None and current.traceback is None and _BARE_EXIT_CODE.search(current.cause):
-        return None  # An exit code alone shows neither where nor why the program failed.
+    has_location = current.step is not None or current.traceback is not None
+    if not has_location and current.failure_class is FailureClass.CODE and _INCONCLUSIVE_CAUSE.search(current.cause):
+        return None
     if previous is None:
         return None
     # Which allocation fails, and which process the kernel kills, differs between attempts.

@@ -36,11 +36,16 @@ Corrupt archives also raise ReadError.
 """
 _OUTAGE_PHRASES = re.compile(
     r"timed out|(could not|couldn't|cannot|failed to) connect"
+    r"|(could not|couldn't|unable to) resolve host|temporary failure (in name resolution|resolving)"
+    r"|connection (refused|reset)|network is unreachable|no route to host|i/o timeout|returned error: (429|5\d\d)"
     r"|too many requests|internal server error|bad gateway|service unavailable|gateway time"
     r"|occurred \((429|5\d\d|SlowDown|ServiceUnavailable|InternalError|RequestTimeout|Throttling\w*)\)",
     re.IGNORECASE,
 )
-"""HTTP 429 and 5xx phrases and S3 error codes. A bare number in parentheses is not enough: it may be a tensor size."""
+"""Network errors of tools such as curl and git, HTTP 429 and 5xx phrases, and S3 error codes.
+
+A bare number in parentheses is not enough: it may be a tensor size.
+"""
 
 
 _READ_ONLY_PATH = re.compile(rf"\[Errno {errno.EROFS}\][^']*'([^']+)'")

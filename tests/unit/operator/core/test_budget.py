@@ -193,9 +193,10 @@ def test_outage_does_not_replace_pod() -> None:
     assert fail_again(without_progress=1, last_recovery=outage, kind=FailureClass.OUTAGE).status.replacing == ()
 
 
-def test_exit_code_alone_is_not_a_repeated_error() -> None:
+@pytest.mark.parametrize("message", ["exit code 3", "cannot start 'python': Resource temporarily unavailable"])
+def test_inconclusive_cause_is_not_a_repeated_error(message: str) -> None:
     command = make_job(workers=1, status=running(), runs_task=False)
-    reason, seconds = fail_repeatedly(command, "exit code 3", FailureClass.CODE, traceback="")
+    reason, seconds = fail_repeatedly(command, message, FailureClass.CODE, traceback="")
     assert reason == "BudgetExhausted" and seconds > 300
 
 

@@ -20,14 +20,17 @@ from support.raw_objects import ended, make_raw_pod
 from support.snapshots import make_job, running
 
 CRASH = "Fatal Python error: init_fs_encoding\n"
+DOWNLOAD_ERROR = "wget: bad address 'data.example.com'"
+FAILED_DOWNLOAD = {"initContainerStatuses": [{"name": "download", "state": ended(1, message=DOWNLOAD_ERROR)}]}
 TRACEBACK = 'Traceback (most recent call last):\n  File "sitecustomize.py", line 1\nValueError: broken\n'
 
 
-class BrokenImageSimulator(ClusterSimulator):
+class FailedStartSimulator(ClusterSimulator):
     """Every container exits at start. One pod exits per round, as the pods of a real job do not exit all at once."""
 
-    def __init__(self, **spec: Any) -> None:
+    def __init__(self, containers: Raw, **spec: Any) -> None:
         super().__init__(**spec)
+        self.containers = containers
         self.created: dict[str, tuple[datetime, Raw]] = {}
 
     def advance(self) -> None:
@@ -37,10 +40,7 @@ class BrokenImageSimulator(ClusterSimulator):
         pending = [p for p in pods.values() if p["status"]["phase"] == "Pending"]
         if pending:
             oldest = min(pending, key=lambda p: self.created[p["metadata"]["uid"]][0])
-            status = {
-                "phase": "Failed",
-                "containerStatuses": [{"name": "trainer", "state": ended(1, message=CRASH)}],
-            }
+            status = {"phase": "Failed", **self.containers}
             self.kube.change(PODS, "team", oldest["metadata"]["name"], lambda pod: pod.update(status=status))
 
 
@@ -56,7 +56,7 @@ def diagnose(container: Raw) -> failure.MemberFailure:
     [(8, 0, False), (2, 1, True), *more((1, 0, False), (1, 0, True), (8, 0, True), (2, 1, False))],
 )
 async def test_no_pod_is_created_during_backoff(workers: int, standby: int, restart_operator: bool) -> None:
-    sim = BrokenImageSimulator(workers=workers, standby=standby)
+    sim = FailedStartSimulator(FAILED_DOWNLOAD, workers=workers, standby=standby)
     backoffs: dict[datetime, datetime] = {}
     for _ in range(500):
         now = sim.now
@@ -71,15 +71,22 @@ async def test_no_pod_is_created_during_backoff(workers: int, standby: int, rest
     assert all(until <= next_since for (until, _), (_, next_since) in pairwise(backoffs.items()))
     assert not [at for at, _ in sim.created.values() for until, since in backoffs.items() if since <= at < until]
     failed = find(sim.status.conditions, ConditionType.FAILED)
-    assert failed is not None and failed.reason == "BudgetExhausted" and CRASH.strip() in failed.message
+    assert failed is not None and failed.reason == "BudgetExhausted" and DOWNLOAD_ERROR in failed.message
 
 
 async def test_failed_pod_stays_during_backoff() -> None:
-    sim = BrokenImageSimulator(workers=1)
+    sim = FailedStartSimulator(FAILED_DOWNLOAD, workers=1)
     await sim.until(lambda w: w.status.attempts == 3)
     await sim.round()
     assert sim.status.restart_after is not None and sim.now < sim.status.restart_after
     assert sim.kube.named(PODS)["mnist-0"]["status"]["phase"] == "Failed"
+
+
+async def test_broken_interpreter_fails_third_attempt() -> None:
+    sim = FailedStartSimulator({"containerStatuses": [{"name": "trainer", "state": ended(1, message=CRASH)}]})
+    await sim.until(lambda w: w.finished)
+    failed = find(sim.status.conditions, ConditionType.FAILED)
+    assert failed is not None and (failed.reason, sim.status.attempts) == ("NoProgress", 3)
 
 
 def test_unusable_image_fails_once() -> None:

@@ -18,7 +18,7 @@ import urllib3
 from torch._utils import ExceptionWrapper
 
 from disttrain_runtime.errors import classify_failure
-from disttrain_runtime.system.outages import is_read_only_mount_error
+from disttrain_runtime.system.outages import classify_external_error, is_read_only_mount_error
 
 URL = "https://data.example.com/shard-500.tar"
 
@@ -127,3 +127,16 @@ def test_read_only_mount_differs_from_failed_disk(tmp_path: Path) -> None:
     for path, expected in {"/workspace/runs": True, "/data/x.lock": True, "/checkpoints/mnist/x": False}.items():
         line = f"OSError: [Errno 30] Read-only file system: '{path}'"
         assert is_read_only_mount_error(line, tmp_path / "mounts") is expected, path
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "curl: (6) Could not resolve host: data.example.com",
+        "curl: (22) The requested URL returned error: 503",
+        "wget: unable to resolve host address 'data.example.com'",
+        "ssh: connect to host data.example.com port 22: Connection refused",
+    ],
+)
+def test_network_error_of_shell_command_is_outage(line: str) -> None:
+    assert classify_external_error(line) == "Outage"
