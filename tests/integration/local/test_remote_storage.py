@@ -122,6 +122,55 @@ def test_wrong_credentials_fail_once(tmp_path: Path, url: str) -> None:
         assert "AccessDenied" in wait_for_refusal(run)
 
 
+EXPIRING_SCRIPT = """
+import os, pathlib, time, torch, transformers
+
+class Model(torch.nn.Linear):
+    def forward(self, x):
+        pathlib.Path(os.environ["AWS_SHARED_CREDENTIALS_FILE"]).write_text(os.environ["EXPIRED"])
+        print(f"trains step {trainer.state.global_step + 1}.", flush=True)
+        time.sleep(0.3 * os.path.exists("slow"))
+        return {"loss": super().forward(x).sum()}
+
+out = os.environ["DISTTRAIN_JOB_DIR"] + "/out"
+arguments = transformers.TrainingArguments(out, max_steps=100, disable_tqdm=True, use_cpu=True)
+trainer = transformers.Trainer(Model(4, 4), arguments, train_dataset=[{"x": torch.ones(4)}] * 800)
+trainer.train()
+trainer.save_model()
+"""
+
+
+@pytest.mark.more
+def test_expired_credentials_lose_nothing(tmp_path: Path, server: S3Server) -> None:
+    env = dict(server.env)
+    profile = "[default]\naws_access_key_id={}\naws_secret_access_key={}\n"
+    valid = profile.format(env.pop("AWS_ACCESS_KEY_ID"), env.pop("AWS_SECRET_ACCESS_KEY"))
+    credentials = tmp_path / "credentials"
+    env |= {"AWS_SHARED_CREDENTIALS_FILE": str(credentials), "EXPIRED": profile.format("old", "old")}
+    (tmp_path / "train.py").write_text(EXPIRING_SCRIPT)
+
+    def renew_and_start() -> LocalRun:
+        credentials.write_text(valid)
+        return LocalRun(tmp_path, ["python", "train.py"], env=env, workers=1, checkpoint={"remote": f"s3://{BUCKET}/e"})
+
+    (tmp_path / "slow").touch()
+    with renew_and_start() as run:
+        run.wait_for_log("trains step 2.")
+        run.process.send_signal(signal.SIGINT)
+        assert run.wait()["status"]["state"] == "Suspended"
+        assert "training finished" not in run.log
+    (tmp_path / "slow").unlink()
+    with renew_and_start() as run:
+        run.wait()
+        assert "step 100 is only on the volume" in run.condition("Failed")["message"]
+        assert "trains step 1." not in run.log
+    with renew_and_start() as run:
+        assert run.wait()["status"]["state"] == "Succeeded"
+        assert "trains step" not in run.log
+        assert "step 100 is at" in run.condition("RemoteCopied")["message"]
+        assert (run.job_dir / "out/model.safetensors").exists()
+
+
 @pytest.mark.more
 def test_each_output_directory_has_its_own_copies(tmp_path: Path, url: str) -> None:
     (tmp_path / "train.py").write_text(SCRIPT)

@@ -273,9 +273,9 @@ class TrainingSession:
         self._finish_saving()
         return result
 
-    def _finish_saving(self) -> None:
+    def _finish_saving(self, *, is_result: bool = True) -> None:
         self.heartbeat.enter(Phase.SAVING)
-        self.checkpoints.finish()
+        self.checkpoints.finish(is_result=is_result)
 
     def _wait_for_writes(self) -> None:
         with suppress(Exception):
@@ -697,7 +697,7 @@ class TrainingSession:
 
     def _save_before_stop(self, is_exiting: bool) -> None:
         if is_exiting:
-            self._finish_saving()
+            self._finish_saving(is_result=False)
 
     def finish_steps(self) -> None:
         """Report the last step. From here on a failure restarts all ranks, so the weights may change. Collective."""

@@ -15,6 +15,7 @@ from disttrain_runtime.checkpoint.framework import CallIdentity, FrameworkCheckp
 from disttrain_runtime.checkpoint.framework.calls import CallRecord, choose_directories, hash_without_times
 from disttrain_runtime.checkpoint.framework.files import ScriptCheckpoint, SourceChangedError, seal_draft
 from disttrain_runtime.checkpoint.manifest import RejectedError, decode, encode
+from disttrain_runtime.checkpoint.read_back import ALWAYS_VERIFY_BYTES
 from disttrain_runtime.config import JobIdentity, RankInfo, WorkerConfig
 from disttrain_runtime.errors import EntrypointError, FencedError, InexactRecoveryError, RunChangedError
 from disttrain_runtime.rank.reporting import Reporter
@@ -356,3 +357,26 @@ def test_job_fails_if_every_checkpoint_is_rejected(tmp_path, has_remote):
         rank.restore()
     rank.begin_call(CALL)  # This stops the mirror process.
     assert Rank(tmp_path, uid="corrected").restore().step == 10
+
+
+def test_script_limit_waits_for_verification(tmp_path):
+    rank = start(tmp_path)
+    rank.script_limit = 1
+    first = rank.save(10)
+    rank._verifier.paused_until = float("inf")
+    rank.save(20, "w" * ALWAYS_VERIFY_BYTES)
+    assert first.exists()
+    last = rank.save(30)
+    assert list(last.parent.glob("step-*")) == [last]
+
+
+@pytest.mark.more
+def test_failed_upload_does_not_discard_unsaved_result(tmp_path):
+    rank = start(tmp_path, remote=f"file://{tmp_path}/bucket")
+    shutil.rmtree(tmp_path / "bucket")
+    (tmp_path / "bucket").touch()
+    rank.save(10)
+    rank.abandon(rank.create_draft(20), 20, "no room")
+    assert not rank.finish()
+    assert rank.events.last(RemoteCopy).reason
+    rank.begin_call(CALL)  # This stops the mirror process.

@@ -86,3 +86,12 @@ def test_release_is_judged_by_its_methods(monkeypatch, name):
     assert "other parameters for _TrainingEpochLoop.advance" in support.find_unsupported_feature(
         package, trainer, model
     )
+
+
+@pytest.mark.parametrize(
+    ("options", "limit"),
+    [({}, None), ({"save_last": True}, None), ({"save_top_k": -1}, None), ({"save_top_k": 2, "monitor": "loss"}, 2)],
+)
+def test_only_a_chosen_retention_limit_applies(options, limit):
+    callback = importlib.import_module("lightning.pytorch").callbacks.ModelCheckpoint(**options)
+    assert files.count_kept_checkpoints([callback]) == limit

@@ -359,7 +359,8 @@ class FrameworkCheckpoints:
     def finish(self, *, is_result: bool = True) -> bool:
         """Wait as `wait` does, and also for the copy to remote storage. See `CheckpointStore.wait_for_uploads`."""
         is_saved = self.wait()
-        self._store.wait_for_uploads(is_result=is_result)
+        # After a failed save the result is only in memory, and an error would keep the script from saving it.
+        self._store.wait_for_uploads(is_result=is_result and is_saved)
         return is_saved
 
     def _wait_for_commits(self, remaining: int) -> None:

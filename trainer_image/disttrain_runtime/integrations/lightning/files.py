@@ -68,10 +68,13 @@ def read_global_step(path: Path) -> int:
 
 
 def count_kept_checkpoints(callbacks: list[Any]) -> int | None:
-    """Return how many files the script's checkpoint callbacks keep together, or None if they have no limit."""
+    """Return how many files the script's checkpoint callbacks keep together, or None if it has chosen no limit.
+
+    A `save_top_k` of 1 is the default, also in the callback that Lightning adds itself, so it shows no choice.
+    """
     limits = [getattr(callback, "save_top_k", -1) for callback in callbacks]
     last_files = sum(getattr(callback, "save_last", None) is True for callback in callbacks)
-    return None if -1 in limits else sum(limits) + last_files or None
+    return None if -1 in limits or 1 in limits else sum(limits) + last_files or None
 
 
 def list_checkpoints(directory: Any) -> list[str]:
