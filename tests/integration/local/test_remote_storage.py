@@ -163,6 +163,7 @@ def test_expired_credentials_lose_nothing(tmp_path: Path, server: S3Server) -> N
     with renew_and_start() as run:
         run.wait()
         assert "step 100 is only on the volume" in run.condition("Failed")["message"]
+        assert "--checkpoint-resume Always" in run.condition("Failed")["message"]
         assert "trains step 1." not in run.log
     with renew_and_start() as run:
         assert run.wait()["status"]["state"] == "Succeeded"

@@ -31,7 +31,7 @@ from disttrain_runtime.checkpoint.previous_run import (
     write_record,
 )
 from disttrain_runtime.checkpoint.read_back import mark_verified
-from disttrain_runtime.checkpoint.remote.mirror import OUTAGES, Mirror, make_remote_error
+from disttrain_runtime.checkpoint.remote.mirror import MISTAKES, OUTAGES, Mirror, make_remote_error
 from disttrain_runtime.checkpoint.remote.mirror_request import MirrorResponse
 from disttrain_runtime.checkpoint.restore import VerifiedCheckpoint
 from disttrain_runtime.checkpoint.search import SearchResult, Verify, make_inexact_error, search, truncate_reasons
@@ -352,6 +352,8 @@ class CheckpointStore:
                 return
             if not self._wait_for_retry(last.reason, started):
                 message = f"training finished, but step {last.step} is only on the volume, because {last.message}"
+                if last.reason in MISTAKES:  # A corrected variable would otherwise make it a new run.
+                    message += ". Then run the job again with --checkpoint-resume Always, which keeps this result"
                 raise make_remote_error(last.reason, message)
 
     def _fetch(
