@@ -117,6 +117,8 @@ class CheckpointConfig:
     asynchronous: bool = True
     remote: str | None = None
     """The job's URL in remote storage, such as `s3://bucket/prefix/namespace/job`."""
+    is_remote_only: bool = False
+    """Whether the job has no volume. Each pod then has a job directory of its own, and only `remote` lasts."""
     resume: str = ResumePolicy.IF_UNCHANGED
 
 
