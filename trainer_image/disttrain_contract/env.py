@@ -282,6 +282,11 @@ def run_from_json(text: str) -> RunConfig:
     return RunConfig(**raw)
 
 
+def has_private_job_dir(env: Mapping[str, str]) -> bool:
+    """Return whether the process with these variables is in one of several pods that share only a bucket."""
+    return env.get(PREFIX + "WORKERS", "1") != "1" and run_from_json(env.get(RUN, "{}")).checkpoint.is_remote_only
+
+
 def compute_stop_seconds(grace_seconds: float) -> float:
     """Return the part of the grace period that ranks get. The rest is for the agent's final report and log lines."""
     return max(grace_seconds - 3.0, grace_seconds / 2)

@@ -47,6 +47,10 @@ PACKAGES = "packages"
 """The packages of `spec.pip`."""
 PREPARATION = ".preparation"
 """The lock, the records and the temporary files with which the agents prepare WORK and PACKAGES once per job."""
+TRANSFERS = ".transfers"
+"""In a job without a volume, the temporary files of a pod's uploads and downloads."""
+CHECKPOINT_TRANSFERS = f"{TRANSFERS}/checkpoints"
+"""The checkpoint that rank 0 has sent to the pod. The directory exists if the runtime manages CHECKPOINTS."""
 
 
 def job_dir(mount: PurePosixPath, job: str) -> PurePosixPath:

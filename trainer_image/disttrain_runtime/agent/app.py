@@ -30,7 +30,7 @@ from disttrain_contract.env import (
     WorkerEnv,
     compute_stop_seconds,
 )
-from disttrain_contract.exits import describe
+from disttrain_contract.exits import ExitCode, describe
 from disttrain_contract.messages import (
     AgentState,
     Assignment,
@@ -76,10 +76,11 @@ from disttrain_runtime.agent.watchdog.detection import HangPolicy
 from disttrain_runtime.agent.watchdog.monitor import Watchdog, WatchdogCallbacks
 from disttrain_runtime.checkpoint.previous_run import is_run_refused
 from disttrain_runtime.rank.heartbeat import ExitState
-from disttrain_runtime.run_record import build_record
+from disttrain_runtime.run_record import RunRecord, build_record
 from disttrain_runtime.system.devices import count_visible_gpus, resolve_processes_per_worker
 
 if TYPE_CHECKING:
+    from disttrain_runtime.agent.file_sync import FileSync
     from disttrain_runtime.agent.operator_client import OperatorClient
 
 logger = logging.getLogger(__name__)
@@ -132,6 +133,11 @@ class App:
         self._timer: asyncio.TimerHandle | None = None
         self._exit_code: asyncio.Future[int] = self._loop.create_future()
         self._client: OperatorClient | None = None
+        self._file_sync = self._create_file_sync() if worker.run.checkpoint.is_remote_only else None
+        self._held_assignment: Assignment | None = None
+        """The assignment whose ranks start when the pod has the job's files."""
+        self._is_storing_result = self._file_sync is not None
+        self._is_terminating = False
 
         self._output = PodOutput(get_job_directory(worker), worker.worker_index, self._on_output_drained)
         self._output.capture_logging()
@@ -168,6 +174,10 @@ class App:
         report = replace(report, transfer_seconds=int(self._watchdog.transfer_seconds))
         report = replace(report, is_importing=self._fork_server is not None and not self._fork_server.startup.done())
         report = replace(report, preflight=self._preflight.report)
+        if self._file_sync is not None:
+            report = replace(report, remote_copy=self._file_sync.problem or report.remote_copy)
+        if self._is_storing_result and report.state is AgentState.FINISHED:
+            report = replace(report, state=AgentState.RUNNING)
         return replace(report, drill=self._drill, launch=self._command.state, fork_server_error=fork_server_error)
 
     async def run(self, early_signals: Sequence[int] = ()) -> int:
@@ -183,9 +193,11 @@ class App:
         if early_signals:
             self._handle(sm.SigtermReceived())
         elif self._config.standalone:
-            self._handle(sm.Assigned(self._build_standalone_assignment()))
+            self._on_assignment(self._build_standalone_assignment())
         code = await self._exit_code
         logger.info("exiting: %s, %s", self._agent.state, describe(code))
+        if self._file_sync is not None:
+            code = await self._store_files(self._file_sync, code)
         write_termination_message(self.report, self._paths.termination_log)
         self._watchdog.close()
         self._supervisor.kill_spares()
@@ -207,6 +219,69 @@ class App:
         self._history.drain(FLUSH_SECONDS)
         self._output.drain(FLUSH_SECONDS)
 
+    # A job without a volume
+
+    def _create_file_sync(self) -> FileSync:
+        from disttrain_runtime.agent.file_sync import FileSync  # Other jobs save its imports.
+
+        def on_change() -> None:
+            self._release_assignment()
+            self._notify_operator(urgent=False)
+
+        return FileSync(self._worker, lambda: self._loop.call_soon_threadsafe(on_change))
+
+    def _on_assignment(self, assignment: Assignment) -> None:
+        """Handle an assignment, but without its group for as long as the pod lacks the job's files."""
+        members = assignment.membership
+        group_rank = self._worker.worker_index if assignment.group_rank is None else assignment.group_rank
+        is_member = members is not None and group_rank < members.workers and assignment.job_uid == self._worker.job_uid
+        self._held_assignment = None
+        if self._file_sync is not None and is_member and assignment.incarnation > self._agent.started_incarnation:
+            self._held_assignment = replace(assignment, group_rank=group_rank)
+            assignment = replace(self._held_assignment, membership=None)
+        self._is_terminating |= assignment.stop is not None
+        self._handle(sm.Assigned(assignment))
+
+    def _release_assignment(self) -> None:
+        held = self._held_assignment
+        if held is None or held.membership is None or self._file_sync is None:
+            return
+        if held.incarnation != self._agent.incarnation or self._is_stopping():
+            return
+        self._file_sync.join(
+            incarnation=held.incarnation,
+            group_rank=held.group_rank or 0,
+            workers=held.membership.workers,
+            keeps_ranks=not held.restarts_task if self._config.runs_task else held.joins_survivors,
+            run=self._describe_run(held.membership),
+        )
+        if self._file_sync.ready_incarnation == held.incarnation:
+            self._held_assignment = None
+            self._handle(sm.Assigned(held))
+
+    async def _store_files(self, file_sync: FileSync, code: int) -> int:
+        """Make the last upload, and return the exit code. Only a result waits for longer than the grace period."""
+        self._watchdog.close()
+        await asyncio.to_thread(self.flush_logs)
+        file_sync.close()
+        deadline = self._loop.time() + self._config.stop_seconds
+        while not file_sync.is_closed and self._loop.time() < deadline:
+            if code == ExitCode.DONE and not self._is_terminating:
+                deadline = self._loop.time() + self._config.stop_seconds + 1
+            await asyncio.sleep(0.02)
+        if code == ExitCode.DONE and not file_sync.is_closed:
+            code = ExitCode.STOPPED
+            self._agent = replace(self._agent, state=AgentState.STOPPED, exit_code=code)
+        elif code == ExitCode.DONE and (failure := file_sync.failure) is not None:
+            logger.error("%s", failure.message)
+            code = failure.exit_code
+            self._agent = replace(
+                self._agent, state=AgentState.FAILED, failure=failure, failed_at=self._loop.time(), exit_code=code
+            )
+        self._is_storing_result = False
+        self._notify_operator()
+        return code
+
     # Setup
 
     def _create_client(self) -> OperatorClient:
@@ -215,7 +290,7 @@ class App:
 
         # Events are handled outside the client's task, which would swallow an exception from the state machine.
         def on_assignment(assignment: Assignment) -> None:
-            self._loop.call_soon(self._handle, sm.Assigned(assignment))
+            self._loop.call_soon(self._on_assignment, assignment)
             self._loop.call_soon(self._command.on_assignment, assignment)
             self._watchdog.record_group_transfer(assignment.transfer_minutes)
             self._loop.call_soon(self._update_preflight)
@@ -266,6 +341,12 @@ class App:
         if self._agent != before:
             self._schedule_tick()
             self._notify_operator()
+        if self._file_sync is not None:
+            if self._agent.is_standby:
+                self._file_sync.leave_group()
+            if self._is_terminating:
+                self._file_sync.announce_exit()
+            self._release_assignment()
 
     def _begin_incarnation(self) -> None:
         self._rank_reports = self._rank_reports.next_incarnation(self._agent.kept)
@@ -353,9 +434,13 @@ class App:
 
     def _protect_previous_logs(self, members: Membership) -> None:
         worker, directory = self._worker, get_job_directory(self._worker)
-        if directory is not None:
-            run = build_record(worker.job_uid, worker.run, {**self._environment, IMAGE_DIGEST: members.image_digest})
+        if directory is not None and self._file_sync is None:
+            run = self._describe_run(members)
             self._output.is_refused = partial(is_run_refused, Path(directory), run, worker.run.checkpoint.resume)
+
+    def _describe_run(self, members: Membership) -> RunRecord:
+        environment = {**self._environment, IMAGE_DIGEST: members.image_digest}
+        return build_record(self._worker.job_uid, self._worker.run, environment)
 
     def _start_when_ready(self, members: Membership, group_rank: int) -> None:
         if (prerequisite := self._starter.find_prerequisite(members, self._agent.live)) is not None:
@@ -366,7 +451,7 @@ class App:
             return  # The start was superseded during the wait.
         if agent.failure is not None and not agent.live:
             return
-        if (refusal := self._command.refusal) is not None:
+        if refusal := self._command.refusal or (self._file_sync.failure if self._file_sync is not None else None):
             self._fail_ranks(refusal)
             return
         self._watchdog.is_whole_group = members.workers == 1
@@ -421,6 +506,7 @@ class App:
     # Callbacks
 
     def _on_sigterm(self) -> None:
+        self._is_terminating = True
         modes = {attached.recovery for attached in self._rank_reports.instrumentation.values()}
         is_managed = self._config.runs_task or bool(modes - {RecoveryMode.RESTART})
         self._handle(sm.SigtermReceived(may_hand_over=is_managed and not self._watchdog.is_whole_group))

@@ -48,7 +48,7 @@ def prefer_bundled_package(name: str) -> None:
 
 
 def prefer_bundled_remote() -> None:
-    """Use the bundled obstore even if the image has one. Only the mirror process calls this."""
+    """Use the bundled obstore even if the image has one. Call it only in processes without user code."""
     _prefer_directory("remote")
 
 

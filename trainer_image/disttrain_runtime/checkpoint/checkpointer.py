@@ -30,6 +30,7 @@ from disttrain_runtime.checkpoint.loading import (
     repair,
 )
 from disttrain_runtime.checkpoint.manifest import CheckpointMetadata, ExpectedCheckpoint
+from disttrain_runtime.checkpoint.pod_transfer import open_transfer
 from disttrain_runtime.checkpoint.saver import SaveEvent, Saver
 from disttrain_runtime.checkpoint.search import SearchResult
 from disttrain_runtime.checkpoint.sharded import ShardedSave, ShardedTarget, make_draft_name
@@ -100,8 +101,12 @@ class Checkpointer:
         self.loaded_record = None
         self.loaded_world_size = None
         self._store.join(identity, is_rank_zero=group.is_rank_zero)
+        self._transfer = open_transfer(self._config, group, self._heartbeat)
         if not group.is_rank_zero:
             self._drop_saver()
+        if self._store.is_remote_only and self._sharded_save is not None:  # The new group cannot gather its shards.
+            self._store.volume.try_discard(self._store.volume.draft_path(self._sharded_save.name))
+        if not group.is_rank_zero or self._store.is_remote_only:
             self._sharded_save = None
 
     @property
@@ -116,7 +121,7 @@ class Checkpointer:
         if self._saver is None and self._config.job_dir is not None:
             self._make_saver(self._store.inherit(step), committed=None, rejected=())
         if self._saver is not None:
-            if self._saver.claim(self._store.holder) and self._known_steps is None:
+            if self._saver.claim(self._store.holder) and self._known_steps is None and not self._store.is_remote_only:
                 self._known_steps = self._saver.steps()
             if self._saver.committed_step is not None:
                 self._store.upload(self._saver.committed_step)
@@ -171,6 +176,7 @@ class Checkpointer:
             self._saver.best_steps = (
                 None if best is None else tuple(s for s in best if s == step or self.has_checkpoint(s))
             )
+            self._store.best_steps = self._saver.best_steps
             self._protect_script_saves()
 
     def save_best(self, step: int, now: float, is_cancelled: Callable[[], bool] = lambda: False) -> None:
@@ -336,10 +342,29 @@ class Checkpointer:
                 self._report_events([*self._sharded_save.check_timeout(self._saver.slow_save_seconds)])
             return
         sharded_save, self._sharded_save = self._sharded_save, None
+        if not self._gather_shards(sharded_save):
+            return
         if self._saver is not None:
             self._report_events(
                 self._saver.commit_shards(sharded_save.metadata, ShardedTarget(sharded_save.name), sharded_save.began)
             )
+
+    def _gather_shards(self, save: ShardedSave) -> bool:
+        """Bring all shards to rank zero's pod if there is no volume, and return whether it has them. Collective."""
+        if self._transfer is None:
+            return True
+        draft = self._store.volume.draft_path(save.name)
+        phase = self._heartbeat.phase
+        began = time.monotonic()
+        self._heartbeat.enter(Phase.SAVING)
+        with self._measure_stall():
+            problem = self._transfer.gather(draft)
+        self._heartbeat.enter(phase)
+        self._store.save_seconds += time.monotonic() - began
+        if problem and self._group.is_rank_zero:
+            self._store.volume.try_discard(draft)
+            self._report_events([CheckpointProblem(step=save.metadata.step, reason="IOError", message=problem)])
+        return not problem
 
     def _finish_save(self) -> None:
         """Wait until the save in progress is committed or has failed. Collective if `is_collective`."""
@@ -374,6 +399,15 @@ class Checkpointer:
             return True
         return self._saver.committed_step == step and (not overwrite or self._num_commits > num_commits)
 
+    def save_before_exit(self, step: int, now: float) -> None:
+        """Save `step` where it outlives the pod. Collective if `is_collective`."""
+        self.save_and_wait(step, now)
+        self._wait_for_only_copy()
+
+    def _wait_for_only_copy(self) -> None:
+        if self._store.is_remote_only:
+            self._store.wait_for_uploads(is_result=False)
+
     def save_before_reconfigure(self, step: int, now: float) -> None:
         """Start saving `step` on a rank that keeps its state for the next group, which should not wait for the disk.
 
@@ -402,7 +436,8 @@ class Checkpointer:
                 f"training finished, but its result (step {step}) could not be saved{cause}. Make room on the volume "
                 f"and run the job again, and it will resume from {f'step {committed}' if committed else 'the start'}"
             )
-        if self._state.is_sharded and self._group.is_rank_zero and self._config.job_dir is not None:
+        has_volume = self._config.job_dir is not None and not self._store.is_remote_only
+        if self._state.is_sharded and self._group.is_rank_zero and has_volume:
             self._export_full_model(self._store.volume.path(step))
         self._heartbeat.enter(Phase.SAVING)
         self._store.wait_for_uploads()
@@ -443,12 +478,12 @@ class Checkpointer:
         `is_awaited` means that all ranks restart from the result. Older checkpoints are then kept, in case that fails.
         """
         self.wait_for_writes()
-        if step <= 0 or step == self._restored_step or self.is_collective or self._config.job_dir is None:
-            return
-        if self._saver is not None and not is_awaited:
-            self.save_and_wait(step, now)
-        else:
-            self._store.save_without_group(self._store.volume, step, lambda: self._save_alone(step, is_awaited))
+        if step > 0 and step != self._restored_step and not self.is_collective and self._config.job_dir is not None:
+            if self._saver is not None and not is_awaited:
+                self.save_and_wait(step, now)
+            else:
+                self._store.save_without_group(self._store.volume, step, lambda: self._save_alone(step, is_awaited))
+        self._wait_for_only_copy()
 
     def _save_alone(self, step: int, is_awaited: bool) -> None:
         event = emergency.save(
@@ -480,7 +515,7 @@ class Checkpointer:
             return Restored(Restore(step=0, source="none"))
         expected = ExpectedCheckpoint(job=self._identity.job, sampling=self._sampling, fingerprint=self._fingerprint)
         loader: Loader = (
-            LazyLoader(self._store.volume)
+            LazyLoader(self._store.volume, self._transfer)
             if self._state.is_sharded
             else BroadcastLoader(self._group, self._state.frozen_tensors())
         )
@@ -491,11 +526,11 @@ class Checkpointer:
         fence = self._store.claim()
         began = time.monotonic()
         with convert_os_errors(volume):
-            for draft in commit_orphaned_drafts(volume, fence):
+            for draft in commit_orphaned_drafts(volume, fence) if self._transfer is None else ():
                 self._reporter.report_checkpoint(make_checkpoint_event(draft, self._identity.incarnation, began))
         result, message = self._store.find(volume, expected, loader.verify)
         self._make_saver(fence, message.step if result.verified is not None else None, result.rejected)
-        self._known_steps = {*volume.steps()} - result.rejected
+        self._known_steps = {*volume.steps(), *result.remote_steps} - result.rejected
         self.loaded_world_size = result.verified.manifest.world_size if result.verified is not None else None
         return broadcast_checkpoint(result, message, self._group, loader)
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -91,7 +92,7 @@ def _write_checkpoint(
         keep=sys.maxsize,  # Only rank zero knows which checkpoint is the best.
         rejected=(),
         began=time.monotonic(),
-        metadata=metadata,
+        metadata=replace(metadata, is_from_survivor=True),
         snapshot=SnapshotBuffers().capture(state, constants=constants).finish(),
     )
     event = attempt(request, sweep=False)  # An existing draft may be rank zero's.

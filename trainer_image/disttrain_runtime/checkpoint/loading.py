@@ -24,6 +24,7 @@ from disttrain_contract.messages import Restore
 from disttrain_runtime.checkpoint.buffers import Constants, SnapshotBuffers
 from disttrain_runtime.checkpoint.lazy import read_tensors
 from disttrain_runtime.checkpoint.manifest import ExpectedCheckpoint, FrozenFileError
+from disttrain_runtime.checkpoint.pod_transfer import PodTransfer
 from disttrain_runtime.checkpoint.restore import (
     VerifiedCheckpoint,
     assemble,
@@ -94,15 +95,18 @@ class BroadcastLoader:
 
 @dataclass(frozen=True, slots=True)
 class LazyLoader:
-    """Gives every rank a state whose tensors with dimensions are `LazyTensor` objects on the shared volume."""
+    """Gives every rank a state whose tensors with dimensions are `LazyTensor` objects in the checkpoint's files."""
 
     volume: Volume
+    transfer: PodTransfer | None = None
 
     def verify(self, path: Path, step: int, expected: ExpectedCheckpoint) -> VerifiedCheckpoint:
         return verify_lazily(path, step, expected)
 
     def load(self, step: int, files: Iterable[tuple[str, bytes]], sizes: Mapping[str, int]) -> dict[str, Any]:
-        return dict(read_tensors(assemble_lazily(self.volume.path(step), list(files), sizes), only_scalars=True))
+        received = list(files)
+        path = self.transfer.broadcast(self.volume.path(step)) if self.transfer is not None else self.volume.path(step)
+        return dict(read_tensors(assemble_lazily(path, received, sizes), only_scalars=True))
 
 
 def broadcast_checkpoint(result: SearchResult, message: Restore, group: Group, loader: Loader) -> Restored:

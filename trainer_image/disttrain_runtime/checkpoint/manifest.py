@@ -92,6 +92,7 @@ class CheckpointMetadata:
     position: int
     sampling: Sampling
     fingerprint: Fingerprint
+    is_from_survivor: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -114,6 +115,8 @@ class Manifest:
     format: int = FORMAT
     framework: str = ""
     """The framework in whose format the files are. Empty, and left out of manifest.json, for the runtime's own."""
+    is_from_survivor: bool = False
+    """Whether one rank wrote the checkpoint after its group had failed. Left out of manifest.json if false."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -128,8 +131,9 @@ class ExpectedCheckpoint:
 def encode(manifest: Manifest) -> tuple[bytes, str]:
     """Return the contents of manifest.json and the digest that is embedded in them."""
     body = asdict(manifest)
-    if not manifest.framework:
-        del body["framework"]
+    for optional in ("framework", "is_from_survivor"):
+        if not body[optional]:
+            del body[optional]
     digest = digest_manifest(body)
     return json.dumps(body | {"digest": digest}, indent=1).encode(), digest
 

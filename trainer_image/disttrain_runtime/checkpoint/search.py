@@ -32,8 +32,8 @@ from disttrain_runtime.system.wording import choose_wording, name_storage
 
 Verify = Callable[[Path, int, ExpectedCheckpoint], VerifiedCheckpoint]
 """Verifies the checkpoint of a step in a directory. It raises RejectedError."""
-Fetch = Callable[[Collection[str]], MirrorResponse]
-"""Downloads the latest valid remote checkpoint to the volume, except for the given names, which were tried before."""
+Fetch = Callable[[Collection[str], int], MirrorResponse]
+"""Downloads the latest valid remote checkpoint that has none of the given names and is later than the given step."""
 MAX_LISTED_REASONS = 10
 """The most skipped checkpoints that are listed individually."""
 
@@ -48,6 +48,7 @@ class SearchResult:
     """The steps on the volume whose files failed verification, and which retention therefore deletes."""
     reasons: dict[str, type[RejectedError]] = field(default_factory=dict)
     """The message about each skipped checkpoint, with the kind of its problem."""
+    remote_steps: tuple[int, ...] = ()
 
     @property
     def skipped(self) -> tuple[str, ...]:
@@ -87,8 +88,13 @@ def search(
     fetch: Fetch | None = None,
     verify: Verify = verify,
     verify_download: Verify | None = None,
+    *,
+    is_remote_only: bool = False,
 ) -> SearchResult:
     """Return the latest usable checkpoint on the volume, or else in remote storage.
+
+    With `is_remote_only`, the volume is the pod's own disk, which lacks what other pods have uploaded. The newest
+    checkpoint of either place is then returned.
 
     The errors keep a start at step 0 from eventually deleting checkpoints that may still be wanted.
 
@@ -103,9 +109,10 @@ def search(
     if result.verified is None and (foreign := result.list_reasons(ForeignError)):
         raise _make_foreign_error("the volume", foreign, str(volume.checkpoints))
     tried: set[str] = set()
-    while result.verified is None and fetch is not None:
-        response = fetch(tried)
+    while fetch is not None and (result.verified is None or (is_remote_only and result.source != "remote")):
+        response = fetch(tried, result.verified.manifest.step if result.verified is not None else -1)
         _check_fetch_response(response)
+        result.remote_steps = response.steps if is_remote_only else ()
         result.reasons |= dict.fromkeys(response.skipped, RejectedError)
         if not response.name:
             break

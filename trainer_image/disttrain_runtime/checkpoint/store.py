@@ -2,7 +2,7 @@
 
 It claims the job's directory, finds the checkpoint to restore, decides when a save is due, uploads commits and reports
 them. Its clients, `Checkpointer` and `FrameworkCheckpoints`, only write, verify and load their own files. Nothing here
-is collective.
+is collective. In a job without a volume, the job's directory is on the pod's own disk, and only uploads last.
 """
 
 from __future__ import annotations
@@ -15,15 +15,15 @@ import math
 import time
 from collections.abc import Callable, Collection
 from contextlib import suppress
-from dataclasses import asdict, dataclass, replace
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from disttrain_contract.decode import build, parse_object
+from disttrain_contract import paths
 from disttrain_contract.messages import Checkpoint, CheckpointProblem, RemoteCopy, Restore
 from disttrain_runtime.checkpoint import script_saves, space
-from disttrain_runtime.checkpoint.fence import Fence, FenceHolder, file_lock
-from disttrain_runtime.checkpoint.manifest import ExpectedCheckpoint, LoadFailedError, RejectedError
+from disttrain_runtime.checkpoint.fence import Fence, FenceHolder, file_lock, read_holder
+from disttrain_runtime.checkpoint.manifest import ExpectedCheckpoint, LoadFailedError, Manifest, RejectedError
 from disttrain_runtime.checkpoint.previous_run import (
     archive_previous_run,
     check_previous_run,
@@ -58,17 +58,6 @@ REJECTIONS = "rejected"
 _MAX_REASON_CHARS = 480
 """Failure messages are truncated at 1000 characters, and the advice at their end must survive."""
 _EMERGENCY_LOCK = "emergency.lock"
-_EMERGENCY_RECORD = "emergency.json"
-
-
-@dataclass(frozen=True, slots=True)
-class _EmergencyRecord:
-    """The latest checkpoints that ranks wrote without their group. Survivors that are a step apart may write two."""
-
-    job_uid: str = ""
-    incarnation: int = 0
-    step: int = 0
-    digests: tuple[str, ...] = ()
 
 
 class CheckpointStore:
@@ -81,6 +70,8 @@ class CheckpointStore:
         problem: Why the last save has failed, or None if it has not.
         last_save: When the last save began, or training started. The client sets it.
         save_seconds: How long training waited for the last save. The client sets it.
+        is_remote_only: Whether the job has only remote storage.
+        best_steps: The evaluated steps from best to worst, or None while they are unknown. The client sets it.
     """
 
     def __init__(
@@ -100,6 +91,9 @@ class CheckpointStore:
         self.last_save = StepTime(0, 0.0)
         self.save_seconds = 0.0
         self.problem: CheckpointProblem | None = None
+        self.is_remote_only = checkpoint.is_remote_only
+        self.best_steps: tuple[int, ...] | None = None if config.run.evaluation.metric else ()
+        self._is_survivor = False
 
     @property
     def holder(self) -> FenceHolder:
@@ -121,6 +115,10 @@ class CheckpointStore:
     def join(self, identity: JobIdentity, *, is_rank_zero: bool) -> None:
         """Attach to a new process group."""
         self._identity = identity
+        if self.is_remote_only:
+            with suppress(OSError):  # The next save reports it.
+                (self.volume.job_dir / paths.CHECKPOINT_TRANSFERS).mkdir(parents=True, exist_ok=True)
+                self.volume.create()
         if not is_rank_zero:
             self.stop_uploads()
             self.fence = None
@@ -140,7 +138,8 @@ class CheckpointStore:
         job_dir = self.volume.job_dir
         with convert_os_errors(self.volume):
             _refuse_bucket_mount(job_dir)
-            action = check_previous_run(job_dir, self._run, self._config.run.checkpoint.resume)
+            resume = self._config.run.checkpoint.resume
+            action = Action.USE if self.is_remote_only else check_previous_run(job_dir, self._run, resume)
             volume, fence = open_volume(job_dir, self.holder)
             finish_archives(job_dir, fence)
             self._archive = archive_previous_run(volume, fence, self._run) if action is Action.ARCHIVE else None
@@ -178,15 +177,15 @@ class CheckpointStore:
             The result, and the report about it.
         """
         assert self.fence is not None
-        emergency = self._read_emergency_record()
-        if 0 < self._identity.rejects_survivors_since <= emergency.incarnation:
-            for digest in emergency.digests:
-                if not self._locate_rejection(digest).exists():
-                    self.reject(digest, "a survivor wrote it, and the ranks made no new step from it")
         mirror = self._open_mirror(volume.call)
         fetch = partial(self._fetch, mirror, self.fence, expected) if mirror is not None else None
         result = search(
-            volume, expected, fetch, partial(self._verify, verify), partial(self._verify, verify_download or verify)
+            volume,
+            expected,
+            fetch,
+            partial(self._verify, verify),
+            partial(self._verify, verify_download or verify),
+            is_remote_only=self.is_remote_only,
         )
         if mirror is not None and result.source == "volume" and self._identity.incarnation == 1:
             mirror.check_access(self.fence)
@@ -200,8 +199,7 @@ class CheckpointStore:
         path = volume.path(manifest.step)
         mark_verified(path)
         self.upload(manifest.step, volume.call)
-        if result.verified.digest in emergency.digests:
-            message = replace(message, survivor_incarnation=emergency.incarnation)
+        message = replace(message, survivor_incarnation=self._get_survivor_incarnation(manifest))
         inherited = str(path) if manifest.job_uid != self._identity.job_uid else ""
         return result, replace(message, step=manifest.step, digest=result.verified.digest, inherited_path=inherited)
 
@@ -232,12 +230,17 @@ class CheckpointStore:
             raise make_inexact_error(problem) from None
 
     def _verify(self, verify: Verify, path: Path, step: int, expected: ExpectedCheckpoint) -> VerifiedCheckpoint:
-        if (self.volume.checkpoints / REJECTIONS).exists():
+        rejects_since = self._identity.rejects_survivors_since
+        if rejects_since or (self.volume.checkpoints / REJECTIONS).exists():
             with CheckpointReader(path) as reader:
-                digest = reader.read_manifest()[1]
-            if (rejection := self._locate_rejection(digest)).exists():
+                manifest, digest = reader.read_manifest()
+            survivor_incarnation = self._get_survivor_incarnation(manifest)
+            rejection = self._locate_rejection(digest)
+            if 0 < rejects_since <= survivor_incarnation and not rejection.exists():
+                self.reject(digest, "a survivor wrote it, and the ranks made no new step from it")
+            if rejection.exists():
                 # A survivor's checkpoint must not fail a job that would have started at step 0 without it.
-                kind = RejectedError if digest in self._read_emergency_record().digests else LoadFailedError
+                kind = RejectedError if survivor_incarnation else LoadFailedError
                 raise kind(f"it was rejected after loading: {rejection.read_text(errors='replace')}")
         return verify(path, step, expected)
 
@@ -299,39 +302,39 @@ class CheckpointStore:
             OSError: The volume cannot be used.
         """
         with file_lock(volume.job_dir / _EMERGENCY_LOCK):
-            record = self._read_emergency_record()
-            if record.incarnation < self.holder.incarnation:
-                record = _EmergencyRecord(self.holder.job_uid, self.holder.incarnation)
-            if record.step >= step or self._is_saved(volume, step):
+            if any(self._is_saved(volume, saved, step) for saved in volume.steps() if saved >= step):
                 return
+            if self.is_remote_only and read_holder(volume.job_dir) is None:
+                Fence(volume.job_dir, self.holder).claim()
             previous = self._last_commit
+            self._is_survivor = self.is_remote_only
             save()
-            if self._last_commit is not None and self._last_commit is not previous:
-                record = replace(record, step=step, digests=(*record.digests, self._last_commit.digest))
-                replace_file(volume.job_dir / _EMERGENCY_RECORD, json.dumps(asdict(record)).encode())
+            if self._last_commit is not previous:
                 logger.info("saved step %d without the other ranks", step)
 
-    def _is_saved(self, volume: Volume, step: int) -> bool:
-        """Return whether `step` was committed during the life of this process. An older one may have been skipped."""
-        with suppress(RejectedError), CheckpointReader(volume.path(step)) as reader:
+    def _is_saved(self, volume: Volume, saved: int, step: int) -> bool:
+        """Return whether the checkpoint `saved` stands for `step`. One of an older process may have been skipped."""
+        with suppress(RejectedError), CheckpointReader(volume.path(saved)) as reader:
             manifest = reader.read_manifest()[0]
+            if saved > step:
+                return self._get_survivor_incarnation(manifest) >= max(1, self.holder.incarnation)
             first = self._config.identity
             return manifest.job_uid == first.job_uid and manifest.incarnation >= first.incarnation
         return False
 
-    def _read_emergency_record(self) -> _EmergencyRecord:
-        with suppress(OSError, ValueError):
-            record = build(_EmergencyRecord, parse_object((self.volume.job_dir / _EMERGENCY_RECORD).read_bytes()))
-            if record.job_uid == self._identity.job_uid:
-                return record
-        return _EmergencyRecord()
+    def _get_survivor_incarnation(self, manifest: Manifest) -> int:
+        """Return the incarnation in which a survivor of this job wrote a checkpoint, or 0 for any other one."""
+        return manifest.incarnation if manifest.is_from_survivor and manifest.job_uid == self._identity.job_uid else 0
 
-    # Remote storage. Without `spec.checkpoint.remote`, and on ranks other than zero, these methods do nothing.
+    # Remote storage. Without `spec.checkpoint.remote`, and on ranks that do not commit, these methods do nothing.
 
     def upload(self, step: int, call: str = "", *, is_new: bool = False) -> None:
         """Start uploading a committed checkpoint if it is not there yet. This also retries an interrupted upload."""
-        if self.fence is not None and (mirror := self._open_mirror(call)) is not None:
-            self._report_uploads(mirror.offer(self.fence, step, is_new=is_new))
+        fence = Fence(self.volume.job_dir, self.holder) if self._is_survivor else self.fence
+        if fence is not None and (mirror := self._open_mirror(call)) is not None:
+            mirror.is_survivor = self._is_survivor
+            mirror.best_steps = self.best_steps if self.is_remote_only else ()
+            self._report_uploads(mirror.offer(fence, step, is_new=is_new))
 
     def poll_uploads(self) -> None:
         """Report the uploads that have ended."""
@@ -351,23 +354,25 @@ class CheckpointStore:
             if not last.reason or not is_result:
                 return
             if not self._wait_for_retry(last.reason, started):
-                message = f"training finished, but step {last.step} is only on the volume, because {last.message}"
-                if last.reason in MISTAKES:  # A corrected variable would otherwise make it a new run.
+                place = "in its pod" if self.is_remote_only else "on the volume"
+                message = f"training finished, but step {last.step} is only {place}, because {last.message}"
+                # A corrected variable would otherwise make it a new run.
+                if last.reason in MISTAKES and not self.is_remote_only:
                     message += ". Then run the job again with --checkpoint-resume Always, which keeps this result"
                 raise make_remote_error(last.reason, message)
 
     def _fetch(
-        self, mirror: Mirror, fence: Fence, expected: ExpectedCheckpoint, avoid: Collection[str]
+        self, mirror: Mirror, fence: Fence, expected: ExpectedCheckpoint, avoid: Collection[str], after_step: int
     ) -> MirrorResponse:
         """Download a checkpoint, and wait during an outage. A start at step 0 could supersede existing work."""
         started = time.monotonic()
         access = RemoteCopy(step=0, url=self._config.run.checkpoint.remote or "")
-        response = mirror.fetch(fence, expected, avoid)
+        response = mirror.fetch(fence, expected, avoid, after_step)
         while response.reason in OUTAGES:
             self._report_uploads([replace(access, reason=response.reason, message=response.message)])
             if not self._wait_for_retry(response.reason, started):
                 break
-            response = mirror.fetch(fence, expected, avoid)
+            response = mirror.fetch(fence, expected, avoid, after_step)
         return response
 
     def _wait_for_retry(self, reason: str, started: float) -> bool:
@@ -403,7 +408,7 @@ def _refuse_bucket_mount(job_dir: Path) -> None:
     if mount.bucket_scheme is not None:
         url = f"{mount.bucket_scheme}://BUCKET/PATH"
         fix = choose_wording(
-            cluster=f"Use another kind of volume, and add --checkpoint-remote {url} (spec.checkpoint.remote)",
+            cluster=f"Use --storage {url} instead (spec.checkpoint.remote without spec.checkpoint.volume)",
             local=f"Use an --output-dir on a disk, and add --checkpoint-remote {url}",
         )
         raise EntrypointError(

@@ -284,6 +284,7 @@ def _build_manifest(metadata: CheckpointMetadata, fence: Fence, entries: list[Fi
         sampling=metadata.sampling,
         fingerprint=metadata.fingerprint,
         files=tuple(entries),
+        is_from_survivor=metadata.is_from_survivor,
     )
 
 

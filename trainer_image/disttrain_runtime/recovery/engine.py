@@ -459,7 +459,7 @@ class RecoveryEngine:
         stop_group(self._runtime, self, stopping_rank, self._save_before_stop)
 
     def _save_before_stop(self, is_exiting: bool) -> None:
-        save = self.checkpointer.save_and_wait if is_exiting else self.checkpointer.save_before_reconfigure
+        save = self.checkpointer.save_before_exit if is_exiting else self.checkpointer.save_before_reconfigure
         save(self.step, self._clock())
 
     def _finish(self) -> None:

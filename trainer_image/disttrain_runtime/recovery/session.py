@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import json
 import logging
+import shutil
 import signal
 import struct
 import sys
@@ -28,10 +29,12 @@ from typing import Any, Protocol, TypeVar
 import torch
 from torch import Tensor
 
+from disttrain_contract import paths
 from disttrain_contract.env import ResumePolicy
 from disttrain_contract.messages import Instrumentation, RecoveryMode
 from disttrain_contract.stall import Phase
 from disttrain_runtime.checkpoint.framework import CallIdentity, FrameworkCheckpoints, StartingPoint
+from disttrain_runtime.checkpoint.pod_transfer import PodTransfer, list_signatures, open_transfer
 from disttrain_runtime.distributed.group import Group, destroy_groups
 from disttrain_runtime.distributed.state_transfer import (
     NO_STATE,
@@ -194,6 +197,7 @@ class TrainingSession:
         self._snapshot_obstacle = ""
         self._is_first_group = True
         self._plan: TransferPlan | None = None
+        self._transfer: PodTransfer | None = None
         self._received: _SyncPoint | None = None
         self._loss: float | None = None
         self._stopping_rank = -1
@@ -227,6 +231,16 @@ class TrainingSession:
     def job_dir(self) -> Path | None:
         """The job's directory on the volume, if there is one."""
         return self._runtime.config.job_dir
+
+    @property
+    def owns_job_dir(self) -> bool:
+        """Whether this is the first of the ranks that share its job directory. Without a volume, each pod has one."""
+        rank_info = self._runtime.config.rank_info
+        return (rank_info.rank if self._transfer is None else rank_info.local_rank) == 0
+
+    def share_directory(self, path: Path) -> Path:
+        """Return where this rank can read a directory in rank zero's job directory. Collective."""
+        return self._transfer.broadcast(path) if self._transfer is not None else path
 
     # The retry loop
 
@@ -400,7 +414,7 @@ class TrainingSession:
             logger.warning("this rank cannot save step %d alone, because %s", self.step, missing)
         elif self._sync_point is not None and self.write_without_group is not None:
             self.checkpoints.save_without_group(self._sync_point.step, self._write_sync_point)
-        if not is_awaited:  # Otherwise the next rank zero uploads it.
+        if not is_awaited or self._runtime.config.run.checkpoint.is_remote_only:  # Or the next rank zero uploads it.
             self.checkpoints.finish(is_result=False)
 
     def _write_sync_point(self, draft: Path) -> None:
@@ -421,6 +435,7 @@ class TrainingSession:
         self.checks.reset(keeps_state=self._sync_point is not None)
         group = self.group = attach_group(self._device)
         self.checkpoints.join(self._runtime.config)
+        self._transfer = open_transfer(self._runtime.config, group, self.heartbeat)
         point = self._sync_point
         position = point.step * _MAX_SNAPSHOTS_PER_STEP + point.revision if point is not None else NO_STATE
         rows = group.all_gather_ints([position, self._is_recoverable, self._identity.data])
@@ -454,6 +469,8 @@ class TrainingSession:
         name = self.checkpoints.find_call_name().encode() if self.group.is_rank_zero else None
         self.checkpoints.set_call_name(self.group.broadcast_bytes(name).decode())
         checkpoint = StartingPoint(**{**fields, "path": fields["path"] and Path(fields["path"])})
+        if checkpoint.is_verified and checkpoint.path is not None:
+            checkpoint = replace(checkpoint, path=self.share_directory(checkpoint.path))
         if checkpoint.changed_settings:
             self.checks.add_unchecked(f"the effect of settings that have changed ({checkpoint.changed_settings})")
         self._connection.is_repeating_call = checkpoint.is_finished
@@ -733,18 +750,41 @@ class TrainingSession:
         name = str(checkpoints.create_draft(self.step) or "").encode() if group.is_rank_zero else None
         draft = Path(name.decode()) if (name := group.broadcast_bytes(name)) else None
         self._write_error = None
-        with self.catch_write_errors() if source is None else ExitStack():
-            yield draft
-        if draft is not None:
-            write_record = self._state.prepare_save(group, at_sync_point=at_sync_point)
-            with self.catch_write_errors():
-                write_record(draft)
+        with self._gather_files(draft, source) as directory:
+            with self.catch_write_errors() if source is None else ExitStack():
+                yield directory
+            if directory is not None:
+                write_record = self._state.prepare_save(group, at_sync_point=at_sync_point)
+                with self.catch_write_errors():
+                    write_record(directory)
         group.confirm_collectives()  # Sharded weights are gathered inside the block.
         has_failed = group.all_gather_int(self._write_error is not None)
         if draft is not None and group.is_rank_zero:
             problem = f"rank {has_failed.index(True)} could not write its files" if any(has_failed) else None
             self._commit(draft, self._write_error or problem, source=source, is_finished=is_finished)
         self.heartbeat.enter(phase)
+
+    @contextmanager
+    def _gather_files(self, draft: Path | None, source: Path | None) -> Iterator[Path | None]:
+        """Yield this pod's draft. Without a volume, move the new files to rank zero's pod afterward. Collective."""
+        transfer = self._transfer
+        job_dir = self.job_dir
+        if transfer is None or draft is None or job_dir is None:
+            yield draft
+            return
+        if self.group.rank >= self._runtime.config.rank_info.local_world_size:
+            draft = job_dir / paths.CHECKPOINT_TRANSFERS / "draft"
+            if self.owns_job_dir:
+                shutil.rmtree(draft, ignore_errors=True)
+                with self.catch_write_errors():
+                    draft.mkdir()
+        is_private = source is not None and source.resolve().is_relative_to(job_dir.resolve())
+        before = list_signatures(source) if source is not None and is_private and self.owns_job_dir else {}
+        is_private = all(self.group.all_gather_int(is_private))
+        yield draft
+        problem = transfer.gather(source, before) if source is not None and is_private else ""
+        if problem := transfer.gather(draft) or problem:
+            self._write_error = self._write_error or RuntimeError(problem)
 
     def _commit(
         self, draft: Path, problem: Exception | str | None, *, source: Path | None = None, is_finished: bool = False

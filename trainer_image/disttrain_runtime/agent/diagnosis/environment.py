@@ -27,6 +27,11 @@ _SHARED_CLAIM_ADVICE = (
     "the job sees only its own folder of the claim. Write to $DISTTRAIN_JOB_DIR, or set "
     "spec.checkpoint.volume.wholeClaim"
 )
+_MISSING_FILE = re.compile("FileNotFoundError|No such file or directory")
+_PRIVATE_DIRECTORY_ADVICE = (
+    "this job has no volume, so a pod gets the files of other pods only when all ranks restart. If another pod writes "
+    "this file, write it on LOCAL_RANK 0 of each pod, or use a ReadWriteMany volume"
+)
 _WRITE_ERRORS = tuple(
     re.compile(pattern)
     for pattern in (
@@ -56,6 +61,8 @@ def explain_failure(failure: Failure) -> Failure:
             advice = f"install {match[1]} for the command's Python, or add its directory to {variable}"
             kind = FailureClass.ENTRYPOINT
         return replace(failure, failure_class=kind, message=f"{failure.message}; {advice}")
+    if _MISSING_FILE.search(failure.message) and env.has_private_job_dir(os.environ):
+        return replace(failure, message=f"{failure.message}; {_PRIVATE_DIRECTORY_ADVICE}")
     if _PROGRAM_START.search(failure.traceback.rpartition('File "')[2]):
         return failure
     if advice := _explain_write_error(failure.message):

@@ -103,8 +103,29 @@ def prepare_job(
         ValueError: The pod is misconfigured.
     """
     if (directory := get_job_directory(worker)) is None:
-        raise ValueError("spec.source and spec.pip need spec.checkpoint.volume")
-    run, job_dir, result = worker.run, Path(directory), dict(environment)
+        raise ValueError("spec.source and spec.pip need spec.checkpoint")
+    run = worker.run
+    job_dir = Path(directory)
+    if run.checkpoint.is_remote_only:
+        from disttrain_runtime.agent.preparation.remote import RemotePreparation  # Other jobs save its imports.
+
+        remote = RemotePreparation(run.checkpoint.remote or "", job_dir, worker.job_uid, report)
+        archive = run.source.archive if run.source is not None else ""
+        can_change = run.pip is not None or not archive
+        if not (can_change and remote.download_prepared()):
+            if archive:
+                remote.download_archive(archive)
+            if can_change:
+                _prepare_directory(worker, job_dir, environment, report)
+                remote.upload_prepared()
+    return _prepare_directory(worker, job_dir, environment, report)
+
+
+def _prepare_directory(
+    worker: WorkerEnv, job_dir: Path, environment: Mapping[str, str], report: Callable[[Preparation], None]
+) -> dict[str, str]:
+    run = worker.run
+    result = dict(environment)
     # No record is read before the lock is held. An NFS client would remember that it was missing.
     with _lock(job_dir / paths.PREPARATION):
         if run.source is not None:

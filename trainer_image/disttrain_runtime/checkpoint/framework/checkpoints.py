@@ -392,6 +392,7 @@ class FrameworkCheckpoints:
                 fingerprint=self._expected.fingerprint,
                 files=seal_draft(draft, script),
                 framework=record.identity.framework,
+                is_from_survivor=self._is_alone,
             )
             committed = commit_draft(volume, fence, draft, manifest)
             event = make_checkpoint_event(

@@ -17,9 +17,10 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Collection, Iterable, Iterator
+import secrets
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
@@ -67,6 +68,14 @@ class FetchResult:
     digest: str = ""
     skipped: tuple[str, ...] = ()
     foreign: tuple[str, ...] = ()
+    steps: tuple[int, ...] = ()
+    """All steps that the store has."""
+
+
+def locate_file(directory: str, name: str, entry: FileEntry) -> str:
+    """Return the path of a file of the checkpoint `name`."""
+    folder = f"{SHARED}/{entry.sha256}" if is_shared_file(entry.name) else name
+    return f"{directory}/{folder}/{entry.name}"
 
 
 class RemoteCheckpoints:
@@ -113,14 +122,36 @@ class RemoteCheckpoints:
         self._check_claim()
         return claim
 
-    def copy(self, volume: Volume, step: int, keep: int) -> str:
+    def copy(self, volume: Volume, step: int, keep: int, best: Sequence[int] | None = ()) -> str:
         """Upload a committed checkpoint unless it is already there, apply retention and return the manifest's digest.
+
+        The first step of `best` that exists in either place is stored too. With None, nothing is deleted.
 
         Raises:
             RejectedError: The source or the uploaded copy does not match the manifest.
             FencedError: A newer incarnation has claimed the remote checkpoints.
         """
         claim = self.prepare_upload()
+        digest = self._copy_step(claim, volume, step)
+        stored = set(map(parse_step, select_trusted(self._list_complete(), claim))) if best else set()
+        best_step = next((s for s in best or () if s in stored or volume.path(s).exists()), None)
+        if best_step is not None and best_step not in stored:
+            self._copy_step(claim, volume, best_step)
+        if best is not None:
+            self._apply_retention(claim, step, keep, best)
+        return digest
+
+    def copy_as_survivor(self, volume: Volume, step: int) -> str:
+        """Upload under the existing claim and delete nothing, since other pods may be doing the same. See `copy`."""
+        self._select_directory(restoring=False)
+        claim = self._read_claim()
+        holder = self._fence.holder
+        if claim is None or claim.holder.job_uid != holder.job_uid or not may_claim(claim.holder, holder):
+            raise self._make_fenced_error(claim)
+        self._fence = Fence(volume.job_dir, holder, claim.claimant)
+        return self._copy_step(claim, volume, step, revision_offset=1 + secrets.randbelow(10**6))
+
+    def _copy_step(self, claim: Claim, volume: Volume, step: int, revision_offset: int = 0) -> str:
         with CheckpointReader(volume.path(step)) as reader:
             manifest_bytes = reader.read(MANIFEST, at_most=MAX_BYTES)
             manifest, digest = decode(manifest_bytes)
@@ -129,10 +160,8 @@ class RemoteCheckpoints:
             existing = [name for name in select_trusted(self._list_complete(), claim) if parse_step(name) == step]
             if not any(self._is_uploaded(name, manifest_bytes) for name in existing):
                 revision = self._choose_revision(existing[0], manifest.files) if existing else 0
-                self._upload(
-                    reader, manifest.files, manifest_bytes, make_directory_name(step, claim.claimant, revision)
-                )
-        self._apply_retention(claim, step, keep)
+                name = make_directory_name(step, claim.claimant, revision + revision_offset)
+                self._upload(reader, manifest.files, manifest_bytes, name)
         return digest
 
     def _choose_revision(self, existing: str, files: tuple[FileEntry, ...]) -> int:
@@ -143,8 +172,10 @@ class RemoteCheckpoints:
                 return parse_revision(existing) + 1
         return parse_revision(existing)
 
-    def fetch(self, volume: Volume, expected: ExpectedCheckpoint, avoid: Collection[str]) -> FetchResult:
-        """Download the newest valid checkpoint whose name is not in `avoid`, and commit it on the volume.
+    def fetch(
+        self, volume: Volume, expected: ExpectedCheckpoint, avoid: Collection[str], after: int = -1
+    ) -> FetchResult:
+        """Download the newest valid checkpoint after step `after` that is not in `avoid`, and commit it.
 
         Raises:
             RunChangedError: The resume policy forbids using the checkpoints. The store is unchanged.
@@ -152,10 +183,11 @@ class RemoteCheckpoints:
             OSError: The volume cannot be written.
         """
         needs_record = self._select_directory(restoring=True)
-        fetched = self._fetch_newest(volume, expected, avoid)
+        steps = {name: parse_step(name) or 0 for name in select_trusted(self._list_complete(), self.claim())}
+        fetched = self._fetch_newest(volume, expected, [n for n in steps if n not in avoid and steps[n] > after])
         if needs_record and (fetched.name or not fetched.foreign):  # Checkpoints of another task keep their record.
             self._write_record()
-        return fetched
+        return replace(fetched, steps=tuple(steps.values()))
 
     def _select_directory(self, *, restoring: bool) -> bool:
         """Apply the resume policy once per job, and return whether the directory still lacks this job's record.
@@ -188,12 +220,10 @@ class RemoteCheckpoints:
         assert self._run is not None
         self._store.put(f"{self._directory}/{RUN_RECORD}", run_record.encode_record(self._run))
 
-    def _fetch_newest(self, volume: Volume, expected: ExpectedCheckpoint, avoid: Collection[str]) -> FetchResult:
+    def _fetch_newest(self, volume: Volume, expected: ExpectedCheckpoint, names: Iterable[str]) -> FetchResult:
         skipped: list[str] = []
         foreign: list[str] = []
-        for name in select_trusted(self._list_complete(), self.claim()):
-            if name in avoid:
-                continue
+        for name in names:
             step = parse_step(name) or 0
             try:
                 digest = self._download(name, step, volume, expected)
@@ -225,9 +255,7 @@ class RemoteCheckpoints:
         self._check_claim()
 
     def _locate(self, name: str, entry: FileEntry) -> str:
-        """Return the path of a file of the checkpoint `name`."""
-        folder = f"{SHARED}/{entry.sha256}" if is_shared_file(entry.name) else name
-        return f"{self._directory}/{folder}/{entry.name}"
+        return locate_file(self._directory, name, entry)
 
     def _has_shared_file(self, path: str, entry: FileEntry) -> bool:
         """Return whether the store has an intact copy. Uploading a damaged one again repairs all its checkpoints."""
@@ -287,7 +315,7 @@ class RemoteCheckpoints:
                 raise RejectedError(f"{entry.name} has more than {entry.bytes} bytes")
             yield chunk
 
-    def _apply_retention(self, claim: Claim, latest: int, keep: int) -> None:
+    def _apply_retention(self, claim: Claim, latest: int, keep: int, best: Sequence[int]) -> None:
         """Delete expired, replaced, incomplete and untrusted directories. Errors do not fail the upload.
 
         The store has no lock, so the claim is checked after the listing and before each deletion. Whatever is deleted
@@ -295,7 +323,7 @@ class RemoteCheckpoints:
         """
         with suppress(FencedError), self._record_retention_problem():
             trusted = select_trusted(self._list_complete(), claim)
-            expired = select_expired({parse_step(n) or 0 for n in trusted}, latest, (), keep)
+            expired = select_expired({parse_step(n) or 0 for n in trusted}, latest, (), keep, best)
             revisions = {parse_step(n): parse_revision(n) for n in reversed(trusted)}  # The highest of each step.
             retained = {
                 n for n in trusted if parse_step(n) not in expired and parse_revision(n) == revisions[parse_step(n)]

@@ -80,21 +80,28 @@ class Mirror:
         self._not_before = 0.0
         self._is_upload_outdated = False
         """Whether the checkpoint that is being uploaded has since been replaced on the volume."""
+        self.best_steps: tuple[int, ...] | None = ()
+        """See `RemoteCheckpoints.copy`."""
+        self.is_survivor = False
+        """Whether uploads use `RemoteCheckpoints.copy_as_survivor`."""
 
     @property
     def pid(self) -> int | None:
         """The PID of the mirror process, or None if it has not been started."""
         return self._process.pid
 
-    def fetch(self, fence: Fence, expected: ExpectedCheckpoint, avoid: Collection[str]) -> MirrorResponse:
+    def fetch(
+        self, fence: Fence, expected: ExpectedCheckpoint, avoid: Collection[str], after_step: int = -1
+    ) -> MirrorResponse:
         """Download the newest matching checkpoint to the volume and wait for it. Cancels an upload in progress.
 
         Args:
             fence: Guards the commit on the volume.
             expected: What the checkpoint must match.
             avoid: Names of remote checkpoints that were downloaded before and could not be loaded.
+            after_step: Only a later checkpoint is downloaded.
         """
-        return self._request(fence, expected, avoid)
+        return self._request(fence, expected, avoid, after_step)
 
     def check_access(self, fence: Fence) -> None:
         """Raise EntrypointError if the store refuses this job. An outage is not an error."""
@@ -102,13 +109,16 @@ class Mirror:
         if response.reason in MISTAKES:
             raise EntrypointError(f"training was not started, because {response.message}")
 
-    def _request(self, fence: Fence, expected: ExpectedCheckpoint | None, avoid: Collection[str]) -> MirrorResponse:
+    def _request(
+        self, fence: Fence, expected: ExpectedCheckpoint | None, avoid: Collection[str], after_step: int = -1
+    ) -> MirrorResponse:
         if self._uploading_step is not None:  # Otherwise the upload's response would be mistaken for ours.
             self._process.close()
             self._uploading_step = None
         request = MirrorRequest(
             url=self._url, job_dir=str(self._job_dir), holder=fence.holder, claimant=fence.claimant,
             expected=expected, avoid=tuple(avoid), run=self._run, resume=self._resume, call=self._call,
+            after_step=after_step,
         )  # fmt: skip
         try:
             self._process.send_request(request.send)
@@ -161,6 +171,7 @@ class Mirror:
         request = MirrorRequest(
             url=self._url, job_dir=str(self._job_dir), holder=self._fence.holder, claimant=self._fence.claimant,
             keep=self._keep, step=step, run=self._run, resume=self._resume, call=self._call,
+            best_steps=self.best_steps, is_survivor=self.is_survivor,
         )  # fmt: skip
         try:
             self._process.send_request(request.send)

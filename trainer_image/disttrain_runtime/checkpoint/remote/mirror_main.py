@@ -48,19 +48,22 @@ def attempt(request: MirrorRequest, verified: set[str] | None = None) -> MirrorR
     fence = Fence(volume.job_dir, request.holder, request.claimant)
     try:
         remote = RemoteCheckpoints(connect(request.url), fence, request.run, request.resume, verified)
+        if request.is_survivor:
+            return MirrorResponse(step=step, digest=remote.copy_as_survivor(volume, step))
         if request.step is not None:
-            digest = remote.copy(volume, step, request.keep)
+            digest = remote.copy(volume, step, request.keep, request.best_steps)
             return MirrorResponse(step=step, digest=digest, message=remote.retention_problem)
         if request.expected is None:
             remote.prepare_upload()
             return MirrorResponse()
-        fetched = remote.fetch(volume, request.expected, request.avoid)
+        fetched = remote.fetch(volume, request.expected, request.avoid, request.after_step)
         return MirrorResponse(
             name=fetched.name,
             step=fetched.step,
             digest=fetched.digest,
             skipped=fetched.skipped,
             foreign=fetched.foreign,
+            steps=fetched.steps,
         )
     except StoreError as error:
         return MirrorResponse(step=step, reason=error.reason, message=str(error))

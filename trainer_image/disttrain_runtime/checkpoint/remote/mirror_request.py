@@ -24,6 +24,9 @@ class MirrorRequest:
     call: str = ""
     """The directory of a framework's call on the volume. `url` already ends with it."""
     keep: int = 1
+    best_steps: tuple[int, ...] | None = ()
+    is_survivor: bool = False
+    after_step: int = -1
     step: int | None = None
     expected: ExpectedCheckpoint | None = None
     avoid: tuple[str, ...] = ()
@@ -46,6 +49,7 @@ class MirrorResponse:
     digest: str = ""
     skipped: tuple[str, ...] = ()
     foreign: tuple[str, ...] = ()
+    steps: tuple[int, ...] = ()
     reason: str = ""
     message: str = ""
 

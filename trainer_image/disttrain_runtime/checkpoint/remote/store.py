@@ -120,6 +120,12 @@ class Store:
         with _convert_errors(self.url):
             return tuple(name.rpartition("/")[2] for name in self._client.list_with_delimiter(path)["common_prefixes"])
 
+    def list_files(self, path: str) -> dict[str, int]:
+        """Return all files below `path`, with the times of their upload in nanoseconds."""
+        with _convert_errors(self.url):
+            entries = self._client.list(path).collect()
+        return {entry["path"]: int(entry["last_modified"].timestamp() * 1e9) for entry in entries}
+
     def exists(self, path: str) -> bool:
         """Return whether a file exists."""
         return self.size(path) is not None
@@ -142,10 +148,21 @@ class Store:
         with _convert_errors(self.url):
             self._client.put(path, data, use_multipart=False)
 
-    def read(self, path: str) -> Iterator[bytes]:
+    def put_if_absent(self, path: str, data: bytes) -> None:
+        """Write a small file unless it exists. Only a store that honors `If-None-Match` makes this atomic."""
+        if self.exists(path):
+            return
+        with suppress(Exception):  # Another client was first, or the store has no conditional writes.
+            self._client.put(path, data, mode="create")
+        if not self.exists(path):
+            self.put(path, data)
+
+    def read(self, path: str, offset: int = 0) -> Iterator[bytes]:
         """Stream a large file in chunks. A missing file yields nothing and so fails its digest check."""
         with _convert_errors(self.url), suppress(FileNotFoundError), Path(os.devnull).open("wb") as null:
-            for chunk in self._client.get(path).stream(PART_BYTES):
+            for chunk in self._client.get(path, options={"range": {"offset": offset}} if offset else None).stream(
+                PART_BYTES
+            ):
                 null.write(chunk)  # Hang detection reads the kernel's I/O counters, which omit received data.
                 yield bytes(chunk)
 
@@ -156,15 +173,17 @@ class Store:
             data = iter(chunks) if size > part else b"".join(chunks)
             self._client.put(path, data, chunk_size=part, max_concurrency=CONCURRENT_PARTS)
 
+    def delete(self, files: Iterable[str]) -> None:
+        """Delete files in this order. They need not exist."""
+        for file in files:
+            with _convert_errors(self.url), suppress(FileNotFoundError):
+                self._client.delete(file)
+
     def remove(self, path: str, first: str) -> None:
         """Delete a directory, starting with the file `first`, so that a partly deleted checkpoint has no manifest."""
-        with _convert_errors(self.url):
-            files = [entry["path"] for entry in self._client.list(path).collect()]
-            for file in sorted(files, key=lambda name: name != f"{path}/{first}"):
-                with suppress(FileNotFoundError):
-                    self._client.delete(file)
-            if self.url.startswith("file:"):  # obstore lists neither directories nor its own unfinished files.
-                shutil.rmtree(self._client.prefix / path, ignore_errors=True)
+        self.delete(sorted(self.list_files(path), key=lambda name: name != f"{path}/{first}"))
+        if self.url.startswith("file:"):  # obstore lists neither directories nor its own unfinished files.
+            shutil.rmtree(self._client.prefix / path, ignore_errors=True)
 
 
 @contextmanager

@@ -10,10 +10,13 @@ from __future__ import annotations
 import os
 import sys
 import uuid
+from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from disttrain_contract import env
 from disttrain_contract.exits import ExitCode
 from disttrain_contract.failures import FailureClass
 from disttrain_runtime.errors import FAILED
@@ -39,12 +42,17 @@ def install() -> None:
             with suppress(OSError):  # Another rank was faster. After any other error, the file remains a newer one.
                 backup.replace(path)
     earlier = [save for save in saves if not _get_undo_path(directory, save).exists()]
+    is_private = env.has_private_job_dir(os.environ)
+    if is_private:  # A lost pod may have finished its part without uploading it.
+        last = replace(last, is_finished=False, exited_ranks=last.exited_ranks | last.stepped_ranks)
     if (interruption := journal.find_interruption(last, earlier, journal.read_version)) is None:
         return
     # Ranks that save when they receive a signal may do so at different steps. The save before is then incomplete too.
     follows_incomplete_save = bool(earlier) and earlier[-1].group == last.group and not earlier[-1].is_finished
     can_undo = not follows_incomplete_save and not _get_undo_path(directory, last).exists()
     guard = LoadGuard(directory, group, last, interruption, can_undo=can_undo)
+    if is_private:
+        guard.assume_reads_of_other_pods([*earlier, last])
     sys.addaudithook(guard.handle_event)
     when_imported("safetensors", guard.wrap_safetensors)
 
@@ -60,6 +68,19 @@ class LoadGuard:
         self._newer = interruption.newer
         self._versions = {path: journal.read_version(path) for path in interruption.newer | interruption.older}
         self._can_undo = can_undo
+
+    def assume_reads_of_other_pods(self, saves: Sequence[Save]) -> None:
+        """Assume that other pods read the tensors that they have written, because their notes do not reach this pod."""
+        size = int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
+        pod = int(os.environ.get("RANK", "0")) // size
+        for path, write in {path: write for save in saves for path, write in save.writes.items()}.items():
+            if path in self._versions and write.has_tensors and write.rank // size != pod:
+                self._write_note(path)
+
+    def _write_note(self, path: str) -> None:
+        temporary = self._directory / f"{uuid.uuid4().hex}.tmp"
+        temporary.write_text(path)
+        temporary.replace(self._newer_note if path in self._newer else self._older_note)
 
     def handle_event(self, event: str, arguments: tuple[Any, ...]) -> None:
         """Handle an audit event. `torch.load` opens its file in Python, and so raises one."""
@@ -82,9 +103,7 @@ class LoadGuard:
             return
         if self._versions.pop(path) != journal.read_version(path):
             return  # This incarnation has written the file again.
-        temporary = self._directory / f"{uuid.uuid4().hex}.tmp"
-        temporary.write_text(path)
-        temporary.replace(self._newer_note if path in self._newer else self._older_note)
+        self._write_note(path)
         with suppress(FileNotFoundError):  # Each rank writes before it reads, so at least one finds both notes.
             self._refuse_load(self._newer_note.read_text(), self._older_note.read_text())
 

@@ -53,6 +53,7 @@ class Save:
     """The first write to each path."""
     is_finished: bool = False
     exited_ranks: set[int] = field(default_factory=set)
+    stepped_ranks: set[int] = field(default_factory=set)
 
     @property
     def name(self) -> str:
@@ -116,6 +117,8 @@ def list_saves(entries: Sequence[Entry]) -> list[Save]:
             save.writes.setdefault(entry.path, entry)
         if entry.has_exited:
             save.exited_ranks.add(entry.rank)
+        if entry.has_stepped:
+            save.stepped_ranks.add(entry.rank)
         save.is_finished |= entry.has_stepped
     return [saves[position] for position in sorted(saves)]
 

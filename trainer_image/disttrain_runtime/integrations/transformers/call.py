@@ -428,12 +428,13 @@ class TrainerCall:
         step = getattr(state, "best_global_step", None)
         copy = self._open_best_copies().find(step) if step and group.is_rank_zero else None
         name = group.broadcast_bytes(str(copy or "").encode()).decode()
-        self._best_copy = Path(name) if name else None
+        self._best_copy = self._session.share_directory(Path(name)) if name else None
+        is_received = self._best_copy is not None and self._best_copy != Path(name)
         # In a pod other than that of rank zero, the directory may hold nothing but the state of the generators.
         required = "" if self._is_sharded else "trainer_state.json"
-        if step and not Path(state.best_model_checkpoint or "/-", required).exists():
+        if is_received or (step and not Path(state.best_model_checkpoint or "/-", required).exists()):
             if name:
-                state.best_model_checkpoint = name
+                state.best_model_checkpoint = str(self._best_copy)
             elif self._start.step:
                 self._report_not_restored("the best model", f"the checkpoint of step {step} is lost")
 
@@ -517,7 +518,7 @@ class TrainerCall:
                 self._write_trainer_files(draft)
             self._write_state(draft, after_script_save=False)
             session.group.barrier()
-            if session.group.is_rank_zero:
+            if session.owns_job_dir:
                 self._move_trainer_files(draft)
 
     def _write_trainer_files(self, draft: Path) -> None:

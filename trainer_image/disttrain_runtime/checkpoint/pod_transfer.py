@@ -1,0 +1,154 @@
+"""Moves the files of a checkpoint between pods that share no volume, over the process group.
+
+Rank zero's pod thus has each complete checkpoint, and verifies, commits and uploads it as it does with a volume. The
+first rank of each pod acts for it. A disk error on one rank never leaves another one waiting.
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from pathlib import Path
+
+import torch
+
+from disttrain_contract import paths
+from disttrain_runtime.checkpoint.remote.job_files import Signature, read_signature
+from disttrain_runtime.config import WorkerConfig
+from disttrain_runtime.distributed.group import Group
+from disttrain_runtime.errors import StorageError
+from disttrain_runtime.rank.heartbeat import Heartbeat
+
+CHUNK = 16 * 1024 * 1024
+
+
+def list_signatures(directory: Path) -> dict[str, Signature]:
+    """Return the files below a directory, which need not exist, by their relative paths."""
+    files = (path for path in sorted(directory.rglob("*")) if path.is_file())
+    return {str(path.relative_to(directory)): read_signature(path.stat()) for path in files}
+
+
+def open_transfer(config: WorkerConfig, group: Group, heartbeat: Heartbeat) -> PodTransfer | None:
+    """Return the transfers of a group, or None if all of its ranks see the same job directory."""
+    if config.job_dir is None or not config.run.checkpoint.is_remote_only:
+        return None
+    group = replace(group, local_world_size=config.rank_info.local_world_size)
+    if group.world_size <= group.local_world_size:
+        return None
+    return PodTransfer(group, config.job_dir, lambda: heartbeat.enter(heartbeat.phase))
+
+
+class PodTransfer:
+    """The transfers of one process group. `on_progress` is called after each chunk."""
+
+    def __init__(self, group: Group, job_dir: Path, on_progress: Callable[[], object]) -> None:
+        self._group = group
+        self._job_dir = job_dir
+        self._on_progress = on_progress
+        self._first_ranks = range(0, group.world_size, group.local_world_size)
+        self._problem = ""
+
+    def gather(self, directory: Path, before: Mapping[str, Signature] | None = None) -> str:
+        """Move the files that the other pods have written in `directory` to that of rank zero. Collective.
+
+        Args:
+            directory: The same directory in each pod.
+            before: Its files before the save, which stay where they are. Without it, the whole directory goes.
+
+        Returns:
+            Why files are missing, or an empty string.
+        """
+        group = self._group
+        group.barrier()
+        listings = self._exchange_listings(directory, before or {})
+        taken = set(listings[0])
+        moved = []
+        for rank in self._first_ranks[1:]:
+            for name in (name for name in listings[rank] if name not in taken):
+                if group.rank == rank:
+                    self._copy(directory / name, listings[rank][name], None, 0)
+                    moved.append(directory / name)
+                elif group.is_rank_zero:
+                    self._copy(directory / name, listings[rank][name], rank, None)
+            taken |= listings[rank].keys()
+            group.barrier()
+            self._on_progress()
+        problem = self._exchange_problems()
+        if group.rank in self._first_ranks[1:]:
+            with suppress(OSError):
+                for path in moved if not problem else ():
+                    path.unlink()
+                if before is None or not list_signatures(directory):
+                    shutil.rmtree(directory)
+        return problem
+
+    def broadcast(self, directory: Path) -> Path:
+        """Copy a directory of rank zero to all other pods, and return where this rank finds it. Collective.
+
+        The copy lasts until the next broadcast.
+
+        Raises:
+            StorageError: A pod cannot store it.
+        """
+        group = self._group
+        if group.rank >= group.local_world_size:
+            directory = self._job_dir / paths.CHECKPOINT_TRANSFERS / "received" / directory.name
+        group.barrier()
+        if group.rank in self._first_ranks[1:]:
+            shutil.rmtree(directory.parent, ignore_errors=True)
+        listing = self._exchange_listings(directory, {})[0]
+        # Each pod forwards to the next one, so rank zero sends the files only once.
+        source = group.rank - group.local_world_size if group.rank else None
+        target = next((rank for rank in self._first_ranks if rank > group.rank), None)
+        for name, size in listing.items():
+            if group.rank in self._first_ranks:
+                self._copy(directory / name, size, source, target)
+            group.barrier()
+            self._on_progress()
+        if problem := self._exchange_problems():
+            raise StorageError(f"{directory.name} was not copied to all pods: {problem}")
+        return directory
+
+    def _exchange_listings(self, directory: Path, before: Mapping[str, Signature]) -> list[dict[str, int]]:
+        self._problem = ""
+        sizes = {}
+        if self._group.rank in self._first_ranks:
+            with self._record_problem():
+                sizes = {name: now[1] for name, now in list_signatures(directory).items() if now != before.get(name)}
+        return [json.loads(listing) for listing in self._group.all_gather_bytes(json.dumps(sizes).encode())]
+
+    def _exchange_problems(self) -> str:
+        return next(filter(None, self._group.all_gather_bytes(self._problem.encode())), b"").decode()
+
+    def _copy(self, path: Path, size: int, source: int | None, target: int | None) -> None:
+        """Read a file or receive it from the rank `source`, and send it to the rank `target` if there is one."""
+        if source is not None:
+            with self._record_problem():
+                path.parent.mkdir(parents=True, exist_ok=True)
+                path.unlink(missing_ok=True)  # It may be linked to a committed checkpoint.
+                path.touch()
+        for offset in range(0, size, CHUNK):
+            buffer = bytearray(min(CHUNK, size - offset))
+            tensor = torch.frombuffer(buffer, dtype=torch.uint8)
+            if source is None:
+                with self._record_problem(), path.open("rb") as reader:
+                    reader.seek(offset)
+                    if reader.readinto(buffer) != len(buffer):
+                        raise OSError(f"{path} was truncated")
+            else:
+                self._group.receive(tensor, source)
+                with self._record_problem(), path.open("ab") as writer:
+                    writer.write(buffer)
+            if target is not None:
+                self._group.send(tensor, target)
+            self._on_progress()
+
+    @contextmanager
+    def _record_problem(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            self._problem = f"the disk of rank {self._group.rank} failed ({error}). Check its ephemeral storage"
