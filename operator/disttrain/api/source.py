@@ -10,11 +10,11 @@ from disttrain.api.schema import ApiModel, DnsName, Rule, rules
 
 
 class ArchiveSource(ApiModel):
-    """An archive that `disttrain run` has uploaded to the job's volume."""
+    """An archive that `disttrain run` has uploaded to the job's volume or bucket."""
 
     sha256: Annotated[str, Field(max_length=64, pattern=r"^[0-9a-f]{64}$")] = Field(
         description="SHA-256 digest of the archive, in lowercase hexadecimal. The archive is the tar file "
-        "JOB/sources/SHA256.tar.gz on the volume, and is verified before it is unpacked."
+        "JOB/sources/SHA256.tar.gz on the volume or in the bucket, and is verified before it is unpacked."
     )
 
 

@@ -117,10 +117,20 @@ class CheckpointSpec(ApiModel):
 
     model_config = ConfigDict(
         json_schema_extra=rules(
-            Rule("!(has(self.everySteps) && has(self.everySeconds))", "set either everySteps or everySeconds, not both")
+            Rule(
+                "!(has(self.everySteps) && has(self.everySeconds))", "set either everySteps or everySeconds, not both"
+            ),
+            Rule(
+                "has(self.volume) || has(self.remote)",
+                "set volume, for example {size: 10Gi}, or remote, for example s3://BUCKET/PREFIX, or both",
+            ),
         )
     )
-    volume: CheckpointVolume = Field(description="The volume that holds checkpoints and logs.")
+    volume: CheckpointVolume | None = Field(
+        None,
+        description="The volume that holds checkpoints, logs and outputs, and that all pods share. Without it, each "
+        "pod has its own job directory in ephemeral storage, and its files are uploaded to remote.",
+    )
     every_steps: int | None = Field(
         None,
         ge=1,
@@ -154,7 +164,8 @@ class CheckpointSpec(ApiModel):
         max_length=1024,
         pattern=URL_PATTERN,
         description="URL of remote storage (s3, gs, az, abfs or file). Every committed checkpoint is copied to "
-        "URL/NAMESPACE/JOB, and is restored from there if the volume has no valid checkpoint. Set credentials "
+        "URL/NAMESPACE/JOB, and is restored from there if the volume has no valid checkpoint. Without a volume, "
+        "the job's source, outputs and logs are stored there too, and the workers can run on any node. Set credentials "
         "and the endpoint in spec.env. Cannot be combined with strategy.privacy.",
     )
     resume: Literal["IfUnchanged", "Always", "Never"] | None = Field(
@@ -289,7 +300,7 @@ SPEC_RULES = (
         "!has(self.strategy) || !has(self.strategy.privacy) || !has(self.checkpoint) || !has(self.checkpoint.remote)",
         "spec.checkpoint.remote cannot be combined with strategy.privacy. Restoring requires "
         "privacy.json, which holds the secret noise seed and never leaves the volume. Remove "
-        "spec.checkpoint.remote.",
+        "spec.checkpoint.remote and use spec.checkpoint.volume.",
     ),
     Rule(
         f"!{_HAS_WORKER_PRIVACY} || !has(self.elastic)",
@@ -351,17 +362,18 @@ SPEC_RULES = (
     ),
     Rule(
         "!has(self.workingDir) || !self.workingDir.contains('$(DISTTRAIN_JOB_DIR)') || has(self.checkpoint)",
-        "spec.workingDir refers to $(DISTTRAIN_JOB_DIR), which exists only with a volume. Add spec.checkpoint.volume.",
+        "spec.workingDir refers to $(DISTTRAIN_JOB_DIR), which exists only with storage. Add spec.checkpoint.volume "
+        "or spec.checkpoint.remote.",
     ),
     Rule(
         "!has(self.source) || has(self.checkpoint)",
-        "spec.source needs a volume, on which all pods of the job share one copy of the code. Add "
-        "spec.checkpoint.volume, for example {size: 10Gi}.",
+        "spec.source needs a volume or a bucket for the copy of the code. Add "
+        "spec.checkpoint.volume, for example {size: 10Gi}, or spec.checkpoint.remote.",
     ),
     Rule(
         "!has(self.pip) || has(self.checkpoint)",
-        "spec.pip needs a volume, on which the packages are installed once for all pods of the job. Add "
-        "spec.checkpoint.volume, for example {size: 10Gi}.",
+        "spec.pip needs a volume or a bucket, because the packages are installed in the job directory. Add "
+        "spec.checkpoint.volume, for example {size: 10Gi}, or spec.checkpoint.remote.",
     ),
     Rule(
         "has(self.image) || has(self.template) || has(self.runtimeRef)",
@@ -393,7 +405,7 @@ SPEC_RULES = (
     ),
     Rule(
         "!has(self.checkpoint) || !has(self.volumeMounts) || self.volumeMounts.all(v, v.mountPath != '/checkpoints')",
-        "spec.volumeMounts cannot use mountPath /checkpoints, because spec.checkpoint.volume is mounted there. "
+        "spec.volumeMounts cannot use mountPath /checkpoints, because the job directory is mounted there. "
         "Choose another mountPath.",
     ),
     Rule(
@@ -470,14 +482,14 @@ class DistTrainJobSpec(ApiModel):
         None,
         description="The code to run, if it is not in the image. It is copied once per job to "
         "$(DISTTRAIN_JOB_DIR)/work on the volume. That copy is the program's working directory, so files that are "
-        "saved to relative paths outlive the pod. Requires spec.checkpoint.volume.",
+        "saved to relative paths outlive the pod. Requires spec.checkpoint.",
         json_schema_extra=immutable(),
     )
     pip: Pip | None = Field(
         None,
         description="Python packages to add to those of the image. They are resolved and installed once per job, on "
         "the volume. Packages of the image that satisfy the requirements, such as torch, are not installed again. "
-        "Requires spec.checkpoint.volume.",
+        "Requires spec.checkpoint.",
         json_schema_extra=immutable(),
     )
     entrypoint: Annotated[str, Field(max_length=512, pattern=r"^[A-Za-z_][\w.]*:[A-Za-z_]\w*$")] | None = Field(
@@ -626,8 +638,8 @@ class DistTrainJobSpec(ApiModel):
     )
     checkpoint: CheckpointSpec | None = Field(
         None,
-        description="Saves checkpoints to a volume. Without it, training restarts from step 0 after a failure that no "
-        "rank survives.",
+        description="Saves checkpoints to a volume or a bucket. Without it, training restarts from step 0 after a "
+        "failure that no rank survives.",
         json_schema_extra=immutable(),
     )
     recovery: Recovery = Field(

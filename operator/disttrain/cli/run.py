@@ -156,6 +156,15 @@ Exclude = Annotated[
 MaxUploadSize = Annotated[
     str | None, _option("--max-upload-size", metavar="SIZE", help="Limit on the uploaded files. Defaults to 250Mi.")
 ]
+Storage = Annotated[
+    str | None,
+    _option(
+        "--storage",
+        metavar="URL",
+        help="Keep the job's files in a bucket, such as s3://BUCKET/PREFIX, instead of on a claim. The workers can "
+        "then run on any node. Pass credentials with --secret, or a service account with --runtime.",
+    ),
+]
 StorageSize = Annotated[
     str | None, _option("--storage-size", metavar="SIZE", help="Size of the job's claim. Defaults to 10Gi.")
 ]
@@ -205,6 +214,7 @@ def run(
     include: Include = None,
     exclude: Exclude = None,
     max_upload_size: MaxUploadSize = None,
+    storage: Storage = None,
     storage_size: StorageSize = None,
     storage_class: StorageClass = None,
     access_mode: AccessModeOption = None,
@@ -262,6 +272,7 @@ def run(
         include=tuple(include or ()),
         exclude=tuple(exclude or ()),
         max_upload_bytes=parse_size("--max-upload-size", max_upload_size) if max_upload_size else MAX_UPLOAD_BYTES,
+        storage=storage,
         storage_size=check_size("--storage-size", storage_size),
         storage_class=storage_class,
         access_mode=access_mode and access_mode.value,
@@ -286,7 +297,7 @@ def run(
         return cluster_run.list_files(job)
     if output_dir is not None:
         raise BadInput(
-            "--output-dir applies only to --local, because a job on a cluster writes to its claim",
+            "--output-dir applies only to --local, because a job on a cluster writes to its claim or bucket",
             hint="put options of your script after it, as in: -- python train.py --output-dir out",
         )
     connect = partial(session.client, kubeconfig, context, namespace)

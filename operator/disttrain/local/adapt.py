@@ -18,7 +18,7 @@ from disttrain.local.directory import get_source_mount, get_volumes_path
 from disttrain.sdk.check import check
 from disttrain.sdk.errors import BadInput
 from disttrain_contract import names, paths
-from disttrain_contract.env import LOCAL_IMAGE, RESERVED
+from disttrain_contract.env import JOB_DIR, LOCAL_IMAGE, RESERVED
 from disttrain_operator.manifests import raw, template
 from disttrain_operator.manifests.errors import SpecError
 
@@ -30,6 +30,8 @@ _REMOVED_FIELDS = ("runtimeRef", "suspend", "managedBy", "ttlSecondsAfterFinishe
 _GRACE = "terminationGracePeriodSeconds"
 _KEY_REFERENCES = {"configMapKeyRef": "ConfigMap", "secretKeyRef": "Secret"}
 _KEY = re.compile(r"(?!\.\.?$)[-._a-zA-Z0-9]+")
+_POD_JOB_DIR = Path(f"$({JOB_DIR})")
+"""Stands for a job directory that differs between pods."""
 _SHELL_SCRIPT = re.compile(rb"#!.*\b(ba|da|z)?sh\b")
 
 
@@ -76,12 +78,18 @@ def adapt_job(
     moved: dict[str, Path] = {}
     files: dict[Path, bytes | None] = {}
     if spec.get("checkpoint"):
-        moved[str(paths.job_dir(paths.CHECKPOINT_MOUNT, job["metadata"]["name"]))] = output_dir
-        moved[str(paths.CHECKPOINT_MOUNT)] = output_dir
+        job_dir = output_dir if spec["checkpoint"].get("volume") else _POD_JOB_DIR
+        moved[str(paths.job_dir(paths.CHECKPOINT_MOUNT, job["metadata"]["name"]))] = job_dir
+        moved[str(paths.CHECKPOINT_MOUNT)] = job_dir
         # Local checkpoints belong to their output directory, so two directories must not share their copies.
         if (remote := spec["checkpoint"].get("remote")) and output_dir.name != job["metadata"]["name"]:
             remote = f"{remote.rstrip('/')}/{re.sub(r'[^A-Za-z0-9._-]', '_', output_dir.name)}"
             spec["checkpoint"] = spec["checkpoint"] | {"remote": remote}
+        if job_dir == _POD_JOB_DIR:
+            url = f"{remote.rstrip('/')}/{job['metadata'].get('namespace', 'default')}/{job['metadata']['name']}"
+            notices.append(f"each worker has its own temporary ${JOB_DIR}, whose files are uploaded to {url}")
+            if not spec.get("source") and not spec.get("workingDir"):
+                notices.append("files that are saved to relative paths stay in the current directory")
     for entry, volume in template.list_mounts(spec):
         if not volume:
             raise BadInput(f"spec.volumeMounts refers to the volume {entry['name']}, which is not in spec.volumes")
@@ -270,6 +278,7 @@ def _replace_script_paths(path: Path, content: bytes | None, moved: Mapping[str,
     """Replace the mount paths in a shell script, which is part of the command. Other files remain as they are."""
     if content is None or not (path.suffix == ".sh" or _SHELL_SCRIPT.match(content)):
         return content
+    moved = {mount: Path(f"${{{JOB_DIR}}}") if new == _POD_JOB_DIR else new for mount, new in moved.items()}
     return replace_paths(content.decode(errors="surrogateescape"), moved).encode(errors="surrogateescape")
 
 

@@ -192,6 +192,11 @@ def get_volumes_path(output_dir: Path) -> Path:
     return output_dir / STATE / "volumes"
 
 
+def get_pod_mount(output_dir: Path, pod_uid: str) -> Path:
+    """Return the directory that replaces /checkpoints in one pod of a job without a volume. It goes with the pod."""
+    return get_volumes_path(output_dir) / ".pods" / pod_uid
+
+
 def get_source_mount(output_dir: Path) -> Path:
     """Return the directory that contains the ConfigMap or the Secret of `spec.source` during the run."""
     return get_volumes_path(output_dir) / ".source"

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from disttrain.local.adapt import LocalJob
-from disttrain.local.directory import get_source_mount
+from disttrain.local.directory import get_pod_mount, get_source_mount
 from disttrain.sdk.errors import BadInput
 from disttrain_contract import env, labels, names
 from disttrain_operator.manifests.run import HOME_ENV
@@ -54,7 +54,7 @@ class WorkerEnvironment:
         if self.gpus:
             index = int(pod["metadata"]["labels"][labels.WORKER_INDEX])
             result["CUDA_VISIBLE_DEVICES"] = ",".join(self.gpus[index % len(self.gpus)])
-        overrides = self._get_overrides()
+        overrides = self._get_overrides(pod)
         for variable in container["env"]:
             name = variable["name"]
             is_default = name not in requested and not name.startswith(env.PREFIX)
@@ -70,15 +70,23 @@ class WorkerEnvironment:
             result[name] = os.pathsep.join(filter(None, (str(directory), result.get(name))))
         return result
 
-    def _get_overrides(self) -> dict[str, str]:
+    def get_private_mount(self, pod: Mapping[str, Any]) -> Path | None:
+        """Return the parent of the pod's own job directory if the job has only remote storage, and otherwise None."""
+        checkpoint = self.job.manifest["spec"].get("checkpoint")
+        if not checkpoint or checkpoint.get("volume"):
+            return None
+        return get_pod_mount(self.output_dir, pod["metadata"]["uid"])
+
+    def _get_overrides(self, pod: Mapping[str, Any]) -> dict[str, str]:
         """Return the runtime's variables that differ from those in a pod."""
         if not self.job.manifest["spec"].get("checkpoint"):
             return {}
+        mount = self.get_private_mount(pod) or self.output_dir.parent
         return {
             # The agent joins these two to find the job's directory.
-            env.PREFIX + "CHECKPOINT_MOUNT": str(self.output_dir.parent),
+            env.PREFIX + "CHECKPOINT_MOUNT": str(mount),
             env.PREFIX + "JOB": self.output_dir.name,
-            env.JOB_DIR: str(self.output_dir),
+            env.JOB_DIR: str(mount / self.output_dir.name),
         }
 
     def _uses_all_cores(self, name: str) -> bool:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import secrets
+import shutil
 import signal
 import subprocess
 import sys
@@ -15,6 +16,7 @@ import tempfile
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from pathlib import Path
 from threading import Thread
 from typing import IO, Any
 
@@ -52,7 +54,9 @@ class PodLauncher:
         index = int(pod["metadata"]["labels"][labels.WORKER_INDEX])
         command = (self.python, "-m", AGENT_MODULE)
         environment = self.environment.build(pod)
-        return PodProcess(command, environment, self.lock, lambda x: self.on_output(index, x))
+        if (mount := self.environment.get_private_mount(pod)) is not None:
+            mount.mkdir(parents=True)
+        return PodProcess(command, environment, self.lock, lambda x: self.on_output(index, x), mount)
 
 
 class PodProcess:
@@ -64,7 +68,9 @@ class PodProcess:
         environment: Mapping[str, str],
         lock: int,
         on_output: Callable[[bytes], None],
+        private_mount: Path | None = None,
     ) -> None:
+        self._private_mount = private_mount
         self.token = secrets.token_urlsafe(32)
         self._token_file = _create_anonymous_file(self.token.encode())
         self._termination_log = _create_anonymous_file(b"")
@@ -120,6 +126,8 @@ class PodProcess:
     def close(self) -> str:
         """Release the files of the exited pod, and return its termination message or else the end of its output."""
         self.kill()
+        if self._private_mount is not None:
+            shutil.rmtree(self._private_mount, ignore_errors=True)
         with self._token_file, self._termination_log:
             message = os.pread(self._termination_log.fileno(), paths.TERMINATION_LOG_BYTES, 0)
         if not message and self.poll() not in (0, 128 + signal.SIGKILL):

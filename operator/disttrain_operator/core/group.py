@@ -293,7 +293,7 @@ def build_membership(snapshot: JobSnapshot, completed_launches: int = 0) -> Memb
     master = members[0]
     if master.ip is None:
         return None
-    records_run = job.spec.claim is not None
+    records_run = job.spec.has_storage
     # An agent can connect before the kubelet reports its image. Only the first start waits for that, never a recovery.
     if records_run and master.image_digest is None and job.status.progress is None and job.status.first_run is None:
         return None

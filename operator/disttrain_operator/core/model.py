@@ -170,6 +170,8 @@ class Spec:
     budget_window: timedelta | None = None
     refill_on_progress: bool = True
     claim: ClaimSpec | None = None
+    is_remote_only: bool = False
+    """Whether the job has remote storage and no claim, so that each pod has a job directory of its own."""
     requests: Amounts = field(default_factory=dict)
     """The least that each worker pod requests."""
     has_pod_affinity: bool = False
@@ -196,6 +198,11 @@ class Spec:
     """Whether a resized group resumes from a checkpoint because the model is sharded over all ranks (`shard: full`)."""
     drills: tuple[PlannedDrill, ...] = ()
     preflight: PreflightSpec | None = None
+
+    @property
+    def has_storage(self) -> bool:
+        """Whether the job has a directory whose files outlive its pods, on a claim or in remote storage."""
+        return self.claim is not None or self.is_remote_only
 
     def has_rule_for(self, failure_class: FailureClass) -> bool:
         """Return whether a recovery rule names this class."""

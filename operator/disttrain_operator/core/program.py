@@ -56,7 +56,7 @@ def has_own_loop(spec: Spec, status: Status) -> bool:
 
 def knows_checkpoints(spec: Spec, status: Status) -> bool:
     """Return whether the operator hears of every checkpoint that the program could resume from."""
-    return has_own_loop(spec, status) or (is_managed(spec, status) and spec.claim is not None)
+    return has_own_loop(spec, status) or (is_managed(spec, status) and spec.has_storage)
 
 
 def has_resumed(spec: Spec, status: Status) -> bool:

@@ -298,7 +298,7 @@ def _find_pods_to_move(snapshot: JobSnapshot, cause: MemberFailure, *, progresse
     """
     job = admission.apply_claim_access_modes(snapshot.job, snapshot.claim)
     pods = [pod for pod in snapshot.pods if pod.uid == cause.pod_uid]
-    is_only_copy = len(group.member_indices(job)) == 1 and job.spec.claim is None
+    is_only_copy = len(group.member_indices(job)) == 1 and not job.spec.has_storage
     if progressed and is_only_copy and any(pod.report is not None and pod.report.in_process_ranks for pod in pods):
         return ()
     if not progressed and admission.is_kept_on_one_node(job) and not snapshot.is_local:

@@ -510,7 +510,7 @@ def _update_restart_outcome(snapshot: JobSnapshot, status: Status, now: datetime
 def _describe_start_over(snapshot: JobSnapshot, status: Status, lost: int, restore: Restore) -> str:
     spec = snapshot.job.spec
     subject = f"training call {restore.call} of the program" if restore.call > 1 else "the program"
-    if spec.claim is None:
+    if not spec.has_storage:
         fix = "Set spec.checkpoint.volume to give it a place for checkpoints"
     elif restore.skipped:
         fix = f"It skipped {restore.skipped[0]}"
@@ -555,7 +555,7 @@ def _update_checkpointed(snapshot: JobSnapshot, status: Status, now: datetime) -
             "cannot be applied. That requires Hugging Face Trainer, Lightning, TrainingContext or a Task"
         )
         return set_job_condition(snapshot, status, ConditionType.CHECKPOINTED, False, "NotManaged", message, now)
-    if snapshot.job.spec.claim is None or problem is None:
+    if not snapshot.job.spec.has_storage or problem is None:
         return update_committed(snapshot, status, now)
     message = f"step {problem.step} could not be saved, but training continues: {problem.message}"
     return set_job_condition(snapshot, status, ConditionType.CHECKPOINTED, False, problem.reason, message, now)
@@ -567,7 +567,7 @@ def update_committed(snapshot: JobSnapshot, status: Status, now: datetime) -> St
     Only a newer commit clears an earlier problem, because a new incarnation may simply not have tried to save yet.
     """
     kind = ConditionType.CHECKPOINTED
-    if snapshot.job.spec.claim is None or status.checkpoint is None or progress.find_checkpoint_problem(snapshot):
+    if not snapshot.job.spec.has_storage or status.checkpoint is None or progress.find_checkpoint_problem(snapshot):
         return status
     current = find(status.conditions, kind)
     if current is not None and current.status == "False" and not progress.has_new_checkpoint(snapshot, status):

@@ -189,6 +189,8 @@ def _parse_spec(spec: Raw, name: str) -> Spec:
     budget = raw.obj(recovery, "budget")
     failures = raw.integer(budget, "failures")
     checkpoint = raw.obj(spec, "checkpoint")
+    is_remote_only = bool(checkpoint.get("remote")) and not checkpoint.get("volume")
+    settings = {**checkpoint, "remote": None} if is_remote_only else checkpoint  # The bucket serves every program.
     policy = spec.get("cleanPodPolicy")
     parallelism = raw.obj(raw.obj(spec, "strategy"), "parallelism")
     pod_affinity = raw.obj(raw.obj(raw.obj(raw.obj(spec, "template"), "spec"), "affinity"), "podAffinity")
@@ -208,12 +210,13 @@ def _parse_spec(spec: Raw, name: str) -> Spec:
         budget_window=_parse_duration(budget, "windowSeconds"),
         refill_on_progress=budget.get("refillOnProgress") is not False,
         claim=_parse_claim_spec(raw.obj(checkpoint, "volume"), name) if checkpoint else None,
+        is_remote_only=is_remote_only,
         requests=sum_requests({} if raw.is_deeper_than(spec, MAX_SPEC_DEPTH) else spec),
         has_pod_affinity=bool(raw.items(pod_affinity, "requiredDuringSchedulingIgnoredDuringExecution")),
         runtime=runtime.parse_ref(spec),
         keep=raw.integer(checkpoint, "keep") or 3,
         grace_seconds=read_grace_seconds(spec),
-        checkpoint_settings=tuple(k for k, v in _CHECKPOINT_DEFAULTS.items() if checkpoint.get(k, v) != v),
+        checkpoint_settings=tuple(k for k, v in _CHECKPOINT_DEFAULTS.items() if settings.get(k, v) != v),
         resumes_always=checkpoint.get("resume") == ResumePolicy.ALWAYS,
         managed_by=raw.text(spec, "managedBy"),
         avoid_unhealthy_nodes=recovery.get("avoidUnhealthyNodes") is not False,

@@ -380,6 +380,8 @@ def _list_mount_paths(container: Mapping[str, Any]) -> set[str]:
 def _list_runtime_volumes(job: Job) -> Iterator[Manifest]:
     if job.spec.claim is not None:
         yield {"name": "checkpoints", "persistentVolumeClaim": {"claimName": job.spec.claim.name}}
+    elif job.spec.is_remote_only:
+        yield {"name": "checkpoints", "emptyDir": {}}
     if (source := _build_source_volume(job)) is not None:
         yield source
     yield {"name": "disttrain", "emptyDir": {}}
@@ -407,7 +409,7 @@ def _build_source_volume(job: Job) -> Manifest | None:
 
 
 def _list_runtime_mounts(job: Job, user_mounts: Set[str]) -> Iterator[Manifest]:
-    if job.spec.claim is not None:
+    if job.spec.has_storage:
         yield {"name": "checkpoints", "mountPath": str(paths.CHECKPOINT_MOUNT)}
     if _build_source_volume(job) is not None:
         yield {"name": SOURCE_VOLUME, "mountPath": str(paths.SOURCE_MOUNT), "readOnly": True}

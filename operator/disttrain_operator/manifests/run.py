@@ -117,6 +117,7 @@ def _build_checkpoint_config(job: Job, spec: Mapping[str, Any]) -> CheckpointCon
         keep=raw.integer(spec, "keep") or 3,
         asynchronous=spec.get("async") is not False,
         remote=_build_remote_url(job, raw.text(spec, "remote")),
+        is_remote_only=job.spec.is_remote_only,
         resume=raw.text(spec, "resume") or ResumePolicy.IF_UNCHANGED,
     )
 
@@ -160,12 +161,12 @@ def container_env(job: Job, pod_name: str, index: int, *, operator_url: str, ope
         workers=job.spec.workers,
         operator_url=operator_url,
         operator_ca=operator_ca,
-        checkpoint_mount=str(paths.CHECKPOINT_MOUNT) if job.spec.claim is not None else "",
+        checkpoint_mount=str(paths.CHECKPOINT_MOUNT) if job.spec.has_storage else "",
         run=build_run_config(job),
     ).to_env()
     fixed = {name: _literal(name, value) for name, value in contract.items()}
     fixed |= {name: _from_field(name, path) for name, path in _DOWNWARD_API_ENV.items()}
-    if job.spec.claim is not None:  # It precedes spec.env, so that values there can refer to `$(DISTTRAIN_JOB_DIR)`.
+    if job.spec.has_storage:  # It precedes spec.env, so that values there can refer to `$(DISTTRAIN_JOB_DIR)`.
         fixed[env.JOB_DIR] = _literal(env.JOB_DIR, str(paths.job_dir(paths.CHECKPOINT_MOUNT, job.name)))
         fixed |= {name: _literal(name, value) for name, value in _build_record_env(job, trainer).items()}
     if pod_spec.get("hostNetwork"):

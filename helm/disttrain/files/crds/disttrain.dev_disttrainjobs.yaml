@@ -88,7 +88,7 @@ spec:
                 because the spent privacy budget must survive restarts. Set both fields.
               rule: '!has(self.strategy) || !has(self.strategy.privacy) || (has(self.entrypoint) && has(self.checkpoint))'
             - message: spec.checkpoint.remote cannot be combined with strategy.privacy. Restoring requires privacy.json, which
-                holds the secret noise seed and never leaves the volume. Remove spec.checkpoint.remote.
+                holds the secret noise seed and never leaves the volume. Remove spec.checkpoint.remote and use spec.checkpoint.volume.
               rule: '!has(self.strategy) || !has(self.strategy.privacy) || !has(self.checkpoint) || !has(self.checkpoint.remote)'
             - message: strategy.privacy.unit worker accounts for each worker's share of the data, and resizing the job would
                 change the shares. Remove spec.elastic.
@@ -178,13 +178,14 @@ spec:
                 pod starts disttrain's agent in their place and Kubernetes does not reveal them. Copy them into spec.command;
                 `docker inspect IMAGE` shows them.
               rule: has(self.entrypoint) || (has(self.command) && size(self.command) > 0)
-            - message: spec.workingDir refers to $(DISTTRAIN_JOB_DIR), which exists only with a volume. Add spec.checkpoint.volume.
+            - message: spec.workingDir refers to $(DISTTRAIN_JOB_DIR), which exists only with storage. Add spec.checkpoint.volume
+                or spec.checkpoint.remote.
               rule: '!has(self.workingDir) || !self.workingDir.contains(''$(DISTTRAIN_JOB_DIR)'') || has(self.checkpoint)'
-            - message: 'spec.source needs a volume, on which all pods of the job share one copy of the code. Add spec.checkpoint.volume,
-                for example {size: 10Gi}.'
+            - message: 'spec.source needs a volume or a bucket for the copy of the code. Add spec.checkpoint.volume, for example
+                {size: 10Gi}, or spec.checkpoint.remote.'
               rule: '!has(self.source) || has(self.checkpoint)'
-            - message: 'spec.pip needs a volume, on which the packages are installed once for all pods of the job. Add spec.checkpoint.volume,
-                for example {size: 10Gi}.'
+            - message: 'spec.pip needs a volume or a bucket, because the packages are installed in the job directory. Add
+                spec.checkpoint.volume, for example {size: 10Gi}, or spec.checkpoint.remote.'
               rule: '!has(self.pip) || has(self.checkpoint)'
             - message: spec.image is required, unless spec.template or a runtime sets the image of the container trainer
               rule: has(self.image) || has(self.template) || has(self.runtimeRef)
@@ -204,8 +205,8 @@ spec:
                 forms one group. Remove the field.
               rule: '!has(self.entrypoint) || ((!has(self.launch) || self.launch == ''Auto'') && (!has(self.independentWorkers)
                 || !self.independentWorkers))'
-            - message: spec.volumeMounts cannot use mountPath /checkpoints, because spec.checkpoint.volume is mounted there.
-                Choose another mountPath.
+            - message: spec.volumeMounts cannot use mountPath /checkpoints, because the job directory is mounted there. Choose
+                another mountPath.
               rule: '!has(self.checkpoint) || !has(self.volumeMounts) || self.volumeMounts.all(v, v.mountPath != ''/checkpoints'')'
             - message: spec.recovery.inProcess cannot be false, because a job with an entrypoint always recovers in process.
                 Remove the field.
@@ -418,7 +419,7 @@ spec:
               source:
                 description: The code to run, if it is not in the image. It is copied once per job to $(DISTTRAIN_JOB_DIR)/work
                   on the volume. That copy is the program's working directory, so files that are saved to relative paths outlive
-                  the pod. Requires spec.checkpoint.volume.
+                  the pod. Requires spec.checkpoint.
                 type: object
                 x-kubernetes-validations:
                 - message: set exactly one of archive, git and configMap
@@ -432,7 +433,7 @@ spec:
                     properties:
                       sha256:
                         description: SHA-256 digest of the archive, in lowercase hexadecimal. The archive is the tar file
-                          JOB/sources/SHA256.tar.gz on the volume, and is verified before it is unpacked.
+                          JOB/sources/SHA256.tar.gz on the volume or in the bucket, and is verified before it is unpacked.
                         maxLength: 64
                         pattern: ^[0-9a-f]{64}$
                         type: string
@@ -481,7 +482,7 @@ spec:
               pip:
                 description: Python packages to add to those of the image. They are resolved and installed once per job, on
                   the volume. Packages of the image that satisfy the requirements, such as torch, are not installed again.
-                  Requires spec.checkpoint.volume.
+                  Requires spec.checkpoint.
                 type: object
                 x-kubernetes-validations:
                 - message: set packages, requirementsFile or both
@@ -1534,17 +1535,18 @@ spec:
                       pass. This costs an extra forward pass, and saves memory if a block's activations exceed its input.
                     type: boolean
               checkpoint:
-                description: Saves checkpoints to a volume. Without it, training restarts from step 0 after a failure that
-                  no rank survives.
-                required:
-                - volume
+                description: Saves checkpoints to a volume or a bucket. Without it, training restarts from step 0 after a
+                  failure that no rank survives.
                 type: object
                 x-kubernetes-validations:
                 - message: set either everySteps or everySeconds, not both
                   rule: '!(has(self.everySteps) && has(self.everySeconds))'
+                - message: 'set volume, for example {size: 10Gi}, or remote, for example s3://BUCKET/PREFIX, or both'
+                  rule: has(self.volume) || has(self.remote)
                 properties:
                   volume:
-                    description: The volume that holds checkpoints and logs.
+                    description: The volume that holds checkpoints, logs and outputs, and that all pods share. Without it,
+                      each pod has its own job directory in ephemeral storage, and its files are uploaded to remote.
                     type: object
                     x-kubernetes-validations:
                     - message: set exactly one of claimName (to use an existing claim) and size (to create a claim)
@@ -1618,7 +1620,8 @@ spec:
                     pattern: ^(s3|gs|az|abfs|file)://[A-Za-z0-9._/@=+-]+$
                     type: string
                     description: URL of remote storage (s3, gs, az, abfs or file). Every committed checkpoint is copied to
-                      URL/NAMESPACE/JOB, and is restored from there if the volume has no valid checkpoint. Set credentials
+                      URL/NAMESPACE/JOB, and is restored from there if the volume has no valid checkpoint. Without a volume,
+                      the job's source, outputs and logs are stored there too, and the workers can run on any node. Set credentials
                       and the endpoint in spec.env. Cannot be combined with strategy.privacy.
                   resume:
                     enum:

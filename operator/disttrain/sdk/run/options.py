@@ -14,6 +14,7 @@ from typing import Any
 
 from disttrain.sdk.errors import BadInput
 from disttrain_contract import labels
+from disttrain_contract.remote import SCHEMES, URL_PATTERN
 from disttrain_operator.manifests import raw
 from disttrain_operator.manifests.template import build_user_pod_spec, list_containers
 
@@ -57,6 +58,7 @@ class JobOptions:
         storage_class: The StorageClass of that claim.
         access_mode: The access mode of that claim. By default, it is ReadWriteMany if the cluster has it.
         claim: An existing claim to use instead.
+        storage: The URL of a bucket that holds all of the job's files, so that the job needs no claim.
         remote: The URL of remote storage for checkpoints.
         resume_job: An earlier job whose name, folder and checkpoints this run takes over.
         resume: The value of `spec.checkpoint.resume`.
@@ -91,6 +93,7 @@ class JobOptions:
     storage_class: str | None = None
     access_mode: str | None = None
     claim: str | None = None
+    storage: str | None = None
     remote: str | None = None
     seed: int | None = None
     every_steps: int | None = None
@@ -242,8 +245,12 @@ def _apply_checkpoint(spec: Manifest, options: JobOptions) -> Manifest:
             "--claim names an existing claim, but --storage-size, --storage-class and --access-mode describe a new one",
             hint="remove either",
         )
+    if options.storage is not None:
+        _check_storage(options.storage, has_alternative=bool(created or options.claim or options.remote))
     interval = _without_none(everySteps=options.every_steps, everySeconds=options.every_seconds)
-    settings = interval | _without_none(keep=options.keep, resume=options.resume, remote=options.remote)
+    settings = interval | _without_none(
+        keep=options.keep, resume=options.resume, remote=options.storage or options.remote
+    )
     if not isinstance(checkpoint := spec.get("checkpoint") or {"volume": DEFAULT_VOLUME}, Mapping):
         return spec
     if options.claim is not None:
@@ -254,8 +261,23 @@ def _apply_checkpoint(spec: Manifest, options: JobOptions) -> Manifest:
         settings["volume"] |= created
     if not settings:
         return spec
-    replaced = ("everySteps", "everySeconds") if interval else ()
+    replaced = ["everySteps", "everySeconds"] if interval else []
+    replaced += ["volume"] if options.storage else []
     return spec | {"checkpoint": {name: value for name, value in checkpoint.items() if name not in replaced} | settings}
+
+
+def _check_storage(url: str, *, has_alternative: bool) -> None:
+    if not re.fullmatch(URL_PATTERN, url):  # The text may contain a credential, so it is not repeated.
+        raise BadInput(
+            f"--storage takes the URL of a bucket ({', '.join(SCHEMES)}), without credentials or a query",
+            hint="write --storage s3://BUCKET/PREFIX, or use --storage-size or --storage-class for a claim",
+        )
+    if has_alternative:
+        raise BadInput(
+            "--storage replaces the job's claim, so it cannot be combined with --claim, --storage-size, "
+            "--storage-class, --access-mode or --checkpoint-remote",
+            hint="remove them, or remove --storage and use --checkpoint-remote for a claim with copies in a bucket",
+        )
 
 
 def _apply_program(spec: Manifest, options: JobOptions) -> Manifest:
