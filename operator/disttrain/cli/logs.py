@@ -45,6 +45,9 @@ def logs(
     tail: Tail = None,
     all_incarnations: All = False,
     claim: options.Claim = None,
+    storage: options.Storage = None,
+    secret: options.StorageSecrets = None,
+    service_account: options.StorageAccount = None,
     namespace: options.Namespace = None,
     context: options.Context = None,
     kubeconfig: options.Kubeconfig = None,
@@ -53,14 +56,15 @@ def logs(
     from disttrain.sdk import log_lines
     from disttrain.sdk.errors import BadInput
 
-    if follow and (errors or previous or all_incarnations or claim):
-        raise BadInput("--follow cannot be combined with --errors, --previous, --all or --claim")
+    if follow and (errors or previous or all_incarnations or claim or storage):
+        raise BadInput("--follow cannot be combined with --errors, --previous, --all, --claim or --storage")
     ranks = log_lines.parse_ranks(rank) if rank is not None else None
     client = session.client(kubeconfig, context, namespace)
     console = session.out()
+    bucket = options.parse_bucket(storage, secret, service_account)
     lines = client.logs(
         name, ranks=ranks, follow=follow, previous=previous and not errors, tail=None if errors else tail,
-        all_incarnations=all_incarnations, claim=claim, on_status=session.note,
+        all_incarnations=all_incarnations, claim=claim, storage=bucket, on_status=session.note,
     )  # fmt: skip
     try:
         # Closing the lines deletes the pod that reads the volume, also if the reader of a pipe has left.
@@ -74,7 +78,7 @@ def logs(
         return CliExitCode.INTERRUPTED
     if not printed:
         session.err().print("no log output" + (" from these ranks" if ranks is not None else ""))
-    if not (follow or all_incarnations or claim):
+    if not (follow or all_incarnations or claim or storage):
         _point_to_volume(client, name, previous=previous)
     return CliExitCode.SUCCEEDED
 

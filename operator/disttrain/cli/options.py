@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from enum import StrEnum
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
+
+if TYPE_CHECKING:
+    from disttrain.sdk.bucket import Bucket
 
 Namespace = Annotated[
     str | None,
@@ -50,6 +53,22 @@ Claim = Annotated[
         show_default=False,
     ),
 ]
+Storage = Annotated[
+    str | None,
+    typer.Option("--storage", metavar="URL", help="The bucket of a deleted job, as given to run.", show_default=False),
+]
+StorageSecrets = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--secret", metavar="NAME", help="A Secret with the variables for --storage. Repeatable.", show_default=False
+    ),
+]
+StorageAccount = Annotated[
+    str | None,
+    typer.Option(
+        "--service-account", metavar="NAME", help="A ServiceAccount with access to --storage.", show_default=False
+    ),
+]
 Wait = Annotated[bool, typer.Option("--wait/--no-wait", help="Wait until the operation is complete.")]
 Timeout = Annotated[
     float | None,
@@ -73,3 +92,14 @@ class Output(StrEnum):
 
 
 Format = Annotated[Output, typer.Option("--output", "-o", metavar="table|wide|json|yaml|name", help="Output format.")]
+
+
+def parse_bucket(url: str | None, secrets: list[str] | None, service_account: str | None) -> Bucket | None:
+    """Return the bucket that the options name, if any. Raises BadInput."""
+    from disttrain.sdk.bucket import Bucket
+    from disttrain.sdk.errors import BadInput
+    from disttrain.sdk.run.options import parse_secret
+
+    if url is None and (secrets or service_account):
+        raise BadInput("--secret and --service-account are for the bucket of a deleted job", hint="add --storage URL")
+    return None if url is None else Bucket(url, tuple(parse_secret(text)[0] for text in secrets or ()), service_account)

@@ -68,14 +68,21 @@ def list_files(
     recursive: Recursive = False,
     output: Format = ListFormat.TABLE,
     claim: options.Claim = None,
+    storage: options.Storage = None,
+    secret: options.StorageSecrets = None,
+    service_account: options.StorageAccount = None,
     namespace: options.Namespace = None,
     context: options.Context = None,
     kubeconfig: options.Kubeconfig = None,
 ) -> int:
     """List the files that a job has saved, even after it was deleted."""
     name, _, path = source.partition(":")
+    bucket = options.parse_bucket(storage, secret, service_account)
     client = session.client(kubeconfig, context, namespace)
-    with session.interrupt_on_signals(), client.open_files(name, claim=claim, on_status=session.note) as files:
+    with (
+        session.interrupt_on_signals(),
+        client.open_files(name, claim=claim, storage=bucket, on_status=session.note) as files,
+    ):
         found = files.list(path, recursive=recursive)
     _print_rows(found, output, ("SIZE", "AGE", "PATH"), _format_file)
     if not found and output is ListFormat.TABLE:
@@ -87,6 +94,9 @@ def copy(
     source: Source,
     dest: Dest,
     claim: options.Claim = None,
+    storage: options.Storage = None,
+    secret: options.StorageSecrets = None,
+    service_account: options.StorageAccount = None,
     namespace: options.Namespace = None,
     context: options.Context = None,
     kubeconfig: options.Kubeconfig = None,
@@ -101,11 +111,12 @@ def copy(
     if not colon:
         hint = "cp only downloads" if ":" in dest else f"for example: {session.prog()} cp {source}:out/model ./model"
         raise BadInput(f"the source must be JOB:PATH, not {source!r}", hint=hint)
+    bucket = options.parse_bucket(storage, secret, service_account)
     client = session.client(kubeconfig, context, namespace)
     try:
         with (
             session.interrupt_on_signals(),
-            client.open_files(name, claim=claim, on_status=session.note) as files,
+            client.open_files(name, claim=claim, storage=bucket, on_status=session.note) as files,
             _show_progress() as on_progress,
         ):
             result = files.download(path or ".", dest, on_progress=on_progress)
@@ -125,6 +136,9 @@ def export(
     with_base: WithBase = False,
     local: Local = False,
     claim: options.Claim = None,
+    storage: options.Storage = None,
+    secret: options.StorageSecrets = None,
+    service_account: options.StorageAccount = None,
     namespace: options.Namespace = None,
     context: options.Context = None,
     kubeconfig: options.Kubeconfig = None,
@@ -138,14 +152,20 @@ def export(
     from disttrain.sdk import errors
     from disttrain.sdk.export import FolderSource, VolumeSource, export_model
 
-    folder = _find_local_folder(source, local=local, names_cluster=bool(claim or namespace or context or kubeconfig))
+    bucket = options.parse_bucket(storage, secret, service_account)
+    folder = _find_local_folder(
+        source, local=local, names_cluster=bool(claim or bucket or namespace or context or kubeconfig)
+    )
     try:
         with session.interrupt_on_signals():
             if folder is not None:
                 result = export_model(FolderSource(folder), dest, step=step, with_base=with_base)
             else:
                 client = session.client(kubeconfig, context, namespace)
-                with client.open_files(source, claim=claim, on_status=session.note) as files, _show_progress() as bar:
+                with (
+                    client.open_files(source, claim=claim, storage=bucket, on_status=session.note) as files,
+                    _show_progress() as bar,
+                ):
                     result = export_model(VolumeSource(source, files, bar), dest, step=step, with_base=with_base)
     except KeyboardInterrupt:
         session.note("interrupted; repeat the command to continue")
@@ -204,13 +224,20 @@ def checkpoints(
     verify: Verify = False,
     output: Format = ListFormat.TABLE,
     claim: options.Claim = None,
+    storage: options.Storage = None,
+    secret: options.StorageSecrets = None,
+    service_account: options.StorageAccount = None,
     namespace: options.Namespace = None,
     context: options.Context = None,
     kubeconfig: options.Kubeconfig = None,
 ) -> int:
     """List the checkpoints on a job's volume. With --verify, exit with 1 if one is damaged."""
+    bucket = options.parse_bucket(storage, secret, service_account)
     client = session.client(kubeconfig, context, namespace)
-    with session.interrupt_on_signals(), client.open_files(name, claim=claim, on_status=session.note) as files:
+    with (
+        session.interrupt_on_signals(),
+        client.open_files(name, claim=claim, storage=bucket, on_status=session.note) as files,
+    ):
         found = files.checkpoints(verify=verify)
     _print_rows(found, output, ("STEP", "FORMAT", "SIZE", "AGE", "INTEGRITY", "PATH"), _format_checkpoint)
     damaged = [checkpoint for checkpoint in found if checkpoint.problem is not None]

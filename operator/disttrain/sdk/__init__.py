@@ -12,6 +12,7 @@ Example:
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from disttrain.sdk.bucket import Bucket
 from disttrain.sdk.client import Client, StartedRun, Submitted
 from disttrain.sdk.errors import (
     BadInput,
@@ -44,6 +45,7 @@ if TYPE_CHECKING:
     from disttrain.sdk.volume.files import FileInfo, JobFiles
 
 __all__ = [
+    "Bucket",
     "BadInput", "Busy", "Client", "Conflict", "DisttrainError", "Event", "EventOccurred", "FieldError", "Invalid",
     "Job", "JobDeleted", "JobUpdated", "LogLine", "NoCluster", "NotAllowed", "NotFound", "Refused", "Submitted", "Tick",
     "TimedOut", "Unreachable", "Update", "Worker",

@@ -33,6 +33,7 @@ from disttrain_contract.paths import history_file
 if TYPE_CHECKING:
     from disttrain.api import DistTrainJob
     from disttrain.api.status import DrillResult
+    from disttrain.sdk.bucket import Bucket
     from disttrain.sdk.doctor.state import ClusterState
     from disttrain.sdk.export import Exported
     from disttrain.sdk.holders import Wait
@@ -491,6 +492,7 @@ class Client:
         tail: int | None = None,
         all_incarnations: bool = False,
         claim: str | None = None,
+        storage: Bucket | None = None,
         on_status: Callable[[str], None] = lambda line: None,
     ) -> Generator[LogLine]:
         """Yield the log lines of all pods of a job, merged by timestamp.
@@ -506,9 +508,10 @@ class Client:
             all_incarnations: Read the copy on the volume, which includes replaced pods and earlier jobs of the same
                 name. It cannot be followed.
             claim: See `open_files`. It also selects the copy on the volume.
+            storage: See `open_files`. It also selects the stored copy.
             on_status: See `open_files`.
         """
-        if (job := self._find(name)) is not None:
+        if storage is None and (job := self._find(name)) is not None:
             # The output of a launcher that starts its own ranks is labeled with the pod's first rank.
             if ranks is not None and job.spec.get("instrumentation") == "None" and read_spec_line(job.spec).launchers:
                 ranks = frozenset(rank - rank % job.processes for rank in ranks)
@@ -520,11 +523,19 @@ class Client:
                 else:
                     yield from logs.read(self._transport, job, workers or (), selection, previous=previous)
                 return
-        with suppress(errors.NoSuchFile), self.open_files(name, claim=claim, on_status=on_status) as files:
+        with (
+            suppress(errors.NoSuchFile),
+            self.open_files(name, claim=claim, storage=storage, on_status=on_status) as files,
+        ):
             yield from files.logs(ranks=ranks, tail=tail, earlier_jobs=all_incarnations)
 
     def open_files(
-        self, name: str, *, claim: str | None = None, on_status: Callable[[str], None] = lambda line: None
+        self,
+        name: str,
+        *,
+        claim: str | None = None,
+        storage: Bucket | None = None,
+        on_status: Callable[[str], None] = lambda line: None,
     ) -> JobFiles:
         """Open the files of a job, which may be running, finished or deleted. Use the result as a context manager.
 
@@ -535,16 +546,17 @@ class Client:
             name: The job's name.
             claim: The claim that has the files. For a deleted job, the default is the claim that was created for it,
                 or else the namespace's shared claims are searched.
+            storage: The bucket of a deleted job that had no volume.
             on_status: Called with a message for the user if the pod takes long to start.
 
         Raises:
             NotFound: Neither the job nor its files exist.
             NoSuchFile: The job's claim does not exist or has no volume yet.
-            BadInput: The job has no claim.
+            BadInput: The job has neither a claim nor a bucket.
         """
         from disttrain.sdk.volume.files import JobFilesFinder
 
-        return JobFilesFinder(self._transport, self.namespace, on_status).open(name, claim)
+        return JobFilesFinder(self._transport, self.namespace, on_status).open(name, claim, storage)
 
     def list_files(
         self, name: str, path: str = "", *, recursive: bool = False, claim: str | None = None

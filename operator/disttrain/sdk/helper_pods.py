@@ -26,6 +26,17 @@ def add_job_labels(spec: Raw, metadata: Raw) -> Raw:
     return {**spec, "template": merge_templates(inherited, raw.obj(spec, "template"))}
 
 
+def add_worker_metadata(metadata: Raw, spec: Raw) -> dict[str, Any]:
+    """Return a pod's metadata with the labels and annotations of a job's workers, except ours and those of Kueue."""
+    worker = raw.obj(build_user_template(spec), "metadata")
+    merged = dict(metadata)
+    for kind in ("labels", "annotations"):
+        entries = raw.strings(worker, kind)
+        if kept := {k: v for k, v in entries.items() if not k.startswith((workload.GROUP, labels.GROUP))}:
+            merged[kind] = kept | merged.get(kind, {})
+    return merged
+
+
 def create_helper_pod(transport: Transport, namespace: str, pod: Raw, spec: Raw, *, dry_run: bool = False) -> None:
     """Create the first variant of a single-container pod that is admitted. `spec` is that of the job, if known.
 
@@ -62,11 +73,7 @@ def _list_variants(pod: Raw, spec: Raw) -> Iterator[Raw]:
     def select(*fields: str) -> dict[str, Any]:
         return {name: worker["spec"][name] for name in fields if name in worker["spec"]}
 
-    metadata = dict(pod["metadata"])
-    for kind in ("labels", "annotations"):
-        entries = raw.strings(raw.obj(worker, "metadata"), kind)
-        if kept := {k: v for k, v in entries.items() if not k.startswith((workload.GROUP, labels.GROUP))}:
-            metadata[kind] = kept | metadata.get(kind, {})
+    metadata = add_worker_metadata(pod["metadata"], spec)
     # A deadline puts a pod into another quota scope.
     similar = {name: value for name, value in pod["spec"].items() if name != "activeDeadlineSeconds"}
     similar["tolerations"] = [entry for entry in raw.objects(similar, "tolerations") if entry.get("key")]

@@ -15,7 +15,7 @@ from disttrain.sdk.pod_check import build_endpoint, check_pod_on_server
 from disttrain.sdk.run import secret_keys
 from disttrain.sdk.runtimes import build_sample_pod
 from disttrain.sdk.transport import Request, Transport
-from disttrain.sdk.volume.manifest import AccessRequest, build_access_pod
+from disttrain.sdk.volume.manifest import AccessRequest, build_access_pod, build_bucket_pod
 from disttrain_contract import labels
 
 Raw = Mapping[str, Any]
@@ -132,6 +132,9 @@ class StateReader:
             )
             for purpose, volume in (("uploads", ""), ("downloads", "sample"))
         }
+        helpers["--storage"] = build_bucket_pod(
+            AccessRequest(url="s3://sample"), endpoint.image, assigned_user_ids=release.assigned_user_ids
+        )
         for purpose, pod in (helpers | {"--secret": secret_keys.build_pod("sample", release, spec)}).items():
             try:
                 create_helper_pod(self._transport, self._namespace, pod, spec, dry_run=True)

@@ -38,7 +38,9 @@ from disttrain.sdk.run.secret_keys import list_secret_keys
 from disttrain.sdk.run.storage import Claims, StorageChoice
 from disttrain.sdk.runtimes import check_runtime
 from disttrain.sdk.transport import Transport
-from disttrain.sdk.volume.manifest import count_required_workers
+from disttrain.sdk.volume.access import Volume
+from disttrain.sdk.volume.manifest import build_bucket_request, count_required_workers, get_bucket
+from disttrain.sdk.volume.pod import AccessPod
 from disttrain_contract import names, paths
 from disttrain_contract.failures import FailureClass
 from disttrain_operator.core.scheduling import ONE_NODE_FIXES, describe_node_shortage
@@ -48,7 +50,6 @@ from disttrain_operator.manifests.template import fill_short_fields, sum_request
 
 if TYPE_CHECKING:
     from disttrain.sdk.client import Client
-    from disttrain.sdk.volume.access import Volume
 
 Raw = Mapping[str, Any]
 
@@ -88,6 +89,11 @@ class RunStarter:
         # The API server would take the name of a job that is resumed for an update of its immutable fields.
         self._client.submit(set_name(job, self._check_name() or generate_name(prefix)), dry_run=True)
         self._check_volumes(self._apply_runtime(job["spec"]))
+        if previous is not None:
+            _check_same_bucket(previous, job)
+        if get_bucket(job["spec"]):
+            job = set_name(job, options.resume_job or options.name or generate_name(prefix))
+            return self._start_in_bucket(job, draft.files, failed, previous, dry_run=dry_run)
         key = (self._client.location, Path.cwd(), prefix, options.name, job["spec"]["checkpoint"]["volume"])
         with PendingUpload(repr(key)) as pending, tempfile.TemporaryDirectory(prefix="disttrain-") as directory:
             abandoned = None if dry_run or options.resume_job else pending.take_abandoned(self._has_only_claim)
@@ -97,10 +103,7 @@ class RunStarter:
             job = set_volume(job, choice.volume)
             self._check_node_size(job, choice if claim is None else StorageChoice(storage.describe_claim(claim)))
             upload = _Upload(draft.files, Path(directory, "source.tar.gz"), self._report)
-            if failed is not None:
-                job = self._choose_resume_policy(failed, upload.add_digest(job))
-            elif previous is not None:
-                self._check_unchanged(previous, upload.add_digest(job), is_repeated=draft.files is None)
+            job = self._compare_runs(job, upload, failed, previous)
             if dry_run:
                 self._report_storage(job, claim, choice)
                 return Job(upload.add_digest(job)), upload.add_digest(job)
@@ -108,6 +111,38 @@ class RunStarter:
             with self._remove_claim_on_failure(job["metadata"]["name"], pending) if has_new_claim else nullcontext():
                 job = self._upload(job, claim, choice, upload, is_folder_expected=previous is None)
             return self._submit(job, previous, pending, has_new_claim=has_new_claim), job
+
+    def _start_in_bucket(
+        self, job: Manifest, files: FileSelection | None, failed: Job | None, previous: Job | None, *, dry_run: bool
+    ) -> tuple[Job, Manifest]:
+        """Start a job that has only a bucket. Its credentials are tried even if there is nothing to upload."""
+        name = job["metadata"]["name"]
+        namespace = self._client.namespace
+        spec = add_job_labels(self._apply_runtime(job["spec"]), job["metadata"])
+        request = replace(build_bucket_request(get_bucket(spec), namespace, name, spec), writable=True)
+        with tempfile.TemporaryDirectory(prefix="disttrain-") as directory:
+            upload = _Upload(files, Path(directory, "source.tar.gz"), self._report)
+            job = self._compare_runs(job, upload, failed, previous)
+            self._report(f"the job's files go to {request.url}")
+            if dry_run:
+                return Job(upload.add_digest(job)), upload.add_digest(job)
+            with Volume(AccessPod(self._transport, namespace, request, self._report)).start() as volume:
+                job = upload.add_digest(job)  # The pod starts in the meantime.
+                volume.describe("")
+                if self._options.resume_job is None:
+                    _check_folder_is_unused(volume, name)
+                elif previous is None:
+                    _check_folder(volume, name)
+                upload.send(volume, name)
+        return self._submit(job, previous, None, has_new_claim=False), job
+
+    def _compare_runs(self, job: Manifest, upload: _Upload, failed: Job | None, previous: Job | None) -> Manifest:
+        """Compare the job with the one that it replaces, and return it with its resume policy."""
+        if failed is not None:
+            return self._choose_resume_policy(failed, upload.add_digest(job))
+        if previous is not None:
+            self._check_unchanged(previous, upload.add_digest(job), is_repeated=upload.files is None)
+        return job
 
     @cached_property
     def _installation(self) -> Installation | None:
@@ -345,18 +380,21 @@ class RunStarter:
             pending.forget()
             self._report("no job was created, and nothing was left in the cluster")
 
-    def _submit(self, job: Manifest, previous: Job | None, pending: PendingUpload, *, has_new_claim: bool) -> Job:
+    def _submit(
+        self, job: Manifest, previous: Job | None, pending: PendingUpload | None, *, has_new_claim: bool
+    ) -> Job:
         name = job["metadata"]["name"]
         if previous is not None and (current := self._find_previous()) is not None:
             self._report(f"replacing job {current.name} ({current.state}); its files are kept")
             self._client.delete(name, wait=True, timeout=REPLACE_SECONDS)
-        pending.forget()  # From here on, the claim may have results, and no other run may take it for abandoned.
+        if pending is not None:
+            pending.forget()  # From here on, the claim may have results, and no other run may take it for abandoned.
         try:
             return self._client.submit(job).job
         except BaseException as error:
             if not isinstance(error, errors.Invalid | errors.NotAllowed):
                 self._report(f"job {name} may have been created: disttrain get {name} -n {self._client.namespace}")
-            elif has_new_claim:
+            elif pending is not None and has_new_claim:
                 if self._options.resume_job is None:
                     pending.remember(name)
                 self._remove_claim(name, pending)
@@ -405,21 +443,32 @@ def _get_claim_name(job: Manifest) -> str:
     return str(job["spec"]["checkpoint"]["volume"].get("claimName") or names.claim_name(job["metadata"]["name"]))
 
 
+def _check_same_bucket(previous: Job, job: Manifest) -> None:
+    """Refuse to replace a job with one that would not find its files."""
+    old = get_bucket(previous.spec)
+    new = get_bucket(job["spec"])
+    if old != new:
+        raise errors.BadInput(
+            f"job {previous.name} has its files in {old or 'a claim'}, but this run would use {new or 'a claim'}",
+            hint="keep the job's storage, or start a run with another name",
+        )
+
+
 def _check_folder(volume: Volume, job: str) -> None:
     try:
         volume.describe(job)
     except errors.NoSuchFile as error:
-        message = f"there is nothing to resume, because claim {volume.claim} has no folder {job}"
+        message = f"there is nothing to resume, because {volume.description} has no folder {job}"
         raise errors.BadInput(message, hint="check the name") from error
 
 
 def _check_folder_is_unused(volume: Volume, job: str) -> None:
     """Refuse the folder of an earlier job, whose saves the program would load. An interrupted upload does not count."""
     try:
-        volume.describe(f"{job}/{paths.WORK}")
+        volume.describe(f"{job}/{paths.WORK}" if volume.claim else job)  # A bucket does not list sources.
     except errors.NoSuchFile:
         return
     raise errors.BadInput(
-        f"claim {volume.claim} has the files of an earlier job named {job}",
+        f"{volume.description} has the files of an earlier job named {job}",
         hint=_describe_name_choices(job),
     )

@@ -28,7 +28,7 @@ UPLOAD_CHUNK = 256 * 1024
 
 
 class Volume:
-    """The files on one claim. Paths are relative to its root. Use it as a context manager, which deletes its pod.
+    """The files of a claim or bucket, relative to its root. Use it as a context manager, which deletes its pod.
 
     It is safe to use from several threads, which take turns. The pod ends after two minutes without a request, and the
     next request starts another. Methods raise `VolumeError`, or its subclass `NoSuchFile`.
@@ -50,6 +50,11 @@ class Volume:
     def claim(self) -> str:
         """The name of the claim."""
         return self._pod.request.claim
+
+    @property
+    def description(self) -> str:
+        """What messages call the claim or bucket."""
+        return self._pod.request.description
 
     def start(self) -> Self:
         """Create the pod without waiting for it, so that it starts while the caller does other work."""
@@ -110,7 +115,7 @@ class Volume:
                 errno.EACCES: "the job's user (spec.template.spec.securityContext) must be able to write to it",
                 errno.EBADMSG: f"make sure that nothing changes {file} during the upload",
             }
-            message = f"the upload to claim {self.claim} failed: {error}"
+            message = f"the upload to {self.description} failed: {error}"
             raise errors.VolumeError(message, code=error.code, path=path, hint=hints.get(error.code, "")) from error
 
     def get_user(self) -> int:
@@ -139,7 +144,7 @@ class Volume:
             while True:
                 attempt += 1
                 if self._is_closed:
-                    raise errors.VolumeError(f"the connection to claim {self.claim} was closed")
+                    raise errors.VolumeError(f"the connection to {self.description} was closed")
                 session, before = None, 0
                 try:
                     session = self._session = self._session or self._pod.connect()

@@ -8,12 +8,13 @@ import posixpath
 import re
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Literal, Self
 
 from disttrain.sdk import errors, paths
+from disttrain.sdk.bucket import Bucket
 from disttrain.sdk.helper_pods import add_job_labels
 from disttrain.sdk.job import Job
 from disttrain.sdk.log_lines import LogLine
@@ -23,7 +24,7 @@ from disttrain.sdk.volume.access import Progress, Volume
 from disttrain.sdk.volume.checkpoints import CheckpointInfo, find_latest, list_checkpoints, to_datetime
 from disttrain.sdk.volume.destination import Destination, choose_target
 from disttrain.sdk.volume.download import TEMPORARY, Download, Downloaded
-from disttrain.sdk.volume.manifest import AccessRequest, is_bound
+from disttrain.sdk.volume.manifest import AccessRequest, build_bucket_request, get_bucket, is_bound
 from disttrain.sdk.volume.pod import START_SECONDS, AccessPod
 from disttrain.sdk.volume.protocol import Entry
 from disttrain.sdk.volume.stored_logs import read_stored_logs
@@ -216,7 +217,7 @@ class JobFiles:
             return self._volume if claim is None else self._volumes[claim]
 
     def _explain_missing(self, path: str) -> errors.NoSuchFile:
-        where = f"on claim {self._volume.claim}"
+        where = f"{'on' if self._volume.claim else 'in'} {self._volume.description}"
         message, hint = f"job {self._name} has no {path} {where}", f"list its files: disttrain ls {self._name}"
         if path in ("", ".", "/"):
             message, hint = f"job {self._name} has written nothing {where} yet", ""
@@ -233,20 +234,27 @@ class _SourceChangedError(Exception):
 
 
 class JobFilesFinder:
-    """Finds the claim of one job, which may have been deleted, and opens its files."""
+    """Finds the claim or bucket of one job, which may have been deleted, and opens its files."""
 
     def __init__(self, transport: Transport, namespace: str, on_status: Callable[[str], None]) -> None:
         self._transport, self._namespace, self._on_status = transport, namespace, on_status
 
-    def open(self, name: str, claim: str | None) -> JobFiles:
+    def open(self, name: str, claim: str | None, storage: Bucket | None = None) -> JobFiles:
         """Return the files of a job. See `Client.open_files`."""
         locate.check_job_name(name)
+        if storage is not None:
+            if claim is not None:
+                raise errors.BadInput("--claim and --storage name different places", hint="remove either")
+            return JobFiles(name, None, self._find_in_bucket(name, storage), self._make_volume)
         try:
             job = Job(self._get(paths.job(self._namespace, name)))
         except errors.NotFound as missing:
             if missing.hint and claim is None:  # The cluster does not serve DistTrainJob.
                 raise
             return JobFiles(name, None, self._find_deleted(name, claim, missing), self._make_volume)
+        spec = add_job_labels(job.spec, job.raw["metadata"])
+        if claim is None and (url := get_bucket(spec)):
+            return JobFiles(name, job, self._open_bucket(url, name, spec), lambda other: self._make_volume(other, spec))
         if not (claim := claim or job.claim_name):
             raise errors.BadInput(
                 f"job {name} has no volume, so its files exist only in its pods",
@@ -255,7 +263,6 @@ class JobFilesFinder:
         if not self._has_volume(claim):
             message = f"job {name} has no files, because claim {claim} does not exist or has no volume yet"
             raise errors.NoSuchFile(message, code=errno.ENOENT, hint=f"disttrain describe {name} -n {self._namespace}")
-        spec = add_job_labels(job.spec, job.raw["metadata"])
         volume = self._make_volume(claim, spec, folder=name)
         return JobFiles(name, job, volume, lambda other: self._make_volume(other, spec))
 
@@ -276,9 +283,32 @@ class JobFilesFinder:
             hint = f"if it was deleted, its files may remain, but {refusal.hint}"
             raise errors.NotFound(str(missing), status=missing.status, hint=hint) from refusal
         if volume is None:
-            hint = f"its files were not found on these claims: {searched}. Name another with --claim"
+            hint = f"its files were not found on these claims: {searched}. Name another with --claim, or use --storage"
             raise errors.NotFound(str(missing), status=missing.status, hint=hint)
         return volume
+
+    def _find_in_bucket(self, name: str, bucket: Bucket) -> Volume:
+        """Return the volume for the folder of a deleted job in a bucket, or raise NotFound."""
+        trainer = {"name": names.CONTAINER, "envFrom": [{"secretRef": {"name": secret}} for secret in bucket.secrets]}
+        account = {"serviceAccountName": bucket.service_account} if bucket.service_account else {}
+        spec = {"template": {"spec": {"containers": [trainer], **account}}}
+        with ExitStack() as pod:
+            volume = pod.enter_context(self._open_bucket(bucket.url, name, spec))
+            try:
+                volume.describe(name)
+            except errors.NoSuchFile as error:
+                hint = "check the name and the namespace, and give --storage the URL that the run had"
+                message = f"there are no files of a job {name} in {volume.description}"
+                raise errors.NotFound(message, status=404, hint=hint) from error
+            except errors.VolumeError as error:
+                hint = error.hint or "name the credentials of a deleted job with --secret or --service-account"
+                raise errors.VolumeError(str(error), hint=hint) from error
+            pod.pop_all()
+        return volume
+
+    def _open_bucket(self, url: str, name: str, spec: Mapping[str, Any]) -> Volume:
+        request = build_bucket_request(url, self._namespace, name, spec)
+        return Volume(AccessPod(self._transport, self._namespace, request, self._on_status))
 
     def _check_claim(self, name: str, claim: str) -> Volume | None:
         if not self._has_volume(claim):

@@ -1,18 +1,19 @@
-"""Builds the manifest of the short-lived pod that gives access to a claim. Does no I/O."""
+"""Builds the manifest of the short-lived pod that gives access to a claim or a bucket. Does no I/O."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
+from disttrain.sdk.helper_pods import add_worker_metadata
 from disttrain.sdk.volume.protocol import IDLE_SECONDS
 from disttrain_contract import labels
 from disttrain_contract.paths import CHECKPOINT_MOUNT
 from disttrain_operator.manifests import raw
 from disttrain_operator.manifests.pod import RuntimeImage
 from disttrain_operator.manifests.security import build_container_security_context, build_security_context
-from disttrain_operator.manifests.template import build_user_pod_spec, get_limits, get_trainer
+from disttrain_operator.manifests.template import build_user_pod_spec, get_limits, get_trainer, list_mounts
 
 Raw = Mapping[str, Any]
 
@@ -31,6 +32,11 @@ while time.time() < deadline:
         deadline = max(os.stat(path).st_mtime, os.stat(path).st_ctime + 1)
 """
 """Keeps the pod running until the time that the server has set, so that it ends even if its client is killed."""
+IMAGE_PYTHON = "/opt/venv/bin/python"
+"""The interpreter of the operator's image. The path is absolute because a job's variables may include PATH."""
+IMAGE_LIBRARY = "/opt/bundle/lib"
+_CREDENTIAL_VOLUMES = frozenset({"secret", "configMap", "projected"})
+_CONNECTION_FIELDS = ("automountServiceAccountToken", "hostAliases", "dnsPolicy", "dnsConfig")
 _IDENTITY_FIELDS = ("runAsUser", "runAsGroup", "fsGroup", "supplementalGroups")
 _SELECTED_NODE = "volume.kubernetes.io/selected-node"
 _REQUIRED, _PREFERRED = (f"{kind}DuringSchedulingIgnoredDuringExecution" for kind in ("required", "preferred"))
@@ -42,15 +48,33 @@ class AccessRequest:
 
     Attributes:
         claim: The name of the claim.
+        url: Instead of a claim, the URL of a job that has only a bucket. It ends with the job's name.
         spec: The spec of the job that uses it, or an empty mapping if that is unknown.
         writable: Whether the pod may change the volume.
         folder: The only folder that is needed, or an empty string. A worker that mounts just that can then serve it.
     """
 
-    claim: str
+    claim: str = ""
+    url: str = ""
     spec: Raw = field(default_factory=dict)
     writable: bool = False
     folder: str = ""
+
+    @property
+    def description(self) -> str:
+        """What messages call the claim or bucket."""
+        return self.url or f"claim {self.claim}"
+
+
+def build_bucket_request(storage: str, namespace: str, job: str, spec: Raw) -> AccessRequest:
+    """Return the request for the files of a job whose `spec.checkpoint.remote` is `storage`."""
+    return AccessRequest(url=f"{storage.rstrip('/')}/{namespace}/{job}", spec=spec, folder=job)
+
+
+def get_bucket(spec: Raw) -> str:
+    """Return `spec.checkpoint.remote` if the job has only a bucket, and otherwise an empty string."""
+    checkpoint = raw.obj(spec, "checkpoint")
+    return "" if checkpoint.get("volume") else (raw.text(checkpoint, "remote") or "").rstrip("/")
 
 
 def build_access_pod(
@@ -105,6 +129,45 @@ def build_access_pod(
         "metadata": {"generateName": "disttrain-volume-", "labels": pod_labels},
         "spec": spec | {name: value for name, value in optional.items() if value},
     }
+
+
+def build_bucket_pod(request: AccessRequest, image: RuntimeImage, *, assigned_user_ids: bool = False) -> dict[str, Any]:
+    """Return the pod of `build_access_pod` with the job's credentials, and an empty directory in place of a claim."""
+    # Like a bound shared claim, a bucket needs none of the job's nodes. A writer has the fsGroup to read Secrets.
+    shared = {"spec": {"accessModes": ["ReadWriteMany"], "volumeName": "bucket"}}
+    pod = build_access_pod(replace(request, writable=True), shared, (), image, assigned_user_ids=assigned_user_ids)
+    template = build_user_pod_spec(request.spec)
+    trainer = get_trainer(template)
+    mounts = [(mount, volume) for mount, volume in list_mounts(request.spec) if _is_needed(mount, volume, request.url)]
+    scratch = {"name": "disttrain-upload"}
+    (container,) = pod["spec"]["containers"]
+    container["command"][0] = IMAGE_PYTHON
+    container["resources"]["limits"]["memory"] = "512Mi"
+    container["envFrom"] = raw.items(trainer, "envFrom")
+    container["env"] = [  # The others refer to the trainer's image or container.
+        variable
+        for variable in raw.objects(trainer, "env")
+        if not str(variable.get("name")).startswith("LD_") and "resourceFieldRef" not in raw.obj(variable, "valueFrom")
+    ]
+    container["volumeMounts"] = [scratch | {"mountPath": str(CHECKPOINT_MOUNT)}, *(mount for mount, _ in mounts)]
+    pod["spec"]["volumes"] = [scratch | {"emptyDir": {}}, *{volume["name"]: volume for _, volume in mounts}.values()]
+    pod["spec"] |= {name: template[name] for name in _CONNECTION_FIELDS if name in template}
+    if selector := raw.strings(template, "nodeSelector"):  # The credentials may be those of the job's nodes.
+        term = {"matchExpressions": [{"key": k, "operator": "In", "values": [v]} for k, v in selector.items()]}
+        pod["spec"]["affinity"] = {"nodeAffinity": {_PREFERRED: [{"weight": 100, "preference": term}]}}
+    metadata = add_worker_metadata(pod["metadata"], request.spec)
+    # The API server refuses an AppArmor annotation for a container that the pod does not have.
+    annotations = {k: v for k, v in raw.strings(metadata, "annotations").items() if not k.startswith("container.")}
+    return pod | {"metadata": metadata | {"annotations": annotations}}
+
+
+def _is_needed(mount: Raw, volume: Raw, url: str) -> bool:
+    """Return whether a mount may have credentials or certificates, or has the directory of a `file://` URL."""
+    return (
+        not _CREDENTIAL_VOLUMES.isdisjoint(volume)
+        or "secret" in (raw.text(raw.obj(volume, "csi"), "driver") or "")
+        or (bool(volume) and url.startswith(f"file://{str(mount.get('mountPath')).rstrip('/')}/"))
+    )
 
 
 def find_holders(claim: str, pods: Iterable[Raw]) -> list[Raw]:

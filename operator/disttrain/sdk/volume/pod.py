@@ -24,7 +24,7 @@ from disttrain_operator.manifests.pod import RuntimeImage
 Raw = Mapping[str, Any]
 
 IMAGE_VARIABLE = "DISTTRAIN_VOLUME_IMAGE"
-"""Overrides the pod's image. Any image with `python3` of version 3.10 or later works."""
+"""Overrides the image of a claim's pod. Any image with `python3` of version 3.10 or later works."""
 START_SECONDS = 600.0
 """How long the pod may take to start. An autoscaler may have to add a node."""
 BINDING_SECONDS = 0.4
@@ -38,7 +38,7 @@ _FATAL_REASONS = frozenset(
 
 
 class AccessPod:
-    """The pod through which one `Volume` reaches its claim.
+    """The pod through which one `Volume` reaches its claim or bucket.
 
     If a worker has the claim mounted and no other pod can start, because of the access mode, a quota or a full node,
     the server runs in that worker instead.
@@ -58,26 +58,28 @@ class AccessPod:
         self._pod: Raw | None = None
         self._worker: str | None = None
         self._has_devices = False
+        self._image_hint = "" if request.url else f", or set {IMAGE_VARIABLE} to an image with python3"
 
     def start(self) -> None:
         """Create the pod, without waiting for it."""
         pods = self._get("pods")["items"]
         release = find_installation(self._transport, self._namespace)
         image = self._find_image(release, pods)
-        claim = self._get_claim_once_bound()
-        if "deletionTimestamp" in claim["metadata"]:
-            raise errors.VolumeError(f"claim {self.request.claim} is being deleted, so no pod can mount it")
+        assigned_user_ids = release is not None and release.assigned_user_ids
         for pod in pods:
             if is_abandoned(pod, time.time_ns() / 1e9 - START_SECONDS - IDLE_SECONDS):
                 self._delete(pod)
-        holders = manifest.find_holders(self.request.claim, pods)
-        self._worker = find_usable_worker(self.request, holders)
-        if self._worker is not None and "ReadWriteOncePod" in manifest.get_access_modes(claim):
-            return
-        body = manifest.build_access_pod(
-            self.request, claim, holders, image, assigned_user_ids=release is not None and release.assigned_user_ids
-        )
-        self._has_devices = bool(manifest.count_devices_for_binding(self.request, claim))
+        if self.request.url:
+            self._worker = find_usable_worker(self.request, pods)
+            body = manifest.build_bucket_pod(self.request, image, assigned_user_ids=assigned_user_ids)
+        else:
+            claim = self._get_claim_once_bound()
+            holders = manifest.find_holders(self.request.claim, pods)
+            self._worker = find_usable_worker(self.request, holders)
+            if self._worker is not None and "ReadWriteOncePod" in manifest.get_access_modes(claim):
+                return
+            body = manifest.build_access_pod(self.request, claim, holders, image, assigned_user_ids=assigned_user_ids)
+            self._has_devices = bool(manifest.count_devices_for_binding(self.request, claim))
         # The name is chosen here, so that `close` can delete the pod even if the response never arrives.
         body["metadata"]["name"] = body["metadata"].pop("generateName") + os.urandom(4).hex()
         self._pod = body
@@ -112,12 +114,13 @@ class AccessPod:
                 self.close()  # The claim was bound without the pod, which therefore needs no devices.
                 self.start()
             elif waited > self._start_seconds:
-                message = f"the pod for claim {self.request.claim} has not started after {waited:.0f} s: {reported}"
+                message = f"the pod for {self.request.description} has not started after {waited:.0f} s: {reported}"
                 raise errors.TimedOut(message, hint=f"disttrain doctor -n {self._namespace} checks the storage")
             else:
                 if waited > QUIET_SECONDS and (reason := self._describe_wait(pod)) != reported:
                     reported = reason
-                    self._on_status(f"waiting for a pod that mounts claim {self.request.claim}: {reason}")
+                    verb = "reaches" if self.request.url else "mounts"
+                    self._on_status(f"waiting for a pod that {verb} {self.request.description}: {reason}")
                 time.sleep(0.1 if waited < QUIET_SECONDS else 0.5)
         return self._connect_to_worker()
 
@@ -131,10 +134,12 @@ class AccessPod:
         name, is_running = pod["metadata"]["name"], (pod.get("status") or {}).get("phase") == "Running"
         if not (is_running or (is_early and pod["spec"].get("nodeName"))):
             return None
-        command = build_command("python3", manifest.DEADLINE_FILE)
+        url = self.request.url
+        python = manifest.IMAGE_PYTHON if url else "python3"
+        command = build_command(python, manifest.DEADLINE_FILE, url=url, library=manifest.IMAGE_LIBRARY)
         try:
             pipe = self._transport.open_pipe(paths.execute(self._namespace, name), command, manifest.CONTAINER)
-            return Session(pipe, IDLE_SECONDS if is_running else 2.0)
+            return Session(pipe, IDLE_SECONDS if is_running else 2.0, is_bucket=bool(url))
         except errors.NotAllowed:
             raise
         except (errors.Refused, errors.Unreachable) as error:
@@ -145,9 +150,10 @@ class AccessPod:
     def _connect_to_worker(self) -> Session:
         if self._worker is None:
             raise errors.Unreachable("the pod was deleted by another thread")
-        path, command = paths.execute(self._namespace, self._worker), build_command(str(BUNDLE_PYTHON))
+        path = paths.execute(self._namespace, self._worker)
+        command = build_command(str(BUNDLE_PYTHON), url=self.request.url, library=str(BUNDLE_PYTHON.parents[1] / "lib"))
         try:
-            return Session(self._transport.open_pipe(path, command, names.CONTAINER))
+            return Session(self._transport.open_pipe(path, command, names.CONTAINER), is_bucket=bool(self.request.url))
         except errors.NotAllowed:
             raise
         except errors.Refused as error:
@@ -161,12 +167,16 @@ class AccessPod:
             raise errors.Unreachable(f"pod {name} was deleted") from error
         status = pod.get("status") or {}
         waiting, ended = (_get_container_state(pod).get(key) or {} for key in ("waiting", "terminated"))
+        if self.request.url and waiting.get("reason") == "CreateContainerConfigError":
+            raise errors.VolumeError(
+                f"the pod for {self.request.url} cannot start: {_describe_state(waiting)}",
+                hint=f"the job's Secrets and ConfigMaps must exist in namespace {self._namespace}",
+            )
         if waiting.get("reason") in _FATAL_REASONS or ended.get("reason") == "StartError":
             raise errors.VolumeError(
-                f"the pod for claim {self.request.claim} cannot start with image "
+                f"the pod for {self.request.description} cannot start with image "
                 f"{pod['spec']['containers'][0]['image']}: {_describe_state(waiting or ended)}",
-                hint=f"the chart's runtimeImage must be available in namespace {self._namespace}, or set "
-                f"{IMAGE_VARIABLE} to an image with python3",
+                hint=f"the chart's runtimeImage must be available in namespace {self._namespace}{self._image_hint}",
             )
         if status.get("phase") in ("Succeeded", "Failed"):
             raise errors.Unreachable(f"pod {name} has ended: {_describe_state(ended or status)}")
@@ -175,7 +185,7 @@ class AccessPod:
     def _describe_wait(self, pod: Raw) -> str:
         """Return why the pod has not started. A warning about its claim or mount says more than its status."""
         with suppress(errors.Refused):
-            for name in (self.request.claim, pod["metadata"]["name"]):
+            for name in filter(None, (self.request.claim, pod["metadata"]["name"])):
                 query = {"fieldSelector": f"involvedObject.name={name},type=Warning"}
                 events = [Event(raw) for raw in self._get("events", query=query)["items"]]
                 if name == self.request.claim and events and self._is_claim_bound():
@@ -191,7 +201,7 @@ class AccessPod:
 
     def _explain_scheduling(self, message: str) -> str:
         """Return advice if the job's own GPUs, selector or tolerations keep the pod from being scheduled."""
-        if not self.request.writable or is_volume_wait(message):
+        if self.request.url or not self.request.writable or is_volume_wait(message):
             return ""
         workers = manifest.count_required_workers(self.request.spec)
         if self._has_devices and workers > 1 and "Insufficient" in message:
@@ -202,13 +212,13 @@ class AccessPod:
     def _explain_refusal(self, refusal: errors.Refused) -> errors.DisttrainError:
         reason = "; ".join(f"{error.field} {error.message}".strip() for error in refusal.fields) or str(refusal)
         return errors.VolumeError(
-            f"the pod for claim {self.request.claim} cannot be created: {reason}",
+            f"the pod for {self.request.description} cannot be created: {reason}",
             hint=pending.add_namespace(pending.explain_refusal(reason), self._namespace),
         )
 
     def _find_image(self, found: Installation | None, pods: Sequence[Raw]) -> RuntimeImage:
         """Return the image that workers copy the runtime from, which every namespace with jobs can therefore pull."""
-        if name := os.environ.get(IMAGE_VARIABLE):
+        if not self.request.url and (name := os.environ.get(IMAGE_VARIABLE)):
             return RuntimeImage(name=name)
         if found is not None:
             return RuntimeImage(name=found.image, pull_policy=found.pull_policy, pull_secrets=found.pull_secrets)
@@ -220,7 +230,7 @@ class AccessPod:
         raise errors.VolumeError(
             f"the operator's image is unknown, because ConfigMap {CONFIG_MAP} in namespace {PUBLIC_NAMESPACE} is "
             "missing or you may not get it",
-            hint=f"install or upgrade the operator's chart, or set {IMAGE_VARIABLE} to an image with python3",
+            hint=f"install or upgrade the operator's chart{self._image_hint}",
         )
 
     def _get_claim_once_bound(self) -> Raw:
@@ -228,6 +238,8 @@ class AccessPod:
         end = time.monotonic() + BINDING_SECONDS
         while True:
             claim = self._get("persistentvolumeclaims", self.request.claim)
+            if "deletionTimestamp" in claim["metadata"]:
+                raise errors.VolumeError(f"claim {self.request.claim} is being deleted, so no pod can mount it")
             if manifest.is_bound(claim) or time.monotonic() > end:
                 return claim
             time.sleep(0.04)
@@ -264,6 +276,10 @@ def find_usable_worker(request: AccessRequest, holders: Sequence[Raw]) -> str | 
     usable = {(request.claim, str(CHECKPOINT_MOUNT / folder), folder) for folder in ("", request.folder)}
     for pod in holders if not request.writable else ():
         if "running" not in (Worker(pod).container.get("state") or {}) or "deletionTimestamp" in pod["metadata"]:
+            continue
+        if request.url:  # Each of the job's workers has its credentials.
+            if (pod["metadata"].get("labels") or {}).get(labels.JOB) == request.folder:
+                return str(pod["metadata"]["name"])
             continue
         claims = {v["name"]: (v.get("persistentVolumeClaim") or {}).get("claimName") for v in pod["spec"]["volumes"]}
         if any(

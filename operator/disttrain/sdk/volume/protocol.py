@@ -16,8 +16,15 @@ from disttrain_contract.paths import CHECKPOINT_MOUNT
 IDLE_SECONDS = 120
 """The server and its pod end after this long without a request. The client waits equally long for a reply."""
 _LINUX_ERRNOS = {2: errno.ENOENT, 13: errno.EACCES, 20: errno.ENOENT, 28: errno.ENOSPC, 74: errno.EBADMSG}
-_LINUX_ERRNOS |= {116: errno.ESTALE, 122: errno.ENOSPC}
+_LINUX_ERRNOS |= {66: errno.EREMOTE, 116: errno.ESTALE, 122: errno.ENOSPC}
 """The errors that callers handle. The pod runs Linux, whose numbers differ from those of macOS and Windows."""
+_BUCKET_PROGRAM = """\
+import sys, types
+sys.path.insert(0, sys.argv[1])
+server = sys.modules["disttrain.sdk.volume.server"] = types.ModuleType("server")
+exec({!r}, vars(server))
+exec({!r})
+"""
 
 
 class Pipe(Protocol):
@@ -47,15 +54,24 @@ class Entry:
 
 
 @cache
-def read_server_source() -> bytes:
-    """Return the source text of the server."""
-    return resources.files(__package__).joinpath("server.py").read_bytes()
+def read_server_source(*, is_bucket: bool = False) -> bytes:
+    """Return the source text of the server for a claim or a bucket."""
+    package = resources.files(__package__)
+    source = package.joinpath("server.py").read_bytes()
+    if not is_bucket:
+        return source
+    return _BUCKET_PROGRAM.format(source, package.joinpath("bucket_server.py").read_bytes()).encode()
 
 
-def build_command(python: str, deadline_file: str = "") -> Sequence[str]:
-    """Return the command that reads the server from its standard input and runs it."""
-    loader = f"import sys; exec(sys.stdin.buffer.read({len(read_server_source())}))"
+def build_command(python: str, deadline_file: str = "", *, url: str = "", library: str = "") -> Sequence[str]:
+    """Return the command that reads the server from its standard input and runs it.
+
+    For a bucket, `url` is the job's URL and `library` is the directory that has the runtime.
+    """
+    loader = f"import sys; exec(sys.stdin.buffer.read({len(read_server_source(is_bucket=bool(url)))}))"
     arguments = (str(CHECKPOINT_MOUNT), str(IDLE_SECONDS), *((deadline_file,) if deadline_file else ()))
+    if url:
+        return (python, "-I", "-c", loader, library, url, *arguments)
     return (python, "-I", "-S", "-c", loader, *arguments)
 
 
@@ -67,7 +83,7 @@ class Session:
         transferred: The bytes of file contents that were sent or received.
     """
 
-    def __init__(self, pipe: Pipe, seconds: float = IDLE_SECONDS) -> None:
+    def __init__(self, pipe: Pipe, seconds: float = IDLE_SECONDS, *, is_bucket: bool = False) -> None:
         """Send the server to a command from `build_command`, and wait at most `seconds` for it to start."""
         self._pipe, self._seconds = pipe, seconds
         self._buffer = bytearray()
@@ -75,7 +91,7 @@ class Session:
         """Whether the last request has been answered completely, so that another one can follow."""
         self.transferred = 0
         try:
-            pipe.write(read_server_source())
+            pipe.write(read_server_source(is_bucket=is_bucket))
             self.uid = int(self.receive()["result"]["uid"])
         except BaseException:
             pipe.close()
@@ -109,7 +125,9 @@ class Session:
         self.is_idle = "result" in reply or "errno" in reply
         if "errno" in reply:
             code, path = _LINUX_ERRNOS.get(reply["errno"], errno.EIO), str(reply["path"])
-            kind = errors.NoSuchFile if code == errno.ENOENT else errors.VolumeError
+            if code == errno.EREMOTE:  # The message names the bucket, the cause and the fix.
+                raise errors.VolumeError(reply["message"])
+            kind = {errno.ENOENT: errors.NoSuchFile, errno.EBADMSG: errors.DigestMismatch}.get(code, errors.VolumeError)
             raise kind(f"{path or 'the volume'}: {reply['message']}", code=code, path=path)
         if "data" in reply:
             while len(self._buffer) < reply["data"]:

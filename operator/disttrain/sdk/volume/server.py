@@ -21,7 +21,7 @@ import signal
 import stat
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, BinaryIO
@@ -111,14 +111,7 @@ class Server:
     def find_tail(self, path: str, lines: int) -> int:
         """Return the offset at which the last lines of a file start."""
         with self._open(path) as fd:
-            end = os.fstat(fd).st_size - 1  # The final newline starts no line.
-            while lines and end > 0:
-                start = max(0, end - CHUNK)
-                chunk = os.pread(fd, end - start, start)
-                if (count := chunk.count(b"\n")) >= lines:
-                    return start + len(chunk.rsplit(b"\n", lines)[0]) + 1
-                lines, end = lines - count, start
-            return 0 if lines else end + 1
+            return self._search_tail(lambda start, end: os.pread(fd, end - start, start), os.fstat(fd).st_size, lines)
 
     def hash(self, path: str) -> str:
         """Return the SHA-256 digest of a file."""
@@ -199,6 +192,17 @@ class Server:
             if offset != size or not (may_grow or (now.st_size, now.st_mtime_ns) == (size, mtime_ns)):
                 raise OSError(errno.ESTALE, "it is being written", path)
             self._reply(sha256=digest.hexdigest())
+
+    @staticmethod
+    def _search_tail(read_range: Callable[[int, int], bytes], size: int, lines: int) -> int:
+        end = size - 1  # The final newline starts no line.
+        while lines and end > 0:
+            start = max(0, end - CHUNK)
+            chunk = read_range(start, end)
+            if (count := chunk.count(b"\n")) >= lines:
+                return start + len(chunk.rsplit(b"\n", lines)[0]) + 1
+            lines, end = lines - count, start
+        return 0 if lines else end + 1
 
     def _receive_range(self, fd: int, offset: int, size: int) -> None:
         self._reply(offset=offset)
@@ -322,7 +326,7 @@ def _sync_directory(path: Path) -> None:
         os.close(fd)
 
 
-def main(root: str, idle_seconds: str, deadline_file: str = "") -> None:
+def main(make_server: Callable[..., Server], root: str, idle_seconds: str, deadline_file: str = "") -> None:
     """Serve the volume at `root`."""
     with suppress(ValueError, OSError):
         hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
@@ -331,10 +335,10 @@ def main(root: str, idle_seconds: str, deadline_file: str = "") -> None:
     # With PYTHONUNBUFFERED, which images often set, sys.stdout.buffer may write only a part of its argument.
     replies = os.fdopen(1, "wb", closefd=False)
     try:
-        Server(Path(root), lifetime, sys.stdin.buffer, replies).serve()
+        make_server(Path(root), lifetime, sys.stdin.buffer, replies).serve()
     finally:
         lifetime.set_deadline(RECONNECT_SECONDS)
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    main(Server, *sys.argv[1:])
