@@ -139,7 +139,7 @@ def _print_errors(
 def _point_to_volume(client: Client, name: str, *, previous: bool) -> None:
     """Mention `--all` if the logs came from pods and others are gone, since Kubernetes deletes a log with its pod."""
     job = _find_job(client, name)
-    if job is None or not job.claim_name:
+    if job is None or not job.spec.get("checkpoint"):
         return
     workers = [worker for worker in client.workers(job) if worker.started]
     is_replaced = any(worker.incarnation != "1" for worker in workers)

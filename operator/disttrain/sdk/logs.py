@@ -132,7 +132,8 @@ class Selection:
 def is_only_on_volume(job: Job, workers: Sequence[Worker], selection: Selection) -> bool:
     """Return whether the job has had pods with selected lines, of which only the copy on its volume is left."""
     has_run = job.finished or job.suspended or (job.status.incarnation or 0) > 1
-    return bool(job.claim_name) and has_run and not any(w.started and selection.includes(job, w) for w in workers)
+    has_storage = bool(job.spec.get("checkpoint"))
+    return has_storage and has_run and not any(w.started and selection.includes(job, w) for w in workers)
 
 
 def read(

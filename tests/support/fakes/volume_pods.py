@@ -17,7 +17,8 @@ from pathlib import Path
 
 from websocket import ABNF, WebSocketException, frame_buffer
 
-from disttrain.sdk.volume.manifest import COMPONENT, DEADLINE_FILE
+import disttrain_contract
+from disttrain.sdk.volume.manifest import COMPONENT, DEADLINE_FILE, IMAGE_LIBRARY
 from support.apiserver_errors import Raw
 from support.fakes.api import FakeApi
 
@@ -64,12 +65,17 @@ class VolumePods:
             self.api.put(kind, raw | {"spec": raw["spec"] | node, "status": self.status})
 
     def _run(self, pod: str, command: Sequence[str], connection: socket.socket) -> None:
-        volume = self.api.objects["pods", "ml", pod]["spec"]["volumes"][0]
-        directory = self._root / volume["persistentVolumeClaim"]["claimName"]
+        spec = self.api.objects["pods", "ml", pod]["spec"]
+        directory = self._root / spec["volumes"][0].get("persistentVolumeClaim", {}).get("claimName", pod)
+        container = spec["containers"][0]
+        env = {variable["name"]: variable.get("value", "") for variable in container.get("env", ())}
+        for source in container.get("envFrom", ()):
+            env |= self.api.objects["secrets", "ml", source["secretRef"]["name"]]["stringData"]
         directory.mkdir(parents=True, exist_ok=True)
         replacements = {"/checkpoints": str(directory), DEADLINE_FILE: str(self._root / f"{pod}.deadline")}
+        replacements[IMAGE_LIBRARY] = str(Path(disttrain_contract.__file__).parents[1])
         arguments = [sys.executable, *(replacements.get(word, word) for word in command[1:])]
-        with subprocess.Popen(arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        with subprocess.Popen(arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=env) as process:
             forwarder = threading.Thread(target=self._forward_input, args=(connection, process), daemon=True)
             forwarder.start()
             try:

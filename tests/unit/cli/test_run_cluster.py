@@ -7,7 +7,7 @@ import subprocess
 import sys
 import tarfile
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +24,7 @@ from support.api_objects import condition, event, pod
 from support.cli import Cli
 from support.fakes.api import JOBS, FakeApi, until
 from support.fakes.volume_pods import VolumePods
+from support.harness.s3_server import BUCKET, S3Server
 from support.runtimes import make_runtime
 
 CLAIMS = "persistentvolumeclaims"
@@ -73,6 +74,8 @@ class FakeCluster:
         if "secret" in volume:
             self.api.print(body["metadata"]["name"], "HF_TOKEN WANDB_API_KEY", at="")
             return self.api.put("pods", body | {"status": {"phase": "Succeeded"}})
+        if "emptyDir" in volume:
+            return self.api.put("pods", body | {"status": {"phase": "Running"}})
         # Like kind's provisioner, this one waits for the first consumer.
         claim = self.api.objects[CLAIMS, "ml", volume["persistentVolumeClaim"]["claimName"]]
         if self.has_shared_storage or claim["spec"]["accessModes"] == ["ReadWriteOnce"]:
@@ -104,6 +107,12 @@ def cluster(api: FakeApi, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Fa
     return fake
 
 
+@pytest.fixture(scope="module")
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]:
+    with S3Server(tmp_path_factory.mktemp("s3")) as running:
+        yield running
+
+
 def start(cli: Cli, *arguments: str) -> str:
     result = cli("run", "--detach", *arguments)
     assert result.code == 0, result.err
@@ -130,6 +139,30 @@ def test_options_become_a_job_with_uploaded_source(cli: Cli, cluster: FakeCluste
         assert tar.getnames() == ["requirements.txt", "train.py"]
     assert cluster.list("pods") == []
     assert start(cli, *TRAIN) != name
+
+
+def test_source_goes_to_the_bucket(cli: Cli, server: S3Server, cluster: FakeCluster) -> None:
+    options = [f"--storage=s3://{BUCKET}/runs/", *(f"--env={name}={value}" for name, value in server.env.items())]
+    for mistake, message in (
+        ("--env=AWS_SECRET_ACCESS_KEY=wrong", "denies access"),
+        ("--env=AWS_ACCESS_KEY_ID=reader", "denies access"),
+        ("--storage=s3://missing", "does not exist"),
+        ("--resume=typo", "nothing to resume"),
+    ):
+        result = cli("run", "--detach", *options, mistake, *TRAIN)
+        assert result.code != 0 and message in result.err, result.err
+        assert cluster.list(JOBS) == []
+    name = start(cli, *options, *TRAIN)
+    digest = cluster.list(JOBS)[0]["spec"]["source"]["archive"]["sha256"]
+    command = server.build_rclone_command("cat", f":s3:{BUCKET}/runs/ml/{name}/sources/{digest}.tar.gz")
+    assert hashlib.sha256(subprocess.check_output(command, env={})).hexdigest() == digest
+    cluster.list(JOBS)[0]["status"] = SUCCEEDED
+    assert "keep the job's storage" in cli("run", "-d", "--resume", name, "--storage=s3://other").err
+    assert start(cli, "--resume", name) == name
+    cluster.api.put("secrets", {"metadata": {"name": "s3"}, "stringData": server.env})
+    for read in ("ls typo", "cp typo:out copy", "checkpoints typo", "export typo copy", "logs typo"):
+        assert "no files of a job typo" in cli(*read.split(), options[0], "--secret=s3").err
+    assert cluster.list("pods") == cluster.list(CLAIMS) == []
 
 
 def test_refused_shared_claim_falls_back_to_one_node(cli: Cli, cluster: FakeCluster) -> None:

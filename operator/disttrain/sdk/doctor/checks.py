@@ -405,12 +405,15 @@ def check_pods(state: ClusterState) -> Iterator[Finding]:
         fix = pending.explain_refusal(cause) or (
             "set what the rule requires in a job file (run -f) or a runtime (run --runtime), or ask an administrator"
         )
+        is_optional = all(purpose.startswith("--") for purpose in purposes)
         # `check_quotas` decides whether a quota stops every job.
-        severity = Severity.WARNING if " quota: " in cause or purposes == ["--secret"] else Severity.ERROR
+        severity = Severity.WARNING if " quota: " in cause or is_optional else Severity.ERROR
         message = f"the default pods for {', '.join(purposes)} are refused: {cause}"
         yield Finding("pods", severity, message, pending.add_namespace(fix, state.namespace))
     if not causes:
-        yield Finding("pods", Severity.OK, "a dry run admits the pods for workers, uploads, downloads and --secret")
+        yield Finding(
+            "pods", Severity.OK, "a dry run admits the pods for workers, uploads, downloads, --storage and --secret"
+        )
 
 
 def check_dns(state: ClusterState) -> Iterator[Finding]:
