@@ -21,6 +21,10 @@ runtimeImage:
 # Defaults of `disttrain run` and `Client.train`
 defaultImage: ""  # Defaults to the trainer image next to image.repository, with the same tag. With none, runs need --image.
 defaultStorageClass: ""  # Preferably a class with ReadWriteMany. Defaults to the cluster's default class.
+defaultStorage:  # A bucket instead of a claim, for clusters without ReadWriteMany storage.
+  url: ""  # For example, s3://BUCKET/PREFIX.
+  secret: ""  # A Secret in every namespace with jobs. Its keys are variables, such as AWS_ENDPOINT_URL and credentials.
+  serviceAccount: ""  # A service account in every namespace with jobs that may access the bucket.
 
 # One replica holds the Lease, and the other takes over within seconds if it fails. Both are Ready. The follower answers
 # worker agents with 503, and they retry until they reach the leader.

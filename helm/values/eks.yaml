@@ -2,3 +2,6 @@
 
 # EBS volumes keep each job on one node. The page shows how to create this class for EFS.
 defaultStorageClass: efs
+
+# With a bucket, jobs run on several nodes without a shared file system.
+# defaultStorage: {url: "s3://BUCKET/PREFIX", serviceAccount: training}

@@ -15,6 +15,11 @@ data:
   pullSecrets: {{ join "," $.Values.runtimeImage.pullSecrets | quote }}
   defaultImage: {{ include "disttrain.defaultImage" $ | quote }}
   defaultStorageClass: {{ $.Values.defaultStorageClass | quote }}
+  {{- with $.Values.defaultStorage }}
+  defaultStorageUrl: {{ .url | default "" | quote }}
+  defaultStorageSecret: {{ .secret | default "" | quote }}
+  defaultStorageServiceAccount: {{ .serviceAccount | default "" | quote }}
+  {{- end }}
   assignedUserIds: {{ $.Values.assignedUserIds | default false | quote }}
   version: {{ $.Chart.AppVersion | quote }}
   operatorNamespace: {{ $.Release.Namespace | quote }}

@@ -158,6 +158,11 @@ class CheckpointStatus(ApiModel):
     """The checkpoints from which the job can restore."""
 
     last_committed: CommittedCheckpoint | None = Field(None, description="The newest committed checkpoint.")
+    uploaded: bool | None = Field(
+        None,
+        description="In a job without a volume, whether lastCommitted is known to be in the bucket. Until then, it "
+        "can be lost with its pod.",
+    )
     inherited_step: int | None = Field(
         None,
         description="Step of the earlier job's checkpoint from which this job resumed. "

@@ -32,6 +32,12 @@ class Installation:
     """The image of a run that names none."""
     default_storage_class: str = ""
     """The StorageClass of a run that names none. Empty means the cluster's default."""
+    default_storage_url: str = ""
+    """The bucket of a run that chooses no storage. Empty means a claim."""
+    default_storage_secret: str = ""
+    """The Secret in the job's namespace whose keys are the variables for that bucket."""
+    default_storage_service_account: str = ""
+    """The service account in the job's namespace that may access that bucket."""
 
 
 def find_installation(transport: Transport, namespace: str) -> Installation | None:
@@ -53,6 +59,9 @@ def find_installation(transport: Transport, namespace: str) -> Installation | No
                 assigned_user_ids=data.get("assignedUserIds") == "true",
                 default_image=data.get("defaultImage", ""),
                 default_storage_class=data.get("defaultStorageClass", ""),
+                default_storage_url=data.get("defaultStorageUrl", ""),
+                default_storage_secret=data.get("defaultStorageSecret", ""),
+                default_storage_service_account=data.get("defaultStorageServiceAccount", ""),
             )
     return None
 

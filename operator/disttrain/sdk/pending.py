@@ -392,5 +392,5 @@ def _explain_unbound_claim(spec: Spec, job_name: str) -> str:
     return (
         f"the claim is not bound; {inspect}. Check that {storage} and that it supports ReadWriteMany. If all pods fit "
         "on one node, set spec.checkpoint.volume.accessModes to [ReadWriteOnce], and delete the job and its claim "
-        "before you apply it again"
+        "before you apply it again. A bucket (--storage, or spec.checkpoint.remote without a volume) needs no claim"
     )

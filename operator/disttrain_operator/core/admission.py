@@ -79,7 +79,11 @@ def is_kept_on_one_node(job: Job) -> bool:
 
 
 def describe_placement(job: Job) -> str | None:
-    """Return a clause about a job of several pods whose volume can attach to only one node, and otherwise None."""
+    """Return a clause about the limits of a job with only a bucket, or with a volume that keeps it on one node."""
+    if job.spec.is_remote_only:
+        is_single = job.spec.workers + job.spec.standby == 1 and job.spec.min_workers is None
+        sharing = "" if is_single else "its pods do not share their job directory, and "
+        return f"the job has only a bucket, so {sharing}a lost pod loses the script's files since its last upload"
     claim = job.spec.claim
     if claim is None or "ReadWriteMany" in claim.access_modes or job.spec.workers + job.spec.standby == 1:
         return None

@@ -29,6 +29,10 @@ Its node may be gone, so the pod is force-deleted. If it comes back, the newer i
 COMMAND_SILENCE_TIMEOUT_SECONDS = 30.0
 """The same timeout if it is unknown whether the group is waiting, because a command sends no heartbeats."""
 
+_POD_DISK_HINT = (
+    "without a volume, each pod keeps the job's files and whole checkpoints on its node's disk. Raise "
+    "spec.resources.{}.ephemeral-storage, or keep fewer checkpoints"
+)
 _SIGTERM_EXIT_CODE = 143
 _SIGKILL_EXIT_CODE = 137
 _LOST_CLASSES = frozenset({FailureClass.POD, FailureClass.NODE})
@@ -220,7 +224,7 @@ def find_replaceable_terminating_members(snapshot: JobSnapshot) -> tuple[MemberF
     can_shrink = spec.min_workers is not None and ready >= spec.min_workers
     if not (is_replicated and ready and (can_shrink or group.ready_standbys(snapshot))):
         return ()
-    failures = (_from_dead_pod(pod, snapshot.job.status.incarnation) for pod in alive if pod.deleting)
+    failures = (_from_dead_pod(pod, snapshot.job) for pod in alive if pod.deleting)
     return tuple(f for f in failures if not f.is_secondary)
 
 
@@ -311,7 +315,7 @@ def _get_stall(pod: Pod | None, incarnation: int) -> Stall | None:
 
 def _describe_stack_location(job: Job) -> str:
     """Return where the agents write the stacks of their ranks when the group is stopped."""
-    if job.spec.claim is None:
+    if not job.spec.has_storage:
         return "the logs of their pods"
     pattern = paths.stacks_file(paths.job_dir(paths.CHECKPOINT_MOUNT, job.name), job.status.incarnation, "*")
     return f"{pattern} and the logs of their pods"
@@ -320,7 +324,7 @@ def _describe_stack_location(job: Job) -> str:
 # Classification
 
 
-def classify_dead_pod(pod: Pod) -> tuple[FailureClass, str]:
+def classify_dead_pod(pod: Pod, *, is_remote_only: bool = False) -> tuple[FailureClass, str]:
     """Return the failure class and a message for a pod that has exited, is lost or is terminating."""
     exited = pod.exit
     if exited is not None and exited.reason == "OOMKilled" and exited.init_container is None:
@@ -328,11 +332,12 @@ def classify_dead_pod(pod: Pod) -> tuple[FailureClass, str]:
         return FailureClass.OOM, f"pod {pod.name} was killed for lack of memory (OOMKilled): {hint}"
     if exited is not None and exited.exceeded_disk_limit:
         hint = "raise spec.resources.limits.ephemeral-storage, or write to the checkpoint volume"
+        hint = _POD_DISK_HINT.format("limits") if is_remote_only else hint
         return FailureClass.CODE, f"pod {pod.name} was evicted for its use of the node's disk: {exited.message}: {hint}"
-    if pod.lost is not None:
-        return FailureClass.NODE, pod.lost
-    if pod.disrupted is not None:
-        return FailureClass.NODE, pod.disrupted
+    if (cause := pod.lost or pod.disrupted) is not None:
+        if is_remote_only and "ephemeral-storage" in cause:
+            cause = f"{cause.rstrip('. ')}: {_POD_DISK_HINT.format('requests')}"
+        return FailureClass.NODE, cause
     if pod.deleting:
         return FailureClass.POD, f"pod {pod.name} was deleted"
     assert exited is not None
@@ -380,7 +385,7 @@ def _detect_pod_failure(pod: Pod, job: Job) -> MemberFailure | None:
         return None  # Already recorded. Incarnation 0 means that the pod never had an assignment, so it counts now.
     if pod.exit is not None and pod.exit.exit_code == 0:
         return None
-    failure = _from_dead_pod(pod, incarnation)
+    failure = _from_dead_pod(pod, job)
     if group.is_failed_start_counted(pod, job.status) and select_action(job, failure) is not RuleAction.FAIL:
         return None
     return failure
@@ -406,11 +411,12 @@ def _from_report(pod: Pod, failure: Failure) -> MemberFailure:
     )
 
 
-def _from_dead_pod(pod: Pod, incarnation: int) -> MemberFailure:
+def _from_dead_pod(pod: Pod, job: Job) -> MemberFailure:
+    incarnation = job.status.incarnation
     report, evicted = pod.report, pod.exit is not None and pod.exit.exceeded_disk_limit
     if report is not None and report.failure is not None and report.incarnation in (0, incarnation) and not evicted:
         return _from_report(pod, report.failure)
-    failure_class, message = classify_dead_pod(pod)
+    failure_class, message = classify_dead_pod(pod, is_remote_only=job.spec.is_remote_only)
     return MemberFailure(
         index=pod.index,
         pod=pod.name,

@@ -15,6 +15,7 @@ from disttrain_operator.core import group, program, script_health, timing
 from disttrain_operator.core.conditions import ConditionType, find, is_true
 from disttrain_operator.core.failure import MemberFailure
 from disttrain_operator.core.model import JobSnapshot, Pod, Status
+from disttrain_operator.core.progress import find_bucket_problem
 
 BASE_TIMEOUT_SECONDS = 120.0
 STARTUP_FACTOR = 2.0
@@ -32,6 +33,7 @@ _METHOD_ERRORS = frozenset({
 """The failures that state from a survivor can cause."""
 _EXTERNAL_SIGNAL_CODES = (137, 143)
 """The exit codes of SIGKILL and SIGTERM. Other signals are crashes, as when ranks call different collectives."""
+_OUTAGES = ("RemoteUnreachable", "RemoteSlow")
 _SURVIVOR_METHODS = (RecoveryMode.IN_PROCESS, RecoveryMode.SURVIVOR_CHECKPOINT)
 
 
@@ -104,6 +106,8 @@ def describe_obstacle(snapshot: JobSnapshot, status: Status, now: datetime) -> s
             return "no surviving rank is left in its training loop"
     if (stall := script_health.find_stall(snapshot)) is not None and stall.is_deadlock:
         return stall.message
+    if not is_restored and _has_outage(snapshot, status):
+        return None  # The next method would wait for the bucket too.
     timeout = _compute_timeout(snapshot)
     if is_restored and not all(pod.report is not None and pod.report.is_idle for pod in pods):
         if method is not RecoveryMode.IN_PROCESS:
@@ -127,7 +131,17 @@ def _find_deadline(snapshot: JobSnapshot, status: Status, timeout: timedelta, no
     """Leave out the wait for pods and the time in which state was moving, because any other method needs them too."""
     timeout += timedelta(seconds=min(max([0, *group.list_transfer_seconds(snapshot)]), _MAX_TRANSFER_SECONDS))
     running = find(status.conditions, ConditionType.RUNNING)
-    return timing.wait_end(running.since, timeout, now) if running is not None and running.status == "True" else None
+    if running is None or running.status != "True":
+        return None
+    copied = find(status.conditions, ConditionType.REMOTE_COPIED) if snapshot.job.spec.is_remote_only else None
+    start = max(running.since, copied.since) if copied is not None else running.since  # An outage may have ended.
+    return timing.wait_end(start, timeout, now)
+
+
+def _has_outage(snapshot: JobSnapshot, status: Status) -> bool:
+    """Return whether the bucket of a job without a volume is unavailable, or its return is not recorded yet."""
+    sources = (find_bucket_problem(snapshot), find(status.conditions, ConditionType.REMOTE_COPIED))
+    return snapshot.job.spec.is_remote_only and any(s is not None and s.reason in _OUTAGES for s in sources)
 
 
 def _compute_timeout(snapshot: JobSnapshot) -> timedelta:

@@ -267,6 +267,8 @@ def _describe_loss(spec: Spec, status: Status) -> str:
     """Return text such as " at step 41, 3 steps lost", or nothing if no step is known."""
     step, lost = _get_last_step(status), _count_lost_steps(spec, status)
     loss = f", {format_count(lost, 'step')} lost" if lost is not None else ""
+    if status.is_uploaded is False:
+        loss = ", and its last checkpoint may not have reached the bucket"
     return f" at step {step}{loss}" if step is not None else ""
 
 
@@ -281,6 +283,8 @@ def _get_last_step(status: Status) -> int | None:
 
 def _count_lost_steps(spec: Spec, status: Status) -> int | None:
     """Return the number of finished steps that are in no checkpoint of this or an earlier job, if that is known."""
+    if status.is_uploaded is False:
+        return None
     step = _get_last_step(status)
     saved = status.checkpoint.step if status.checkpoint is not None else status.inherited_step or 0
     return max(0, step - saved) if step is not None and program.knows_checkpoints(spec, status) else None

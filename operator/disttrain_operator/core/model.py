@@ -400,6 +400,8 @@ class Status:
     workers: WorkerCounts = field(default_factory=WorkerCounts)
     progress: Progress | None = None
     checkpoint: Checkpoint | None = None
+    is_uploaded: bool | None = None
+    """Whether `checkpoint` is known to be in the bucket of a job without a volume. None for other jobs."""
     inherited_step: int | None = None
     """The step of the earlier job's checkpoint from which training resumed. Cleared by this job's first commit."""
     inherited_path: str | None = None

@@ -333,6 +333,8 @@ def _describe_wait(pods: tuple[Pod, ...], cause: MemberFailure) -> str:
 def _describe_slow_start(snapshot: JobSnapshot, status: Status) -> str:
     ready = conditions.find(status.conditions, ConditionType.WORKERS_READY)
     detail = f": {ready.message}" if ready is not None else ""
+    if (problem := progress.find_bucket_problem(snapshot)) is not None:
+        detail = f": the workers wait for the bucket: {problem.message}"
     seconds = _to_seconds(snapshot.job.spec.startup_deadline)
     return f"not running within spec.startupDeadlineSeconds ({seconds} s){detail}"
 

@@ -48,6 +48,7 @@ def apply_reports(snapshot: JobSnapshot, now: datetime) -> Status:
         source=status.source or next((report.source for report in reports if report.source is not None), None),
         checkpoint=_find_newest_checkpoint(snapshot),
     )
+    status = replace(status, is_uploaded=_is_uploaded(snapshot, status.checkpoint))
     status = replace(status, inherited_step=_get_inherited_step(status, restores))
     status = replace(status, inherited_path=_get_inherited_path(status, restores))
     status = _track_startup(snapshot, status, now)
@@ -85,8 +86,23 @@ def find_recovery_report(snapshot: JobSnapshot) -> RecoveryReport | None:
 
 
 def find_remote_copy(snapshot: JobSnapshot) -> RemoteCopy | None:
-    """Return the result of the current incarnation's latest upload to remote storage."""
-    return next((r.remote_copy for r in _list_current_reports(snapshot) if r.remote_copy is not None), None)
+    """Return the result of the current incarnation's latest upload. A problem of any member takes precedence."""
+    copies = (r.remote_copy for r in _list_current_reports(snapshot) if r.remote_copy is not None)
+    return min(copies, key=lambda copy: not copy.reason, default=None)
+
+
+def find_bucket_problem(snapshot: JobSnapshot) -> RemoteCopy | None:
+    """Return the problem that a member of a job without a volume has with the bucket, if any."""
+    copy = find_remote_copy(snapshot) if snapshot.job.spec.is_remote_only else None
+    return copy if copy is not None and copy.reason else None
+
+
+def has_all_reports(snapshot: JobSnapshot) -> bool:
+    """Return whether every member that has not finished has reported in the current incarnation."""
+    status = snapshot.job.status
+    pods = group.member_pods(snapshot).values()
+    reported = {pod.index for pod in pods if pod.report is not None and pod.report.incarnation == status.incarnation}
+    return reported.union(status.finished).issuperset(group.member_indices(snapshot.job))
 
 
 def find_checkpoint_problem(snapshot: JobSnapshot) -> CheckpointProblem | None:
@@ -137,6 +153,16 @@ def _find_newest_checkpoint(snapshot: JobSnapshot) -> Checkpoint | None:
     reported = (pod.report.checkpoint for pod in snapshot.pods if not pod.foreign and pod.report is not None)
     commits = (c for c in (*reported, snapshot.job.status.checkpoint) if c is not None)
     return max(commits, key=_get_commit_order, default=None)
+
+
+def _is_uploaded(snapshot: JobSnapshot, checkpoint: Checkpoint | None) -> bool | None:
+    old = snapshot.job.status
+    if checkpoint is None or not snapshot.job.spec.is_remote_only:
+        return None
+    if old.is_uploaded and old.checkpoint is not None and old.checkpoint.digest == checkpoint.digest:
+        return True
+    copies = (pod.report.remote_copy for pod in snapshot.pods if not pod.foreign and pod.report is not None)
+    return any(copy is not None and not copy.reason and copy.digest == checkpoint.digest for copy in copies)
 
 
 def _get_commit_order(checkpoint: Checkpoint) -> tuple[int, int, int]:

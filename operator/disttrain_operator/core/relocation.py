@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from disttrain_contract.env import compute_stop_seconds
 from disttrain_contract.messages import RecoveryMode
-from disttrain_operator.core import admission, program
+from disttrain_operator.core import admission, program, progress
 from disttrain_operator.core.model import JobSnapshot, Pod, Status
 
 SHORTEST_NOTICE_SECONDS = 30
@@ -36,17 +36,21 @@ def describe_obstacle(snapshot: JobSnapshot) -> str | None:
     spec = job.spec
     if spec.claim is not None and "ReadWriteMany" not in spec.claim.access_modes:
         return f"claim {spec.claim.name} is not ReadWriteMany"
+    if progress.find_bucket_problem(snapshot) is not None:
+        return "its files cannot be uploaded to the bucket; see the condition RemoteCopied"
     if spec.queue is not None and not spec.standby:
         return "its quota in Kueue has no room for another pod. Set spec.standby"
     if not program.is_managed(spec, job.status):
         recoveries = filter(None, (*job.status.earlier_recoveries, job.status.last_recovery))
-        if spec.claim is not None or any(recovery.source == "script" for recovery in recoveries):
+        if spec.has_storage or any(recovery.source == "script" for recovery in recoveries):
             return None  # As after an eviction, the script resumes from its own checkpoint.
         return "the job has no spec.checkpoint.volume, so the script may start over. Delete the pod to move it anyway"
     if _has_surviving_replica(snapshot):
         return None
-    if spec.claim is None or any(pod.report is not None and pod.report.checkpoint_problem for pod in snapshot.pods):
-        return "its state cannot be saved to spec.checkpoint.volume"
+    if not spec.has_storage or any(pod.report is not None and pod.report.checkpoint_problem for pod in snapshot.pods):
+        return "its state cannot be saved" + ("" if spec.is_remote_only else " to spec.checkpoint.volume")
+    if spec.is_remote_only and not job.status.is_uploaded and progress.find_remote_copy(snapshot) is None:
+        return "no checkpoint has reached the bucket yet"  # The first upload may outlast the grace period.
     return None
 
 
@@ -56,7 +60,7 @@ def compute_handover_seconds(snapshot: JobSnapshot, status: Status, pod: Pod) ->
     speed = (status.progress.steps_per_second if status.progress is not None else None) or snapshot.steps_per_second
     save_seconds = status.checkpoint.seconds if status.checkpoint is not None else 0.0
     is_replicated = _has_surviving_replica(snapshot)
-    is_measured = speed > 0 and save_seconds > 0
+    is_measured = speed > 0 and save_seconds > 0 and not spec.is_remote_only  # Uploads are not timed.
     if spec.syncs_periodically or not (is_measured or is_replicated):
         return 0
     grace = min(spec.grace_seconds, pod.grace_seconds)

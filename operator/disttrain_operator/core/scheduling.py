@@ -7,8 +7,9 @@ Amounts = Mapping[str, Decimal]
 """Quantities by resource name, in cores, bytes or devices."""
 
 ONE_NODE_FIXES = (
-    "use ReadWriteMany storage to train on several nodes (--storage-class, --claim or spec.checkpoint.volume), or fit "
-    "the job on one node with fewer or smaller workers or a larger node"
+    "use a bucket (--storage s3://BUCKET/PREFIX, or spec.checkpoint.remote without a volume) or ReadWriteMany storage "
+    "(--storage-class, --claim or spec.checkpoint.volume) to train on several nodes, or fit the job on one node with "
+    "fewer or smaller workers or a larger node"
 )
 
 PODS_RELEASED = "PodsReleased"

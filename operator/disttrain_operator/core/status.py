@@ -511,7 +511,7 @@ def _describe_start_over(snapshot: JobSnapshot, status: Status, lost: int, resto
     spec = snapshot.job.spec
     subject = f"training call {restore.call} of the program" if restore.call > 1 else "the program"
     if not spec.has_storage:
-        fix = "Set spec.checkpoint.volume to give it a place for checkpoints"
+        fix = "Set spec.checkpoint.volume or spec.checkpoint.remote to give it a place for checkpoints"
     elif restore.skipped:
         fix = f"It skipped {restore.skipped[0]}"
     elif program.is_managed(spec, status):
@@ -582,15 +582,28 @@ def update_committed(snapshot: JobSnapshot, status: Status, now: datetime) -> St
     if warning := admission.check_grace_period(snapshot.job.spec.grace_seconds, status.checkpoint, status.progress):
         return set_job_condition(snapshot, status, kind, True, "GracePeriodTooShort", warning, now)
     message = "the newest checkpoint is in status.checkpoint.lastCommitted"
+    if snapshot.job.spec.is_remote_only:
+        message += ". It can be lost with its pod until status.checkpoint.uploaded is true"
     return set_job_condition(snapshot, status, kind, True, "Committed", message, now)
 
 
 def _update_remote_copied(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
     kind, copy = ConditionType.REMOTE_COPIED, progress.find_remote_copy(snapshot)
+    current = find(status.conditions, kind)
+    is_remote_only = snapshot.job.spec.is_remote_only
+    if is_remote_only and current is not None and current.status == "False" and not (copy and copy.reason):
+        # Any pod may have had the problem, and an overwritten file stays lost.
+        if current.reason == "ConflictingFiles" or not progress.has_all_reports(snapshot):
+            return status
+        if copy is None and is_true(status.conditions, ConditionType.RUNNING):
+            message = "no pod reports a problem with the bucket"
+            return set_job_condition(snapshot, status, kind, True, "RemoteRecovered", message, now)
     if copy is None:
         return status
     if copy.reason:
         problem = f"step {copy.step} is not yet copied" if copy.step else "the start had to wait for the store"
+        if is_remote_only and not copy.step:
+            problem = "the files of a pod are not synchronized with the bucket"
         message = f"{problem}: {copy.message}"
         return set_job_condition(snapshot, status, kind, False, copy.reason, message, now)
     message = f"step {copy.step} is at {copy.url} as {copy.digest[:19]}…, read back and verified"
@@ -606,6 +619,8 @@ def _update_restore_source(snapshot: JobSnapshot, status: Status, now: datetime)
     if restore is None:
         return status
     result = restore_check.check_restore(status.incarnation, restore, snapshot.job.status.checkpoint)
+    if result is not None and result[1] == "CommittedMissing" and status.is_uploaded is False:
+        result = (*result[:2], f"{result[2]}, because its pod ended before the upload")
     return set_job_condition(snapshot, status, ConditionType.RESTORE_SOURCE_VALID, *result, now) if result else status
 
 

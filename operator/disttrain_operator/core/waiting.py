@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import replace
 from datetime import datetime
 
-from disttrain_operator.core import finish, progress, timing
+from disttrain_operator.core import admission, finish, progress, timing
 from disttrain_operator.core.actions import Plan
 from disttrain_operator.core.conditions import ConditionType, find
 from disttrain_operator.core.model import JobSnapshot, Status
@@ -55,5 +55,7 @@ def resume_when_due(snapshot: JobSnapshot, now: datetime) -> Plan:
     if admitted is not None and (finish.count_remaining_pods(snapshot) or timing.is_backing_off(status, now)):
         return wait(snapshot, progress.apply_reports(snapshot, now), admitted.reason, admitted.message, now)
     message = f"the wait is over; incarnation {status.incarnation + 1} starts"
+    if placement := admission.describe_placement(admission.apply_claim_access_modes(snapshot.job, snapshot.claim)):
+        message += f"; {placement}"
     status = set_job_condition(snapshot, status, ConditionType.ADMITTED, True, "Accepted", message, now)
     return finish.resume(snapshot, replace(status, restart_after=None), now)

@@ -69,6 +69,7 @@ def _strip_volatile_fields(status: Status) -> Status:
     return replace(
         stripped,
         image=None,
+        is_uploaded=None,
         source=None,
         inherited_path=None,
         first_run=None,

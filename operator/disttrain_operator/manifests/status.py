@@ -78,6 +78,7 @@ def to_wire(status: Status, *, eta_seconds: int | None = None) -> Wire:
         instrumentation=_write_instrumentation(status.instrumentation),
         checkpoint=_omit_none(
             lastCommitted=_write_checkpoint(status.checkpoint) if status.checkpoint else None,
+            uploaded=status.is_uploaded,
             inheritedStep=_safe_integer(status.inherited_step),
             inheritedPath=status.inherited_path,
             lostSteps=_safe_integer(status.lost_steps),
@@ -127,6 +128,7 @@ def from_wire(wire: object) -> Status:
         workers=_read_workers(raw.obj(data, "workers")),
         progress=_read_progress(raw.obj(data, "progress")),
         checkpoint=_read_checkpoint(raw.obj(raw.obj(data, "checkpoint"), "lastCommitted")),
+        is_uploaded=uploaded if isinstance(uploaded := raw.obj(data, "checkpoint").get("uploaded"), bool) else None,
         inherited_step=raw.integer(raw.obj(data, "checkpoint"), "inheritedStep"),
         inherited_path=raw.text(raw.obj(data, "checkpoint"), "inheritedPath"),
         lost_steps=raw.integer(raw.obj(data, "checkpoint"), "lostSteps"),

@@ -65,6 +65,21 @@ def test_run_refuses_job_that_fits_on_no_node(server: ApiServer, client: Client)
         client.run(replace(RUN, gpus=None, memory="5Gi"))
 
 
+def test_run_with_bucket_needs_no_large_node(server: ApiServer, client: Client) -> None:
+    run = replace(RUN, storage_class=None)
+    job = client.run(replace(run, storage="s3://own"), dry_run=True).job
+    assert job.spec["checkpoint"] == {"remote": "s3://own"}
+
+    config = ("configmap", "disttrain-client", "-n", "team")
+    server.kubectl("create", *config, "--from-literal=image=operator:1", "--from-literal=defaultStorageUrl=s3://all")
+    try:
+        assert client.run(run, dry_run=True).job.spec["checkpoint"] == {"remote": "s3://all"}
+        with pytest.raises(errors.BadInput, match=SHORTAGE):
+            client.run(RUN, dry_run=True)
+    finally:
+        server.kubectl("delete", *config)
+
+
 @pytest.mark.more
 def test_run_only_warns_with_autoscaler(server: ApiServer, client: Client) -> None:
     server.kubectl("create", "configmap", "cluster-autoscaler-status", "-n", "kube-system")

@@ -23,3 +23,15 @@ def test_platform_values_render(
     objects = [obj for obj in yaml.safe_load_all(process.stdout) if obj]
     assert get_one(objects, "ConfigMap", "disttrain-client")["data"]["defaultStorageClass"] == storage_class
     assert get_one(objects, "Deployment")["spec"]["template"]["spec"]["securityContext"].get("runAsUser") == user
+
+
+def test_default_bucket_reaches_clients(run_helm: Callable[..., subprocess.CompletedProcess[str]]) -> None:
+    values = "--set=defaultStorage.url=s3://b/p,defaultStorage.secret=keys,defaultStorage.serviceAccount=training"
+    objects = [obj for obj in yaml.safe_load_all(run_helm("template", "disttrain", str(CHART), values).stdout) if obj]
+    data = get_one(objects, "ConfigMap", "disttrain-client")["data"]
+    assert [data[f"defaultStorage{key}"] for key in ("Url", "Secret", "ServiceAccount")] == [
+        "s3://b/p",
+        "keys",
+        "training",
+    ]
+    assert run_helm("template", "disttrain", str(CHART), "--set=defaultStorage.url=bucket").returncode != 0

@@ -2241,6 +2241,10 @@ spec:
                       stalledSeconds:
                         type: number
                         description: Total time for which checkpoints have blocked training in that incarnation.
+                  uploaded:
+                    type: boolean
+                    description: In a job without a volume, whether lastCommitted is known to be in the bucket. Until then,
+                      it can be lost with its pod.
                   inheritedStep:
                     type: integer
                     description: Step of the earlier job's checkpoint from which this job resumed. Set until this job commits

@@ -26,7 +26,7 @@ LOCAL_METHODS = frozenset({MODEL_AVERAGING, DILOCO, "asyncRing", "roundRobin", "
 """The methods whose replicas are known to train independently. A method that is not described here is only named."""
 CLEANUP_TEXT = {
     CleanPodPolicy.RUNNING: "running pods are then deleted, and terminated pods are kept for their logs",
-    CleanPodPolicy.ALL: "all pods are then deleted with their logs (the volume keeps a copy)",
+    CleanPodPolicy.ALL: "all pods are then deleted with their logs (the volume or bucket keeps a copy)",
     CleanPodPolicy.NONE: "no pods are deleted",
 }
 ACTION_TEXT = {
@@ -203,7 +203,7 @@ def _describe_compression(compression: Compression, subject: str = "gradients") 
 
 def describe_checkpoints(job: Job) -> Iterator[str]:
     """Describe the interval, location and retention of checkpoints, and the resume policy."""
-    if job.spec.claim is None:
+    if not job.spec.has_storage:
         yield _describe_no_volume(job)
         return
     config = run.build_run_config(job)
@@ -216,16 +216,18 @@ def describe_checkpoints(job: Job) -> Iterator[str]:
     how = "in the background" if checkpoint.asynchronous else "blocking training"
     who = "" if config.entrypoint else f"{_name_managed_programs(config)}: "
     yield f"{who}every {every}, {how}, to {job_dir}/{paths.CHECKPOINTS}; keeps the newest {checkpoint.keep}"
-    if checkpoint.remote:
+    if checkpoint.is_remote_only:
+        yield f"each pod has its own {job_dir} in ephemeral storage, which is uploaded to {checkpoint.remote}"
+    elif checkpoint.remote:
         yield f"each of these checkpoints is also copied to {checkpoint.remote}"
     program = "entrypoint" if config.entrypoint else "command"
     program += (", source" if config.source else "") + (", pip" if config.pip else "")
     yield _describe_resume(checkpoint.resume, f"{job_dir}/{paths.PREVIOUS_RUNS}", program)
     if not config.entrypoint:
-        yield (
-            f"any other program: only what it saves itself; DISTTRAIN_JOB_DIR={job_dir} is on the volume and persists "
-            "across pods"
-        )
+        place = "is on the volume and persists across pods"
+        if checkpoint.is_remote_only:
+            place = "is not shared while ranks run, and a lost pod loses the files since its last upload"
+        yield f"any other program: only what it saves itself; DISTTRAIN_JOB_DIR={job_dir} {place}"
 
 
 def _name_managed_programs(config: RunConfig) -> str:
@@ -358,7 +360,7 @@ def _describe_copy_interval(config: RunConfig) -> str:
 
 
 def _describe_fallback(job: Job) -> str:
-    return "the newest checkpoint" if job.spec.claim is not None else "step 0"
+    return "the newest checkpoint" if job.spec.has_storage else "step 0"
 
 
 def describe_completion(job: Job) -> Iterator[str]:

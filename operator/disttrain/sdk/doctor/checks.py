@@ -225,7 +225,9 @@ def _check_replicas(deployment: Raw) -> Finding:
 
 def check_storage(state: ClusterState, now: datetime) -> Iterator[Finding]:
     """Check the StorageClass that `run` would choose for several workers, and the claims of existing jobs."""
-    if isinstance(state.storage_classes, Unknown):
+    if state.installation is not None and (url := state.installation.default_storage_url):
+        yield Finding("storage", Severity.UNKNOWN, f"runs use {url}; whether they can access it shows in the first run")
+    elif isinstance(state.storage_classes, Unknown):
         yield _report_unknown("storage", state.storage_classes)
     else:
         yield _check_storage_classes(state.storage_classes, state)
@@ -242,7 +244,7 @@ def check_storage(state: ClusterState, now: datetime) -> Iterator[Finding]:
 
 def _check_storage_classes(classes: Sequence[Raw], state: ClusterState) -> Finding:
     if not classes:
-        fix = "install a CSI driver with a StorageClass, preferably for ReadWriteMany, or use run --claim NAME"
+        fix = "install a CSI driver with a StorageClass, preferably for ReadWriteMany, or use run --claim or --storage"
         return Finding("storage", Severity.ERROR, "the cluster has no StorageClass", fix)
     preferred = state.installation.default_storage_class if state.installation is not None else ""
     try:
@@ -263,7 +265,7 @@ def _check_storage_classes(classes: Sequence[Raw], state: ClusterState) -> Findi
     elif storage.SHARED not in choice.volume["accessModes"]:
         if not isinstance(state.nodes, Unknown) and len(state.nodes) == 1:
             return Finding("storage", Severity.OK, f"jobs use StorageClass {name}, which is enough for a single node")
-        fix = f"to train on several nodes, use a StorageClass for {storage.SHARED}, such as NFS, CephFS or EFS"
+        fix = f"to train on several nodes, set the chart's defaultStorage, or use a StorageClass for {storage.SHARED}"
         return Finding("storage", Severity.WARNING, f"each job stays on one node: {choice.note}", fix)
     return Finding("storage", Severity.OK, f"jobs use StorageClass {name}, which supports {storage.SHARED}")
 

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from disttrain.sdk import check, manifest
 from disttrain.sdk.errors import BadInput, Invalid
+from disttrain.sdk.installation import Installation
 from disttrain.sdk.job import Job
 from disttrain.sdk.run import archive
 from disttrain.sdk.run.files import EntryKind, FileSelection, select_files
@@ -26,6 +27,7 @@ from disttrain.sdk.run.options import (
 )
 from disttrain.sdk.run.packages import add_packages
 from disttrain_contract import labels
+from disttrain_operator.manifests import raw
 from disttrain_operator.manifests.template import fill_short_fields
 
 IMAGE_VARIABLE = "DISTTRAIN_DEFAULT_IMAGE"
@@ -43,10 +45,12 @@ class Draft:
     Attributes:
         job: The manifest, whose name is the prefix of a generated name.
         files: What to upload, or None if the job's source is already there or is not an archive.
+        has_default_storage: Whether the job has a volume only because nothing has chosen its storage.
     """
 
     job: Manifest
     files: FileSelection | None
+    has_default_storage: bool = False
 
 
 def draft_job(options: JobOptions, namespace: str, previous: Job | None, report: Callable[[str], None]) -> Draft:
@@ -70,6 +74,10 @@ def draft_job(options: JobOptions, namespace: str, previous: Job | None, report:
         )
     generated = meta.pop("generateName", "")
     meta["name"] = make_name_prefix(options.name_prefix or str(meta.get("name") or generated))
+    choices = (options.storage, options.claim, options.storage_size, options.storage_class, options.access_mode)
+    is_inherited = (options.filename is not None or previous is not None) and "checkpoint" in job["spec"]
+    is_private = "privacy" in raw.obj(job["spec"], "strategy")
+    has_default_storage = not (any(choices) or options.remote or is_inherited or is_private)
     job["spec"] = {"checkpoint": {"volume": DEFAULT_VOLUME}} | job["spec"]
     job = apply_options(job, replace(options, secrets=()))
     if _needs_image(job["spec"]) and (image := os.environ.get(IMAGE_VARIABLE)):
@@ -77,7 +85,7 @@ def draft_job(options: JobOptions, namespace: str, previous: Job | None, report:
     source = job["spec"].get("source") or {}
     is_repeated = previous is not None and not (options.command or options.entrypoint or options.filename)
     if is_repeated or (source and "archive" not in source):
-        return Draft(add_packages(job, options, lambda name: False), None)
+        return Draft(add_packages(job, options, lambda name: False), None, has_default_storage)
     files = select_files(
         options.directory, include=options.include, exclude=options.exclude, extra_files=options.extra_files
     )
@@ -86,7 +94,18 @@ def draft_job(options: JobOptions, namespace: str, previous: Job | None, report:
     job = add_packages(job, options, {e.name for e in files.entries if e.kind is EntryKind.FILE}.__contains__)
     for notice in archive.describe_selection(job["spec"], files, options.directory):
         report(notice)
-    return Draft(set_digest(job, UNKNOWN_DIGEST), files)
+    return Draft(set_digest(job, UNKNOWN_DIGEST), files, has_default_storage)
+
+
+def apply_default_bucket(job: Manifest, installation: Installation) -> Manifest:
+    """Return the job with the chart's bucket instead of its volume. Its own variables and account take precedence."""
+    spec = apply_options(job, JobOptions(storage=installation.default_storage_url))["spec"]
+    if secret := installation.default_storage_secret:
+        spec["envFrom"] = [{"secretRef": {"name": secret}}, *raw.items(spec, "envFrom")]
+    if (account := installation.default_storage_service_account) and "runtimeRef" not in spec:
+        template = raw.obj(spec, "template")
+        spec["template"] = {**template, "spec": {"serviceAccountName": account, **raw.obj(template, "spec")}}
+    return job | {"spec": spec}
 
 
 def _needs_image(spec: Manifest) -> bool:

@@ -24,6 +24,8 @@ from disttrain.sdk.run import storage
 from disttrain.sdk.run.archive import Archive, format_size, pack_files
 from disttrain.sdk.run.draft import (
     IMAGE_VARIABLE,
+    Draft,
+    apply_default_bucket,
     draft_job,
     generate_name,
     list_changes,
@@ -84,7 +86,7 @@ class RunStarter:
         options = self._options
         previous = failed or self._find_previous()
         draft = draft_job(options, self._client.namespace, None if failed else previous, self._report)
-        job = self._add_cluster_settings(self._read_runtime(draft.job), may_create=not dry_run)
+        job = self._add_cluster_settings(self._read_runtime(self._add_default_bucket(draft)), may_create=not dry_run)
         prefix = job["metadata"]["name"]
         # The API server would take the name of a job that is resumed for an update of its immutable fields.
         self._client.submit(set_name(job, self._check_name() or generate_name(prefix)), dry_run=True)
@@ -195,6 +197,14 @@ class RunStarter:
         if name is not None and self._find_job(name) is not None:
             raise errors.BadInput(f"job {name!r} already exists", hint=_describe_name_choices(name))
         return name
+
+    def _add_default_bucket(self, draft: Draft) -> Manifest:
+        """Return the job with the cluster's default bucket, unless it has chosen its storage or resumes on a claim."""
+        if not draft.has_default_storage or self._installation is None or not self._installation.default_storage_url:
+            return draft.job
+        if (resumed := self._options.resume_job) and self._claims.find(names.claim_name(resumed)) is not None:
+            return draft.job
+        return apply_default_bucket(draft.job, self._installation)
 
     def _read_runtime(self, job: Manifest) -> Manifest:
         """Read the job's runtime, and return the job with that runtime's kind."""

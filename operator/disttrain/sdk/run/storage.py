@@ -74,7 +74,10 @@ def choose_storage(requested: Raw, pods: int, classes: Sequence[Raw] | None) -> 
     if name not in provisioners:
         problem = f"there is no StorageClass {named!r}" if named else "the cluster has no default StorageClass"
         choices = f"pass --storage-class with one of {', '.join(sorted(provisioners))}, or " if provisioners else ""
-        raise errors.BadInput(f"{problem} for the job's claim", hint=f"{choices}use an existing claim with --claim")
+        raise errors.BadInput(
+            f"{problem} for the job's claim",
+            hint=f"{choices}use an existing claim with --claim or a bucket with --storage",
+        )
     volume = dict(requested) if name == find_default_class(classes) else {**requested, "storageClassName": name}
     provisioner = provisioners[name]
     if "accessModes" in requested:
@@ -88,6 +91,7 @@ def choose_storage(requested: Raw, pods: int, classes: Sequence[Raw] | None) -> 
         return StorageChoice(volume | {"storageClassName": shared[0], "accessModes": [SHARED]}, note=note)
     others = shared or sorted(other for other, text in provisioners.items() if _LARGE_PROVISIONERS.search(text))
     advice = f"; --storage-class {others[0]} does" if others and pods > 1 else ""
+    advice += "; with --storage s3://BUCKET/PREFIX, workers can run on any node" if pods > 1 else ""
     return StorageChoice(volume | {"accessModes": [ONE_NODE]}, note=note + advice)
 
 

@@ -168,13 +168,17 @@ def apply_plan(job: Manifest, plan: VerificationPlan) -> Manifest:
     """Return the job of one run. It keeps its size, and does not use remote storage.
 
     Raises:
-        BadInput: The job has switched off the instrumentation.
+        BadInput: The job has switched off the instrumentation, or has only a bucket.
     """
     if job["spec"].get("instrumentation") == InstrumentationLevel.NONE:
         raise BadInput("spec.instrumentation is None, so no steps can be recorded", hint="use Observe or Full")
     spec = {name: value for name, value in job["spec"].items() if name not in _REMOVED_FIELDS}
     checkpoint: dict[str, Any] = dict(spec.get("checkpoint") or {"volume": DEFAULT_VOLUME})
-    checkpoint.pop("remote", None)
+    if checkpoint.pop("remote", None) and not checkpoint.get("volume"):
+        raise BadInput(
+            "verify needs a volume, because a pod that it kills would lose its records, but the job has only a bucket",
+            hint="add spec.checkpoint.volume to verify the program, or test the job as it is with disttrain drill",
+        )
     if plan.checkpoint_step:
         checkpoint["async"] = False  # Shards are otherwise committed during some later step.
     options = JobOptions(env=(f"{PLAN_VARIABLE}={plan.encode()}",), every_steps=plan.checkpoint_step or None)
