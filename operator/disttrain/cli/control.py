@@ -112,6 +112,11 @@ def delete(
             f"its checkpoints remain in claim {claim}, and a job of the same name resumes from them"
             f"{describe_resume_condition(job)}; to remove them: {remove}"
         )
+    elif job.storage_url:
+        session.err().print(
+            f"its files remain in {job.storage_url}, and a job of the same name resumes from them"
+            f"{describe_resume_condition(job)}; to remove them, delete that prefix in the bucket"
+        )
     return CliExitCode.SUCCEEDED
 
 

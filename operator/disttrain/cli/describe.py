@@ -160,6 +160,7 @@ def _build_overview(job: Job, now: datetime, claim: Mapping[str, Any] | None) ->
         else formatting.NONE,
         "checkpoint": _format_checkpoint(job, now),
         "volume": _format_volume(job, claim),
+        "storage": f"{job.storage_url}; pods do not share their directory" if job.storage_url else "",
         "recoveries": formatting.format_recoveries(job) + _format_budget(job),
         "exact": formatting.format_exactness(job),
         "goodput": formatting.format_goodput(job, now),
@@ -219,7 +220,10 @@ def _format_checkpoint(job: Job, now: datetime) -> str:
         return formatting.NONE if job.spec.get("checkpoint") else "none, so a failure can restart training from step 0"
     committed = parse_time(last.time)
     when = f", {formatting.format_age(committed, now)} ago" if committed is not None else ""
-    return f"step {last.step}{when}, {last.path or ''} {last.digest[:19]}"
+    place = last.path or ""
+    if job.storage_url:
+        place = "in the bucket," if status is not None and status.uploaded else "not known to be in the bucket,"
+    return f"step {last.step}{when}, {place} {last.digest[:19]}"
 
 
 def _format_volume(job: Job, claim: Mapping[str, Any] | None) -> str:
@@ -430,7 +434,7 @@ def _print_next_steps(console: Console, job: Job, list_nodes: NodeLister, events
     _print_title(console, "Next")
     for suggestion in advice.for_job(job, session.prog(), list_nodes=list_nodes, events=events):
         console.print(Text(f"  {suggestion}"), soft_wrap=True)
-    if job.succeeded and job.claim_name and job.spec.get("source"):
+    if job.succeeded and (job.claim_name or job.storage_url) and job.spec.get("source"):
         from disttrain.cli.cluster_run import format_download_command
 
         console.print(Text(f"  download the results: {format_download_command(job)}"), soft_wrap=True)

@@ -155,6 +155,14 @@ class Job:
         return str(volume.get("claimName") or (names.claim_name(self.name) if volume.get("size") else ""))
 
     @property
+    def storage_url(self) -> str:
+        """The URL of the job's folder if it has only a bucket, and otherwise an empty string."""
+        checkpoint = self.spec.get("checkpoint") or {}
+        if checkpoint.get("volume") or not checkpoint.get("remote"):
+            return ""
+        return f"{checkpoint['remote'].rstrip('/')}/{self.namespace}/{self.name}"
+
+    @property
     def members(self) -> tuple[int, ...]:
         """The worker indices of the pods in the group, ordered by group rank."""
         return tuple(self.status.members or range(self.workers))

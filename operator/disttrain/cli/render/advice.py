@@ -89,15 +89,16 @@ def _local_suggestions(job: Job, output_dir: Path) -> list[str]:
     directory, failed = shlex.quote(str(output_dir)), job.condition("Failed")
     if not job.spec.get("checkpoint"):
         return []
+    logs = f"the logs are in {job.storage_url or directory + '/logs'}"
     if job.succeeded:
-        return [f"the checkpoints and the logs are in {directory}"]
+        return [f"the checkpoints and the logs are in {job.storage_url or directory}"]
     if failed is not None and failed.reason == FailureClass.RUN_CHANGED:
         return []  # The message names both ways forward.
     if failed is not None and failed.reason == FailureClass.LAUNCH:
-        return [LAUNCH_ADVICE, f"the logs are in {directory}/logs"]
+        return [LAUNCH_ADVICE, logs]
     action = "after fixing the cause" if job.failed else "to continue"
     repeat = f"run the command again with --output-dir {directory} directly after --local"
-    return [f"the logs are in {directory}/logs", f"{action}: {repeat}"]
+    return [logs, f"{action}: {repeat}"]
 
 
 def _suggestions(job: Job, command: Callable[[str], str], blocked: Sequence[str]) -> Iterator[str]:
@@ -157,6 +158,8 @@ def _describe_rerun(job: Job) -> str:
     )
     if step is None and not job.has_managed_checkpoints:
         return "it resumes only if it loads its own checkpoints"
+    if checkpoints is not None and checkpoints.uploaded is False:
+        return f"it resumes from the newest checkpoint that reached the bucket{describe_resume_condition(job)}"
     if not step:
         return "it starts from step 0"
     return f"it resumes from step {step}{describe_resume_condition(job)}"
@@ -185,5 +188,8 @@ def checkpoint_location(job: Job) -> str:
         path = checkpoints.inherited_path
     else:
         return ""
+    if job.storage_url:
+        is_stored = checkpoints is not None and checkpoints.uploaded is not False
+        return f"bucket {job.storage_url}, {path}" if is_stored else ""
     claim = job.claim_name
     return f"claim {claim}, {path}" if claim else path
