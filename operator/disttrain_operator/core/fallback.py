@@ -106,14 +106,13 @@ def describe_obstacle(snapshot: JobSnapshot, status: Status, now: datetime) -> s
             return "no surviving rank is left in its training loop"
     if (stall := script_health.find_stall(snapshot)) is not None and stall.is_deadlock:
         return stall.message
-    if not is_restored and _has_outage(snapshot, status):
-        return None  # The next method would wait for the bucket too.
     timeout = _compute_timeout(snapshot)
     if is_restored and not all(pod.report is not None and pod.report.is_idle for pod in pods):
         if method is not RecoveryMode.IN_PROCESS:
             return None  # The next method would repeat that work, and lose steps.
         timeout *= BUSY_FACTOR
-    if (deadline := _find_deadline(snapshot, status, timeout, now)) is None or deadline > now:
+    awaits_bucket = not is_restored and _has_outage(snapshot, status)  # The next method would wait for it too.
+    if awaits_bucket or (deadline := _find_deadline(snapshot, status, timeout, now)) is None or deadline > now:
         return None
     problem = "the ranks made no new step" if is_restored else "the state was not restored"
     return f"{problem} within {timeout.total_seconds():.0f} s (spec.recovery.inProcessTimeoutSeconds)"

@@ -33,6 +33,8 @@ NOT_REASONS = {
     "Bound", "Mi", "StorageClass", "ContainerCannotRun", "OOMKilled", "StartError",
     # Reasons in the status of Kueue's Workloads.
     "Started", "WaitForRecovery", "WorkloadSliceReplaced",
+    # Exported classes.
+    "StoredFile",
     # Exceptions of storage libraries.
     "ConnectTimeoutError", "ConnectionClosedError", "CredentialRetrievalError", "EndpointConnectionError",
     "FSTimeoutError", "NoCredentialsError", "PartialCredentialsError", "ReadTimeoutError", "TokenRetrievalError",
