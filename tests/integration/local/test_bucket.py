@@ -1,0 +1,179 @@
+"""Jobs whose pods share only a bucket, with a real S3 server."""
+
+from __future__ import annotations
+
+import re
+import signal
+import uuid
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from disttrain_runtime.checkpoint.remote.store import Store, connect
+from disttrain_runtime.checkpoint.remote.view import list_job_files
+from support.harness.gloo_ranks import StepGate
+from support.harness.local_run import SCRIPTS, LocalRun, reference_digests, with_fault
+from support.harness.s3_server import BUCKET, S3Server
+
+pytestmark = [pytest.mark.torch, pytest.mark.more]
+
+NO_BUDGET = {"budget": {"failures": 0}}
+APPENDING_LOOP = """
+import os, time, torch
+from disttrain_runtime import TrainingContext
+
+model = torch.nn.Linear(4, 4)
+group = torch.distributed.init_process_group("gloo")
+if os.environ.get("EXTRA_GROUP"):
+    torch.distributed.new_group([0, 1])
+
+def train(ctx):
+    ddp = ctx.ddp(model)
+    for step in range(ctx.completed_steps, 600):
+        with ctx.step():
+            ddp(torch.ones(4)).sum().backward()
+            with open(f"{os.environ['DISTTRAIN_JOB_DIR']}/steps-{ctx.rank}", "a") as file:
+                print(step, file=file)
+            time.sleep(0.2 * os.path.exists("slow"))
+
+TrainingContext({"model": model}).run(train)
+"""
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]:
+    with S3Server(tmp_path_factory.mktemp("s3")) as running:
+        yield running
+
+
+class Bucket:
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.url = f"s3://{BUCKET}/{uuid.uuid4().hex}"
+
+    def start(self, command: Sequence[str] = (), checkpoint: dict[str, Any] | None = None, **spec: Any) -> LocalRun:
+        checkpoint = {"volume": None, "remote": self.url, **(checkpoint or {})}
+        return LocalRun(self.folder, command, checkpoint=checkpoint, **{"workers": 2, **spec})
+
+    def open(self) -> Store:
+        return connect("/".join([self.url, *connect(self.url).list_directories(""), "job"]))
+
+    def find(self, pattern: str) -> list[str]:
+        return sorted(name for name in list_job_files(self.open()) if re.fullmatch(pattern, name))
+
+    def read(self, name: str) -> bytes:
+        return b"".join(self.open().read(list_job_files(self.open())[name].key))
+
+
+@pytest.fixture
+def bucket(tmp_path: Path, server: S3Server, monkeypatch: pytest.MonkeyPatch) -> Bucket:
+    for name, value in server.env.items():
+        monkeypatch.setenv(name, value)
+    return Bucket(tmp_path)
+
+
+@pytest.mark.parametrize("script", ["hf_trainer.py", "lightning_fit.py"])
+def test_framework_survives_the_loss_of_all_pods(bucket: Bucket, script: str) -> None:
+    with bucket.start(with_fault("hang", 1, 35, script), env={"STEP_SECONDS": "0.1"}, recovery=NO_BUDGET) as run:
+        run.wait_until(lambda: bucket.find("checkpoints/.*/manifest.json"))
+        run.kill_worker(0, 1)
+        status = run.wait()["status"]
+    assert status["state"] == "Succeeded"
+    assert status["recovery"]["last"]["restoredStep"] > 0
+    assert run.condition("RecoveryExact")["status"] == "True"
+    is_trainer = script == "hf_trainer.py"
+    assert run.digests == reference_digests(script, *([] if is_trainer else ["--devices", "2"]))
+    assert bucket.find("out/checkpoint-40/rng_state_1.pth" if is_trainer else r"out/.*\.ckpt")
+    assert b"final rank=1" in bucket.read(bucket.find(r"logs/.*/rank-1.*\.log")[-1])
+
+
+def test_all_pods_load_the_best_model(bucket: Bucket) -> None:
+    options = "load_best_model_at_end=True, eval_strategy='steps', eval_steps=10, greater_is_better=True, use_cpu"
+    text = (SCRIPTS / "hf_trainer.py").read_text().replace("use_cpu", options)
+    script = bucket.folder / "best.py"
+    script.write_text(text.replace("train_dataset=", "eval_dataset=rows(16), train_dataset="))
+    with bucket.start(with_fault("kill", 0, 25, script)) as run:
+        assert run.wait()["status"]["recovery"]["last"]["method"] == "InProcess"
+    assert run.digests == reference_digests(script)
+
+
+def test_all_ranks_find_the_checkpoint_of_a_plain_script(bucket: Bucket) -> None:
+    with bucket.start(with_fault("kill", 1, 25, "ddp_loop.py", "--resume")) as run:
+        assert run.wait()["status"]["recovery"]["last"]["restoredStep"] == 20
+    assert run.digests == reference_digests("ddp_loop.py")
+
+
+def test_evicted_pod_loses_no_output(bucket: Bucket) -> None:
+    (bucket.folder / "slow").touch()
+    with bucket.start(["python", "-c", APPENDING_LOOP], recovery=NO_BUDGET) as run:
+        run.wait_for_step(5)
+        run.kill_worker(0, number=signal.SIGTERM)
+        run.wait_until(lambda: run.status["incarnation"] > 1)
+        (bucket.folder / "slow").unlink()
+        assert run.wait()["status"]["recovery"]["last"]["lostSteps"] == 0
+    assert bucket.read("steps-0").split() == [b"%d" % step for step in range(600)]
+
+
+def test_survivor_uploads_its_checkpoint(bucket: Bucket) -> None:
+    (bucket.folder / "slow").touch()
+    with bucket.start(["python", "-c", APPENDING_LOOP], env={"EXTRA_GROUP": "1"}) as run:
+        run.wait_for_step(5)
+        run.kill_worker(0)
+        run.wait_until(lambda: run.status["incarnation"] > 1)
+        (bucket.folder / "slow").unlink()
+        last = run.wait()["status"]["recovery"]["last"]
+    assert (last["method"], last["lostSteps"]) == ("SurvivorCheckpoint", 0)
+
+
+def test_sharded_task_survives_the_loss_of_all_pods(bucket: Bucket) -> None:
+    def read_result() -> dict[str, bytes]:
+        folder = bucket.find("checkpoints/.*/manifest.json")[-1].rpartition("/")[0]
+        return {name: bucket.read(name) for name in bucket.find(rf"{folder}/model.*\.safetensors")}
+
+    gate = StepGate(bucket.folder, 6)
+    spec = {"entrypoint": "support.tasks.basic:build", "strategy": {"shard": {}}}
+    args = [f"--gate-dir={bucket.folder}", "--trigger-steps=[6]"]
+    with bucket.start(checkpoint={"everySteps": 4, "async": False}, args=args, **spec) as run:
+        gate.wait_for_rank()
+        run.wait_until(lambda: bucket.find("checkpoints/.*/manifest.json"))
+        run.kill_worker(0, 1)
+        gate.open()
+        assert run.wait()["status"]["recovery"]["last"]["restoredStep"] == 4
+    recovered = read_result()
+    with bucket.start(checkpoint={"everySteps": 4, "resume": "Never"}, **spec) as run:
+        assert run.wait()["status"]["state"] == "Succeeded"
+    assert len(recovered) == 2
+    assert read_result() == recovered
+
+
+def test_best_checkpoint_stays_in_the_bucket(bucket: Bucket) -> None:
+    spec = {"entrypoint": "support.tasks.basic:build_worsening", "evaluation": {"everySteps": 4, "metric": "loss"}}
+    with bucket.start(checkpoint={"everySteps": 2, "keep": 1}, workers=1, **spec) as run:
+        best = run.wait()["status"]["progress"]["best"]["step"]
+    assert bucket.find(".*/manifest.json") == [f"checkpoints/step-{step:08d}/manifest.json" for step in (best, 24)]
+
+
+def test_job_waits_until_its_result_is_stored(bucket: Bucket, server: S3Server) -> None:
+    line = 'echo started; until [ -e go ]; do sleep 0.1; done; echo model > "$DISTTRAIN_JOB_DIR/result"'
+    server.stop()
+    with bucket.start(["sh", "-c", line], workers=1, recovery=NO_BUDGET) as run:
+        run.wait_until(lambda: run.condition("RemoteCopied").get("reason") == "RemoteUnreachable")
+        server.start()
+        run.wait_for_log(r"\] started")
+        server.stop()
+        (bucket.folder / "go").touch()
+        run.wait_until(lambda: run.log.count("not synchronized") == 2)
+        assert run.status["state"] != "Succeeded"
+        server.start()
+        assert run.wait()["status"]["state"] == "Succeeded"
+    assert bucket.read("result") == b"model\n"
+    assert run.condition("RemoteCopied").get("status") != "False"
+
+
+def test_read_only_credentials_fail_once(bucket: Bucket) -> None:
+    with bucket.start(["echo", "started"], workers=1, env={"AWS_ACCESS_KEY_ID": "reader"}) as run:
+        assert run.wait()["status"]["incarnation"] == 1
+    assert "AccessDenied" in run.condition("Failed")["message"]
+    assert "] started" not in run.log
