@@ -231,7 +231,7 @@ def test_fenced_retention_deletes_nothing(job: CheckpointDir, store: Store, monk
         return original(path)
 
     monkeypatch.setattr(store, "list_directories", list_directories)
-    old._apply_retention(old.claim(), 30, keep=1)
+    old._apply_retention(old.claim(), 30, keep=1, best=())
     assert list_remote_steps(store) == [30, 20, 10]
 
 

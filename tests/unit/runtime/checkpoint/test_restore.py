@@ -144,7 +144,7 @@ def test_unreadable_checkpoints_prevent_fresh_start(
     saved = job.save(10)
     with monkeypatch.context() as patch:
         make_unreadable(patch, saved / "model.safetensors", call, error)
-        for fetch in (None, lambda _: MirrorResponse()):
+        for fetch in (None, lambda *_: MirrorResponse()):
             with pytest.raises(StorageError, match=r"training was not started.*step 10: model.safetensors cannot be"):
                 search(job.volume, job.expected, fetch)
         result = search(job.volume, job.expected, fetch_step_5)
