@@ -192,9 +192,9 @@ def get_volumes_path(output_dir: Path) -> Path:
     return output_dir / STATE / "volumes"
 
 
-def get_pod_mount(output_dir: Path, pod_uid: str) -> Path:
+def get_pod_mount(output_dir: Path, pod_name: str) -> Path:
     """Return the directory that replaces /checkpoints in one pod of a job without a volume. It goes with the pod."""
-    return get_volumes_path(output_dir) / ".pods" / pod_uid
+    return get_volumes_path(output_dir) / ".pods" / pod_name
 
 
 def get_source_mount(output_dir: Path) -> Path:

@@ -75,7 +75,7 @@ class WorkerEnvironment:
         checkpoint = self.job.manifest["spec"].get("checkpoint")
         if not checkpoint or checkpoint.get("volume"):
             return None
-        return get_pod_mount(self.output_dir, pod["metadata"]["uid"])
+        return get_pod_mount(self.output_dir, pod["metadata"]["name"])
 
     def _get_overrides(self, pod: Mapping[str, Any]) -> dict[str, str]:
         """Return the runtime's variables that differ from those in a pod."""

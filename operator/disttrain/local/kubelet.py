@@ -55,6 +55,7 @@ class PodLauncher:
         command = (self.python, "-m", AGENT_MODULE)
         environment = self.environment.build(pod)
         if (mount := self.environment.get_private_mount(pod)) is not None:
+            shutil.rmtree(mount, ignore_errors=True)
             mount.mkdir(parents=True)
         return PodProcess(command, environment, self.lock, lambda x: self.on_output(index, x), mount)
 

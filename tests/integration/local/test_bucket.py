@@ -76,14 +76,15 @@ def bucket(tmp_path: Path, server: S3Server, monkeypatch: pytest.MonkeyPatch) ->
 
 @pytest.mark.parametrize("script", ["hf_trainer.py", "lightning_fit.py"])
 def test_framework_survives_the_loss_of_all_pods(bucket: Bucket, script: str) -> None:
-    with bucket.start(with_fault("hang", 1, 35, script), env={"STEP_SECONDS": "0.1"}, recovery=NO_BUDGET) as run:
+    is_trainer = script == "hf_trainer.py"
+    command = with_fault("hang", 1, 35, script, *([] if is_trainer else ["--num-nodes", "2"]))
+    with bucket.start(command, env={"STEP_SECONDS": "0.1"}, recovery=NO_BUDGET) as run:
         run.wait_until(lambda: bucket.find("checkpoints/.*/manifest.json"))
         run.kill_worker(0, 1)
         status = run.wait()["status"]
     assert status["state"] == "Succeeded"
     assert status["recovery"]["last"]["restoredStep"] > 0
     assert run.condition("RecoveryExact")["status"] == "True"
-    is_trainer = script == "hf_trainer.py"
     assert run.digests == reference_digests(script, *([] if is_trainer else ["--devices", "2"]))
     assert bucket.find("out/checkpoint-40/rng_state_1.pth" if is_trainer else r"out/.*\.ckpt")
     assert b"final rank=1" in bucket.read(bucket.find(r"logs/.*/rank-1.*\.log")[-1])
@@ -133,7 +134,7 @@ def test_sharded_task_survives_the_loss_of_all_pods(bucket: Bucket) -> None:
         return {name: bucket.read(name) for name in bucket.find(rf"{folder}/model.*\.safetensors")}
 
     gate = StepGate(bucket.folder, 6)
-    spec = {"entrypoint": "support.tasks.basic:build", "strategy": {"shard": {}}}
+    spec = {"entrypoint": "support.tasks.basic:build", "strategy": {"parallelism": {"shard": "full"}}}
     args = [f"--gate-dir={bucket.folder}", "--trigger-steps=[6]"]
     with bucket.start(checkpoint={"everySteps": 4, "async": False}, args=args, **spec) as run:
         gate.wait_for_rank()

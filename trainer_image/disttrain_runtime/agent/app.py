@@ -176,6 +176,7 @@ class App:
         report = replace(report, preflight=self._preflight.report)
         if self._file_sync is not None:
             report = replace(report, remote_copy=self._file_sync.problem or report.remote_copy)
+            report = replace(report, is_importing=report.is_importing or self._file_sync.is_prefetching)
         if self._is_storing_result and report.state is AgentState.FINISHED:
             report = replace(report, state=AgentState.RUNNING)
         return replace(report, drill=self._drill, launch=self._command.state, fork_server_error=fork_server_error)
@@ -196,15 +197,17 @@ class App:
             self._on_assignment(self._build_standalone_assignment())
         code = await self._exit_code
         logger.info("exiting: %s, %s", self._agent.state, describe(code))
-        if self._file_sync is not None:
-            code = await self._store_files(self._file_sync, code)
-        write_termination_message(self.report, self._paths.termination_log)
+        if self._file_sync is None or code != ExitCode.DONE:
+            write_termination_message(self.report, self._paths.termination_log)
         self._watchdog.close()
         self._supervisor.kill_spares()
         if self._fork_server is not None:
             self._fork_server.close()
         await self._command.close(code, max(self._stop_deadline, self._loop.time() + COMMAND_EXIT_SECONDS))
         self._supervisor.kill_orphans()
+        if self._file_sync is not None:
+            code = await self._store_files(self._file_sync, code)
+            write_termination_message(self.report, self._paths.termination_log)
         if self._client is not None and connection is not None:
             await self._client.flush(FLUSH_SECONDS)
             connection.cancel()
@@ -261,9 +264,8 @@ class App:
 
     async def _store_files(self, file_sync: FileSync, code: int) -> int:
         """Make the last upload, and return the exit code. Only a result waits for longer than the grace period."""
-        self._watchdog.close()
         await asyncio.to_thread(self.flush_logs)
-        file_sync.close()
+        file_sync.close(is_result=code == ExitCode.DONE)
         deadline = self._loop.time() + self._config.stop_seconds
         while not file_sync.is_closed and self._loop.time() < deadline:
             if code == ExitCode.DONE and not self._is_terminating:
@@ -553,7 +555,8 @@ class App:
                 self._handle(sm.RankFailed(spec.local_rank, failure))
         # The first step of a group is urgent, because it marks the end of a recovery.
         self._notify_operator(urgent=reports.progress is None or event not in (RankEvent.PROGRESS, RankEvent.METRICS))
-        self._history.record(body, self._agent.incarnation)
+        if self._file_sync is None or spec.rank == spec.local_rank:  # Another pod's copy would replace the history.
+            self._history.record(body, self._agent.incarnation)
 
     def _on_rank_mode(self, local_rank: int, mode: RecoveryMode) -> None:
         self._record_mode(local_rank, mode)

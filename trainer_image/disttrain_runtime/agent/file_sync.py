@@ -28,6 +28,10 @@ logger = logging.getLogger(__name__)
 
 UPLOAD_SECONDS = 5.0
 """The pause between two uploads."""
+MAX_DELAY_SECONDS = 30.0
+"""How long an upload waits for the script to finish writing."""
+RESULT_WAIT_SECONDS = 300.0
+"""How long a pod keeps a result that the bucket refuses, so that a quota or a permission can be corrected."""
 RETRY_SECONDS = 2.0
 POLL_SECONDS = 0.1
 EXIT_HEARTBEAT_SECONDS = 0.5
@@ -55,6 +59,7 @@ class FileSync:
         ready_incarnation: The latest incarnation whose ranks may start, or must fail with `failure`.
         failure: Why the pod cannot get the job's files or, once `is_closed`, could not store its own.
         problem: The current trouble with the bucket, for the status.
+        is_prefetching: Whether the first download is still in progress.
         is_closed: Whether the last upload has ended.
     """
 
@@ -75,7 +80,9 @@ class FileSync:
         self.ready_incarnation = 0
         self.failure: Failure | None = None
         self.problem: RemoteCopy | None = None
+        self.is_prefetching = True
         self.is_closed = False
+        self._retry_until = 0.0
         threading.Thread(target=self._run, name="file-sync", daemon=True).start()
 
     def join(self, *, incarnation: int, group_rank: int, workers: int, keeps_ranks: bool, run: RunRecord) -> None:
@@ -91,6 +98,8 @@ class FileSync:
 
     def leave_group(self) -> None:
         """Record that the pod has become a standby, whose files will be out of date."""
+        if self._group_rank is not None:
+            self._wake.set()
         self._group_rank = None
 
     def announce_exit(self) -> None:
@@ -98,22 +107,26 @@ class FileSync:
         if self._heartbeat.ident is None and not self._has_uploaded_all.is_set():
             self._heartbeat.start()
 
-    def close(self) -> None:
+    def close(self, *, is_result: bool) -> None:
         """Start the last upload, which waits during an outage."""
+        self._retry_until = time.monotonic() + RESULT_WAIT_SECONDS * is_result
         self._is_closing = True
         self._wake.set()
 
     def _run(self) -> None:
-        with suppress(Exception):  # A replacement uses the time in which its ranks are being imported.
-            self._files.download()
         failed_attempts = 0
         while not self.is_closed:
             self._wake.clear()
             request = self._request
             is_last = self._is_closing
+            if request is None and not is_last:
+                with suppress(Exception):  # The group then waits only for the latest changes when this pod joins it.
+                    self._files.download()
+            self.is_prefetching = False
             error = self._attempt(request, is_last=is_last)
             is_outage = isinstance(error, StoreError) and error.reason in OUTAGES
-            failed_attempts = failed_attempts + 1 if error is not None and not is_outage else 0
+            is_patient = is_outage or time.monotonic() < self._retry_until
+            failed_attempts = failed_attempts + 1 if error is not None and not is_patient else 0
             is_awaited = request is not None and self.ready_incarnation < request.incarnation
             if error is None or isinstance(error, WorkerError) or failed_attempts >= _ATTEMPTS:
                 if is_last:
@@ -132,7 +145,10 @@ class FileSync:
                 if not is_last:
                     self.problem = None
                     return None
-            self._upload(is_final=is_last)
+            if is_last:
+                self._upload(is_final=True)
+            elif request is not None:
+                self._upload_between_saves()
         except WorkerError as error:
             return error
         except Exception as error:
@@ -174,6 +190,15 @@ class FileSync:
         if not any(self._files.upload(is_final=is_final) for _ in range(3 * _ATTEMPTS)):
             raise OSError("files keep changing during their upload. Keep temporary files in $TMPDIR")
 
+    def _upload_between_saves(self) -> None:
+        deadline = time.monotonic() + MAX_DELAY_SECONDS
+        while self._files.is_being_written() or not self._files.upload():
+            if self._wake.wait(0.5):
+                return
+            if time.monotonic() > deadline:
+                self._upload(is_final=False)
+                return
+
     def _wait_for_exits(self) -> None:
         seen: set[bytes] = set()
         deadline = 0.0
@@ -199,14 +224,24 @@ class FileSync:
             self._heartbeat.join()
         self.failure = _to_failure(error, "the program finished, but its files were not stored") if error else None
         with suppress(StoreError, WorkerError, OSError):
-            if error is None and self._group_rank is not None and (names := self._files.find_conflicts()):
-                message = (
-                    f"several pods have written {', '.join(names[:3])}, and only the last version is kept. Without a "
-                    "volume, write each file from one rank, or put the rank into its name"
-                )
+            if error is None and self._group_rank is not None and (message := self._describe_conflicts()):
                 logger.warning("%s", message)
                 self.problem = RemoteCopy(step=0, url=self._url, reason="ConflictingFiles", message=message)
         self.is_closed = True
+
+    def _describe_conflicts(self) -> str:
+        written, read = self._files.find_conflicts()
+        if read:
+            return (
+                f"a pod has read an old copy of {', '.join(read[:3])} after another pod had changed it, so the result "
+                "may be wrong. Load the file on the rank that writes it and broadcast it, or use a ReadWriteMany volume"
+            )
+        if written:
+            return (
+                f"several pods have written {', '.join(written[:3])}, and only the last version is kept. Without a "
+                "volume, write each file from one rank, or put the rank into its name"
+            )
+        return ""
 
 
 def _to_failure(error: Exception, consequence: str) -> Failure:

@@ -342,7 +342,7 @@ class CheckpointStore:
             self._report_uploads(self._mirror.poll())
 
     def wait_for_uploads(self, *, is_result: bool = True) -> None:
-        """Wait for the last upload. Unless it is the result of training, it is tried only once and may fail.
+        """Wait for the last upload. Unless it is the result of training, it may fail.
 
         Raises:
             WorkerError: The result is not in remote storage, so the job must not succeed. See `make_remote_error`.
@@ -351,6 +351,9 @@ class CheckpointStore:
         while self._mirror is not None and (events := self._mirror.flush()):
             self._report_uploads(events)
             last = events[-1]
+            has_time = time.monotonic() - started < self._config.run.grace_seconds / 2
+            if not is_result and self.is_remote_only and last.reason in OUTAGES and has_time:
+                continue
             if not last.reason or not is_result:
                 return
             if not self._wait_for_retry(last.reason, started):

@@ -145,6 +145,17 @@ def read_io_bytes(root: int) -> int:
     return total
 
 
+def list_written_files(root: int) -> set[Path]:
+    """Return the files that the descendants of a process have open for writing."""
+    files = set()
+    for pid in list_descendants(root):
+        with suppress(OSError):  # The process has exited.
+            for link in Path(f"/proc/{pid}/fd").iterdir():
+                with suppress(OSError):
+                    files |= {link.readlink()} if link.lstat().st_mode & 0o200 else set()
+    return files
+
+
 def read_tree_cpu_seconds(roots: Collection[int]) -> dict[int, float]:
     """Map each root PID to the CPU time of that process and all its descendants, in one pass over /proc."""
     parents: dict[int, int] = {}

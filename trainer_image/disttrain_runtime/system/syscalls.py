@@ -36,6 +36,16 @@ def memfd_create(name: str) -> int:
     return _call("memfd_create", _SYS_MEMFD_CREATE[machine], os.fsencode(name), _MFD_CLOEXEC)
 
 
+def inotify_init() -> int:
+    """Return a descriptor from which file events are read. Raises OSError."""
+    return _check_result("inotify_init1", _libc.inotify_init1(os.O_CLOEXEC))
+
+
+def inotify_add_watch(fd: int, path: bytes, mask: int) -> int:
+    """Watch a file, and return the number that its events carry. Raises OSError."""
+    return _check_result("inotify_add_watch", _libc.inotify_add_watch(fd, path, mask))
+
+
 def pidfd_open(pid: int) -> int:
     """Return a descriptor that refers to a process and becomes readable when the process exits.
 

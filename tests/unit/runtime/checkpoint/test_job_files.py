@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import time
 from dataclasses import replace
 from pathlib import Path
 
@@ -144,7 +145,20 @@ def test_conflicting_writes_are_found(store: Store) -> None:
     for rank, pod in enumerate(pods):
         pod.write("config", "equal")
         pod.save("results", f"rank {rank}")
-    assert pods[0].files.find_conflicts() == ["results"]
+    assert pods[0].files.find_conflicts() == (["results"], [])
+
+
+def test_stale_read_is_found(store: Store) -> None:
+    writer, reader = start(1, Pod(store, "a"), Pod(store, "b"))
+    writer.write("unread", "old")
+    writer.save("best", "old")
+    start(2, writer, reader)
+    writer.write("unread", "newer")
+    writer.save("best", "newer")
+    assert (reader.directory / "best").read_text() == "old"
+    deadline = time.monotonic() + 30
+    while reader.files.upload(is_final=True) and writer.files.find_conflicts() != ([], ["best"]):
+        assert time.monotonic() < deadline
 
 
 def test_each_pod_keeps_its_logs(store: Store) -> None:

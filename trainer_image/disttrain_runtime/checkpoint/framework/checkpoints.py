@@ -22,7 +22,7 @@ from functools import partial
 from pathlib import Path
 
 from disttrain_contract import paths
-from disttrain_contract.env import DEFAULT_KEEP, ResumePolicy
+from disttrain_contract.env import DEFAULT_KEEP, JOB_DIR, ResumePolicy
 from disttrain_contract.messages import Checkpoint, CheckpointProblem, Restore
 from disttrain_runtime.checkpoint import space
 from disttrain_runtime.checkpoint.fence import Fence
@@ -152,12 +152,15 @@ class FrameworkCheckpoints:
         self.wait()
         self._store.stop_uploads()
         self._store.protect_script_saves(self._make_room_after_commits)
+        arguments = sys.argv
+        if self._store.is_remote_only:  # In a local run, each pod has another path.
+            arguments = [word.replace(os.environ[JOB_DIR], JOB_DIR) for word in arguments]
         self._calls.append(
             CallRecord(
                 identity=identity,
                 position=len(self._calls) + 1,
-                program=hash_description(sys.argv),
-                program_without_times=hash_without_times(sys.argv),
+                program=hash_description(arguments),
+                program_without_times=hash_without_times(arguments),
                 job_uid=self._store.holder.job_uid,
             )
         )

@@ -24,6 +24,7 @@ BASE = "base.json"
 START = "start-"
 LATEST = "latest-"
 MAX_INDEX_BYTES = 512 * 1024 * 1024
+CLOCK_SKEW_NS = 10_000_000
 _INDEX_KEY = re.compile(rf"{INDEX}/(\d+)-(\d+)-([^/]+)/([^/]+)")
 _READ_ATTEMPTS = 5
 
@@ -43,6 +44,8 @@ class StoredFile:
     """The time of the change in nanoseconds, but always above the version that it replaces. The highest one counts."""
     downloaded_version: int = 0
     """The last version of another pod that the writer had."""
+    first_version: int = 0
+    """The writer's first version since all pods last had the same files."""
 
     @property
     def is_deleted(self) -> bool:
@@ -70,13 +73,15 @@ class Generation:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Index:
-    """Files by their path in the job's directory. Only a base has the other attributes."""
+    """Files by their path in the job's directory. Only a base has `run` and `job_uids`."""
 
     files: Mapping[str, StoredFile] = field(default_factory=dict)
     run: str = ""
     """The encoded `RunRecord` of the job."""
     job_uids: tuple[str, ...] = ()
     """The jobs that have worked on this run, with the current one last."""
+    reads: Mapping[str, StoredFile] = field(default_factory=dict)
+    """The downloaded files that the pod has opened. `version` is when it last did."""
 
 
 Listing = Mapping[Generation, list[str]]
@@ -140,6 +145,19 @@ def find_conflicts(own: Mapping[str, StoredFile], others: Iterable[Index]) -> li
     })  # fmt: skip
 
 
+def find_stale_reads(indexes: list[Index]) -> list[str]:
+    """Return the files of which a pod has read its own copy after another pod had changed them."""
+    return sorted({
+        name
+        for reader in indexes
+        for name, read in reader.reads.items()
+        for writer in indexes
+        if writer is not reader and (file := writer.files.get(name)) is not None
+        and file.key and file.sha256 != read.sha256 and file.version > read.downloaded_version
+        and file.first_version < read.version + CLOCK_SKEW_NS
+    })  # fmt: skip
+
+
 def decode_index(data: bytes, url: str) -> Index:
     """Parse the index file at `url`. Raises StoreError."""
     try:
@@ -147,6 +165,7 @@ def decode_index(data: bytes, url: str) -> Index:
         files = {name: StoredFile(**file) for name, file in body["files"].items()}
         if any({"", ".", ".."} & set(name.split("/")) for name in files):
             raise ValueError("a path leaves the job's directory")
-        return Index(files=files, run=body["run"], job_uids=tuple(body["job_uids"]))
+        reads = {name: StoredFile(**file) for name, file in body["reads"].items()}
+        return Index(files=files, reads=reads, run=body["run"], job_uids=tuple(body["job_uids"]))
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         raise StoreError("RemoteFailed", f"{url} is damaged ({error}): restore it, or use another job name") from None

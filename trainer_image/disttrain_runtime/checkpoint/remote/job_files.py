@@ -35,6 +35,7 @@ from disttrain_runtime.checkpoint.remote.index import (
     StoredFile,
     decode_index,
     find_conflicts,
+    find_stale_reads,
     list_generations,
     merge_indexes,
     read_indexes,
@@ -45,6 +46,8 @@ from disttrain_runtime.checkpoint.remote.view import list_checkpoint_files
 from disttrain_runtime.errors import FencedError
 from disttrain_runtime.run_record import Action, RunRecord
 from disttrain_runtime.system.durable import CHUNK, write_file
+from disttrain_runtime.system.open_times import OpenTimes
+from disttrain_runtime.system.procfs import list_written_files
 
 CONCURRENT_FILES = 4
 MAX_OPEN_FILES = 256
@@ -105,6 +108,8 @@ class PodFiles:
         """The files that have changed during an upload. They are copied first from then on."""
         self._log_times: dict[str, float] = {}
         self._is_dirty = False
+        self._opened = OpenTimes()
+        self._first_versions: dict[str, int] = {}
 
     # Incarnations
 
@@ -126,6 +131,7 @@ class PodFiles:
         if not was_member:
             self._changes.clear()
             self._uploaded.clear()
+            self._obsolete.clear()
         self._generation = generation
         self._worker = worker
         self._has_started = False
@@ -170,16 +176,35 @@ class PodFiles:
             older = {match[0] for match in matches if [int(match[1]), int(match[2])] < position}
             store.delete(older - {file.key for index in read_indexes(store) for file in index.files.values()})
 
-    def find_conflicts(self) -> list[str]:
-        """Return the files that this pod and another one have both written, with different contents."""
+    def find_conflicts(self) -> tuple[list[str], list[str]]:
+        """Return the files that this pod and another one have both written, and those that a pod has read too old."""
         assert self._generation is not None
         store = self._connect()
         names = set(list_generations(store).get(self._generation, ())) - {f"{LATEST}{self._worker}.json"}
         keys = [self._generation.locate(name) for name in names if name.startswith(LATEST)]
         others = [decode_index(data, key) for key in keys if (data := store.get(key, MAX_INDEX_BYTES))]
-        return [name for name in find_conflicts(self._changes, others) if not _RECORDS.fullmatch(name)]
+        written = find_conflicts(self._changes, others)
+        read = find_stale_reads([self._build_index(), *others])
+        return [name for name in written if not _RECORDS.fullmatch(name)], read
+
+    def _build_index(self) -> Index:
+        reads = {
+            name: StoredFile(sha256=file.sha256, version=opened, downloaded_version=file.version)
+            for name, opened in self._opened.times.copy().items()
+            if (file := self._stored.get(name)) is not None and file is not self._changes.get(name)
+        }
+        return Index(files=self._changes, reads=reads)
 
     # Uploading
+
+    def is_being_written(self) -> bool:
+        """Return whether a large file has just changed, so that a commit could replace it with an incomplete one."""
+        return any(
+            abs(time.time() - status.st_ctime) < 1.0  # noqa: TID251 - files have wall-clock times
+            and max(status.st_size, self._stored.get(name, StoredFile()).size) > SMALL_FILE_BYTES
+            and not _RECORDS.fullmatch(name)
+            for name, status in self._scan().items()
+        )
 
     def upload(self, *, is_final: bool = False) -> bool:
         """Commit the changes in the directory. Return False if a file changed during its upload, which prevents that.
@@ -196,7 +221,7 @@ class PodFiles:
             if read_signature(status) != self._signatures.get(name) and (is_final or self._is_due(name, status))
         }
         deleted = self._signatures.keys() - found.keys()
-        if not (changed or deleted or self._is_dirty):
+        if not (changed or deleted or self._is_dirty or is_final):
             return True
         store = self._connect()
         if not self._upload_files(store, changed):
@@ -222,7 +247,9 @@ class PodFiles:
             name = name.replace(".log", f".{self._token}.log")
         old = self._stored.get(name, StoredFile())
         seen = old.downloaded_version if self._changes.get(name) is old else old.version
-        self._stored[name] = replace(file, version=max(file.version, old.version + 1), downloaded_version=seen)
+        version = max(file.version, old.version + 1)
+        first = self._first_versions.setdefault(name, version) if file.key else 0
+        self._stored[name] = replace(file, version=version, downloaded_version=seen, first_version=first)
         self._changes[name] = self._stored[name]
         if not self._has_started:
             self._published.add(name)
@@ -233,7 +260,7 @@ class PodFiles:
 
     def _commit(self, store: Store, generation: Generation) -> None:
         name = f"{LATEST if self._has_started else START}{self._worker}.json"
-        write_index(store, generation.locate(name), Index(files=self._changes))
+        write_index(store, generation.locate(name), self._build_index())
         listing = list_generations(store)
         _check_fence(generation, listing)
         self._has_started = True
@@ -324,13 +351,18 @@ class PodFiles:
                     f"{store.url}/{tried[name].key} is missing or does not match its digest: restore it, or start "
                     "from step 0 with --fresh",
                 )
+        self._first_versions.clear()
+        for name, file in sorted(self._stored.items(), key=lambda item: -item[1].version):
+            if file.key and not _RECORDS.fullmatch(name):
+                self._opened.watch(name, self._job_dir / name)
 
     def _apply(self, store: Store, index: Index) -> list[str]:
         """Bring the directory to the state of `index`, and return the files that could not be read."""
+        in_use = list_written_files(os.getpid())  # Such as the file of a `tee` that outlives the ranks.
         wanted = {
             name: file
             for name, file in (dict.fromkeys(self._stored, StoredFile()) | dict(index.files)).items()
-            if file != self._stored.get(name) and not _is_only_in_bucket(name)
+            if file != self._stored.get(name) and not _is_only_in_bucket(name) and self._job_dir / name not in in_use
         }
         self._published |= wanted.keys()
         for name in [name for name, file in wanted.items() if file.is_deleted]:
