@@ -193,7 +193,7 @@ def get_volumes_path(output_dir: Path) -> Path:
 
 
 def get_pod_mount(output_dir: Path, pod_name: str) -> Path:
-    """Return the directory that replaces /checkpoints in one pod of a job without a volume. It goes with the pod."""
+    """Return the directory that replaces /checkpoints in one pod of a job without a volume. It starts empty."""
     return get_volumes_path(output_dir) / ".pods" / pod_name
 
 

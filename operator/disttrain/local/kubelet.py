@@ -16,7 +16,6 @@ import tempfile
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from pathlib import Path
 from threading import Thread
 from typing import IO, Any
 
@@ -57,7 +56,7 @@ class PodLauncher:
         if (mount := self.environment.get_private_mount(pod)) is not None:
             shutil.rmtree(mount, ignore_errors=True)
             mount.mkdir(parents=True)
-        return PodProcess(command, environment, self.lock, lambda x: self.on_output(index, x), mount)
+        return PodProcess(command, environment, self.lock, lambda x: self.on_output(index, x))
 
 
 class PodProcess:
@@ -69,9 +68,7 @@ class PodProcess:
         environment: Mapping[str, str],
         lock: int,
         on_output: Callable[[bytes], None],
-        private_mount: Path | None = None,
     ) -> None:
-        self._private_mount = private_mount
         self.token = secrets.token_urlsafe(32)
         self._token_file = _create_anonymous_file(self.token.encode())
         self._termination_log = _create_anonymous_file(b"")
@@ -127,8 +124,6 @@ class PodProcess:
     def close(self) -> str:
         """Release the files of the exited pod, and return its termination message or else the end of its output."""
         self.kill()
-        if self._private_mount is not None:
-            shutil.rmtree(self._private_mount, ignore_errors=True)
         with self._token_file, self._termination_log:
             message = os.pread(self._termination_log.fileno(), paths.TERMINATION_LOG_BYTES, 0)
         if not message and self.poll() not in (0, 128 + signal.SIGKILL):

@@ -150,7 +150,7 @@ def test_sharded_task_survives_the_loss_of_all_pods(bucket: Bucket) -> None:
 
 
 def test_best_checkpoint_stays_in_the_bucket(bucket: Bucket) -> None:
-    spec = {"entrypoint": "support.tasks.basic:build_worsening", "evaluation": {"everySteps": 4, "metric": "loss"}}
+    spec = {"entrypoint": "support.tasks.basic:build_worsening", "evaluation": {"everySteps": 4, "metric": "evalLoss"}}
     with bucket.start(checkpoint={"everySteps": 2, "keep": 1}, workers=1, **spec) as run:
         best = run.wait()["status"]["progress"]["best"]["step"]
     assert bucket.find(".*/manifest.json") == [f"checkpoints/step-{step:08d}/manifest.json" for step in (best, 24)]

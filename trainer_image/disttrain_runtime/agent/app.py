@@ -555,6 +555,9 @@ class App:
                 self._handle(sm.RankFailed(spec.local_rank, failure))
         # The first step of a group is urgent, because it marks the end of a recovery.
         self._notify_operator(urgent=reports.progress is None or event not in (RankEvent.PROGRESS, RankEvent.METRICS))
+        self._record_history(spec, body)
+
+    def _record_history(self, spec: RankSpec, body: RankBody) -> None:
         if self._file_sync is None or spec.rank == spec.local_rank:  # Another pod's copy would replace the history.
             self._history.record(body, self._agent.incarnation)
 
