@@ -311,8 +311,16 @@ bench-storm: setup install ## check that random faults on the cluster leave the 
 	@$(PY) -m benchmarks.recovery.storm --seconds $(or $(SECONDS),600) $(if $(SEED),--seed $(SEED))
 
 .PHONY: bench-drain-pause
-bench-drain-pause: setup ## compare the pause in a drain with that of commit 8e519496 (two nodes; see OPTIONS=--help)
+bench-drain-pause: setup ## compare the pause in a drain with that of commit 8e519496 (local two-node cluster)
+	@$(PY) -m dev.cluster image-build stock
+	@$(MAKE) --no-print-directory install NODES=2
 	@$(PY) -m benchmarks.scripts.drain_pause $(OPTIONS)
+
+.PHONY: bench-bucket-run-time
+bench-bucket-run-time: setup ## compare the time of a run on a bucket and on a volume (local two-node cluster)
+	@$(PY) -m dev.cluster image-build stock
+	@$(MAKE) --no-print-directory install NODES=2
+	@$(PY) -m benchmarks.scripts.bucket_run_time $(OPTIONS)
 
 .PHONY: bench-partition
 bench-partition: setup ## partition and heal a node of the local two-node cluster (ROUNDS=5)

@@ -1,102 +1,144 @@
 """`drain_pause`: the longest time between two steps of a Trainer script while a drain moves one of two workers.
 
-It measures the operator that is installed on the local two-node cluster, so it runs twice:
-
-    make bench-drain-pause OPTIONS="--save /tmp/old.json"      # after `make install NODES=2` in a checkout of 8e519496
-    make bench-drain-pause OPTIONS="--baseline /tmp/old.json"  # after `make install NODES=2` in this checkout
+The installed operator and that of the baseline commit each watch one namespace of the local two-node cluster, and take
+turns. Worker pods get the runtime from their operator's image, so both sides train in the same stock image.
 """
 
 from __future__ import annotations
 
 import argparse
-import json
 import statistics
 import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
 
+from benchmarks.compare_commits import check_out
 from benchmarks.recovery.step_log import StepRecord
+from benchmarks.scripts.cluster import FILES, create_namespace, delete_jobs
 from benchmarks.scripts.results import TargetResult, publish
-from benchmarks.startup.samples import Sample, build_report, list_seconds, run_command
-from dev import access
+from benchmarks.startup.samples import Sample, build_report, list_seconds
+from dev import access, install
+from dev.cluster import local
+from dev.cluster.images import storage
+from dev.cluster.images.build import Buildah
+from dev.cluster.images.load import load
+from dev.cluster.paths import current_paths
 from disttrain_contract import labels
-from disttrain_contract.names import CONTAINER
 from disttrain_contract.paths import CHECKPOINT_MOUNT
+from tests.support.harness.cluster import Cluster, Job, job
 
 OURS = "disttrain"
 BASELINE = "8e519496"
 ROUNDS = 7
 LIMIT = 0.2
-NAMESPACE = "bench-drain"
 STEP_LOG = "/dev/shm/steps"
-FILES = ("benchmarks/scripts/trainer_script.py", "benchmarks/scripts/workload.py", "benchmarks/recovery/step_log.py")
+STEPS_AFTER = 5
+"""Steps after the recovery that still count, in case the first ones are slow."""
 
 
-def run_kubectl(*arguments: str) -> str:
-    """Run kubectl in the benchmark's namespace and return its output."""
-    return run_command(["kubectl", "-n", NAMESPACE, *arguments], access.REPOSITORY, access.environment())
+def load_baseline_image(checkout: Path) -> None:
+    """Build the baseline's operator image on top of ours, and load it into the nodes."""
+    paths = current_paths()
+    buildah = Buildah(paths)
+    name = f"docker.io/disttrain/operator:{BASELINE}"
+    file = Path(__file__).with_name("baseline.Dockerfile")
+    options = ["--isolation=chroot", "--pull-never", f"--tag={name}", f"--file={file}"]
+    with local.locked(paths), local.locked(paths, "images"):
+        access.run([*buildah.argv, "build", *options, str(checkout)], access.environment(), quiet=True)
+        for node in local.node_names(paths):
+            load(paths, node, name, storage.read(buildah.storage, name))
 
 
-def submit_job(name: str) -> None:
-    """Create a job with the default grace period and no standby."""
+@contextmanager
+def install_operators() -> Iterator[dict[str, Cluster]]:
+    """Yield the namespace of each version. Afterwards, the installed operator watches all namespaces again."""
     environment = access.environment()
+
+    def run_helm(*arguments: str) -> None:
+        access.run(["helm", *arguments, "--wait", "--timeout=180s"], environment, quiet=True)
+
+    with ExitStack() as stack:
+        clusters = {arm: stack.enter_context(create_namespace(f"bench-drain-{arm}")) for arm in (OURS, BASELINE)}
+        watch = {arm: f"--set=watchNamespaces={{{cluster.namespace}}}" for arm, cluster in clusters.items()}
+        checkout = stack.enter_context(check_out(BASELINE))
+        load_baseline_image(checkout)
+        namespace = f"--namespace={install.NAMESPACE}"
+        stack.callback(install.install)
+        run_helm("upgrade", install.RELEASE, "helm/disttrain", namespace, "--reuse-values", watch[OURS])
+        stack.callback(run_helm, "uninstall", "baseline", namespace, "--ignore-not-found")
+        values = ["--set=crds.enabled=false,rbac.personas.create=false", f"--set-string=image.tag={BASELINE}"]
+        run_helm("upgrade", "--install", "baseline", f"{checkout}/helm/disttrain", namespace, *values, watch[BASELINE])
+        for cluster in clusters.values():
+            stack.callback(delete_jobs, cluster)
+            cluster.kubectl("create", "configmap", "code", *(f"--from-file={access.REPOSITORY / f}" for f in FILES))
+        yield clusters
+
+
+def submit_job(cluster: Cluster, name: str) -> Job:
+    """Create a job with the default grace period and no standby."""
     items = [{"key": Path(file).name, "path": file} for file in FILES]
     variables = {"PYTHONPATH": "/code", "BENCH_STEP_LOG": STEP_LOG, "BENCH_FOLDER": f"{CHECKPOINT_MOUNT}/{name}"}
-    spec = {
-        "image": access.image("stock", environment),
-        "workers": 2,
-        "command": ["python", f"/code/{FILES[0]}"],
-        "env": [{"name": key, "value": value} for key, value in variables.items()],
-        "checkpoint": {"volume": {"size": "1Gi"}},
-        "volumes": [{"name": "code", "configMap": {"name": "code", "items": items}}],
-        "volumeMounts": [{"name": "code", "mountPath": "/code"}],
-    }
-    job = {"apiVersion": labels.API_VERSION, "kind": labels.KIND, "metadata": {"name": name}, "spec": spec}
-    access.run(["kubectl", "-n", NAMESPACE, "create", "-f", "-"], environment, quiet=True, text=json.dumps(job))
+    manifest = job(
+        name,
+        image=access.image("stock", access.environment()),
+        workers=2,
+        command=["python", f"/code/{FILES[0]}"],
+        env=[{"name": key, "value": value} for key, value in variables.items()],
+        checkpoint={"volume": {"size": "1Gi"}},
+        volumes=[{"name": "code", "configMap": {"name": "code", "items": items}}],
+        volumeMounts=[{"name": "code", "mountPath": "/code"}],
+    )
+    cluster.apply(manifest)
+    return cluster.job(name)
 
 
-def measure_drain(name: str) -> Sample:
+def measure_drain(cluster: Cluster, name: str) -> Sample:
     """Drain worker 1 of a new job, and read the pause and the repeated steps from the step log of worker 0."""
-    submit_job(name)
-    run_kubectl("wait", f"dtj/{name}", "--for=jsonpath={.status.checkpoint.lastCommitted.step}", "--timeout=170s")
-    node = run_kubectl("get", f"pod/{name}-1", "-o", "jsonpath={.spec.nodeName}")
+    train = submit_job(cluster, name)
+    train.wait_checkpoint(1, timeout=240)
+    node = train.pods()[f"{name}-1"]["spec"]["nodeName"]
     began = time.monotonic_ns()  # The nodes of the local cluster share this clock.
     try:
         selector = f"{labels.JOB}={name},{labels.WORKER_INDEX}=1"
-        run_kubectl("drain", node, "--delete-emptydir-data", f"--pod-selector={selector}")
-        run_kubectl("wait", f"dtj/{name}", "--for=jsonpath={.status.recovery.last.recoverSeconds}", "--timeout=170s")
+        cluster.kubectl("drain", node, "--delete-emptydir-data", f"--pod-selector={selector}", timeout=180)
+        cluster.until(
+            "the job has recovered", lambda: "recoverSeconds" in train.status["recovery"].get("last", {}), 180
+        )
     finally:
-        run_kubectl("uncordon", node)
-    log = run_kubectl("exec", f"{name}-0", "-c", CONTAINER, "--", "cat", STEP_LOG)
-    pairs = [(a, b) for a, b in pairwise(map(StepRecord.parse, log.splitlines())) if b.at > began]
-    run_kubectl("delete", "dtj,pods,pvc", "--all")
-    return {"seconds": max(b.at - a.at for a, b in pairs) / 1e9, "lost": sum(a.step + 1 - b.step for a, b in pairs)}
+        cluster.kubectl("uncordon", node)
+    recovery = train.status["recovery"]["last"]
+    train.wait_step(recovery["restoredStep"] + STEPS_AFTER)
+    records = [StepRecord.parse(line) for line in train.sh(0, f"cat {STEP_LOG}").splitlines()]
+    if records[0].at > began:
+        raise SystemExit(f"Worker 0 of {name} was replaced too, so its step log does not show the pause.")
+    pairs = [(a, b) for a, b in pairwise(records) if b.at > began]
+    delete_jobs(cluster)
+    return {
+        "seconds": max(b.at - a.at for a, b in pairs) / 1e9,
+        "lost": sum(max(0, a.step + 1 - b.step) for a, b in pairs),
+        "step_seconds": statistics.median(b.at - a.at for a, b in pairwise(records) if b.at <= began) / 1e9,
+        "source": recovery["source"],
+    }
 
 
 def main() -> None:
     """Run the benchmark."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=ROUNDS, help=f"only {ROUNDS} is recorded")
-    mode = parser.add_mutually_exclusive_group(required=True)
-    mode.add_argument("--save", type=Path, help="measure the baseline and write it to this file")
-    mode.add_argument("--baseline", type=Path, help="compare with the baseline in this file")
     options = parser.parse_args()
-    samples = json.loads(options.baseline.read_text()) if options.baseline else []
-    run_kubectl("create", "namespace", NAMESPACE)
-    try:
-        run_kubectl("create", "configmap", "code", *(f"--from-file={file}" for file in FILES))
+    samples: list[Sample] = []
+    with install_operators() as clusters:
         for index in range(options.rounds):
-            samples.append({"arm": BASELINE if options.save else OURS, "round": index, **measure_drain(f"job{index}")})
-            print(samples[-1], flush=True)
-    finally:
-        run_kubectl("delete", "namespace", NAMESPACE)
-    if options.save:
-        options.save.write_text(json.dumps(samples))
-        return
+            for arm in (BASELINE, OURS) if index % 2 == 0 else (OURS, BASELINE):
+                samples.append({"arm": arm, "round": index, **measure_drain(clusters[arm], f"job{index}")})
+                print(time.strftime("%X"), samples[-1], flush=True)
     ours = statistics.median(list_seconds(samples, OURS))
     baseline = statistics.median(list_seconds(samples, BASELINE))
     lost = sum(sample["lost"] for sample in samples if sample["arm"] == OURS)
+    step_seconds = statistics.median(sample["step_seconds"] for sample in samples)
     result = TargetResult(
         value=ours / baseline,
         target=f"<= {LIMIT}",
@@ -104,11 +146,11 @@ def main() -> None:
         ours=f"{ours:.1f} s",
         baseline=f"{baseline:.1f} s ({BASELINE})",
         n=options.rounds,
-        note=f"Steps lost: {lost}. The two versions ran one after the other.",
+        note=f"Steps lost: {lost}. Both times include one step of {step_seconds:.2f} s.",
         command="make bench-drain-pause",
     )
     report = replace(build_report(samples), label="longest time between two steps, in seconds")
-    publish("drain_pause", samples, report, result, is_full_run=options.rounds == ROUNDS and len(samples) == 2 * ROUNDS)
+    publish("drain_pause", samples, report, result, is_full_run=options.rounds == ROUNDS)
 
 
 if __name__ == "__main__":

@@ -32,7 +32,7 @@ def find_checkpoint(directory: Path, ranks: int) -> str | None:
 
 
 def main() -> None:
-    """Train until the process is killed."""
+    """Train for BENCH_STEPS steps, or until the process is killed."""
     # transformers 4.57 loads the optimizer to "cpu:0", which torch rejects, so torchrun could never resume.
     torch.serialization.register_package(11, lambda _: None, lambda data, device: data if device == "cpu:0" else None)
     set_seed(0)

@@ -14,8 +14,8 @@ from benchmarks.recovery.step_log import StepLogWriter
 VOCABULARY, LENGTH, LAYERS = 512, 32, 4
 BATCH, STEPS_PER_EPOCH = 4, 200
 """Sequences per rank and step, and steps per epoch on three ranks."""
-STEPS = 10**6
-"""Large enough that the job never finishes."""
+STEPS = int(os.environ.get("BENCH_STEPS", "1000000"))
+"""By default, the job never finishes."""
 OUTPUT_DIR = Path(os.environ.get("BENCH_FOLDER", ".")) / "out"
 EVERY_STEPS = int(os.environ.get("BENCH_EVERY_STEPS", "20"))
 

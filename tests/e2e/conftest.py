@@ -10,6 +10,7 @@ import pytest
 
 from dev.access import environment
 from support.harness.cluster import RUN_ID, RUN_LABEL, Cluster, fresh_namespaces
+from support.harness.project import Project
 
 
 @pytest.fixture(scope="session")
@@ -37,6 +38,12 @@ def cluster(kubeconfig: Path, kubectl_path: str) -> Iterator[Cluster]:
 def other_cluster(kubeconfig: Path, kubectl_path: str) -> Iterator[Cluster]:
     """Another fresh namespace."""
     yield from fresh_namespaces(kubeconfig, kubectl_path, "u")
+
+
+@pytest.fixture
+def project(cluster: Cluster, tmp_path: Path) -> Project:
+    """An empty directory in which the CLI runs."""
+    return Project(cluster, tmp_path)
 
 
 @pytest.fixture

@@ -8,9 +8,6 @@ import re
 import shlex
 import shutil
 import signal
-import subprocess
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 
@@ -19,7 +16,8 @@ import yaml
 
 from dev.access import environment, image
 from support.harness.cluster import Cluster
-from support.harness.local_run import CLI, SCRIPTS, build_environment, parse_digests
+from support.harness.local_run import SCRIPTS, parse_digests
+from support.harness.project import Project
 from support.pretrained import download_vit
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
@@ -31,55 +29,6 @@ print("token", os.environ["TOKEN"], "resumed", os.path.exists("saved"), flush=Tr
 pathlib.Path("saved").touch()
 time.sleep(float(os.environ.get("PAUSE", 0)))
 """
-
-
-class Project:
-    """A directory in which the CLI runs, with the test's namespace."""
-
-    def __init__(self, cluster: Cluster, folder: Path) -> None:
-        self.cluster, self.directory, self._log = cluster, folder / "project", folder / "log"
-        self.directory.mkdir()
-        settings = {"KUBECONFIG": str(cluster.kubeconfig), "XDG_CACHE_HOME": str(folder / "cache")}
-        self._environment = build_environment(settings)
-        self._environment.pop("DISTTRAIN_DEFAULT_IMAGE", None)
-
-    @property
-    def output(self) -> str:
-        """What the latest command has printed so far."""
-        return self._log.read_text()
-
-    @contextmanager
-    def start(self, verb: str, *arguments: str) -> Iterator[subprocess.Popen[bytes]]:
-        with self._log.open("w") as log:
-            process = subprocess.Popen(
-                [*CLI, verb, "-n", self.cluster.namespace, *arguments], cwd=self.directory, env=self._environment,
-                stdin=subprocess.DEVNULL, stdout=log, stderr=log,
-                # A test run that was started in the background ignores SIGINT, and its children would too.
-                preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
-            )  # fmt: skip
-        try:
-            yield process
-        finally:
-            process.kill()
-            process.wait()
-
-    def run(self, *arguments: str, code: int = 0) -> str:
-        with self.start(*arguments) as process:
-            assert process.wait(400) == code, self.output
-        return self.output
-
-    def wait_for(self, process: subprocess.Popen[bytes], pattern: str) -> re.Match[str]:
-        def check() -> re.Match[str] | None:
-            has_ended, match = process.poll() is not None, re.search(pattern, self.output)
-            assert match or not has_ended, self.output
-            return match
-
-        return self.cluster.until(f"the command prints {pattern}", check, 300, every=0.02)
-
-
-@pytest.fixture
-def project(cluster: Cluster, tmp_path: Path) -> Project:
-    return Project(cluster, tmp_path)
 
 
 def test_trainer_script_survives_killed_pod_and_is_downloaded(project: Project) -> None:

@@ -93,6 +93,10 @@ class S3Server:
         self._process.kill()
         self._process.wait()
 
+    def build_secret(self, name: str) -> dict[str, object]:
+        """Return the manifest of a Secret with the variables of `env`."""
+        return {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}, "stringData": self.env}
+
     def build_rclone_command(self, *arguments: str) -> list[str]:
         """Return an rclone command in which `:s3:` is this server."""
         return [
