@@ -16,6 +16,7 @@ from typing import Any, Literal, Self
 from disttrain.sdk import errors, paths
 from disttrain.sdk.bucket import Bucket
 from disttrain.sdk.helper_pods import add_job_labels
+from disttrain.sdk.installation import find_installation
 from disttrain.sdk.job import Job
 from disttrain.sdk.log_lines import LogLine
 from disttrain.sdk.transport import Request, Transport
@@ -245,6 +246,8 @@ class JobFilesFinder:
         if storage is not None:
             if claim is not None:
                 raise errors.BadInput("--claim and --storage name different places", hint="remove either")
+            if (default := self._find_default_bucket()) and not (storage.secrets or storage.service_account):
+                storage = default if default.url.rstrip("/") == storage.url.rstrip("/") else storage
             return JobFiles(name, None, self._find_in_bucket(name, storage), self._make_volume)
         try:
             job = Job(self._get(paths.job(self._namespace, name)))
@@ -272,6 +275,8 @@ class JobFilesFinder:
         try:
             if claim is not None or self._has_volume(searched):
                 volume = self._check_claim(name, searched)
+            elif (stored := self._search_default_bucket(name)) is not None:
+                volume = stored
             elif claims := self._list_candidates():
                 self._on_status(f"there is no job {name}; looking for its files on the namespace's claims")
                 volume, searched = locate.search_claims(
@@ -286,6 +291,24 @@ class JobFilesFinder:
             hint = f"its files were not found on these claims: {searched}. Name another with --claim, or use --storage"
             raise errors.NotFound(str(missing), status=missing.status, hint=hint)
         return volume
+
+    def _find_default_bucket(self) -> Bucket | None:
+        release = find_installation(self._transport, self._namespace)
+        if release is None or not release.default_storage_url:
+            return None
+        secrets = (release.default_storage_secret,) if release.default_storage_secret else ()
+        return Bucket(release.default_storage_url, secrets, release.default_storage_service_account or None)
+
+    def _search_default_bucket(self, name: str) -> Volume | None:
+        """Return the volume of a deleted job in the chart's bucket. After a failure, a claim may still have it."""
+        if (bucket := self._find_default_bucket()) is None:
+            return None
+        self._on_status(f"there is no job {name}; looking for its files in {bucket.url}")
+        try:
+            return self._find_in_bucket(name, bucket)
+        except (errors.NotFound, errors.VolumeError) as error:
+            self._on_status(str(error))
+            return None
 
     def _find_in_bucket(self, name: str, bucket: Bucket) -> Volume:
         """Return the volume for the folder of a deleted job in a bucket, or raise NotFound."""

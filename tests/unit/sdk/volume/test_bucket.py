@@ -135,6 +135,10 @@ def test_deleted_job(client: Client, worker: Worker, pods: VolumePods, server: S
     del pods.api.objects[JOBS, "ml", "mnist"]
     pods.api.put("secrets", {"metadata": {"name": "s3"}, "stringData": server.env})
     assert [line.text for line in client.logs("mnist", storage=Bucket(worker.url, ("s3",)))] == ["hello"]
+    defaults = {"defaultStorageUrl": worker.url, "defaultStorageSecret": "s3"}
+    pods.api.objects["configmaps", "kube-public", "disttrain-client"]["data"] |= defaults
+    for storage in (None, Bucket(worker.url)):
+        assert [line.text for line in client.logs("mnist", storage=storage)] == ["hello"]
 
 
 @pytest.mark.more
