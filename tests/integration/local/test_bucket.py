@@ -140,6 +140,8 @@ def test_sharded_task_survives_the_loss_of_all_pods(bucket: Bucket) -> None:
         gate.wait_for_rank()
         run.wait_until(lambda: bucket.find("checkpoints/.*/manifest.json"))
         run.kill_worker(0, 1)
+        gate.path.unlink()
+        gate.path.touch()  # The replacements pass it.
         gate.open()
         assert run.wait()["status"]["recovery"]["last"]["restoredStep"] == 4
     recovered = read_result()
