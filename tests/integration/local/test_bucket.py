@@ -131,7 +131,7 @@ def test_survivor_uploads_its_checkpoint(bucket: Bucket) -> None:
 def test_sharded_task_survives_the_loss_of_all_pods(bucket: Bucket) -> None:
     def read_result() -> dict[str, bytes]:
         folder = bucket.find("checkpoints/.*/manifest.json")[-1].rpartition("/")[0]
-        return {name: bucket.read(name) for name in bucket.find(rf"{folder}/model.*\.safetensors")}
+        return {name: bucket.read(name) for name in bucket.find(rf"{folder}/part_.\.safetensors")}
 
     gate = StepGate(bucket.folder, 6)
     spec = {"entrypoint": "support.tasks.basic:build", "strategy": {"parallelism": {"shard": "full"}}}

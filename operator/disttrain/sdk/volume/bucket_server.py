@@ -21,6 +21,8 @@ from functools import partial
 from pathlib import Path
 from typing import BinaryIO, TypeVar
 
+from typing_extensions import override
+
 from disttrain.sdk.volume.server import CHUNK, Entry, Lifetime, Server, main
 from disttrain_contract.paths import CHECKPOINT_MOUNT
 from disttrain_runtime.checkpoint.remote.store import Store, StoreError, connect
@@ -49,18 +51,21 @@ class BucketServer(Server):
         self._directory_times: dict[str, int] = {}
         self._listed = -float("inf")
 
+    @override
     def describe(self, path: str) -> Entry:
         """See `Server.describe`."""
         self._refresh(LISTING_SECONDS)
         real = self._follow_links(path)
         return self._build_entry(real, real)
 
+    @override
     def scan(self, path: str, recursive: bool, skip: str = "", keep: str = "") -> list[Entry]:
         """See `Server.scan`."""
         top = self.describe(path)["name"]
         entries = self._list_entries(top, "", {top} if recursive else None, skip)
         return [entry for entry in entries if re.search(keep, entry["name"])]
 
+    @override
     def read(self, path: str, offset: int, limit: int | None) -> None:
         """Send a part of a file. A whole file is compared with its recorded digest."""
         file = self._find_file(path)
@@ -72,11 +77,13 @@ class BucketServer(Server):
         if (offset, end) == (0, file.size):
             self._check_digest(path, file, digest.hexdigest())
 
+    @override
     def find_tail(self, path: str, lines: int) -> int:
         """See `Server.find_tail`."""
         file = self._find_file(path)
         return self._search_tail(lambda start, end: b"".join(self._stream(path, file, start, end)), file.size, lines)
 
+    @override
     def hash(self, path: str) -> str:
         """Return the SHA-256 digest of the stored bytes, which may differ from the recorded one."""
         file = self._find_file(path)
@@ -85,6 +92,7 @@ class BucketServer(Server):
             digest.update(chunk)
         return digest.hexdigest()
 
+    @override
     def hold(self, path: str, skip: str) -> list[Entry]:
         """Choose the versions that `send` reads, all from one listing. The job may still delete their objects."""
         self._refresh()
@@ -94,6 +102,7 @@ class BucketServer(Server):
         self._held = {name: self._files[self._follow_links(name)] for name in names}
         return entries
 
+    @override
     def receive(self, path: str, size: int, sha256: str) -> bool:
         """Store an object at its path below the job's URL. It is always written, which tests the permission."""
 
@@ -106,9 +115,11 @@ class BucketServer(Server):
         self._resolve(path).unlink()
         return True
 
+    @override
     def _has_digest(self, path: str, sha256: str) -> bool:
         return False
 
+    @override
     def _send_file(self, path: str, size: int, mtime_ns: int, may_grow: bool, offset: int, prefix: str) -> None:
         file = self._held[path]
         if (offset, prefix) == (size, file.sha256):
