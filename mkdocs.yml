@@ -60,6 +60,7 @@ nav:
           - Your own loop: guides/training-context.md
           - Any other script: guides/scripts.md
           - Tasks: guides/task.md
+          - FSDP and DeepSpeed: guides/sharded-models.md
           - Large models: guides/large-models.md
           - Training recipes: guides/recipes.md
           - Streams: guides/streams.md

@@ -202,6 +202,8 @@ class Restore:
     """Where `resume: Never` moved the previous run."""
     call: int = 0
     """The number of the script's `train()` or `fit()` call, each of which counts steps from 0. 0 if it is unknown."""
+    is_restarted: bool = False
+    """Whether state from memory was loaded by new processes only."""
     survivor_incarnation: int = 0
     """If a survivor of this job wrote the checkpoint without its group, the incarnation of that group. Otherwise 0."""
 
@@ -235,6 +237,8 @@ class RecoveryMode(StrEnum):
     """They keep their process and state, and wait for a `Reconfigure` message."""
     SURVIVOR_CHECKPOINT = "SurvivorCheckpoint"
     """One of them writes a checkpoint of the last completed step, and all restart from it."""
+    MEMORY = "Memory"
+    """All restart, and load the shards of their model from the memory of the surviving pods."""
     CHECKPOINT = "Checkpoint"
     """They restart, and the runtime restores the newest verified checkpoint."""
     RESTART = "Restart"

@@ -126,6 +126,7 @@ class InstrumentationStatus(ApiModel):
     recovery: Annotated[str, Field(max_length=64)] = Field(
         description="What surviving ranks do after a failure during training. InProcess: they keep their process and "
         "state. SurvivorCheckpoint: one of them saves the last completed step, and all restart from it. "
+        "Memory: all restart, and load their shards from the memory of the surviving pods. "
         "Checkpoint: they restart from the newest verified checkpoint. Restart: they restart, and the program "
         "resumes with its own code, if it has any."
     )
@@ -218,6 +219,7 @@ class RecoveryEvent(ApiModel):
         None,
         description="How training continued. InProcess: the surviving ranks kept their process and state. "
         "SurvivorCheckpoint: all ranks restarted from a checkpoint that a survivor wrote after the failure. "
+        "Memory: all ranks restarted from shards in the memory of the surviving pods. "
         "Checkpoint: they continued from the newest verified checkpoint. Restart: the program started again, and "
         "resumed with its own code if it has any. Absent until it is known.",
     )

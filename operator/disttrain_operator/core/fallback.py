@@ -34,7 +34,7 @@ _METHOD_ERRORS = frozenset({
 _EXTERNAL_SIGNAL_CODES = (137, 143)
 """The exit codes of SIGKILL and SIGTERM. Other signals are crashes, as when ranks call different collectives."""
 _OUTAGES = ("RemoteUnreachable", "RemoteSlow")
-_SURVIVOR_METHODS = (RecoveryMode.IN_PROCESS, RecoveryMode.SURVIVOR_CHECKPOINT)
+_SURVIVOR_METHODS = (RecoveryMode.IN_PROCESS, RecoveryMode.SURVIVOR_CHECKPOINT, RecoveryMode.MEMORY)
 
 
 def find_pending_method(snapshot: JobSnapshot, status: Status) -> RecoveryMode | None:

@@ -244,13 +244,17 @@ def _track_recovery(
 
 def _apply_method(status: Status, last: Recovery, restore: Restore) -> Recovery:
     if last.source in ("survivor", "buddy"):
-        return replace(last, method=RecoveryMode.IN_PROCESS.value)
+        method = RecoveryMode.MEMORY if restore.is_restarted else RecoveryMode.IN_PROCESS
+        return replace(last, method=method.value)
     method = RecoveryMode.SURVIVOR_CHECKPOINT
     if last.method is None:  # Otherwise that method has been given up.
         if restore.survivor_incarnation >= last.incarnation:
             return replace(last, method=method.value)
         if program.expects_survivor_checkpoint(status) and last.lost_steps:
             last = last.add_fallback(method, "no surviving rank saved its state")
+        attached = status.instrumentation
+        if attached is not None and attached.recovery is RecoveryMode.MEMORY and last.lost_steps:
+            last = last.add_fallback(RecoveryMode.MEMORY, "the surviving pods did not have all shards of one step")
     method = RecoveryMode.CHECKPOINT if last.source in _STORAGE_SOURCES else RecoveryMode.RESTART
     return replace(last, method=method.value)
 

@@ -23,7 +23,7 @@ from disttrain_runtime.distributed.group import Group, leave_group
 from disttrain_runtime.distributed.state_transfer import NO_STATE
 from disttrain_runtime.rank.heartbeat import Heartbeat
 from disttrain_runtime.rank.reporting import Reporter
-from disttrain_runtime.recovery.buddy import BuddyReplication
+from disttrain_runtime.recovery.buddy import BuddyCopies, BuddyReplication
 from disttrain_runtime.strategies import StrategyHooks, make_strategy
 from disttrain_runtime.task.data import training_batches
 from disttrain_runtime.task.sampler import SampleOrder
@@ -47,7 +47,7 @@ class HybridRank:
         hooks = StrategyHooks(before_update=self._before_update)
         self.strategy = make_strategy(config, self.task, torch.device("cpu"), hooks)
         self.strategy.join(group)
-        self.buddies = BuddyReplication(self.strategy, 0, time.monotonic)
+        self.buddies = BuddyReplication(self.strategy, BuddyCopies(0, time.monotonic))
         self.buddies.join(group)
 
     def _before_update(self) -> None:
@@ -155,7 +155,7 @@ def measure_state_bytes(join_group: JoinGroup, config: StrategyConfig) -> int:
 def is_buddy_copy_due_with_mixed_settings(join_group: JoinGroup) -> bool:
     """Return whether a buddy copy is due if the copies are enabled on one rank and disabled on the other."""
     trainer = RankTrainer(join_group, StrategyConfig(parallelism=Parallelism(shard="full")), build_deterministic_task())
-    buddies = BuddyReplication(trainer.strategy, trainer.group.rank and None, time.monotonic)
+    buddies = BuddyReplication(trainer.strategy, BuddyCopies(trainer.group.rank and None, time.monotonic))
     buddies.join(trainer.group)
     trainer.done()
-    return buddies.is_due(1, 0.0)
+    return buddies.copies.is_due(1, 0.0)

@@ -339,6 +339,7 @@ class App:
         for action in actions:
             self._perform(action)
         if self._agent.is_standby and not before.is_standby:
+            self._supervisor.shard_memory.clear()  # The copies would be out of date when the pod rejoins.
             self._prepare_standby()
         if self._agent != before:
             self._schedule_tick()
@@ -567,7 +568,7 @@ class App:
             self._maintain_spares(self._processes)
 
     def _record_mode(self, local_rank: int, mode: RecoveryMode) -> None:
-        can_save = mode is RecoveryMode.SURVIVOR_CHECKPOINT
+        can_save = mode in (RecoveryMode.SURVIVOR_CHECKPOINT, RecoveryMode.MEMORY)
         self._handle(sm.RankModeChanged(local_rank, mode is RecoveryMode.IN_PROCESS, can_save))
 
     def _on_stall(self) -> None:

@@ -47,9 +47,15 @@ class RankProcess:
     """A running rank. The constructor starts it, and raises OSError or ValueError if it cannot be executed."""
 
     def __init__(
-        self, spec: RankSpec, listener: RankListener, loop: asyncio.AbstractEventLoop, launch: Launcher
+        self,
+        spec: RankSpec,
+        listener: RankListener,
+        loop: asyncio.AbstractEventLoop,
+        launch: Launcher,
+        shard_files: str = "",
     ) -> None:
         self.spec = spec
+        self._shard_files = shard_files
         self.signalled = False
         """The agent has sent it SIGTERM or SIGKILL."""
         self.killed = False
@@ -200,6 +206,7 @@ class RankProcess:
             self._pipe = _open_report_pipe(agent_ends)
             channels = {
                 env.HEARTBEAT_FILE: self.heartbeat_page.path,
+                env.SHARD_FILES: self._shard_files,
                 env.REPORT_INODE: str(os.fstat(rank_socket.fileno()).st_ino),
                 env.REPORT_PIPE: f"/proc/{os.getpid()}/fd/{self._pipe}",
             }

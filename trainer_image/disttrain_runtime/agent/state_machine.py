@@ -85,7 +85,7 @@ class AgentSnapshot:
     in_process: frozenset[int] = frozenset()
     """Live ranks that can leave a failed process group and join another without a restart."""
     can_save: frozenset[int] = frozenset()
-    """Live ranks in mode SurvivorCheckpoint."""
+    """Live ranks in mode SurvivorCheckpoint or Memory."""
     kept: frozenset[int] = frozenset()
     """Live ranks that were started in an earlier incarnation."""
     stop_reason: StopReason | None = None

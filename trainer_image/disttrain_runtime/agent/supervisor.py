@@ -18,6 +18,7 @@ from disttrain_runtime.agent.execute import execute
 from disttrain_runtime.agent.forkserver.client import ForkServerClient
 from disttrain_runtime.agent.launch import RankSpec, can_replace, is_script_spare
 from disttrain_runtime.agent.rank_process import RankListener, RankProcess
+from disttrain_runtime.agent.shard_memory import ShardMemory
 from disttrain_runtime.system import process, procfs
 
 logger = logging.getLogger(__name__)
@@ -55,6 +56,7 @@ class Supervisor:
         self._daemons: set[int] = set()
         """The orphans that the parked command had left before it was parked."""
         self._retired_fork_servers: list[ForkServerClient] = []
+        self.shard_memory = ShardMemory()
         self.wait_for_descendants = False
         """Set during an orderly stop: however a signalled rank exits, it has not ended until its descendants have."""
         if init:
@@ -94,7 +96,10 @@ class Supervisor:
 
     def start(self, spec: RankSpec) -> None:
         """Start a rank. Raise OSError or ValueError if its program cannot be executed."""
-        rank = RankProcess(spec, self._listener, self._loop, self._fork_server.launch if self._fork_server else execute)
+        shard_files = self.shard_memory.get_paths(spec.local_rank)
+        rank = RankProcess(
+            spec, self._listener, self._loop, self._fork_server.launch if self._fork_server else execute, shard_files
+        )
         self._ranks[rank.pid] = rank
 
     def start_spare(self, spec: RankSpec) -> None:

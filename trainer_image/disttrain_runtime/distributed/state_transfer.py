@@ -142,6 +142,16 @@ def recv_state(group: Group, src_rank: int, on_chunk: Callable[[], None] = lambd
     return unflatten_state(structure, tensors)
 
 
+def send_buffer(data: Tensor, group: Group, to: int, on_chunk: Callable[[], None]) -> None:
+    """Send a uint8 CPU tensor of shape (nbytes,) to a rank that calls `recv_buffer`."""
+    _send_tensors([data], group, to, _CPU, on_chunk)
+
+
+def recv_buffer(data: Tensor, group: Group, src_rank: int, on_chunk: Callable[[], None]) -> None:
+    """Receive into a uint8 CPU tensor of shape (nbytes,). Raises TransferError if the digests differ."""
+    _receive_tensors([data], group, src_rank, _CPU, on_chunk)
+
+
 def broadcast_state(state: Mapping[str, Any], group: Group, src_rank: int) -> Mapping[str, Any]:
     """Return the state of `src_rank` on every rank. Collective."""
     if group.rank == src_rank:

@@ -22,6 +22,7 @@ from types import FrameType
 import torch
 import torch.distributed as dist
 
+from disttrain_contract import env
 from disttrain_contract import env as contract
 from disttrain_contract.drill import process_name
 from disttrain_contract.messages import Failure
@@ -97,6 +98,13 @@ class RankRuntime:
     def can_reconfigure(self) -> bool:
         """Whether an agent can assign this process to another group when the current one fails."""
         return self._control is not None and not self._is_recovery_disabled
+
+    @property
+    def shard_files(self) -> list[str]:
+        """The agent's files for `BuddyCopies`, or an empty list if this rank may not recover from memory."""
+        paths = os.environ.get(env.SHARD_FILES, "").split(os.pathsep)
+        is_allowed = self._control is not None and self.config.run.launch != env.LaunchMode.PER_POD
+        return paths if is_allowed and all(os.access(path, os.W_OK) for path in paths) else []
 
     @property
     def must_restart(self) -> bool:

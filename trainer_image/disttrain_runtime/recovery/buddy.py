@@ -3,39 +3,45 @@
 When a rank dies with the only live copy of a shard, the others cannot continue from their current step. So at some sync
 points each rank copies its shard, and sends the copy to its buddy while training continues. A new group resumes at the
 latest step for which every shard is in some rank's memory. That is the current step if each shard has a replica, and
-otherwise the step of the last copy. If there is no such step, `RecoveryEngine` loads a checkpoint.
+otherwise the step of the last copy. If there is no such step, the ranks load a checkpoint.
 
-With shards of n bytes, a rank sends n bytes per copy. It stores 2n of its own and 2n of another rank's, because a copy
-is dropped only after the next one has arrived everywhere.
+With shards of n bytes, a rank sends n bytes per copy, and stores n of its own and n of another rank's. The buddy's copy
+is overwritten only when all ranks have their own new one, so a complete step exists unless a pod is lost in between.
+
+`BuddyCopies` makes the copies, and restores them in new processes. `BuddyReplication` adds the live shards of ranks
+that keep their process. See docs/design/0063-shards-outlive-the-rank.md.
 """
 
 from __future__ import annotations
 
 import json
 import random
+import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from threading import Thread
 from typing import Any, Protocol
 
 import xxhash
-from torch import Tensor
 
-from disttrain_runtime.distributed.group import Group
+from disttrain_runtime.distributed.group import MONITOR_SECONDS, Group
 from disttrain_runtime.distributed.state_transfer import NO_STATE, TransferPlan, recv_state, send_state
+from disttrain_runtime.errors import TaskError
+from disttrain_runtime.recovery.shard_buffer import Label, PackedShard, Shard, ShardBuffer
 from disttrain_runtime.system.schedule import PeriodicSchedule
 
 MAX_TIME_FRACTION = 0.03
 """The fraction of the time that copies may take by default, counted as if training waited for the whole transfer."""
-_MAX_LISTED_COPIES = 8
-"""How many copies a rank can list: two of its own, two of another rank's, and as many from an earlier group."""
+MAX_ATTEMPTS = 3
+"""How many groups may start from the same copies without making a newer one."""
+SYNCHRONOUS_BYTES = 4 * 1024 * 1024
+"""Training waits for the transfer of a shard up to this size, which takes about as long as starting it."""
+_MAX_LISTED_COPIES = 2
 _GROUP_ID_BITS = 62
 """The size of a group ID, which must fit into a signed 64-bit integer."""
 _CANCEL_SECONDS = 1.0
 """How long threads get to notice an abort. It takes milliseconds, but gloo can leave one blocked forever."""
-
-Shard = Mapping[str, Any]
-"""The state of one shard, as nested dicts and lists of tensors."""
 
 
 class ShardedState(Protocol):
@@ -206,30 +212,67 @@ def plan_shard_transfer(inventories: Sequence[RankInventory], num_shards: int) -
     return None
 
 
-class BuddyReplication:
-    """Manages the shard copies of one rank across process groups."""
+@dataclass(frozen=True, slots=True)
+class RecoveredShard:
+    """This rank's shard, with tensors that are valid until the next copy. `source` is "survivor" or "buddy"."""
 
-    def __init__(self, state: ShardedState, every_steps: int | None, clock: Callable[[], float]) -> None:
-        """Copy every `every_steps` steps. None means as often as `MAX_TIME_FRACTION` allows, and 0 means never."""
-        self._state, self._every_steps, self._clock = state, every_steps, clock
-        self._copies: dict[ShardVersion, Shard] = {}
+    step: int
+    source: str
+    shard: dict[str, Any]
+
+
+class BuddyCopies:
+    """The two copies of one rank.
+
+    Attributes:
+        group_id: The ID of the process group that computes the steps.
+        obstacle: Why the ranks have stopped making copies, or an empty string. It is equal on all ranks.
+    """
+
+    def __init__(
+        self, every_steps: int | None, clock: Callable[[], float], paths: Sequence[str] = (), owner: str = ""
+    ) -> None:
+        """Open the buffers.
+
+        Args:
+            every_steps: The steps between copies. None means as often as `MAX_TIME_FRACTION` allows, and 0 never.
+            clock: Returns monotonic seconds.
+            paths: The agent's two files. Without them, the copies end with this process.
+            owner: Identifies the training call. The copies of another one are never restored.
+        """
+        self._every_steps = every_steps
+        self._clock = clock
+        self._owner = _digest(owner.encode())
+        self._own, self._peer = (ShardBuffer(path) for path in paths or (None, None))
         self._exchange: _Exchange | None = None
         self._channel: Group | None = None
         """The connections for copies, or None if this group makes none."""
-        self._src_rank, self._last_step, self._cost, self._ended = 0, NO_STATE, 0.0, 0.0
-        self._group_id = 0
-        """The ID of the current group."""
-        self._origin = NO_STATE, 0
-        """The step at which the current group resumed, and the ID of the group that computed it."""
-        self._committed_step: int | None = None
-        """The step that this rank reached by applying a pending update in a `restore` that was interrupted."""
+        self._num_shards = 0
+        self._last_step = NO_STATE
+        self._cost = 0.0
+        self._ended = 0.0
+        self.group_id = 0
+        self.obstacle = ""
 
-    def join(self, group: Group) -> None:
-        """Attach to a new process group, after the state has joined it. Collective."""
-        if self._exchange is not None and (received := self._exchange.cancel()) is not None:
-            self._copies[self._get_version(self._last_step, self._src_rank)] = received
-        self._group, self._exchange, self._channel, self._last_step = group, None, None, NO_STATE
-        if group.world_size == self._state.num_shards > 1:  # Otherwise each shard has a replica.
+    @property
+    def has_replicas(self) -> bool:
+        """Whether several ranks hold each shard, so that no copies are made during training."""
+        return 0 < self._num_shards < self._group.world_size
+
+    @property
+    def is_active(self) -> bool:
+        """Whether this group makes copies."""
+        return self._channel is not None
+
+    def join(self, group: Group, num_shards: int) -> None:
+        """Attach to a process group in which rank r holds shard r modulo `num_shards`. Collective."""
+        self.cancel()
+        self._group = group
+        self._num_shards = num_shards
+        self._channel = None
+        self._last_step = NO_STATE
+        self.obstacle = ""
+        if group.world_size == num_shards > 1:
             never = group.all_reduce_max([self._every_steps == 0])[0]  # Pods may have different settings.
             self._channel = None if never else group.with_p2p_channel()
 
@@ -247,21 +290,150 @@ class BuddyReplication:
         """Return the number of steps until the next step-based copy, if there is one."""
         return PeriodicSchedule(every_steps=self._every_steps).steps_until(step) if self._channel is not None else None
 
-    def replicate(self, step: int) -> None:
-        """Copy this rank's shard and start sending it to the buddy. Collective, at a sync point."""
+    def replicate(self, step: int, get_shard: Callable[[], Shard], on_tensor: Callable[[], None]) -> None:
+        """Copy this rank's shard and start sending it to the buddy, or set `obstacle`. Collective, at a sync point."""
         if self._channel is None:
             return
+        group = self._group
         began = self._clock()
-        reusable = self._finish_exchange()
-        live_version = _copy_to_cpu(self._state.shard_state_dict(), reusable)
-        self._copies[self._get_version(step, self._shard_index)] = live_version
+        self.wait()
+        try:
+            packed = PackedShard(get_shard())
+            problem = ""
+        except (TaskError, TypeError, KeyError) as error:
+            packed = PackedShard({})
+            problem = f"the state cannot be copied ({error})"
+        # After this exchange, the previous copy has arrived everywhere.
+        rows = [json.loads(row) for row in group.all_gather_bytes(json.dumps([packed.total_bytes, problem]).encode())]
+        self.obstacle = next((problem for _, problem in rows if problem), "")
+        if self.obstacle:
+            self.close()
+            return
+        self._write(step, packed, on_tensor)
+        group.barrier()
         # The buddy is in another pod if there is one, because all ranks of a pod can fail together.
-        distance = self._group.local_world_size if self._group.world_size > self._group.local_world_size else 1
-        rank, size = self._group.rank, self._group.world_size
-        self._src_rank = (rank - distance) % size
-        self._exchange = _Exchange(self._channel, live_version, (rank + distance) % size, self._src_rank, self._clock)
-        self._last_step, self._ended = step, self._clock()
-        self._cost = self._ended - began
+        distance = group.local_world_size if group.world_size > group.local_world_size else 1
+        send = partial(self._own.send, self._channel, (group.rank + distance) % group.world_size)
+        receive = partial(self._peer.receive, self._channel, (group.rank - distance) % group.world_size)
+        self._cost = self._clock() - began
+        self._exchange = _Exchange((send, receive), self._clock)
+        if max(size for size, _ in rows) <= SYNCHRONOUS_BYTES:
+            self.wait()
+            group.barrier()
+        self._last_step = step
+        self._ended = self._clock()
+
+    def keep(self, step: int, shard: Shard, on_tensor: Callable[[], None]) -> None:
+        """Leave the live shard to the next process, after the group has failed. This does not communicate."""
+        self._write(step, PackedShard(shard), on_tensor)
+
+    def _write(self, step: int, packed: PackedShard, on_tensor: Callable[[], None]) -> None:
+        label = Label(
+            step=step,
+            shard=self._group.rank % self._num_shards,
+            group=self.group_id,
+            num_shards=self._num_shards,
+            owner=self._owner,
+            world_size=self._group.world_size,
+            tensor_bytes=packed.tensor_bytes,
+            total_bytes=packed.total_bytes,
+        )
+        self._own.write(packed, label, on_tensor)
+
+    def wait(self) -> None:
+        """Wait until this rank has sent and received the last copy."""
+        if self._exchange is not None:
+            self._exchange.finish()
+
+    def cancel(self) -> None:
+        """Give up the transfer after the group was aborted. A copy that has arrived completely stays."""
+        if self._exchange is not None:
+            self._exchange.cancel()
+        self._exchange = None
+
+    def close(self) -> None:
+        """Drop the copies, and make no more in this group."""
+        self._channel = None
+        self.cancel()
+        self.discard()
+
+    def discard(self, keep: tuple[int, int] | None = None) -> None:
+        """Drop this call's copies, except those with the step and the group ID in `keep`."""
+        for buffer in (self._own, self._peer):
+            label = buffer.label
+            if label is None or (label.owner == self._owner and (label.step, label.group) != keep):
+                buffer.release()
+
+    def list_copies(self) -> dict[ShardVersion, ShardBuffer]:
+        """Return this call's complete copies."""
+        return {
+            ShardVersion(label.step, label.shard, label.group): buffer
+            for buffer in (self._peer, self._own)
+            if (label := buffer.label) is not None and label.owner == self._owner
+        }
+
+    def recover(self, group: Group, on_chunk: Callable[[], None], *, is_rejected: bool) -> RecoveredShard | None:
+        """Return this rank's shard of the latest step that earlier processes have left completely. Collective.
+
+        Call this once in each new process, before `join`. All other copies of this call are dropped.
+
+        Args:
+            group: The new process group.
+            on_chunk: Called after each chunk that is transferred.
+            is_rejected: Whether an earlier attempt with these copies has failed.
+        """
+        self._group = group
+        num_shards = 0
+        for buffer in self.list_copies().values():
+            label = buffer.label
+            if label is None or is_rejected or label.world_size != group.world_size or label.attempts >= MAX_ATTEMPTS:
+                buffer.release()
+            else:
+                buffer.label = replace(label, attempts=label.attempts + 1)
+                num_shards = label.num_shards
+        nonce = random.SystemRandom().getrandbits(_GROUP_ID_BITS)
+        inventory = RankInventory(num_shards, 0, NO_STATE, frozenset(self.list_copies()), nonce=nonce)
+        inventories = list(map(RankInventory.from_ints, group.all_gather_ints(inventory.to_ints())))
+        self.group_id = inventories[0].nonce
+        num_shards = max(inventory.layout for inventory in inventories)
+        plan = plan_shard_transfer(inventories, num_shards)
+        self.discard(keep=(plan.step, plan.group) if plan else None)
+        if plan is None:
+            return None
+        copies = {version.shard: buffer for version, buffer in self.list_copies().items()}
+        for dst_rank, holder in plan.sources.items():
+            if holder == group.rank:
+                copies[dst_rank % num_shards].send(group, dst_rank, on_chunk)
+            elif dst_rank == group.rank:
+                free = (buffer for buffer in (self._own, self._peer) if buffer not in copies.values())
+                copies[dst_rank % num_shards] = next(free, None) or ShardBuffer()
+                copies[dst_rank % num_shards].receive(group, holder, on_chunk)
+        source = "survivor" if num_shards < group.world_size else "buddy"
+        return RecoveredShard(plan.step, source, copies[group.rank % num_shards].read())
+
+
+class BuddyReplication:
+    """Restores the shard of a rank that keeps its process, from live shards or from copies."""
+
+    def __init__(self, state: ShardedState, copies: BuddyCopies) -> None:
+        self._state = state
+        self.copies = copies
+        self._group_id = 0
+        """The ID of the current group."""
+        self._origin = NO_STATE, 0
+        """The step at which the current group resumed, and the ID of the group that computed it."""
+        self._committed_step: int | None = None
+        """The step that this rank reached by applying a pending update in a `restore` that was interrupted."""
+
+    def join(self, group: Group) -> None:
+        """Attach to a new process group, after the state has joined it. Collective."""
+        self._group = group
+        self.copies.join(group, self._state.num_shards)
+
+    def replicate(self, step: int, on_tensor: Callable[[], None] = lambda: None) -> None:
+        """Copy this rank's shard and start sending it to the buddy. Collective, at a sync point."""
+        self.copies.group_id = self._get_version(step, 0).group
+        self.copies.replicate(step, self._state.shard_state_dict, on_tensor)
 
     @property
     def _shard_index(self) -> int:
@@ -270,17 +442,6 @@ class BuddyReplication:
     def _get_version(self, step: int, shard: int) -> ShardVersion:
         """Return the version of a shard at `step`, with the ID of the group that computed that step."""
         return ShardVersion(step, shard, self._origin[1] if step == self._origin[0] else self._group_id)
-
-    def _finish_exchange(self) -> Shard | None:
-        """Wait until the last copies have arrived everywhere and drop older ones. Return a buffer to reuse."""
-        if self._exchange is None:
-            return None
-        self._copies[self._get_version(self._last_step, self._src_rank)] = self._exchange.finish()
-        self._group.barrier()
-        dropped = {
-            version: self._copies.pop(version) for version in list(self._copies) if version.step < self._last_step
-        }
-        return next((shard for version, shard in dropped.items() if version.shard == self._shard_index), None)
 
     def restore(
         self, last_sync_step: int, saved_step: int, on_chunk: Callable[[], None] = lambda: None
@@ -300,7 +461,7 @@ class BuddyReplication:
         nonce = random.SystemRandom().getrandbits(_GROUP_ID_BITS)
         if last_sync_step != NO_STATE and self._state.layout()["parts"] == self._state.num_shards:
             inventory = RankInventory(
-                _digest(layout), saved_step, last_sync_step, frozenset(self._copies),
+                _digest(layout), saved_step, last_sync_step, frozenset(self.copies.list_copies()),
                 self._state.has_pending_update, self._state.shard_index,
                 live_group=self._get_version(last_sync_step, 0).group, last_group=self._group_id, nonce=nonce,
             )  # fmt: skip
@@ -311,7 +472,8 @@ class BuddyReplication:
             self._state.num_shards,
         )
         if not inventories[self._group.rank].layout:
-            last_sync_step, self._copies = NO_STATE, {}
+            last_sync_step = NO_STATE
+            self.copies.discard()
         inventories = apply_pending_updates(inventories)
         if inventories[self._group.rank].live_step != last_sync_step:
             self._state.commit_update()
@@ -321,10 +483,7 @@ class BuddyReplication:
             if self._share_layout(inventories, layout)
             else None
         )
-        chosen = (plan.step, plan.group) if plan else None
-        self._copies = {
-            version: shard for version, shard in self._copies.items() if (version.step, version.group) == chosen
-        }
+        self.copies.discard(keep=(plan.step, plan.group) if plan else None)
         self._state.rollback()
         if plan is not None:
             self._state.load_shard_state_dict(
@@ -370,27 +529,22 @@ class BuddyReplication:
         return local_shard
 
     def _find_shard(self, wanted: ShardVersion, live_version: ShardVersion) -> Shard | None:
-        return self._state.shard_state_dict() if wanted == live_version else self._copies.get(wanted)
+        if wanted == live_version:
+            return self._state.shard_state_dict()
+        buffer = self.copies.list_copies().get(wanted)
+        return buffer.read() if buffer is not None else None
 
 
 class _Exchange:
     """Sends one copy to the buddy and receives another rank's, in two background threads."""
 
-    def __init__(
-        self, channel: Group, live_version: Shard, buddy: int, src_rank: int, clock: Callable[[], float]
-    ) -> None:
-        self._clock, self._origin, self._ended = clock, clock(), 0.0
+    def __init__(self, directions: Sequence[Callable[[], None]], clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self._began = clock()
         self._error: Exception | None = None
-        self._received: Shard | None = None
-        self._threads = [
-            Thread(
-                target=self._run,
-                args=(lambda: send_state(live_version, channel, buddy),),
-                name="buddy-send",
-                daemon=True,
-            ),
-            Thread(target=self._run, args=(lambda: self._receive(channel, src_rank),), name="buddy-recv", daemon=True),
-        ]
+        self.seconds = 0.0
+        """The time until the slower direction ended."""
+        self._threads = [Thread(target=self._run, args=(work,), name="buddy", daemon=True) for work in directions]
         for thread in self._threads:
             thread.start()
 
@@ -399,51 +553,26 @@ class _Exchange:
         """Whether both directions have ended, successfully or not."""
         return not any(thread.is_alive() for thread in self._threads)
 
-    @property
-    def seconds(self) -> float:
-        """The time until the slower direction ended."""
-        return self._ended - self._origin
-
-    def finish(self) -> Shard:
-        """Wait for both directions and return the received shard."""
-        for thread in self._threads:
-            thread.join()
+    def finish(self) -> None:
+        """Wait for both directions, and raise the error of either."""
+        while not self.is_done and self._error is None:
+            for thread in self._threads:
+                thread.join(MONITOR_SECONDS)
         if self._error is not None:
             raise self._error
-        assert self._received is not None
-        return self._received
 
-    def cancel(self) -> Shard | None:
-        """Give up after the group was aborted. Return the received shard if it had arrived completely."""
-        end = self._clock() + _CANCEL_SECONDS
+    def cancel(self) -> None:
+        """Give up after the group was aborted."""
+        end = time.monotonic() + _CANCEL_SECONDS
         for thread in self._threads:
-            thread.join(max(0.0, end - self._clock()))
-        return self._received
-
-    def _receive(self, channel: Group, src_rank: int) -> None:
-        self._received = recv_state(channel, src_rank)
+            thread.join(max(0.0, end - time.monotonic()))
 
     def _run(self, work: Callable[[], None]) -> None:
         try:
             work()
         except Exception as error:  # `finish` raises it in the main thread.
             self._error = error
-        self._ended = self._clock()
-
-
-def _copy_to_cpu(value: Any, reusable: Any) -> Any:
-    """Copy nested state to the CPU. Tensors of `reusable` are reused, because new memory costs four times a copy."""
-    if isinstance(value, Tensor):
-        if isinstance(reusable, Tensor) and (reusable.shape, reusable.dtype) == (value.shape, value.dtype):
-            return reusable.copy_(value.detach())
-        return value.detach().to("cpu", copy=True)
-    if isinstance(value, Mapping):
-        old = reusable if isinstance(reusable, Mapping) else {}
-        return {key: _copy_to_cpu(item, old.get(key)) for key, item in value.items()}
-    if isinstance(value, (list, tuple)):
-        fits = isinstance(reusable, (list, tuple)) and len(reusable) == len(value)
-        return type(value)(_copy_to_cpu(item, reusable[i] if fits else None) for i, item in enumerate(value))
-    return value
+        self.seconds = self._clock() - self._began
 
 
 def _digest(layout: bytes) -> int:

@@ -7,16 +7,18 @@ now, so the number of ranks may change in between.
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
+import torch
 from torch import Tensor
 from torch.optim import Optimizer
+from torch.utils._pytree import tree_map_only
 
 from disttrain_runtime.checkpoint.lazy import LazyTensor, read_tensors
 from disttrain_runtime.checkpoint.slices import DimSplit, compute_slice_bounds
-from disttrain_runtime.errors import UsageError
-from disttrain_runtime.serialization.structure import TensorSlice
+from disttrain_runtime.errors import RecoveryError, UsageError
+from disttrain_runtime.serialization.structure import TensorSlice, restore_layouts
 
 
 def is_dtensor(value: object) -> bool:
@@ -78,6 +80,65 @@ def check_optimizer_state(optimizer: Optimizer, label: str) -> None:
                     f"{label} has the state {key!r}, which is not sharded like its parameter and could not be "
                     "restored. Use an optimizer with element-wise state, such as AdamW or SGD"
                 )
+
+
+def count_shards(parameters: Iterable[Any], world_size: int) -> int:
+    """Return the n for which rank r holds shard r modulo n. It is `world_size` unless each shard has a replica.
+
+    Replicas count only if they lie along the first dimension of the mesh, as with FSDP's hybrid sharding.
+    """
+    layouts = {(parameter.device_mesh, parameter.placements[0]) for parameter in parameters if is_dtensor(parameter)}
+    counts = {
+        world_size // mesh.size(0)
+        if placement.is_replicate() and mesh.mesh.flatten().tolist() == list(range(world_size))
+        else world_size
+        for mesh, placement in layouts
+    }
+    return counts.pop() if len(counts) == 1 else world_size
+
+
+def export_optimizer_shard(optimizer: Optimizer) -> dict[str, Any]:
+    """Return this rank's part of an optimizer's state with plain tensors. Nothing is copied.
+
+    Raises:
+        TypeError: A `DTensor` in the state is not sharded like its parameter.
+    """
+    parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
+    state = optimizer.state_dict()
+    plain = {index: dict(values) for index, values in state["state"].items()}
+    sharded: dict[int, dict[str, Tensor]] = {}
+    for index, values in plain.items():
+        for key in [key for key, value in values.items() if is_dtensor(value)]:
+            value = values.pop(key)
+            if (value.shape, value.placements) != (parameters[index].shape, parameters[index].placements):
+                raise TypeError(f"the optimizer's {key} is not sharded like its parameter")
+            sharded.setdefault(index, {})[key] = get_local_tensor(value)
+    return {"plain": {**state, "state": plain}, "sharded": sharded}
+
+
+def import_optimizer_shard(optimizer: Optimizer, shard: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the state dict for the result of `export_optimizer_shard`, with tensors of its own."""
+    parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
+    state: dict[str, Any] = clone_state(shard["plain"])
+    for index, values in shard["sharded"].items():
+        for key, local in values.items():
+            state["state"][index][key] = torch.empty_like(parameters[index], dtype=local.dtype)
+            get_local_tensor(state["state"][index][key]).copy_(local)
+    return state
+
+
+def load_local_tensors(targets: Mapping[str, Tensor], values: Mapping[str, Tensor]) -> None:
+    """Copy each value into this rank's part of the target of that name. Raises RecoveryError if it does not fit."""
+    for name, value in values.items():
+        local = get_local_tensor(targets.get(name))
+        if name not in targets or (local.shape, local.dtype) != (value.shape, value.dtype):
+            raise RecoveryError(f"{name} is not sharded as it was before the failure")
+        local.detach().copy_(value)
+
+
+def clone_state(state: Any) -> Any:
+    """Return a copy of state from a `ShardBuffer`, with each tensor on the kind of device that it came from."""
+    return tree_map_only(Tensor, torch.clone, restore_layouts(state))
 
 
 def _contains_dtensor(state: Any) -> bool:

@@ -32,7 +32,7 @@ from disttrain_runtime.errors import PeerGoneError, RecoveryError, StateMismatch
 from disttrain_runtime.rank.checks import Check
 from disttrain_runtime.rank.progress import ProgressTracker
 from disttrain_runtime.rank.runtime import RankRuntime
-from disttrain_runtime.recovery.buddy import BuddyReplication
+from disttrain_runtime.recovery.buddy import BuddyCopies, BuddyReplication
 from disttrain_runtime.recovery.consistency import ConsistencyCheck, digest_tensors
 from disttrain_runtime.recovery.coordinator import ControlFlags, Coordinator
 from disttrain_runtime.recovery.loop import run_in_groups, stop_group, to_optional_step
@@ -111,7 +111,9 @@ class RecoveryEngine:
         )
         self._buddies: BuddyReplication | None = None
         if state.shards is not None:
-            self._buddies = BuddyReplication(state.shards, runtime.config.run.buddy_every_steps, self._clock)
+            self._buddies = BuddyReplication(
+                state.shards, BuddyCopies(runtime.config.run.buddy_every_steps, self._clock)
+            )
 
     @property
     def is_complete(self) -> bool:
@@ -381,13 +383,13 @@ class RecoveryEngine:
         flags = ControlFlags(stop=stop, writing=checkpointer.is_writing_shard)
         if group.is_rank_zero:
             now = self._clock()
-            until_copy = buddies.steps_until_due(step) if buddies is not None else None
+            until_copy = buddies.copies.steps_until_due(step) if buddies is not None else None
             flags = replace(
                 flags,
                 save=checkpointer.poll_save_due(step, now),
                 report=self.progress.is_report_due(step, now),
                 check=self._consistency.is_due(now),
-                copy=buddies is not None and buddies.is_due(step, now),
+                copy=buddies is not None and buddies.copies.is_due(step, now),
                 overlap=self._coordinator.should_overlap(),
                 skip=self._coordinator.steps_to_skip(checkpointer.steps_until_due(step, now), until_copy),
             )
@@ -421,7 +423,7 @@ class RecoveryEngine:
         self._last_finalized_step = step
         if self._buddies is not None and (flags.copy or flags.save):  # No copy may be older than a checkpoint.
             self._signal_transfer()  # The previous copy may still be in flight.
-            self._buddies.replicate(step)
+            self._buddies.replicate(step, self._signal_transfer)
 
     def _publish_checks(self) -> None:
         """Compare the replicas, and report what the recovery has verified, if there was one. Collective."""

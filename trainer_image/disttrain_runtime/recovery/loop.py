@@ -94,7 +94,7 @@ def _retry(runtime: RankRuntime, client: GroupClient, train: Callable[[], T]) ->
 def _can_survive(runtime: RankRuntime, client: GroupClient, error: Exception, interrupted_step: int) -> bool:
     """Return whether this rank's state is still of use. `interrupted_step` is where it left the previous group."""
     mode = client.recovery_mode
-    if mode not in (RecoveryMode.IN_PROCESS, RecoveryMode.SURVIVOR_CHECKPOINT) or is_device_lost(error):
+    if mode in (RecoveryMode.CHECKPOINT, RecoveryMode.RESTART) or is_device_lost(error):
         return False
     if is_device_failure(error):
         return True  # All ranks may have this error. The operator has only the one replaced that it blames.
@@ -128,7 +128,7 @@ def _leave_group(runtime: RankRuntime, client: GroupClient, error: Exception) ->
 
 def _save_and_exit(runtime: RankRuntime, client: GroupClient, error: Exception, intact_step: int) -> NoReturn:
     """Write a survivor's checkpoint on a rank that joins no further group."""
-    is_awaited = runtime.must_restart or client.recovery_mode is RecoveryMode.SURVIVOR_CHECKPOINT
+    is_awaited = runtime.must_restart or client.recovery_mode in (RecoveryMode.SURVIVOR_CHECKPOINT, RecoveryMode.MEMORY)
     if not runtime.checks.is_unverified(intact_step):
         runtime.heartbeat.enter(Phase.SAVING)
         try:

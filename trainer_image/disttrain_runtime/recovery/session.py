@@ -7,7 +7,7 @@ When a peer fails, the exception unwinds the framework's loop. The rank keeps it
 that state to the replacement and enters the loop again. The state to which it returns is that of the last optimizer
 step: the weights are still those, the client has a snapshot of the small things, and just before each optimizer step
 the ranks exchange what differs between them. Whenever that is not enough, a survivor writes that state as a
-checkpoint, and all ranks restart.
+checkpoint, and all ranks restart. The ranks of a sharded model always restart, and find their shards in `BuddyCopies`.
 """
 
 from __future__ import annotations
@@ -62,8 +62,10 @@ from disttrain_runtime.rank.heartbeat import track_compilation
 from disttrain_runtime.rank.progress import ProgressTracker
 from disttrain_runtime.rank.reporting import configure_logging
 from disttrain_runtime.rank.spare import wait_for_promotion
+from disttrain_runtime.recovery.buddy import BuddyCopies
 from disttrain_runtime.recovery.consistency import digest_tensors
 from disttrain_runtime.recovery.coordinator import ControlFlags
+from disttrain_runtime.recovery.dtensors import clone_state
 from disttrain_runtime.recovery.loop import run_in_groups, stop_group
 from disttrain_runtime.recovery.rank_state import from_bytes, join_parts, split_parts, to_bytes
 from disttrain_runtime.recovery.script_group import attach_group, get_script_group
@@ -115,6 +117,22 @@ class SessionClient(Protocol[T_co]):
         """Drop whatever refers to the failed group, and undo what has changed since the last snapshot."""
 
 
+class ShardClient(Protocol):
+    """This rank's part of a sharded model and of its optimizer. No method communicates."""
+
+    def count_shards(self, world_size: int) -> int:
+        """Return the n for which rank r holds shard r modulo n."""
+
+    def list_weights(self) -> Sequence[Tensor]:
+        """Return this rank's part of each parameter."""
+
+    def state_dict(self) -> Mapping[str, Any]:
+        """Return the live state as plain tensors."""
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Copy the result of `state_dict` into the live state."""
+
+
 @dataclass(slots=True)
 class _SyncPoint:
     """The last completed optimizer step."""
@@ -163,6 +181,7 @@ class TrainingSession:
         layout: Set by the client before its first optimizer step, for later groups.
         write_without_group: Set by a client that can write a checkpoint into a directory without communicating, given
             its last snapshot and what each rank passed to `before_update`.
+        shards: Set before `run` by a client whose shards can be recovered from memory.
         group: The current process group. Like `progress`, it is replaced for each group.
     """
 
@@ -198,6 +217,11 @@ class TrainingSession:
         self._is_first_group = True
         self._plan: TransferPlan | None = None
         self._transfer: PodTransfer | None = None
+        self.shards: ShardClient | None = None
+        self._copies: BuddyCopies | None = None
+        self._recovered_shard: Mapping[str, Any] | None = None
+        self._num_shards = 0
+        self._call_name = ""
         self._received: _SyncPoint | None = None
         self._loss: float | None = None
         self._stopping_rank = -1
@@ -282,6 +306,7 @@ class TrainingSession:
         except StateMismatchError as error:
             if start.checkpoint is not None and self.checks.is_pending:
                 self.checkpoints.reject(start.checkpoint, str(error))
+            self._close_copies()
             raise
         self.finish_steps()
         self._finish_saving()
@@ -290,6 +315,8 @@ class TrainingSession:
     def _finish_saving(self, *, is_result: bool = True) -> None:
         self.heartbeat.enter(Phase.SAVING)
         self.checkpoints.finish(is_result=is_result)
+        if is_result:
+            self._close_copies()
 
     def _wait_for_writes(self) -> None:
         with suppress(Exception):
@@ -301,6 +328,8 @@ class TrainingSession:
             script_group.stop_recording()
         if config.rank_info.world_size == 1 or not config.run.in_process_recovery:
             return  # Nothing is missing that the job has asked for.
+        if self.shards is not None:
+            return  # `track_state` decides, when the model has been sharded.
         obstacle = self._limitation or describe_old_torch(torch.__version__, "it")
         # A replacement runs the command from the top, so it would bring the first call's data to a later call's state.
         if not obstacle and self.heartbeat.has_trained:
@@ -366,6 +395,7 @@ class TrainingSession:
             self._connection.take_over(message)
 
     def _release(self) -> None:
+        self._copies = None
         self.heartbeat.mark_ended_call()
         self._end_recovery()
         self.heartbeat.enter(Phase.BETWEEN_STEPS)
@@ -385,6 +415,8 @@ class TrainingSession:
         """What this rank would do if a peer failed now."""
         if self._sync_point is not None and self._is_recoverable:
             return RecoveryMode.IN_PROCESS
+        if self._copies is not None and (self._copies.is_active or self._keeps_snapshots):
+            return RecoveryMode.MEMORY
         if not self.checkpoints.is_enabled:
             return RecoveryMode.RESTART
         can_save = self._sync_point is not None and self.write_without_group is not None
@@ -393,7 +425,8 @@ class TrainingSession:
     def release_group(self) -> int:
         """Return to the last completed step, and return its number."""
         point = self._sync_point
-        assert point is not None
+        if point is None:  # The state of a sharded model is in the buddy copies.
+            return NO_STATE
         if self._is_updating:
             raise RecoveryError("the group failed while the weights were between two optimizer steps")
         self._state.roll_back(self.group.rank)
@@ -409,8 +442,10 @@ class TrainingSession:
 
     def save_without_group(self, *, is_awaited: bool) -> None:
         """Write a checkpoint of the last completed step, unless another rank has done so."""
+        if self._copies is not None:
+            self._keep_shard(self._copies)
         self.checkpoints.wait()
-        if missing := self._state.describe_missing():
+        if self.shards is None and (missing := self._state.describe_missing()):
             logger.warning("this rank cannot save step %d alone, because %s", self.step, missing)
         elif self._sync_point is not None and self.write_without_group is not None:
             self.checkpoints.save_without_group(self._sync_point.step, self._write_sync_point)
@@ -448,7 +483,8 @@ class TrainingSession:
                 raise RecoveryError("; ".join(self._notes) or "the replacement cannot recover in process")
             if self._is_recoverable:
                 self.limit("another rank does not support it")
-        start = self._share_sync_point(plan) if plan else self._find_checkpoint(named_checkpoint, read_step)
+        start = self._share_sync_point(plan) if plan else self._recover_shards()
+        start = start or self._find_checkpoint(named_checkpoint, read_step)
         destroy_groups()
         self.checks.set_restored_step(start.step)
         self._start = start
@@ -467,7 +503,8 @@ class TrainingSession:
             message = json.dumps(asdict(self.checkpoints.restore(named_checkpoint, read_step)), default=str).encode()
         fields = json.loads(self.group.broadcast_bytes(message))
         name = self.checkpoints.find_call_name().encode() if self.group.is_rank_zero else None
-        self.checkpoints.set_call_name(self.group.broadcast_bytes(name).decode())
+        self._call_name = self.group.broadcast_bytes(name).decode()
+        self.checkpoints.set_call_name(self._call_name)
         checkpoint = StartingPoint(**{**fields, "path": fields["path"] and Path(fields["path"])})
         if checkpoint.is_verified and checkpoint.path is not None:
             checkpoint = replace(checkpoint, path=self.share_directory(checkpoint.path))
@@ -535,6 +572,11 @@ class TrainingSession:
         """
         self._captures_each_step = captures_each_step
         self._state.track(roots, self.group.world_size)
+        if self._copies is not None and self.shards is not None:
+            self._num_shards = self.shards.count_shards(self.group.world_size)
+            self._copies.join(self.group, self._num_shards)
+            self._keeps_snapshots = self._copies.has_replicas
+            self._announce()
 
     def confirm_restore(self) -> None:
         """Restore the tracked state, and compare the weights and the optimizers with those that were recorded.
@@ -551,7 +593,9 @@ class TrainingSession:
             self._sync_point = self._received
             self._received = None
             self._announce()
-        elif checkpoint is not None and checkpoint.path is not None:
+        elif checkpoint is None:
+            self._state.confirm_transfer()
+        elif checkpoint.path is not None:
             self._state.confirm_checkpoint(
                 checkpoint.path,
                 self.group.rank,
@@ -565,6 +609,97 @@ class TrainingSession:
 
     def _signal_transfer(self) -> None:
         self.heartbeat.enter(Phase.STATE_TRANSFER)
+
+    # Shards in memory
+
+    def _recover_shards(self) -> Start | None:
+        """Return the state that the previous processes have left in their pods, if it is complete. Collective."""
+        runtime = self._runtime
+        group = self.group
+        if self.shards is None or group.world_size == 1 or not all(group.all_gather_int(bool(runtime.shard_files))):
+            return None
+        owner = group.broadcast_bytes(self.checkpoints.identify_call().encode()).decode()
+        self._copies = BuddyCopies(runtime.config.run.buddy_every_steps, runtime.clock, runtime.shard_files, owner)
+        is_rejected = runtime.config.identity.rejects_survivors_since > 0
+        if (found := self._copies.recover(group, self._signal_transfer, is_rejected=is_rejected)) is None:
+            return None
+        own = clone_state(found.shard["ranks"][group.rank])
+        self._state.expect_record(own["record"])
+        self._recovered_shard = found.shard["state"]
+        self._call_name = found.shard["call"]
+        self.checkpoints.set_call_name(self._call_name)
+        self._connection.is_repeating_call = False
+        if group.is_rank_zero:
+            self.checkpoints.resume(found.step, found.source, is_restarted=True)
+        snapshot = clone_state(found.shard["snapshot"])
+        return Start(step=found.step, snapshot=snapshot, is_behind=True, local=to_bytes(own["local"]))
+
+    def load_shard(self) -> None:
+        """Load this rank's shard. A client with `shards` calls this in the place of `transfer_state`."""
+        assert self.shards is not None
+        assert self._recovered_shard is not None
+        self.shards.load_state_dict(self._recovered_shard)
+        self._recovered_shard = None
+
+    def copy_shard(self, take_snapshot: Callable[[], Mapping[str, Any]], read_local: Callable[[], bytes]) -> None:
+        """Copy the present state to the buddies, if the job has any. Collective.
+
+        Call this when `run_sync_point` asks for it and before each save, so that no copy is older than a checkpoint.
+        """
+        copies = self._copies
+        if copies is None or self.shards is None or not copies.is_active:
+            return
+        self.group.confirm_collectives()
+        self._signal_transfer()
+        if all(self.group.all_gather_int(digest_tensors(self.shards.list_weights())[1])):
+            rank = self.group.rank
+            copies.replicate(
+                self.step, lambda: self._pack_shard(take_snapshot(), {rank: read_local()}), self._signal_transfer
+            )
+        if copies.obstacle:
+            self.add_note(f"buddy copies are off, so a failure returns to the last checkpoint: {copies.obstacle}")
+        self.heartbeat.enter(Phase.BETWEEN_STEPS)
+
+    def _keep_shard(self, copies: BuddyCopies) -> None:
+        """Leave a live shard to the next process, with the own state of each rank that holds the same shard."""
+        copies.cancel()
+        if (point := self._sync_point) is None or self.shards is None:
+            return
+        ranks = list(range(self.group.rank % self._num_shards, self.group.world_size, self._num_shards))
+        if missing := self._state.describe_missing(ranks):
+            logger.warning("this rank cannot pass on step %d, because %s", point.step, missing)
+        elif digest_tensors(self.shards.list_weights())[1]:
+            shard = self._pack_shard(point.snapshot, {rank: point.locals[rank] for rank in ranks})
+            copies.keep(point.step, shard, lambda: self.heartbeat.enter(Phase.SAVING))
+
+    def _pack_shard(self, snapshot: Mapping[str, Any], locals_: Mapping[int, bytes]) -> dict[str, Any]:
+        assert self.shards is not None
+        ranks = {
+            rank: {"local": from_bytes(local), "record": self._state.pack_record(rank)}
+            for rank, local in locals_.items()
+        }
+        return {"state": self.shards.state_dict(), "snapshot": snapshot, "ranks": ranks, "call": self._call_name}
+
+    def _close_copies(self) -> None:
+        if self._copies is not None:
+            self._copies.close()
+            self._copies = None
+            self._announce()
+
+    @contextmanager
+    def _update_together(self) -> Iterator[None]:
+        """Make it unlikely that only a part of the surviving replica completes the exchange in the block. Collective.
+
+        A rank that dies while it waits for slower ones has not sent anything yet, and one that dies in its update has
+        seen all others complete. Ranks that are a step apart nevertheless are never mixed.
+        """
+        is_needed = self.shards is not None and self._keeps_snapshots
+        if is_needed:
+            self.group.barrier()
+        yield
+        if is_needed:
+            with suppress(RuntimeError):  # The next collective fails too.
+                self.group.barrier()
 
     # Steps
 
@@ -616,12 +751,13 @@ class TrainingSession:
         if group.is_rank_zero:
             is_report_due = self.progress.is_report_due(step, self._runtime.clock())
             flags = replace(flags, save=self.checkpoints.is_due(step), report=is_report_due)
+            flags = replace(flags, copy=self._copies is not None and self._copies.is_due(step, self._runtime.clock()))
         if not carried.constant_rows:
             carried.constant_rows = carried.gather_constants(group)
         own = (local, row) if self._keeps_snapshots else (b"", b"")
-        messages = list(
-            map(split_parts, group.all_gather_bytes(join_parts(_FLAGS.pack(*flags.to_ints()), *own), "step"))
-        )
+        with self._update_together():
+            packed = group.all_gather_bytes(join_parts(_FLAGS.pack(*flags.to_ints()), *own), "step")
+        messages = list(map(split_parts, packed))
         requests = [_FLAGS.unpack(packed_flags) for packed_flags, _, _ in messages]
         self._flags = ControlFlags.from_ints([max(values) for values in zip(*requests, strict=True)])
         self._locals = [local for _, local, _ in messages]
@@ -653,6 +789,8 @@ class TrainingSession:
     def set_snapshot(self, snapshot: Mapping[str, Any]) -> None:
         """Replace the snapshot of the last step with a later one, unless rank-local state may have changed."""
         self.group.confirm_collectives()
+        if self.shards is not None:  # All survivors must leave the same snapshot.
+            return
         if (point := self._sync_point) is not None and self._state.carried.can_move_sync_point():
             self._state.carried.capture()
             point.snapshot = snapshot
@@ -665,6 +803,8 @@ class TrainingSession:
             self._check_replicas()
         if self.checks.is_pending:
             self._publish_checks()
+            if self._copies is not None and not self._copies.is_active:
+                self._copies.discard()
         if flags.report or flags.stop:  # A new step completes a recovery, so it is reported after the checks.
             self._report(is_final=bool(flags.stop))
         self._has_checked_replicas, self._stopping_rank = True, flags.stop - 1
@@ -713,6 +853,8 @@ class TrainingSession:
         stop_group(self._runtime, self, self._stopping_rank, self._save_before_stop)
 
     def _save_before_stop(self, is_exiting: bool) -> None:
+        if self._copies is not None:
+            self._copies.wait()
         if is_exiting:
             self._finish_saving(is_result=False)
 
@@ -722,6 +864,8 @@ class TrainingSession:
             self._report(is_final=True)
             self._check_replicas()
             self._publish_checks()
+            if self._copies is not None:
+                self._copies.wait()
             self._has_finished_steps = True
             self._end_recovery()
             self.heartbeat.enter(Phase.BETWEEN_STEPS)

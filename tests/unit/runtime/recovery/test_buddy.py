@@ -16,11 +16,11 @@ from disttrain_runtime.distributed.state_transfer import NO_STATE, TransferPlan
 from disttrain_runtime.recovery.buddy import (
     RankInventory,
     ShardVersion,
-    _copy_to_cpu,
     apply_pending_updates,
     plan_shard_transfer,
     select_layout,
 )
+from disttrain_runtime.recovery.shard_buffer import Label, PackedShard, ShardBuffer
 
 pytestmark = pytest.mark.torch
 
@@ -135,7 +135,7 @@ INVENTORIES = st.builds(
     ),
     st.integers(NO_STATE, 6),
     st.integers(0, 2),
-    st.sets(st.tuples(st.integers(0, 6), st.integers(0, 2)), max_size=5),
+    st.sets(st.tuples(st.integers(0, 6), st.integers(0, 2)), max_size=2),
     st.integers(0, 3),
 )
 
@@ -163,15 +163,34 @@ def test_inventory_round_trip(inventory: RankInventory) -> None:
     assert len(inventory.to_ints()) == len(NEW.to_ints())
 
 
-def test_copy_reuses_buffers() -> None:
-    shard = {
-        "model": {"w": torch.ones(3)},
-        "optimizer": {"state": {0: {"step": torch.tensor(4.0)}}, "groups": [{"lr": 0.1}]},
-    }
-    first = _copy_to_cpu(shard, None)
-    shard["model"]["w"] += 1
-    second = _copy_to_cpu(shard, first)
-    assert first["model"]["w"] is second["model"]["w"] and torch.equal(second["model"]["w"], torch.full((3,), 2.0))
-    grown = _copy_to_cpu({"model": {"w": torch.ones(4)}}, second)
-    assert torch.equal(grown["model"]["w"], torch.ones(4))
-    assert second["optimizer"] == {"state": {0: {"step": torch.tensor(4.0)}}, "groups": [{"lr": 0.1}]}
+def test_replica_that_is_a_step_apart_is_not_mixed() -> None:
+    assert (
+        plan_shard_transfer([make_inventory(NO_STATE, (4, 0)), make_inventory(NO_STATE, (5, 1)), NEW, NEW], 2) is None
+    )
+
+
+def write_shard(buffer: ShardBuffer, value: float, on_tensor=lambda: None) -> dict:
+    tensors = {"w": torch.full((2, 3), value).t(), "empty": torch.ones(0, 3), "step": torch.tensor(value).bfloat16()}
+    shard = {"model": tensors, "groups": [{"lr": value}]}
+    packed = PackedShard(shard)
+    buffer.write(packed, Label(1, 0, 0, 2, tensor_bytes=packed.tensor_bytes, total_bytes=packed.total_bytes), on_tensor)
+    return shard
+
+
+def test_buffer_is_reused_and_released() -> None:
+    buffer = ShardBuffer()
+    write_shard(buffer, 1.0)
+    address = buffer.read()["model"]["w"].data_ptr()
+    shard = write_shard(buffer, 2.0)
+    torch.testing.assert_close(buffer.read(), shard)
+    assert buffer.read()["model"]["w"].data_ptr() == address
+    buffer.release()
+    assert (buffer.label, buffer.allocated_bytes) == (None, 0)
+
+
+def test_interrupted_copy_is_no_copy() -> None:
+    buffer = ShardBuffer()
+    write_shard(buffer, 1.0)
+    with pytest.raises(ZeroDivisionError):
+        write_shard(buffer, 2.0, lambda: 1 / 0)
+    assert buffer.label is None

@@ -252,14 +252,15 @@ class FrameworkCheckpoints:
         if start.path is not None:
             self._store.reject(start.digest, reason)
 
-    def resume(self, step: int, source: str = "survivor") -> None:
+    def resume(self, step: int, source: str = "survivor", *, is_restarted: bool = False) -> None:
         """Continue with state from surviving ranks, and fence older incarnations. Rank zero only.
 
         This does not wait for the volume, because a full or hanging disk is no reason to lose that state.
         """
         if self._config.job_dir is not None:
             self._pending.append(self._executor.submit(_claim, self._store.inherit(step)))
-        self._reporter.report_restore(Restore(step=step, source=source))
+        call = paths.parse_call_number(self._call_name) if is_restarted else 0
+        self._reporter.report_restore(Restore(step=step, source=source, call=call, is_restarted=is_restarted))
 
     def is_due(self, step: int) -> bool:
         """Report finished saves, and return whether `spec.checkpoint` asks for one after `step`. Rank zero only.
@@ -461,6 +462,11 @@ class FrameworkCheckpoints:
         with suppress(OSError):
             return self._open_call().checkpoints.name if self.is_enabled else ""
         return ""
+
+    def identify_call(self) -> str:
+        """Return a text that is the same for the current call in each start of the script."""
+        call = self._calls[-1]
+        return f"{self._config.run.stage} {call.position} {call.identity.model} {call.program_without_times}"
 
     def set_call_name(self, name: str) -> None:
         """Use the directory that rank zero has chosen, which depends on what the volume held at that time."""

@@ -7,6 +7,7 @@ trainer object for the duration of the call. Outside a job nothing changes.
 - `exact_call`: in-process recovery, for a training loop that has the methods in `private_api`.
 - `restarting_call`: resumes any other loop from a checkpoint, such as one that a survivor has written.
 - `loop_state`, `data`, `roots`: the state of the loop, the data position, and where to look for other state.
+- `shards`: the state of an FSDP2 model, for a restart from memory.
 - `weights`, `best_model`: loading every weight, and checking and keeping the best checkpoint.
 """
 

@@ -103,8 +103,9 @@ class TrainerCall:
         self._local: bytes | None = None
         """What this rank has sent to the others in the current step."""
         self._has_begun = False
+        self._copied_step = 0
         self._has_layout = False
-        session.write_without_group = self._write_without_group
+        session.write_without_group = None if self._is_sharded else self._write_without_group
         session.checkpoints.script_limit = max(trainer.args.save_total_limit or 0, 0)
 
     def run(self) -> Any:
@@ -364,6 +365,9 @@ class TrainerCall:
             self._step_loss = None
         self._update_status()
         flags = session.run_sync_point()
+        if flags.copy or flags.save or flags.stop or control.should_save or control.should_training_stop:
+            session.copy_shard(partial(self._loop.take_snapshot, Stage.CALLBACKS), self._loop.capture_local)
+            self._copied_step = session.step
         if control.should_training_stop:  # The result is about to be saved, and completing is better than stopping.
             return
         if flags.stop or (flags.save and not (control.should_save and self._can_use_script_checkpoints)):
@@ -507,6 +511,9 @@ class TrainerCall:
                         shutil.copyfile(rng_file, draft / rng_file.name)
         if is_best() and not self._is_on_volume(source):
             self._open_best_copies().add(source)
+        if self._copied_step != session.step and not session.checks.is_pending:  # As at the end of an epoch.
+            stage = Stage.EPOCH if self._loop.is_epoch_ending else Stage.STEP
+            session.copy_shard(partial(self._loop.take_snapshot, stage), self._loop.capture_local)
 
     def _save(self, *, is_finished: bool = False) -> None:
         """Have the trainer write a checkpoint that only goes to the volume. Collective."""

@@ -236,9 +236,11 @@ class ExactTrainerCall(TrainerCall):
         trainer = self._trainer
         if self._start.snapshot is not None:
             # Only now may the weights be overwritten, because the set-up hooks must see the initial ones.
-            state = self._session.transfer_state(self._get_state)
+            state = None if self._is_sharded else self._session.transfer_state(self._get_state)
             with convert_to_recovery_error("the state of the survivors cannot be loaded"):
-                if state is not None:
+                if self._is_sharded:
+                    self._session.load_shard()
+                elif state is not None:
                     self._load_state(state)
                 self._loop.restore_schedule(self._start.snapshot)
         stage = self._restore()

@@ -20,6 +20,7 @@ from torch import Tensor
 from disttrain_contract.compat import IntEnum
 from disttrain_runtime.integrations.transformers.data import Batching, DataPosition
 from disttrain_runtime.recovery.data.recorder import DataRecorder
+from disttrain_runtime.recovery.dtensors import get_local_tensor
 from disttrain_runtime.recovery.rank_state import (
     capture_rng,
     from_bytes,
@@ -159,6 +160,7 @@ class LoopState:
         """Return the small state for a recovery from memory. It costs tens of microseconds."""
         trainer = self._trainer
         return self.describe(stage) | {
+            "grad_norm": get_local_tensor(self.grad_norm),
             "state": _copy_attributes(trainer.state, _STATE_FIELDS),
             "scheduler": copy.deepcopy(trainer.lr_scheduler.state_dict()),
             "learning_rates": [copy.deepcopy(group["lr"]) for group in trainer.optimizer.param_groups],

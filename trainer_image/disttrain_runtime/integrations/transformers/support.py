@@ -12,6 +12,7 @@ from disttrain_runtime.integrations.transformers import private_api
 from disttrain_runtime.integrations.transformers.call import TrainerCall, is_sharded
 from disttrain_runtime.integrations.transformers.exact_call import ExactTrainerCall
 from disttrain_runtime.integrations.transformers.restarting_call import RestartingTrainerCall
+from disttrain_runtime.integrations.transformers.shards import TrainerShards, uses_fsdp2
 from disttrain_runtime.rank.features import switch_off
 from disttrain_runtime.recovery.session import TrainingSession
 
@@ -40,7 +41,9 @@ def create_call(trainer: Any, train: Callable[..., Any], arguments: Mapping[str,
     sharding = "the model is sharded by FSDP, DeepSpeed or another form of parallelism" if is_sharded(trainer) else ""
     identity = _describe_call(trainer)
     session = TrainingSession(INTEGRATION, identity, unknown_loop, trainer.args.device)
-    if sharding:
+    if uses_fsdp2(trainer) and not unknown_loop:
+        session.shards = TrainerShards(trainer)
+    elif sharding:
         session.disable_snapshots(sharding)
     elif trainer.args.device.type not in private_api.DEVICES:
         session.disable_snapshots(f"the random state of {trainer.args.device.type} devices cannot be captured")

@@ -151,6 +151,14 @@ class CheckedState:
         self.carried.set_rows([to_bytes(row) for row in transfer["rows"]])
         self.carried.constant_rows = [row.encode() for row in transfer["constants"]]
 
+    def pack_record(self, rank: int) -> dict[str, Any]:
+        """Return the record that `roll_back` has taken for `rank`, or else this rank's of the present moment."""
+        return (self._records[rank] if self._records else self._take_record(at_sync_point=False)).state_dict()
+
+    def expect_record(self, record: Mapping[str, Any]) -> None:
+        """Keep the `pack_record` of an earlier process until `confirm_transfer`."""
+        self._pending = StateRecord.from_state_dict(record)
+
     def confirm_transfer(self) -> None:
         """Restore the tracked state from memory, and check what the client has loaded. Raises StateMismatchError."""
         record = self._pending
