@@ -350,6 +350,8 @@ class Report:
     checkpoint: Checkpoint | None = None
     checkpoint_problem: CheckpointProblem | None = None
     remote_copy: RemoteCopy | None = None
+    uploaded_digest: str = ""
+    """The last uploaded checkpoint, if a problem with the pod's other files has taken its place in `remote_copy`."""
     restore: Restore | None = None
     recovery: RecoveryReport | None = None
     failure: Failure | None = None
@@ -591,6 +593,7 @@ def truncate_report(report: Report) -> Report:
         checkpoint=checkpoint,
         checkpoint_problem=problem,
         remote_copy=copy,
+        uploaded_digest=report.uploaded_digest[:100],
         restore=restore,
         recovery=_truncate_recovery(report.recovery, MAX_FINDINGS),
         failure=failure,

@@ -115,7 +115,8 @@ def delete(
     elif job.storage_url:
         session.err().print(
             f"its files remain in {job.storage_url}, and a job of the same name resumes from them"
-            f"{describe_resume_condition(job)}; to remove them, delete that prefix in the bucket"
+            f"{describe_resume_condition(job)}; to remove them, delete that prefix in the bucket; to list them: "
+            f"disttrain ls {job.name} -n {job.namespace} --storage {job.storage_url} --secret SECRET"
         )
     return CliExitCode.SUCCEEDED
 

@@ -145,4 +145,4 @@ def _point_to_volume(client: Client, name: str, *, previous: bool) -> None:
     is_replaced = any(worker.incarnation != "1" for worker in workers)
     if workers and (previous or is_replaced or (job.finished and len(workers) < len(job.members))):
         command = f"{session.prog()} logs {name}{session.in_namespace(job)} --all"
-        session.err().print(f"the logs of replaced and deleted pods are on the volume: {command}")
+        session.err().print(f"the logs of replaced and deleted pods were stored: {command}")

@@ -161,8 +161,11 @@ def _is_uploaded(snapshot: JobSnapshot, checkpoint: Checkpoint | None) -> bool |
         return None
     if old.is_uploaded and old.checkpoint is not None and old.checkpoint.digest == checkpoint.digest:
         return True
-    copies = (pod.report.remote_copy for pod in snapshot.pods if not pod.foreign and pod.report is not None)
-    return any(copy is not None and not copy.reason and copy.digest == checkpoint.digest for copy in copies)
+    reports = (pod.report for pod in snapshot.pods if not pod.foreign and pod.report is not None)
+    digests = (
+        r.remote_copy.digest if r.remote_copy and not r.remote_copy.reason else r.uploaded_digest for r in reports
+    )
+    return checkpoint.digest in digests
 
 
 def _get_commit_order(checkpoint: Checkpoint) -> tuple[int, int, int]:

@@ -117,6 +117,13 @@ def test_evicted_pod_loses_no_output(bucket: Bucket) -> None:
     assert bucket.read("steps-0").split() == [b"%d" % step for step in range(600)]
 
 
+def test_conflicting_files_are_reported(bucket: Bucket) -> None:
+    script = APPENDING_LOOP.replace("steps-{ctx.rank}", "steps").replace("print(step,", "print(ctx.rank,")
+    with bucket.start(["python", "-c", script]) as run:
+        assert run.wait()["status"]["checkpoint"]["uploaded"]
+    assert run.condition("RemoteCopied")["reason"] == "ConflictingFiles"
+
+
 def test_survivor_uploads_its_checkpoint(bucket: Bucket) -> None:
     (bucket.folder / "slow").touch()
     with bucket.start(["python", "-c", APPENDING_LOOP], env={"EXTRA_GROUP": "1"}) as run:

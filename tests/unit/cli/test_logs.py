@@ -103,7 +103,7 @@ def test_no_errors(two_ranks: FakeApi, cli: Cli) -> None:
 def test_previous_points_to_volume(two_ranks: FakeApi, cli: Cli) -> None:
     done = cli("logs", "mnist", "--previous")
     assert "── mnist-0: no log: previous terminated container" in done.out
-    assert "are on the volume: disttrain logs mnist -n ml --all" in done.err
+    assert "were stored: disttrain logs mnist -n ml --all" in done.err
 
 
 def test_follow_excludes_errors(cli: Cli) -> None:

@@ -175,7 +175,9 @@ class App:
         report = replace(report, is_importing=self._fork_server is not None and not self._fork_server.startup.done())
         report = replace(report, preflight=self._preflight.report)
         if self._file_sync is not None:
-            report = replace(report, remote_copy=self._file_sync.problem or report.remote_copy)
+            if (problem := self._file_sync.problem) is not None:
+                digest = report.remote_copy.digest if report.remote_copy is not None else ""
+                report = replace(report, remote_copy=problem, uploaded_digest=digest)
             report = replace(report, is_importing=report.is_importing or self._file_sync.is_prefetching)
         if self._is_storing_result and report.state is AgentState.FINISHED:
             report = replace(report, state=AgentState.RUNNING)

@@ -315,8 +315,9 @@ class JobFilesFinder:
         trainer = {"name": names.CONTAINER, "envFrom": [{"secretRef": {"name": secret}} for secret in bucket.secrets]}
         account = {"serviceAccountName": bucket.service_account} if bucket.service_account else {}
         spec = {"template": {"spec": {"containers": [trainer], **account}}}
+        url = bucket.url.rstrip("/").removesuffix(f"/{self._namespace}/{name}")  # The status shows the job's own URL.
         with ExitStack() as pod:
-            volume = pod.enter_context(self._open_bucket(bucket.url, name, spec))
+            volume = pod.enter_context(self._open_bucket(url, name, spec))
             try:
                 volume.describe(name)
             except errors.NoSuchFile as error:
