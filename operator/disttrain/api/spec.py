@@ -439,7 +439,7 @@ SPEC_RULES = (
         "training. Remove the field.",
     ),
     Rule(
-        "!has(self.recovery) || !has(self.recovery.buddyEverySteps) || has(self.strategy) && "
+        "!has(self.recovery) || !has(self.recovery.buddyEverySteps) || !has(self.entrypoint) || has(self.strategy) && "
         "has(self.strategy.parallelism)",
         "spec.recovery.buddyEverySteps copies model shards, but without spec.strategy.parallelism every "
         "rank already holds the full model. Remove the field.",

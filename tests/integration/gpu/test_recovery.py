@@ -8,6 +8,7 @@ import random
 import pytest
 
 from tests.support.gpu.jobs import USES_REAL_GPUS, parse_evaluations, parse_results
+from tests.support.harness.local_run import SCRIPTS, parse_digests
 
 pytestmark = pytest.mark.torch
 
@@ -91,3 +92,13 @@ def test_fifty_random_faults_keep_result(gpus, program, interval):
     run = gpus.run(program, " ".join(["keep-last", *faults]), timeout=1200, recovery=recovery, **options)
     assert_exact_recovery(run, gpus.run_undisturbed(program, "keep-last", **options))
     assert run.status["attempts"] == len(faults)
+
+
+@pytest.mark.more
+def test_fsdp_trainer_restarts_from_memory(gpus):
+    script = SCRIPTS / "fsdp_faults.py"
+    run = gpus.run(script, env={"FAULTS": "1:1:7:rank 2:0:14:pod"}, recovery={"buddyEverySteps": 4})
+    assert run.digests == parse_digests(gpus.run_undisturbed(script)) != {}
+    last = run.status["recovery"]["last"]
+    assert (last["method"], last["restoredStep"]) == ("Memory", 12)
+    assert run.condition("RecoveryExact")["status"] == "True"

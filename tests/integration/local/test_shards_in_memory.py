@@ -1,0 +1,42 @@
+"""An unchanged Trainer script with FSDP2 restarts from the memory of its pods."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from support.harness.local_run import SCRIPTS, LocalRun, reference_digests
+
+pytestmark = pytest.mark.torch
+
+SCRIPT = SCRIPTS / "fsdp_faults.py"
+COPIES = {"buddyEverySteps": 4}
+
+
+def recover(folder: Path, faults: str, *arguments: str, **spec: Any) -> list[tuple[str, str, int, int]]:
+    """Check that the job ends with the undisturbed weights, and return the main facts of each recovery."""
+    with LocalRun(folder, ["python", SCRIPT, *arguments], env={"FAULTS": faults}, workers=2, **spec) as run:
+        status = run.wait(300)["status"]
+    assert status["state"] == "Succeeded"
+    assert run.digests == reference_digests(SCRIPT, *arguments, ranks=2 * spec.get("processesPerWorker", 1))
+    assert run.condition("RecoveryExact")["status"] == "True"
+    recoveries = [*status["recovery"].get("history", ()), status["recovery"]["last"]]
+    return [(each["method"], each["source"], each["restoredStep"], each["lostSteps"]) for each in recoveries]
+
+
+def test_full_sharding_restarts_from_buddy_copies(tmp_path: Path) -> None:
+    recoveries = recover(tmp_path, "1:1:7:rank 2:0:14:pod", recovery=COPIES)
+    assert recoveries == [("Memory", "buddy", 4, 3), ("Memory", "buddy", 12, 2)]
+
+
+@pytest.mark.more
+def test_hybrid_sharding_loses_no_step(tmp_path: Path) -> None:
+    recoveries = recover(tmp_path, "1:3:7:rank 2:0:14:pod", "--hybrid", processesPerWorker=2)
+    assert recoveries == [("Memory", "survivor", 7, 0), ("Memory", "survivor", 14, 0)]
+
+
+@pytest.mark.more
+def test_damaged_copy_falls_back_to_checkpoint(tmp_path: Path) -> None:
+    assert recover(tmp_path, "1:1:18:damage", recovery=COPIES) == [("Checkpoint", "volume", 10, 8)]
