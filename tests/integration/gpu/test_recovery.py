@@ -15,10 +15,10 @@ pytestmark = pytest.mark.torch
 PROGRAMS = ["own_loop", "task", "hf_trainer", "lightning_fit"]
 
 
-def assert_exact_recovery(run, undisturbed: str) -> None:
+def assert_exact_recovery(run, undisturbed: str, source: str = "survivor") -> None:
     assert parse_results(run.log) == parse_results(undisturbed)
     assert parse_evaluations(run.log) == parse_evaluations(undisturbed) != set()
-    assert run.status["recovery"]["last"]["source"] == "survivor"
+    assert run.status["recovery"]["last"]["source"] == source
     assert run.condition("RecoveryExact")["status"] == "True", run.condition("RecoveryExact")
 
 
@@ -42,6 +42,14 @@ def test_three_ranks_recover_exactly(gpus, program):
 def test_two_ranks_per_pod_recover_exactly(gpus, program):
     run = gpus.run(program, "kill:3:3 kill-rank-zero:0:6", processesPerWorker=2)
     assert_exact_recovery(run, gpus.run_undisturbed(program, processesPerWorker=2))
+
+
+@pytest.mark.more
+def test_sharded_loop_restarts_from_memory(gpus):
+    options = {"workers": 1, "processesPerWorker": 2, "recovery": {"buddyEverySteps": 5}}
+    run = gpus.run("own_loop", "fsdp kill:1:27", **options)
+    assert_exact_recovery(run, gpus.run_undisturbed("own_loop", "fsdp", **options), "buddy")
+    assert run.status["recovery"]["last"]["lostSteps"] == 2
 
 
 @pytest.mark.more

@@ -9,6 +9,7 @@ import argparse
 import hashlib
 import os
 import signal
+import threading
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
@@ -22,7 +23,9 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDataset, get_worker_info
 
+from disttrain_contract.env import SHARD_FILES
 from disttrain_runtime import TrainingContext, init_process_group
+from disttrain_runtime.recovery.shard_buffer import ShardBuffer
 
 EPOCHS, SAMPLES, BATCH_SIZE = 2, 72, 4
 """An epoch has 6 steps with three ranks, and 9 with two."""
@@ -32,6 +35,8 @@ parser.add_argument("recipe")
 parser.add_argument("--folder", type=Path, required=True, help="for checkpoints and the markers of faults")
 parser.add_argument("--loader-workers", type=int, default=0)
 parser.add_argument("--subgroup", action="store_true")
+parser.add_argument("--replicas", type=int, default=1, help="more than one means hybrid sharding")
+parser.add_argument("--stateful", action="store_true", help="gives each FSDP rank a stream and a layer with state")
 args = parser.parse_args()
 OPTIONS: dict[str, Any] = {"checkpoint_dir": args.folder / "checkpoints", "checkpoint_every_steps": 4}
 
@@ -41,11 +46,21 @@ def print_line(line: str) -> None:
 
 
 def inject_faults(ctx: TrainingContext, place: str) -> None:
-    """Send this process a signal if FAULTS has `SIGNAL:RANK:PLACE:STEP` for this moment. Each fault strikes once."""
+    """Send this process a signal if FAULTS has `SIGNAL:RANK:PLACE:STEP` for this moment. Each fault strikes once.
+
+    In the place of a signal, WAIT waits for the test to kill the pod, and DAMAGE changes the own shard copy and dies.
+    """
     for fault in os.environ.get("FAULTS", "").split():
         name, _, target = fault.partition(":")
         if target == f"{ctx.rank}:{place}:{ctx.engine.step}" and not (args.folder / fault).exists():
             (args.folder / fault).touch()
+            if name == "WAIT":
+                print_line(f"fault: {fault}")
+                threading.Event().wait()
+            if name == "DAMAGE":
+                copy = ShardBuffer(os.environ[SHARD_FILES].split(os.pathsep)[0]).read()
+                copy["state"]["optimizer"]["state"][0]["exp_avg"].values.add_(1)
+                name = "SIGKILL"
             os.kill(os.getpid(), signal.Signals[name])
 
 
@@ -234,6 +249,19 @@ def train_with_accelerate() -> None:
     accelerator.end_training()
 
 
+class Centering(nn.Module):
+    """Subtracts a running mean that differs between ranks and is in no state dict."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.mean = torch.zeros(3)
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        if torch.is_grad_enabled():
+            self.mean.lerp_(inputs.detach().mean(0), 0.5)
+        return inputs - self.mean
+
+
 def train_with_fsdp() -> None:
     """No layer's size is a multiple of the world size, so the shards are uneven."""
     from torch.distributed.device_mesh import init_device_mesh
@@ -241,26 +269,37 @@ def train_with_fsdp() -> None:
 
     init_process_group()
     model = make_classifier()
-    mesh = init_device_mesh("cpu", (dist.get_world_size(),))
+    loader: Any = DataLoader(NoisyPoints(), BATCH_SIZE, sampler=DistributedSampler(NoisyPoints()))
+    if args.stateful:
+        from torchdata.stateful_dataloader import StatefulDataLoader
+
+        model.append(Centering())
+        loader = StatefulDataLoader(Stream(dist.get_rank(), dist.get_world_size()), BATCH_SIZE)
+    shape = (args.replicas, dist.get_world_size() // args.replicas)
+    mesh = init_device_mesh("cpu", shape, mesh_dim_names=("replicate", "shard"))
+    mesh = mesh if args.replicas > 1 else mesh["shard"]
     fully_shard(model[2], mesh=mesh)
     fully_shard(model, mesh=mesh)
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.001)
-    loader = DataLoader(NoisyPoints(), BATCH_SIZE, sampler=DistributedSampler(NoisyPoints()))
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
 
     def train(ctx: TrainingContext) -> None:
         announce(ctx)
         for _ in ctx.epochs(EPOCHS):
-            for inputs, targets in ctx.batches(loader):
+            for inputs, targets, *_ in ctx.batches(loader):
                 with ctx.step():
                     optimizer.zero_grad()
                     loss = cross_entropy(model(inputs), targets)
                     inject_faults(ctx, "backward")
                     loss.backward()
                     optimizer.step()
+                    inject_faults(ctx, "updated")
+                    scheduler.step()
             with torch.no_grad():  # An evaluation leaves the root module unsharded.
                 model(torch.ones(1, 8))
 
-    ctx = TrainingContext({"model": model, "optimizer": optimizer}, **OPTIONS)
+    state = {"model": model, "optimizer": optimizer, "scheduler": scheduler}
+    ctx = TrainingContext(state, rank_local={"data": loader} if args.stateful else None, **OPTIONS)
     ctx.run(train)
     finish(ctx, [tensor.full_tensor() for tensor in model.state_dict().values()])
     dist.destroy_process_group()

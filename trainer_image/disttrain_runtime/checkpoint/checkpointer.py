@@ -114,7 +114,7 @@ class Checkpointer:
         """The latest step that this rank knows to be on the volume."""
         return max(self._saved_step, self._saver.committed_step or 0) if self._saver is not None else self._saved_step
 
-    def resume(self, step: int, source: str) -> None:
+    def resume(self, step: int, source: str, *, is_restarted: bool = False) -> None:
         """Continue with state from surviving ranks. Rank zero claims the volume, which fences older incarnations."""
         if not self._group.is_rank_zero:
             return
@@ -125,7 +125,7 @@ class Checkpointer:
                 self._known_steps = self._saver.steps()
             if self._saver.committed_step is not None:
                 self._store.upload(self._saver.committed_step)
-        self._reporter.report_restore(Restore(step=step, source=source))
+        self._reporter.report_restore(Restore(step=step, source=source, is_restarted=is_restarted))
 
     def restore(self, now: float) -> int:
         """Load the latest valid checkpoint, or else the initial state, and return its step. Collective."""

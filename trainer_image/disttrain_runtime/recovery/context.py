@@ -219,9 +219,8 @@ class TrainingContext:
             form_group = self._form_group_with_torch
         with ExitStack() as cleanup:
             if self._connection is not None:
-                mode = self._choose_mode(group_obstacle)
-                self._connection.take_over(mode)
-                cleanup.callback(self._connection.release, replace(mode, recovery=self._restart_mode))
+                self._connection.take_over(self._choose_mode(group_obstacle))
+                cleanup.callback(self._release_connection, self._connection)
             if self._owns_runtime:
                 disable_reverse_lookups()
                 cleanup.callback(signal.signal, signal.SIGTERM, signal.getsignal(signal.SIGTERM))
@@ -324,6 +323,10 @@ class TrainingContext:
         obstacle = describe_old_torch(torch.__version__, "it") or ""
         if not obstacle and objects is not None and objects.is_sharded:
             obstacle = "the model is sharded"
+            if self.world_size > 1 and run.in_process_recovery:
+                self._runtime.disable_recovery()
+                self.engine.enable_memory_restart(objects, self._disable_memory_restart)
+                return Instrumentation(integration=_INTEGRATION, recovery=RecoveryMode.MEMORY)
         # A replacement runs the command from the top, so it would join this run from the earlier call.
         if not obstacle and self._runtime.heartbeat.has_trained:
             obstacle = "only the first training call of a script or a shell line supports it"
@@ -340,6 +343,19 @@ class TrainingContext:
             mode = RecoveryMode.SURVIVOR_CHECKPOINT
         self.engine.restart_mode = mode
         return Instrumentation(integration=_INTEGRATION, recovery=mode, message=message)
+
+    def _disable_memory_restart(self, obstacle: str) -> None:
+        assert self._connection is not None
+        self.engine.restart_mode = self._restart_mode
+        message = f"buddy copies are off, so a failure returns to the last checkpoint: {obstacle}"
+        if self.rank == 0:
+            logger.warning("%s", message)
+        self._connection.announce(
+            replace(self._connection.instrumentation, recovery=self._restart_mode, message=message)
+        )
+
+    def _release_connection(self, connection: AgentConnection) -> None:
+        connection.release(replace(connection.instrumentation, recovery=self._restart_mode))
 
     @property
     def _restart_mode(self) -> RecoveryMode:

@@ -10,7 +10,8 @@ milliseconds skip it. Work that is scheduled by step count is known in advance a
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 
 from disttrain_runtime.distributed.group import Group
@@ -116,3 +117,18 @@ class Coordinator:
         flags = ControlFlags.from_ints(pending())
         self.overlaps_step, self._next_step = flags.overlap, step + 1 + flags.skip
         return flags
+
+
+@contextmanager
+def update_together(group: Group, *, is_needed: bool) -> Iterator[None]:
+    """Make it unlikely that only a part of a sharded replica completes the last exchange before an update. Collective.
+
+    A rank that dies while it waits for slower ones has not sent anything yet, and one that dies in its update has seen
+    all others complete the block. Ranks that are a step apart nevertheless are never mixed.
+    """
+    if is_needed:
+        group.barrier()
+    yield
+    if is_needed:
+        with suppress(RuntimeError):  # The next collective fails too.
+            group.barrier()

@@ -48,8 +48,11 @@ def slice_state(state: Any) -> Any:
 
 
 def shard_state(full: Any, current: Any) -> Any:
-    """Return the full state `full` with its tensors sharded like those at the same keys of `current`."""
-    if is_dtensor(current) and isinstance(full, Tensor | LazyTensor):
+    """Return the full state `full` with its tensors sharded like those at the same keys of `current`.
+
+    `full` may also be this rank's result of `slice_state`. Raises RecoveryError if such a slice does not fit.
+    """
+    if isinstance(full, TensorSlice) or (is_dtensor(current) and isinstance(full, Tensor | LazyTensor)):
         return _shard_like(full, current)
     if isinstance(full, Mapping) and isinstance(current, Mapping):
         return {key: shard_state(value, current.get(key)) for key, value in full.items()}
@@ -61,7 +64,7 @@ def shard_optimizer_state(full: Mapping[str, Any], optimizer: Optimizer) -> dict
     parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
 
     def shard(value: Any, parameter: Tensor) -> Any:
-        is_like_parameter = isinstance(value, Tensor | LazyTensor) and value.shape == parameter.shape
+        is_like_parameter = isinstance(value, Tensor | LazyTensor | TensorSlice) and value.shape == parameter.shape
         return shard_state(value, parameter if is_like_parameter else None)
 
     state = {
@@ -160,9 +163,14 @@ def _compute_bounds(tensor: Any) -> tuple[tuple[int, ...], tuple[int, ...]]:
     return compute_slice_bounds(tensor.shape, splits)
 
 
-def _shard_like(full: Tensor | LazyTensor, like: Any) -> Any:
-    offsets, sizes = _compute_bounds(like)
-    region = full[tuple(slice(offset, offset + size) for offset, size in zip(offsets, sizes, strict=True))]
+def _shard_like(full: Tensor | LazyTensor | TensorSlice, like: Any) -> Any:
+    if not isinstance(full, TensorSlice):
+        offsets, sizes = _compute_bounds(like)
+        region = full[tuple(slice(offset, offset + size) for offset, size in zip(offsets, sizes, strict=True))]
+    elif is_dtensor(like) and _compute_bounds(like) == (full.offsets, tuple(full.values.shape)):
+        region = full.values
+    else:
+        raise RecoveryError(f"a tensor of shape {list(full.shape)} is not sharded as it was before the failure")
     local = region.to(get_local_tensor(like).device, copy=True).contiguous()  # A view would keep the full tensor alive.
     dtensor = sys.modules["torch.distributed.tensor"].DTensor
     return dtensor.from_local(local, like.device_mesh, like.placements, shape=like.shape, stride=like.stride())

@@ -2,7 +2,8 @@
 
 `run` forms a process group, gives every rank the same state and calls the train function. If a peer fails, the rank
 keeps its state, waits for the agent to assign it to the next group and starts over. State comes from the cheapest
-source that has it: a surviving replica, a buddy's copy of a shard, or a checkpoint.
+source that has it: a surviving replica, a buddy's copy of a shard, or a checkpoint. If the script has sharded its
+model itself, all ranks restart, and the new processes find the same sources in `BuddyCopies`.
 
 The train function brackets each step with `begin_step` and `end_step`. At a sync point the ranks exchange
 `ControlFlags` and then all do the same: check the replicas, save, evaluate, report or stop.
@@ -35,9 +36,10 @@ from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.buddy import BuddyCopies, BuddyReplication
 from disttrain_runtime.recovery.consistency import ConsistencyCheck, digest_tensors
 from disttrain_runtime.recovery.coordinator import ControlFlags, Coordinator
+from disttrain_runtime.recovery.dtensors import clone_state
 from disttrain_runtime.recovery.loop import run_in_groups, stop_group, to_optional_step
 from disttrain_runtime.recovery.snapshot.modules import ModuleSnapshot
-from disttrain_runtime.recovery.state import TrainingState
+from disttrain_runtime.recovery.state import RestartableShards, TrainingState
 from disttrain_runtime.recovery.verifier import TRACKED_STATE, RestoreVerifier
 
 logger = logging.getLogger(__name__)
@@ -114,6 +116,15 @@ class RecoveryEngine:
             self._buddies = BuddyReplication(
                 state.shards, BuddyCopies(runtime.config.run.buddy_every_steps, self._clock)
             )
+        self._copies = self._buddies.copies if self._buddies is not None else None
+        self._restartable: RestartableShards | None = None
+        self._on_obstacle: Callable[[str], None] = lambda _: None
+
+    def enable_memory_restart(self, shards: RestartableShards, on_obstacle: Callable[[str], None]) -> None:
+        """Leave the shards to the next processes after a failure. `on_obstacle` is told why, if that is given up."""
+        self._restartable = shards
+        self._on_obstacle = on_obstacle
+        self.restart_mode = RecoveryMode.MEMORY
 
     @property
     def is_complete(self) -> bool:
@@ -198,15 +209,20 @@ class RecoveryEngine:
 
     def save_without_group(self, *, is_awaited: bool) -> None:
         """Save this rank's state, if it is finite, when the rank must stop between two groups."""
-        state = self._state
-        if self.last_sync_step == NO_STATE:
+        if self._restartable is not None:
+            self._keep_shard()
+        if self._restartable is not None or self.last_sync_step == NO_STATE:
             self.checkpointer.wait_for_writes()
-            return
-        state.rollback()
-        # The checkpoint would record the digests of a wrong result.
-        self._verifier.verify_transfer("this rank's snapshot", {})
-        if digest_tensors(state.replicated_tensors())[1] and digest_tensors(state.rank_local_tensors())[1]:
+        elif self._roll_back_for_save():
             self.checkpointer.save_without_group(self.last_sync_step, self._clock(), is_awaited=is_awaited)
+
+    def _roll_back_for_save(self) -> bool:
+        """Return to the last sync point, and return whether its state is finite."""
+        state = self._state
+        state.rollback()
+        # The save would record the digests of a wrong result.
+        self._verifier.verify_transfer("this rank's snapshot", {})
+        return digest_tensors(state.replicated_tensors())[1] and digest_tensors(state.rank_local_tensors())[1]
 
     # Restoring the state in a new group
 
@@ -227,6 +243,8 @@ class RecoveryEngine:
         self._signal_transfer()
         if self._buddies is not None:
             return self._restore_shards(self._buddies)
+        if self._restartable is not None:
+            return self._recover_shard(self._restartable) or self._restore_checkpoint()
         rows = self.group.all_gather_ints([self.last_sync_step, self._last_finalized_step, self._is_overwritten])
         plan = plan_state_transfer([sync_step for sync_step, _, _ in rows], self.group.local_world_size)
         if plan is None:
@@ -322,6 +340,59 @@ class RecoveryEngine:
     def _signal_transfer(self) -> None:
         self._heartbeat.enter(Phase.STATE_TRANSFER)
 
+    # Shards that outlive the process
+
+    def _recover_shard(self, shards: RestartableShards) -> bool:
+        """Load what the previous processes have left in their pods, and return whether it was complete. Collective."""
+        group = self.group
+        config = self._runtime.config
+        files = self._runtime.shard_files
+        if not all(group.all_gather_int(bool(files))):
+            self._on_obstacle("the ranks were not started by the agent or by a shell")
+            return False
+        copies = BuddyCopies(config.run.buddy_every_steps, self._clock, files, f"engine {config.run.stage}")
+        self._copies = copies
+        found = copies.recover(group, self._signal_transfer, is_rejected=config.identity.rejects_survivors_since > 0)
+        if found is not None:  # This is reported first, so that the operator attributes a failed load to the copies.
+            self.checkpointer.resume(found.step, found.source, is_restarted=True)
+        copies.join(group, shards.count_shards(group.world_size))
+        if not (copies.is_active or copies.has_replicas):
+            self._on_obstacle("spec.recovery.buddyEverySteps is 0")
+        if found is None:
+            return False
+        self._heartbeat.enter(Phase.STARTING)  # The script's own code loads the state, and may take long.
+        shard = clone_state(found.shard)
+        shards.import_shard(shard["state"])
+        self._verify_load(f"a shard from a {found.source}", shard["record"])
+        self._load_tracked_state(shard["record"], is_older=False)
+        self.step = self.last_sync_step = self._last_finalized_step = found.step
+        return True
+
+    def _pack_shard(self) -> dict[str, Any]:
+        assert self._restartable is not None
+        state = self._restartable.export_shard()  # This also makes FSDP put its sharded parameters in place.
+        return {"state": state, "record": self._verifier.record_shard()}
+
+    def _keep_shard(self) -> None:
+        """Leave the live shard to the next process, unless the source of this group still has that step."""
+        if (copies := self._copies) is None:
+            return
+        copies.cancel()
+        if self.last_sync_step > 0 and not self.checks.is_pending and self._roll_back_for_save():
+            copies.keep(self.last_sync_step, self._pack_shard(), lambda: self._heartbeat.enter(Phase.SAVING))
+
+    def _copy_shard(self) -> None:
+        """Start copying this rank's shard to its buddy, if the group makes copies. Collective."""
+        if (copies := self._copies) is None or not copies.is_active:
+            return
+        self._signal_transfer()  # The previous copy may still be in flight.
+        if self._buddies is not None:
+            self._buddies.replicate(self.step, self._signal_transfer)
+        else:
+            copies.replicate(self.step, self._pack_shard, self._signal_transfer)
+        if copies.obstacle:
+            self._on_obstacle(copies.obstacle)
+
     # Steps
 
     def begin_step(self) -> None:
@@ -367,6 +438,8 @@ class RecoveryEngine:
             if self.checks.is_pending:
                 self._verifier.report(self.group, has_trained=True)
                 self._publish_checks()
+                if self._copies is not None and not self._copies.is_active:
+                    self._copies.discard()  # They would become older than a checkpoint.
             self._verifier.world_size = self.group.world_size
             self._run_sync_point()
         self._heartbeat.enter(state.phase_between_steps, self.step)
@@ -378,18 +451,18 @@ class RecoveryEngine:
 
     def _start_exchange(self, step: int) -> None:
         """Start agreeing on what happens after `step`. Whatever depends on a clock is decided by rank zero."""
-        group, buddies, checkpointer = self.group, self._buddies, self.checkpointer
+        group, copies, checkpointer = self.group, self._copies, self.checkpointer
         stop = group.rank + 1 if self._runtime.stop_requested else 0
         flags = ControlFlags(stop=stop, writing=checkpointer.is_writing_shard)
         if group.is_rank_zero:
             now = self._clock()
-            until_copy = buddies.copies.steps_until_due(step) if buddies is not None else None
+            until_copy = copies.steps_until_due(step) if copies is not None else None
             flags = replace(
                 flags,
                 save=checkpointer.poll_save_due(step, now),
                 report=self.progress.is_report_due(step, now),
                 check=self._consistency.is_due(now),
-                copy=buddies is not None and buddies.copies.is_due(step, now),
+                copy=copies is not None and copies.is_due(step, now),
                 overlap=self._coordinator.should_overlap(),
                 skip=self._coordinator.steps_to_skip(checkpointer.steps_until_due(step, now), until_copy),
             )
@@ -421,9 +494,8 @@ class RecoveryEngine:
             snapshot.exchange()  # A finalized evaluation is not repeated, so its changes must not be undone.
             snapshot.capture()
         self._last_finalized_step = step
-        if self._buddies is not None and (flags.copy or flags.save):  # No copy may be older than a checkpoint.
-            self._signal_transfer()  # The previous copy may still be in flight.
-            self._buddies.replicate(step, self._signal_transfer)
+        if flags.copy or flags.save:  # No copy may be older than a checkpoint.
+            self._copy_shard()
 
     def _publish_checks(self) -> None:
         """Compare the replicas, and report what the recovery has verified, if there was one. Collective."""
@@ -456,6 +528,9 @@ class RecoveryEngine:
     def _stop(self, stopping_rank: int) -> None:
         """Save the current step and end the group, because `stopping_rank` received SIGTERM. Never returns."""
         self._report(self._clock(), is_final=True)
+        if self._restartable is not None and self._copies is not None:  # New processes prefer any copy to a checkpoint.
+            self._copy_shard()
+            self._copies.wait()
         self._heartbeat.enter(Phase.SAVING)
         self._hooks.before_save(self)
         stop_group(self._runtime, self, stopping_rank, self._save_before_stop)
@@ -477,7 +552,12 @@ class RecoveryEngine:
                 self._state.module_snapshot.finish()
             self.checkpointer.save_final(self.step, now, overwrite=self._state.end_training(self.step))
             self._heartbeat.enter(Phase.REPORTING)  # The agent must see that the others only wait for rank zero.
+            if self._copies is not None:
+                self._copies.wait()
             self.group.barrier()
+            if self._restartable is not None and self._copies is not None:
+                self._copies.close()
+                self._copies = None
         self._hooks.evaluate(self, is_final=True)
         self._report(now, is_final=True)
         self._hooks.before_save(self)

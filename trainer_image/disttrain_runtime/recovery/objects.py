@@ -43,6 +43,7 @@ from disttrain_runtime.recovery.accelerator import (
     reset_accumulation,
 )
 from disttrain_runtime.recovery.consistency import digest_tensors
+from disttrain_runtime.recovery.coordinator import update_together
 from disttrain_runtime.recovery.data_position import DataPosition, RankRecords
 from disttrain_runtime.recovery.load_check import LoadCheck
 from disttrain_runtime.recovery.rank_local import (
@@ -57,7 +58,7 @@ from disttrain_runtime.recovery.rank_local import (
 from disttrain_runtime.recovery.rng import RNG_SCHEME, RngStream, reseed
 from disttrain_runtime.recovery.snapshot.tracker import StateRoots
 from disttrain_runtime.recovery.state import TrainingState
-from disttrain_runtime.serialization.digests import summarize_names
+from disttrain_runtime.serialization.digests import iterate_leaves, summarize_names
 from disttrain_runtime.serialization.frozen import FrozenTensors, find_frozen_parameters
 from disttrain_runtime.serialization.host_copy import HostCopy
 from disttrain_runtime.serialization.structure import collect_tensors, flatten_state
@@ -71,6 +72,8 @@ POSITION_KEY = "data_position"
 _RANK_PREFIX = "rank_"
 _TABLE_KEY = f"{_RANK_PREFIX}table"
 """The entry of a state transfer that holds the rank-local state of all ranks."""
+_OWN_KEY = f"{_RANK_PREFIX}own"
+"""The entry of a buddy copy that holds the rank-local state of its own rank."""
 _VALID_NAME = re.compile(rf"(?!{_RANK_PREFIX}|part_|{POSITION_KEY}$)[a-z][a-z0-9_]*")
 """Each name becomes a file name in the checkpoint."""
 _MAX_COMPARED_ELEMENTS = 4096
@@ -122,7 +125,10 @@ class ObjectState(TrainingState):
         self.load_check = LoadCheck()
         self.keeps_position = bool(local)
         may_fail_after_update = len(self._optimizers) > 1 or len(local) > len(self.data_loaders)
-        self._copies_everything = (may_fail_after_update if snapshot is None else snapshot) and not self._sharded
+        self._needs_copy = may_fail_after_update if snapshot is None else snapshot
+        self._copies_everything = self._needs_copy and not self._sharded
+        self._keeps_shard = False
+        """Whether this rank passes on its live shard after a failure, as with hybrid sharding."""
         self._tracked: WeakKeyDictionary[Optimizer, bool] = WeakKeyDictionary()
         self._parameters: list[Tensor] = []
         self._training_modes: list[tuple[nn.Module, bool]] = []
@@ -181,10 +187,14 @@ class ObjectState(TrainingState):
 
     def before_update(self) -> None:
         """Record that an optimizer is about to step. Collective."""
-        if not self._is_updated:
+        if self._is_updated:
+            return
+        with update_together(self._group, is_needed=self._keeps_shard):
             self.data_records.exchange()
-        if self._exchanges_before_update and not self._is_updated:
-            self._exchange_rank_local_state()
+            if self._exchanges_before_update:
+                self._exchange_rank_local_state()
+            if self._keeps_shard and self.data_records.epoch is None:  # The block needs at least one exchange.
+                self._group.barrier()
         self._is_updated = True
 
     @property
@@ -334,7 +344,10 @@ class ObjectState(TrainingState):
         self._group = group
         self._rank_local.join()
         self.data_records.join(group)
-        self._shares_rank_local = self.has_rank_local_state and all(group.all_gather_int(self._runtime.can_reconfigure))
+        if self._sharded and self.count_shards(group.world_size) < group.world_size:
+            self._keeps_shard = all(group.all_gather_int(bool(self._runtime.shard_files)))
+        is_source = self._runtime.can_reconfigure or self._keeps_shard
+        self._shares_rank_local = self.has_rank_local_state and all(group.all_gather_int(is_source))
         if self._is_initial:  # The script may have moved or changed the modules since it created the context.
             self._index_modules()
 
@@ -415,7 +428,7 @@ class ObjectState(TrainingState):
 
     @override
     def can_roll_back(self) -> bool:
-        if self._sharded or (self._rank_local.objects and self._rank_local_table is None):
+        if (self._sharded and not self._keeps_shard) or (self._rank_local.objects and self._rank_local_table is None):
             return False
         if not self._copies_everything and self._is_updated:
             logger.warning(
@@ -550,6 +563,9 @@ class ObjectState(TrainingState):
         table = {_TABLE_KEY: self._rank_local_table} if self._rank_local_table is not None else {}
         return self._get_unsharded_state() | table
 
+    def _get_sharded_state(self) -> dict[str, Any]:
+        return {name: obj.state_dict() for name, obj in self._replicated.items() if name in self._sharded}
+
     def _get_unsharded_state(self) -> dict[str, Any]:
         return {name: obj.state_dict() for name, obj in self._replicated.items() if name not in self._sharded}
 
@@ -571,8 +587,7 @@ class ObjectState(TrainingState):
         rank = self._group.rank
         entries = self._get_unsharded_state() if rank == 0 else {}
         if self._sharded:
-            shards = {name: obj.state_dict() for name, obj in self._replicated.items() if name in self._sharded}
-            entries[f"{SHARD_KEY_PREFIX}{rank}"] = dtensors.slice_state(shards)
+            entries[f"{SHARD_KEY_PREFIX}{rank}"] = dtensors.slice_state(self._get_sharded_state())
         if self.has_rank_local_state:
             entries[f"{_RANK_PREFIX}{rank}"] = self._rank_local.state_dict()
         return entries
@@ -585,12 +600,15 @@ class ObjectState(TrainingState):
                 f"the checkpoint has rank-local state for a world size of {saved_ranks}, but the world size is now "
                 f"{self._group.world_size}. Use the previous number of ranks"
             )
+        self._load_objects(state, state.get(f"{_RANK_PREFIX}{self._group.rank}"))
+
+    def _load_objects(self, state: Mapping[str, Any], local: Any) -> None:
         for name, obj in self._replicated.items():
             if name in self._sharded:
                 self._load_shard(name, obj, state[name])
         self.load_state_dict({name: read_tensors(state[name]) for name in self._replicated.keys() - self._sharded})
         if self.has_rank_local_state:
-            local = read_tensors(state[f"{_RANK_PREFIX}{self._group.rank}"])
+            local = read_tensors(local)
             with self._check_load(self._rank_local.objects, local):
                 self._rank_local.load_state_dict(local)
 
@@ -635,6 +653,25 @@ class ObjectState(TrainingState):
     def data_position(self, step: int) -> tuple[int, int]:
         position = self._position
         return position.epoch, position.batches * position.batch_size * position.world_size
+
+    # The methods of `RestartableShards`
+
+    def count_shards(self, world_size: int) -> int:
+        """Return the number of distinct shards. Replicas count only if a step can be undone without a copy."""
+        is_tracked = self.find_roots() is not None and self._sharded <= self.live_objects().keys()
+        if self._needs_copy or not self._optimizers or not is_tracked:
+            return world_size
+        return dtensors.count_shards((leaf for _, leaf in iterate_leaves(self._get_sharded_state())), world_size)
+
+    def export_shard(self) -> dict[str, Any]:
+        """Return all that the ranks with this shard need, at a sync point and with the live tensors."""
+        own = {} if self._rank_local_table is not None else {_OWN_KEY: self._rank_local.state_dict()}
+        return {**self.state_dict(), **dtensors.slice_state(self._get_sharded_state()), **own}
+
+    def import_shard(self, shard: Mapping[str, Any]) -> None:
+        """Load the result of `export_shard`."""
+        local = read_row(shard[_TABLE_KEY], self._group.rank) if _TABLE_KEY in shard else shard[_OWN_KEY]
+        self._load_objects(shard, local)
 
 
 def _validate_names(replicated: Mapping[str, Stateful], rank_local: Mapping[str, Stateful]) -> None:

@@ -64,7 +64,7 @@ from disttrain_runtime.rank.reporting import configure_logging
 from disttrain_runtime.rank.spare import wait_for_promotion
 from disttrain_runtime.recovery.buddy import BuddyCopies
 from disttrain_runtime.recovery.consistency import digest_tensors
-from disttrain_runtime.recovery.coordinator import ControlFlags
+from disttrain_runtime.recovery.coordinator import ControlFlags, update_together
 from disttrain_runtime.recovery.dtensors import clone_state
 from disttrain_runtime.recovery.loop import run_in_groups, stop_group
 from disttrain_runtime.recovery.rank_state import from_bytes, join_parts, split_parts, to_bytes
@@ -686,21 +686,6 @@ class TrainingSession:
             self._copies = None
             self._announce()
 
-    @contextmanager
-    def _update_together(self) -> Iterator[None]:
-        """Make it unlikely that only a part of the surviving replica completes the exchange in the block. Collective.
-
-        A rank that dies while it waits for slower ones has not sent anything yet, and one that dies in its update has
-        seen all others complete. Ranks that are a step apart nevertheless are never mixed.
-        """
-        is_needed = self.shards is not None and self._keeps_snapshots
-        if is_needed:
-            self.group.barrier()
-        yield
-        if is_needed:
-            with suppress(RuntimeError):  # The next collective fails too.
-                self.group.barrier()
-
     # Steps
 
     def begin_step(self) -> None:
@@ -755,7 +740,7 @@ class TrainingSession:
         if not carried.constant_rows:
             carried.constant_rows = carried.gather_constants(group)
         own = (local, row) if self._keeps_snapshots else (b"", b"")
-        with self._update_together():
+        with update_together(group, is_needed=self.shards is not None and self._keeps_snapshots):
             packed = group.all_gather_bytes(join_parts(_FLAGS.pack(*flags.to_ints()), *own), "step")
         messages = list(map(split_parts, packed))
         requests = [_FLAGS.unpack(packed_flags) for packed_flags, _, _ in messages]

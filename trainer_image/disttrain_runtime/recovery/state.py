@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Mapping, Sequence
+from typing import Any, Protocol
 
 from torch import Tensor
 
@@ -20,6 +21,19 @@ from disttrain_runtime.recovery.buddy import ShardedState
 from disttrain_runtime.recovery.load_check import LoadCheck
 from disttrain_runtime.recovery.snapshot.modules import ModuleSnapshot
 from disttrain_runtime.recovery.snapshot.tracker import StateRoots
+
+
+class RestartableShards(Protocol):
+    """State that the script has sharded itself, so that only new processes can continue. No method communicates."""
+
+    def count_shards(self, world_size: int) -> int:
+        """Return the n for which rank r holds shard r modulo n. Below `world_size`, `rollback` must be possible."""
+
+    def export_shard(self) -> Mapping[str, Any]:
+        """Return all that the ranks with this shard need, at a sync point and with the live tensors."""
+
+    def import_shard(self, shard: Mapping[str, Any]) -> None:
+        """Load the result of `export_shard`. The values of a `TensorSlice` are copied, other tensors may be kept."""
 
 
 class TrainingState(CheckpointableState):

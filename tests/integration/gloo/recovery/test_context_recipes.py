@@ -45,6 +45,9 @@ def train_undisturbed(*args: str, ranks: int | None) -> dict[int, str]:
 def run_job(folder: Path, *args: str, faults: str, launcher: tuple[str, ...] = (), **spec: Any) -> tuple[Any, LocalRun]:
     command = [*(launcher or ["python"]), SCRIPT, *args, f"--folder={folder}"]
     with LocalRun(folder, command, env={"FAULTS": faults}, **spec) as run:
+        for fault, rank in re.findall(r"(WAIT:(\d+)\S+)", faults):
+            run.wait_for_log(f"fault: {fault}")
+            run.kill_worker(int(rank) // spec.get("processesPerWorker", 1))
         status = run.wait()["status"]
     assert status["state"] == "Succeeded", status
     return status, run
@@ -89,11 +92,46 @@ def test_job_behind_torchrun_recovers_in_process(tmp_path: Path) -> None:
     assert run.digests == train_undisturbed("gan", ranks=3)
 
 
+def test_lost_pod_of_sharded_model_restarts_from_buddy(tmp_path: Path) -> None:
+    args = ("fsdp", "--stateful")
+    status, run = run_job(tmp_path, *args, faults="WAIT:0:backward:14", workers=2, recovery={"buddyEverySteps": 4})
+    last = status["recovery"]["last"]
+    assert (last["method"], last["source"], last["lostSteps"]) == ("Memory", "buddy", 2)
+    assert parse_starts(run.log, 1) == ([0, 12], 2)
+    assert run.digests == train_undisturbed(*args, ranks=2)
+    assert run.condition("RecoveryExact")["status"] == "True", run.condition("RecoveryExact")
+
+
 @pytest.mark.more
-@pytest.mark.parametrize(("args", "reason"), [(["fsdp"], "sharded"), (["ddp", "--subgroup"], "further process groups")])
+def test_hybrid_sharding_loses_no_step(tmp_path: Path) -> None:
+    args = ("fsdp", "--stateful", "--replicas=2")
+    faults = "SIGKILL:3:updated:2 SIGKILL:2:backward:5 WAIT:0:backward:8"  # The second epoch starts after step 5.
+    status, run = run_job(tmp_path, *args, faults=faults, workers=2, processesPerWorker=2)
+    last = status["recovery"]["last"]
+    assert (last["method"], last["source"], last["lostSteps"]) == ("Memory", "survivor", 0)
+    assert parse_starts(run.log, 3) == ([0, 3, 5, 8], 4)
+    assert run.digests == train_undisturbed(*args, ranks=4)
+    assert run.condition("RecoveryExact")["status"] == "True", run.condition("RecoveryExact")
+
+
+@pytest.mark.more
+def test_damaged_shard_copy_falls_back_to_checkpoint(tmp_path: Path) -> None:
+    args = ("fsdp", "--stateful")
+    spec = {"recovery": {"buddyEverySteps": 2}, "checkpoint": {"everySteps": 4, "async": False}}
+    status, run = run_job(tmp_path, *args, faults="DAMAGE:1:backward:7", workers=1, processesPerWorker=2, **spec)
+    last = status["recovery"]["last"]
+    assert (last["method"], last["source"], last["lostSteps"]) == ("Checkpoint", "volume", 3)
+    assert "optimizer.state.0.exp_avg differ" in last["fallback"]
+    assert run.digests == train_undisturbed(*args, ranks=2)
+
+
+@pytest.mark.more
+@pytest.mark.parametrize(
+    ("args", "reason"), [(["fsdp"], "buddyEverySteps is 0"), (["ddp", "--subgroup"], "further process groups")]
+)
 def test_all_ranks_restart_from_checkpoint(tmp_path: Path, args: list[str], reason: str) -> None:
-    checkpoint = {"everySteps": 4, "async": False}
-    status, run = run_job(tmp_path, *args, faults="SIGKILL:1:backward:9", workers=3, checkpoint=checkpoint)
+    spec = {"recovery": {"buddyEverySteps": 0}, "checkpoint": {"everySteps": 4, "async": False}}
+    status, run = run_job(tmp_path, *args, faults="SIGKILL:1:backward:9", workers=3, **spec)
     mode, step = ("Checkpoint", 8) if args == ["fsdp"] else ("SurvivorCheckpoint", 9)
     assert parse_starts(run.log, 2) == ([0, step], 2)
     assert status["instrumentation"]["recovery"] == mode and reason in status["instrumentation"]["message"]

@@ -17,6 +17,7 @@ import torch.distributed as dist
 
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.results import RESULTS
+from disttrain_runtime.recovery.dtensors import get_local_tensor
 
 CASES = os.environ.get("TEST_CASES", "").split()
 JOB = Path(os.environ["DISTTRAIN_JOB_DIR"])
@@ -155,5 +156,5 @@ def print_result(model, *details):
     """Print a digest of the parameters and buffers, and the lines that waited for the simulated device."""
     if hasattr(torch, "simgpu"):
         print("WAITS", dict(torch.simgpu.host_waits), flush=True)
-    data = b"".join(tensor.cpu().numpy().tobytes() for tensor in model.state_dict().values())
+    data = b"".join(get_local_tensor(tensor).cpu().numpy().tobytes() for tensor in model.state_dict().values())
     print(f"RESULT rank={os.environ['RANK']}", hashlib.sha256(data).hexdigest()[:12], *details, flush=True)

@@ -1,6 +1,7 @@
 """A TrainingContext loop that validates every 15 steps.
 
 The option `tracker` opens a TCP connection after the group has formed, and `average` registers custom state.
+`fsdp` shards the model.
 """
 
 import os
@@ -10,7 +11,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from disttrain_runtime import TrainingContext
+from disttrain_runtime import TrainingContext, init_process_group
 from support.gpu.programs.common import CASES, get_steps, plan_faults, print_evaluation, print_result, print_start
 
 inject = plan_faults(27, {"die-on-sigterm": 10, "kill-in-validation": 15, "link-error": 30})
@@ -18,6 +19,11 @@ accelerator = torch.accelerator.current_accelerator(check_available=True)
 device = torch.device(accelerator.type, int(os.environ["LOCAL_RANK"])) if accelerator else torch.device("cpu")
 torch.manual_seed(0)
 model = nn.Sequential(nn.Linear(8, 16), nn.Dropout(0.1), nn.Linear(16, 1)).to(device)
+if "fsdp" in CASES:
+    from torch.distributed.fsdp import fully_shard
+
+    init_process_group()
+    fully_shard(model)
 optimizer = torch.optim.AdamW(model.parameters(), 0.01)
 # Each rank has its own data, so that a missing all-reduce changes the result.
 data = [(x, x.sum(1, keepdim=True)) for x in torch.randn(8, 15, 4, 8)[int(os.environ["RANK"])]]
@@ -55,7 +61,7 @@ def validate(ctx, epoch):
 def train(ctx):
     global tracker
     print_start(ctx.completed_steps, model)
-    ddp = ctx.ddp(model)
+    ddp = model if "fsdp" in CASES else ctx.ddp(model)
     if "tracker" in CASES and tracker is None:
         server = socket.create_server(("127.0.0.1", 0))
         tracker = socket.create_connection(server.getsockname()), server
