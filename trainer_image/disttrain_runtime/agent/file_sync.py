@@ -155,7 +155,7 @@ class FileSync:
             reason = error.reason if isinstance(error, StoreError) else "IOError"
             if self.problem is None or self.problem.reason != reason:
                 logger.warning("this pod's files are not synchronized with the bucket: %s", error)
-            self.problem = RemoteCopy(step=0, url=self._url, reason=reason, message=str(error))
+                self.problem = RemoteCopy(step=0, url=self._url, reason=reason, message=str(error))
             return error
         self.problem = None
         return None
