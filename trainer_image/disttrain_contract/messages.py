@@ -352,6 +352,8 @@ class Report:
     remote_copy: RemoteCopy | None = None
     uploaded_digest: str = ""
     """The last uploaded checkpoint, if a problem with the pod's other files has taken its place in `remote_copy`."""
+    previous_step: int = 0
+    """The last step that a rank of the pod completed in the previous incarnation, or 0 if that is unknown."""
     restore: Restore | None = None
     recovery: RecoveryReport | None = None
     failure: Failure | None = None

@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import replace
 from datetime import datetime
 
+from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import (
     EVAL_LOSS,
     MAX_METRICS,
@@ -233,6 +234,11 @@ def _track_recovery(
     if restore is not None and program.is_earlier_call(restore, status):
         return last
     if last.restored_step is None and restore is not None:
+        # A lost pod reports no step, and the last progress may be seconds old.
+        reached = max((report.previous_step for report in _list_current_reports(snapshot)), default=0)
+        is_lost = last.failure_class in (FailureClass.POD, FailureClass.NODE)
+        if is_lost and program.is_managed(spec, status) and reached > max(restore.step, last.step or 0):
+            last = replace(last, step=reached)
         last = _apply_method(status, _apply_restore(spec, status, last, restore), restore)
     if program.is_managed(spec, status):
         is_in_next_call = reported is not None and reported.step < (last.restored_step or 0)

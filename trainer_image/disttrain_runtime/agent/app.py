@@ -107,6 +107,11 @@ class PodPaths:
         )
 
 
+def _read_step(rank: RankProcess) -> int:
+    heartbeat = rank.heartbeat_page.read()
+    return heartbeat.step if heartbeat is not None else 0
+
+
 class App:
     """The running agent. Create it on the event loop of the main thread."""
 
@@ -129,6 +134,8 @@ class App:
         )
         self._agent = sm.AgentSnapshot()
         self._rank_reports = RankReports()
+        self._exited_step = 0
+        self._previous_step = 0
         self._drill: DrillReport | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._exit_code: asyncio.Future[int] = self._loop.create_future()
@@ -173,7 +180,7 @@ class App:
         report = replace(report, source=self._source, port_block=port_block, is_idle=self._watchdog.is_idle)
         report = replace(report, transfer_seconds=int(self._watchdog.transfer_seconds))
         report = replace(report, is_importing=self._fork_server is not None and not self._fork_server.startup.done())
-        report = replace(report, preflight=self._preflight.report)
+        report = replace(report, preflight=self._preflight.report, previous_step=self._previous_step)
         if self._file_sync is not None:
             if (problem := self._file_sync.problem) is not None:
                 digest = report.remote_copy.digest if report.remote_copy is not None else ""
@@ -354,6 +361,7 @@ class App:
             self._release_assignment()
 
     def _begin_incarnation(self) -> None:
+        self._previous_step = max([self._exited_step, *map(_read_step, self._supervisor.ranks)])
         self._rank_reports = self._rank_reports.next_incarnation(self._agent.kept)
         self._drill = None
         self._watchdog.begin_incarnation()  # First, so that a pending stack dump is filed under the old incarnation.
@@ -364,6 +372,7 @@ class App:
     def _perform(self, action: sm.AgentAction) -> None:
         match action:
             case sm.StartRanks(members, group_rank):
+                self._exited_step = 0
                 self._protect_previous_logs(members)
                 members = self._command.begin_incarnation(members, group_rank, keeps_ranks=bool(self._agent.live))
                 self._starter.reassign_live_ranks(members, group_rank, self._agent.live)
@@ -524,8 +533,7 @@ class App:
             self._supervisor.pause()
 
     def _has_trained(self) -> bool:
-        heartbeats = (rank.heartbeat_page.read() for rank in self._supervisor.ranks)
-        return any(heartbeat is not None and heartbeat.step > 0 for heartbeat in heartbeats)
+        return any(_read_step(rank) > 0 for rank in self._supervisor.ranks)
 
     def _redirect_output(self, rank: RankProcess, fd: int, lines: list[bytes]) -> bool:
         return self._command.redirect_output(rank, fd, lines)
@@ -599,6 +607,7 @@ class App:
         if rank.invalid_lines:
             logger.warning("invalid lines on the report socket of rank %d: %d", rank.spec.rank, rank.invalid_lines)
         failure = self._classify_exit(rank, status)
+        self._exited_step = max(self._exited_step, _read_step(rank))
         self._rank_reports = self._rank_reports.without_failure(rank.spec.local_rank)
         is_last = self._agent.live == {rank.spec.local_rank}
         if self._is_running():
