@@ -42,3 +42,15 @@ def test_every_kind_of_state_is_restored(tmp_path, loop, device):
     )
     assert read_last_steps(log) == read_last_steps(reference)
     assert find_condition(job, "RecoveryExact")["status"] == "True"
+
+
+@pytest.mark.more
+def test_state_of_an_fsdp_model_is_restored(tmp_path):
+    job, log = run_job(tmp_path / "faults", "fsdp", {"FAULTS": str(tmp_path)})
+
+    assert job["status"]["state"] == "Succeeded"
+    assert len(list(tmp_path.glob("fault-*"))) == 4
+    # FSDP drops what a forward pass writes to a gathered parameter.
+    assert [line.partition(" loss")[0] for line in read_last_steps(log).values()] == ["[12, 12, 1, 12]"] * 2
+    assert read_last_steps(log) == read_last_steps(run_reference("forward_state.py", "fsdp"))
+    assert find_condition(job, "RecoveryExact")["status"] == "True"

@@ -131,7 +131,7 @@ def test_survivors_checkpoint_that_does_not_load_is_skipped(tmp_path):
 
 @pytest.mark.more
 def test_sharded_model_restarts_from_the_checkpoint(tmp_path):
-    run, status = run_variant(tmp_path, "sharded", "1:forward:18", exact="Unknown", checkpoint={"everySteps": 7})
+    run, status = run_variant(tmp_path, "sharded", "1:forward:18", checkpoint={"everySteps": 7})
     assert list_restores(run) == ["checkpoint 14"]
     assert status["instrumentation"]["recovery"] == "Checkpoint"
     assert "ModelParallelStrategy" in status["instrumentation"]["message"]

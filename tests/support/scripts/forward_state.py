@@ -83,20 +83,31 @@ def build():
     )  # fmt: skip
 
 
-def run_trainer(net, rows, out):
+def run_trainer(net, rows, out, **options):
     from transformers import Trainer, TrainingArguments
 
+    options = options or {"use_cpu": not HAS_GPU, "ddp_backend": "nccl" if HAS_GPU else "gloo"}
     settings = TrainingArguments(
         out,
         max_steps=STEPS,
         per_device_train_batch_size=4,
         learning_rate=0.01,
-        use_cpu=not HAS_GPU,
-        ddp_backend="nccl" if HAS_GPU else "gloo",
         save_strategy="no",
         disable_tqdm=True,
+        **options,
     )
     Trainer(net, settings, train_dataset=rows).train()
+
+
+def run_fsdp(net, rows, out):
+    from accelerate import DistributedType, PartialState
+
+    # Accelerate uses FSDP only on accelerators. These two lines make it take the same path on CPU ranks.
+    os.environ["ACCELERATE_USE_CPU"] = "false"
+    PartialState(backend="gloo").distributed_type = DistributedType.MULTI_GPU
+    config = {"state_dict_type": "SHARDED_STATE_DICT"}
+    run_trainer(net, rows, out, fsdp=True, fsdp_config=config, accelerator_config={"use_configured_state": True})
+    assert type(net).__name__ == "FSDPNet"
 
 
 def run_lightning(net, rows, out):
@@ -143,7 +154,7 @@ def run_context(net, rows, out):
     TrainingContext(state={"model": net, "optimizer": optimizer}).run(train)
 
 
-LOOPS = {"trainer": run_trainer, "lightning": run_lightning, "context": run_context}
+LOOPS = {"trainer": run_trainer, "fsdp": run_fsdp, "lightning": run_lightning, "context": run_context}
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser()

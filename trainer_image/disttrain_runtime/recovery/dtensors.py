@@ -32,6 +32,15 @@ def get_local_tensor(tensor: Any) -> Tensor:
     return local
 
 
+def describe_shard(tensor: Any) -> str:
+    """Return which part of a `DTensor` this rank has. The text is equal on replicas, and empty for a whole tensor."""
+    if not is_dtensor(tensor):
+        return ""
+    mesh = tensor.device_mesh
+    splits = zip(tensor.placements, mesh.get_coordinate() or (), mesh.shape, strict=False)
+    return " ".join(f"{placement}:{index}/{size}" for placement, index, size in splits if not placement.is_replicate())
+
+
 def slice_state(state: Any) -> Any:
     """Return nested state with a `TensorSlice` in place of each `DTensor`. Nothing is copied.
 

@@ -43,7 +43,7 @@ def list_dense_parts(tensor: Tensor) -> list[Tensor]:
     """Return the ordinary, non-empty tensors that hold the values of a sharded, quantized, sparse or ordinary one."""
     is_plain = type(tensor) is Tensor and tensor.layout is torch.strided and not tensor.requires_grad
     if is_plain and not (tensor.is_quantized or tensor.is_meta or tensor.is_conj()):  # The common case is kept fast.
-        return [tensor] if tensor.numel() else []
+        return [tensor] if _has_values(tensor) else []
     if torch.nn.parameter.is_lazy(tensor) or tensor.is_meta:
         return []
     if hasattr(tensor, "__tensor_flatten__"):
@@ -55,7 +55,12 @@ def list_dense_parts(tensor: Tensor) -> list[Tensor]:
         return [*list_dense_parts(values.indices()), *list_dense_parts(values.values())]
     if values.is_quantized:
         values = values.int_repr()
-    return [values.resolve_conj()] if values.numel() else []
+    return [values.resolve_conj()] if _has_values(values) else []
+
+
+def _has_values(tensor: Tensor) -> bool:
+    # FSDP frees the memory of a gathered parameter, but the parameter and its views keep their shapes.
+    return tensor.numel() > 0 and (type(tensor) is not Tensor or tensor.untyped_storage().nbytes() > 0)
 
 
 def digest_state(state: Any) -> dict[str, str]:

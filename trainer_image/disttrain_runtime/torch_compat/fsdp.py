@@ -31,6 +31,39 @@ def reshard(model: nn.Module) -> None:
         module.reshard()
 
 
+def is_fsdp_module(module: nn.Module) -> bool:
+    """Return whether `fully_shard` was applied to this very module."""
+    return isinstance(module, _get_fsdp_class())
+
+
+def is_managed(module: nn.Module) -> bool:
+    """Return whether FSDP swaps the module's own parameters between sharded and gathered ones."""
+    return "_is_fsdp_managed_module" in vars(module)
+
+
+def is_fsdp_hook(hook: object) -> bool:
+    """Return whether FSDP has registered a hook."""
+    module = str(getattr(hook, "__module__", ""))
+    return module.startswith(("torch.distributed.fsdp.", "torch.distributed._composable.fsdp."))
+
+
+def list_internal_attributes(module: nn.Module) -> list[str]:
+    """Return the attributes that hold FSDP's state, or in which an RNN mirrors the parameters that FSDP swaps."""
+    prefixes = ("__composable_api_", "_flat_weight")
+    return [name for name in vars(module) if name.startswith(prefixes)] if is_managed(module) else []
+
+
+def get_original_class(value: object) -> type:
+    """Return the class of an object, or the one that a module had before `fully_shard` replaced it."""
+    return next(cls for cls in type(value).__mro__ if not issubclass(cls, _get_fsdp_class()))
+
+
+def _get_fsdp_class() -> Any:
+    # Before torch 2.6, only the second module has the class.
+    modules = map(sys.modules.get, ("torch.distributed.fsdp", "torch.distributed._composable.fsdp"))
+    return next((cls for module in modules if (cls := getattr(module, "FSDPModule", None))), ())
+
+
 def _list_fsdp_modules(model: nn.Module) -> list[Any]:
-    kind = getattr(sys.modules.get("torch.distributed.fsdp"), "FSDPModule", ())
+    kind = _get_fsdp_class()
     return [module for module in model.modules() if isinstance(module, kind)]

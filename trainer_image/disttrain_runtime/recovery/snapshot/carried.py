@@ -327,7 +327,7 @@ class CarriedState:
                     checksums=checksums,
                     constants=constants,
                     not_restored=list(dict.fromkeys([*self._inherited, *failures, *(lost if at_sync_point else ())])),
-                    unchecked=["the attributes of a sharded model"] if tracker.roots.is_sharded else [],
+                    unchecked=["the attributes of a sharded model"] if tracker.roots.is_opaque else [],
                 )
         return Export(unchecked=[f"{Check.OTHER_STATE.value} ({self._problem})"])
 

@@ -15,6 +15,7 @@ import sys
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Hashable, Mapping
 from dataclasses import dataclass, field
+from functools import cached_property
 from itertools import islice
 from pathlib import Path, PurePath
 from typing import Any
@@ -23,6 +24,7 @@ import torch
 import xxhash
 from torch import Tensor, nn
 
+from disttrain_runtime.recovery.dtensors import describe_shard, get_local_tensor, is_dtensor
 from disttrain_runtime.recovery.snapshot.graph import MISSING, ObjectGraph, is_script_function, list_slots
 from disttrain_runtime.recovery.snapshot.kinds import (
     SCALAR_TYPES,
@@ -121,11 +123,8 @@ class Encoder:
         return ["new", *self._encode_new(value, kind)]
 
     def _encode_new(self, value: Any, kind: Kind) -> list[Any]:
-        if kind is Kind.TENSOR and type(value) in (Tensor, nn.Parameter) and value.layout == torch.strided:
-            if (path := self._weight_views.get(identify_view(value))) is not None:
-                return ["weight", path]
-            flags = [not value.is_cpu, type(value) is nn.Parameter, value.is_leaf and value.requires_grad]
-            return ["tensor", self._add_tensors(self._read(value)), str(value.dtype), list(value.shape), *flags]
+        if kind is Kind.TENSOR:
+            return self._encode_tensor(value)
         if kind is Kind.ARRAY and value.dtype.kind not in "OVT":
             return ["array", self._add_tensors(list_parts(self._read(value))), value.dtype.str, list(value.shape)]
         if kind is Kind.GENERATOR:
@@ -139,6 +138,32 @@ class Encoder:
         if kind is Kind.OBJECT and not hasattr(type(value), "__del__"):
             return ["object", _name_class(type(value)), self._encode_items(self._read(value))]
         raise EncodingError(value)
+
+    def _encode_tensor(self, value: Tensor) -> list[Any]:
+        local = get_local_tensor(value)
+        if type(local) not in (Tensor, nn.Parameter) or local.layout != torch.strided:
+            raise EncodingError(value)
+        if (path := self._weight_views.get(identify_view(local))) is not None:
+            return ["weight" if local is value else "sharded weight", path]
+        index = self._add_tensors(self._read(value))
+        if index is None and local.numel() and not local.is_meta:  # FSDP has freed its memory.
+            raise EncodingError(value)
+        flags = [not local.is_cpu, isinstance(value, nn.Parameter), value.is_leaf and value.requires_grad]
+        if local is value:
+            return ["tensor", index, str(value.dtype), list(value.shape), *flags]
+        if (template := self._templates.get(_identify_sharding(value))) is None:
+            raise EncodingError(value)
+        return ["shard", index, str(value.dtype), template, describe_shard(value), *flags]
+
+    @cached_property
+    def _templates(self) -> dict[Hashable, str]:
+        """The path of a `DTensor` for each sharding. A mesh cannot be created without communicating."""
+        tensors = reversed(self._graph.by_kind[Kind.TENSOR].items())
+        return {
+            _identify_sharding(tensor): path
+            for path, tensor in tensors
+            if is_dtensor(tensor) and not any(p.is_partial() for p in tensor.placements)  # `empty_like` drops those.
+        }
 
     def _add_tensors(self, tensors: list[Tensor]) -> int | None:
         self._result.tensors += tensors
@@ -163,6 +188,10 @@ class Encoder:
             paths = self._graph.paths
             return [["id", paths[key]] if type(key) is int and key in paths else self._encode(key) for key in items]
         return items if is_flat else [self._encode(item) for item in items]
+
+
+def _identify_sharding(tensor: Any) -> Hashable:
+    return tensor.device_mesh, tensor.placements, tensor.shape, type(get_local_tensor(tensor))
 
 
 def _encode_value(value: Any) -> list[Any]:
@@ -202,7 +231,8 @@ class Decoder:
             "missing": lambda: MISSING,
             "path": graph.objects.__getitem__,
             "id": lambda path: id(graph.objects[path]),
-            "weight": lambda path: graph.objects[path].detach(),
+            "weight": lambda path: get_local_tensor(graph.objects[path]).detach(),
+            "sharded weight": lambda path: graph.objects[path].detach(),
             "label": self._labeled.__getitem__,
             "class": self._find_class,
             "enum": lambda name, member: self._find_class(name).__members__[member],
@@ -217,6 +247,7 @@ class Decoder:
             "tuple": self._decode_tuple,
             "new": self._decode_new,
             "tensor": self._decode_tensor,
+            "shard": self._decode_shard,
             "array": self._decode_array,
             "generator": self._decode_generator,
         }
@@ -225,7 +256,7 @@ class Decoder:
         """Return a value that shares no memory with `encoded`.
 
         Raises:
-            LookupError: It refers to an object or a class that this process does not have.
+            LookupError: It refers to an object, a class or a shard that this process does not have.
         """
         self._name = name
         self._tensors = encoded.tensors
@@ -272,11 +303,26 @@ class Decoder:
         return cls(values) if cls in (frozenset, torch.Size) else tuple.__new__(cls, values)
 
     def _decode_tensor(
-        self, index: int | None, dtype: str, shape: list[int], is_on_device: bool, is_parameter: bool, is_trained: bool
+        self, index: int | None, dtype: str, shape: list[int], is_on_device: bool, *flags: bool
     ) -> Tensor:
         tensor = torch.empty(shape, dtype=_find_dtype(dtype), device=self._device if is_on_device else "cpu")
+        return self._fill_tensor(tensor, index, *flags)
+
+    def _decode_shard(
+        self, index: int | None, dtype: str, path: str, shard: str, is_on_device: bool, *flags: bool
+    ) -> Tensor:
+        template = self._graph.objects[path]
+        if describe_shard(template) != shard:
+            raise LookupError(shard)
+        device = self._device if is_on_device else "cpu"
+        tensor = torch.empty_like(
+            template, dtype=_find_dtype(dtype), device=device, memory_format=torch.contiguous_format
+        )
+        return self._fill_tensor(tensor, index, *flags)
+
+    def _fill_tensor(self, tensor: Tensor, index: int | None, is_parameter: bool, is_trained: bool) -> Tensor:
         if index is not None:
-            flatten_to_bytes(tensor).copy_(flatten_to_bytes(self._tensors[index]))
+            flatten_to_bytes(get_local_tensor(tensor)).copy_(flatten_to_bytes(self._tensors[index]))
         return nn.Parameter(tensor, is_trained) if is_parameter else tensor.requires_grad_(is_trained)
 
     def _decode_array(self, index: int | None, dtype: str, shape: list[int]) -> Any:

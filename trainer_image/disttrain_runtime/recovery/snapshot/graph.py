@@ -26,6 +26,7 @@ from disttrain_runtime.recovery.snapshot.kinds import (
     get_first_item,
     is_script_module,
 )
+from disttrain_runtime.torch_compat import fsdp
 
 MISSING: Any = object()
 """The value of a variable that does not exist."""
@@ -168,9 +169,10 @@ class ObjectGraph:
                     yield f"{path}[{key!r}]" if is_stable else f"{path}[#{position}]", item
 
     def _enter_object(self, path: str, value: Any) -> Iterator[tuple[str, Any]]:
-        is_script = is_script_module(type(value).__module__)
+        is_script = is_script_module(fsdp.get_original_class(value).__module__)
         ignored = self._ignored.get(path, ())
         if isinstance(value, nn.Module):
+            ignored = [*ignored, *fsdp.list_internal_attributes(value)]
             ignored = {*ignored, *_MODULE_INTERNALS} if ignored else _MODULE_INTERNALS
             yield from self._enter_module(path, value)
         if hasattr(value, "__dict__"):
@@ -184,8 +186,12 @@ class ObjectGraph:
                 yield from self._enter_class(cls)
 
     def _enter_module(self, path: str, module: nn.Module) -> Iterator[tuple[str, Any]]:
+        if fsdp.is_fsdp_module(module) and self._visit(id(module)):
+            self._visited.update(map(id, module.modules()))
+            yield from fsdp.list_sharded_parameters(module, path).items()
         for name in _MEMBER_TABLES:
-            if isinstance(table := vars(module).get(name), dict):
+            is_swapped = name == "_parameters" and fsdp.is_managed(module)
+            if not is_swapped and isinstance(table := vars(module).get(name), dict):
                 yield from self._add_scope(Scope(f"{path}:{name}", table))
         for index, hook in enumerate(list_script_hooks(module)):
             yield f"{path}.hooks[{index}]", hook
@@ -242,8 +248,9 @@ def _holds_tensors(item: Any, *, is_named: bool) -> bool:
 
 
 def count_hooks(modules: Iterable[nn.Module]) -> int:
-    """Return the number of forward and backward hooks."""
-    return sum(len(vars(module).get(name, ())) for module in modules for name in HOOK_TABLES)
+    """Return the number of forward and backward hooks, without those of FSDP."""
+    hooks = (hook for module in modules for name in HOOK_TABLES for hook in vars(module).get(name, {}).values())
+    return sum(not fsdp.is_fsdp_hook(hook) for hook in hooks)
 
 
 def list_slots(cls: type) -> list[str]:

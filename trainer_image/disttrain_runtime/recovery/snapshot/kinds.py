@@ -114,7 +114,7 @@ def classify_type(cls: type) -> Kind:
 
 def _classify_by_base(cls: type) -> Kind | None:
     names = {base.__name__ for base in cls.__mro__}
-    if names & {"FSDPModule", "FullyShardedDataParallel"} or any(_get_package(b) in _SERVICES for b in cls.__mro__):
+    if "FullyShardedDataParallel" in names or any(_get_package(b) in _SERVICES for b in cls.__mro__):
         return Kind.RESOURCE
     rules: list[tuple[Any, Kind]] = [
         ((int, float, str, bytes, type(None), range, type, enum.Enum, PurePath, torch.dtype, torch.device), Kind.VALUE),

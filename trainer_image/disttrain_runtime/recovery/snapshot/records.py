@@ -219,7 +219,7 @@ class CheckedState:
         self._check_weights(record, first)
         if names := find_differences(record.optimizer, self._checksum_optimizers()):
             self._checks.add_not_restored(f"the optimizer state of {summarize_names(names)}")
-        elif self._roots.is_sharded and not record.optimizer:
+        elif self._roots.is_opaque and not record.optimizer:
             self._checks.add_unchecked("the sharded optimizer state")
         else:
             self._checks.add_passed(Check.OPTIMIZER)
@@ -232,7 +232,7 @@ class CheckedState:
             raise StateMismatchError(f"after loading, the values of {summarize_names(wrong)} are not the saved ones")
         if names:
             self._checks.add_not_restored(f"each rank's own value of {summarize_names(names)}")
-        elif self._roots.is_sharded and not all(tensor.numel() for tensor in self._roots.list_weights().values()):
+        elif self._roots.is_opaque and not all(tensor.numel() for tensor in self._roots.list_weights().values()):
             self._checks.add_unchecked("the weights that the framework keeps outside the model")
         else:
             self._checks.add_passed(Check.WEIGHTS)

@@ -20,6 +20,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from disttrain_runtime.errors import RecoveryError
+from disttrain_runtime.recovery.dtensors import describe_shard, is_dtensor
 from disttrain_runtime.recovery.snapshot import kinds
 from disttrain_runtime.recovery.snapshot.adapters import (
     ExternalParameters,
@@ -46,9 +47,16 @@ from disttrain_runtime.recovery.snapshot.graph import (
     list_script_hooks,
 )
 from disttrain_runtime.recovery.snapshot.kinds import SCALAR_TYPES, Kind, classify
-from disttrain_runtime.recovery.snapshot.watchers import ConstantWatcher, ItemWatcher, WeightWatcher, have_same_items
+from disttrain_runtime.recovery.snapshot.watchers import (
+    ConstantWatcher,
+    ItemWatcher,
+    WeightWatcher,
+    have_same_items,
+    list_addresses,
+)
 from disttrain_runtime.serialization.digests import flatten_to_bytes, list_dense_parts, summarize_names
 from disttrain_runtime.serialization.frozen import identify_view
+from disttrain_runtime.torch_compat.fsdp import is_fully_sharded, list_sharded_parameters
 
 MODES = "training modes"
 _MAX_ARRAY_BYTES = 256 * 1024 * 1024
@@ -74,7 +82,7 @@ class StateRoots:
         get_optimizers: Returns the optimizers whose state dicts the client itself saves and loads.
         excluded: Objects that the client restores, such as a scheduler or the data. They are not entered.
         ignored: Attributes that the client restores, by the name of their owner in `models` or `objects`.
-        is_sharded: Whether the models are sharded. They are then not entered.
+        is_sharded: Whether the ranks hold different parts of the models or of the optimizers.
         has_modes: Whether `module.training` and `requires_grad` are part of the state.
         copies_weights: Whether the client itself copies all parameters at each sync point.
     """
@@ -88,11 +96,16 @@ class StateRoots:
     has_modes: bool = True
     copies_weights: bool = False
 
+    @property
+    def is_opaque(self) -> bool:
+        """Whether something other than FSDP2 has sharded the models. They are then not entered."""
+        return self.is_sharded and not any(map(is_fully_sharded, self.models.values()))
+
     def list_weights(self) -> dict[str, Tensor]:
-        """Return the parameters and the persistent buffers of the models. No hook runs."""
+        """Return the parameters, under FSDP2 the sharded ones, and the persistent buffers. No hook runs."""
         weights: dict[str, Tensor] = {}
         for name, model in self.models.items():
-            weights.update(model.named_parameters(name))
+            weights.update(list_sharded_parameters(model, name))
             for prefix, module in model.named_modules(prefix=name):
                 for key, buffer in module._buffers.items():
                     if buffer is not None and key not in module._non_persistent_buffers_set:
@@ -122,7 +135,7 @@ def build_graph(roots: StateRoots) -> ObjectGraph:
         late[f"{name}.hooks"] = tuple(hooks)
         ignored[name] = (*_OPTIMIZER_INTERNALS, *tables)
         (late if kinds.is_script_module(type(optimizer).__module__) else excluded)[name] = optimizer
-    if roots.is_sharded:
+    if roots.is_opaque:
         excluded |= {path: m for name, model in roots.models.items() for path, m in model.named_modules(prefix=name)}
         excluded |= roots.list_weights()
     graph = ObjectGraph(excluded, ignored)
@@ -170,15 +183,15 @@ class StateTracker:
     def _watch_tensors(self) -> None:
         graph = self._graph
         roots = self.roots
-        parameters = [] if roots.is_sharded else [p for model in roots.models.values() for p in model.parameters()]
+        parameters = [] if roots.is_opaque else _list_parameters(roots.models.values())
         weights = {graph.paths[id(parameter)]: parameter for parameter in parameters}
         self._weights = WeightWatcher({} if roots.copies_weights else weights)
         self._parameters = weights
         self._addresses: list[int] | None = None
         self._locate_weights()
-        restored = [p for value in roots.excluded.values() if isinstance(value, nn.Module) for p in value.parameters()]
+        restored = _list_parameters(value for value in roots.excluded.values() if isinstance(value, nn.Module))
         known = {*map(id, parameters), *map(id, restored)}
-        groups = [] if roots.is_sharded else [g for o in roots.get_optimizers() for g in o.param_groups]
+        groups = [] if roots.is_opaque else [g for o in roots.get_optimizers() for g in o.param_groups]
         if external := [p for group in groups for p in group["params"] if id(p) not in known]:
             adapter = ExternalParameters(external, roots.get_optimizers)
             graph.add(
@@ -206,7 +219,7 @@ class StateTracker:
 
     def _locate_weights(self) -> None:
         """Record the memory of the parameters, which changes when the script assigns to `.data`."""
-        addresses = [p.data_ptr() for p in self._parameters.values() if type(p) is nn.Parameter]
+        addresses = list_addresses(self._parameters.values())
         if addresses != self._addresses:
             self._addresses = addresses
             parts = [(part, path) for path, p in self._parameters.items() for part in list_dense_parts(p)]
@@ -404,6 +417,10 @@ class StateTracker:
             for path in self._weights.start_check(is_full=is_full)():
                 self._add_object(path)
         outdated = self.copies.find_outdated() if is_full else []
+        if with_weights and (sharded := [p for p in self._parameters.values() if is_dtensor(p)]):
+            # The tables in which FSDP swaps parameters are not watched, so a replaced one is found only here.
+            current = set(map(id, _list_parameters(self.roots.models.values())))
+            outdated += [parameter for parameter in sharded if id(parameter) not in current]
         return self._lost + [self._graph.paths.get(id(t), f"a tensor of shape {list(t.shape)}") for t in outdated]
 
     def restore(self, *, with_weights: bool = True) -> None:
@@ -455,7 +472,9 @@ class StateTracker:
             scope, name = self._entries.get(key) or (None, "")
             if scope is None and isinstance(tensor := self._graph.objects[key], Tensor):
                 parts = read(tensor)
-                encoded[key] = Encoded(_format_layout(*[(part.dtype, part.shape) for part in parts]), parts)
+                layout = _format_layout(*[(part.dtype, part.shape) for part in parts])
+                shard = describe_shard(tensor)
+                encoded[key] = Encoded(f"{layout}@{shard}" if shard else layout, parts)
                 continue
             if scope is None:
                 value = read(self._graph.objects[key])
@@ -511,8 +530,11 @@ class StateTracker:
             return
         target = self._graph.objects[key]
         if isinstance(target, Tensor):
+            layout, _, shard = encoded.text.partition("@")
+            if shard != describe_shard(target):
+                raise ValueError("this rank has another shard")
             parts = []
-            for (dtype, *shape), data in zip(json.loads(encoded.text), encoded.tensors, strict=True):
+            for (dtype, *shape), data in zip(json.loads(layout), encoded.tensors, strict=True):
                 data = flatten_to_bytes(data)
                 aligned = data.clone() if data.storage_offset() else data
                 parts.append(aligned.view(vars(torch)[dtype.removeprefix("torch.")]).view(shape))
@@ -556,6 +578,10 @@ class StateTracker:
         if hooked := [path for path, module in modules if len(list_script_hooks(module)) != self._num_hooks[path]]:
             found.append(f"the hooks of {summarize_names(hooked)}")
         return found
+
+
+def _list_parameters(models: Iterable[nn.Module]) -> list[Tensor]:
+    return [parameter for model in models for parameter in list_sharded_parameters(model).values()]
 
 
 @functools.lru_cache(maxsize=1024)

@@ -16,12 +16,14 @@ import torch
 import xxhash
 from torch import Tensor
 
+from disttrain_runtime.recovery.dtensors import get_local_tensor
 from disttrain_runtime.serialization.digests import digest_tensor, flatten_to_bytes, list_dense_parts, split_into_chunks
 from disttrain_runtime.serialization.host_copy import HostCopy
 from disttrain_runtime.system.buffers import view_bytes
 
 _SAMPLES_PER_WEIGHT = 16
 _SAMPLED_BYTES = 4096
+_PLAIN_TENSORS = (Tensor, torch.nn.Parameter)
 
 
 def list_parts(value: Any) -> list[Tensor]:
@@ -124,7 +126,21 @@ class ItemWatcher:
 
 
 def _read_versions(values: Collection[Any]) -> list[int]:
-    return [value._version if isinstance(value, Tensor) and not value.is_inference() else 0 for value in values]
+    return list(map(_read_version, values))
+
+
+def _read_version(value: Any) -> int:
+    if not isinstance(value, Tensor) or value.is_inference():
+        return 0
+    if type(value) in _PLAIN_TENSORS or (local := get_local_tensor(value)) is value:
+        return value._version
+    return value._version + _read_version(local)  # A DTensor and its shard count their writes separately.
+
+
+def list_addresses(weights: Collection[Tensor]) -> list[int]:
+    """Return the address of each weight or of this rank's shard of it, and zero for other subclasses."""
+    tensors = [weight if type(weight) in _PLAIN_TENSORS else get_local_tensor(weight) for weight in weights]
+    return [tensor.data_ptr() if type(tensor) in _PLAIN_TENSORS else 0 for tensor in tensors]
 
 
 class ConstantWatcher:
@@ -221,9 +237,7 @@ class WeightWatcher:
         return start_checksums([list_dense_parts(weight) for weight in self._weights.values()])
 
     def _read_samples(self) -> Tensor:
-        addresses = [
-            weight.data_ptr() if type(weight) is torch.nn.Parameter else 0 for weight in self._weights.values()
-        ]
+        addresses = list_addresses(self._weights.values())
         if addresses != self._addresses:  # An assignment to `.data` leaves the old views behind.
             self._addresses = addresses
             self._views = [view_samples(weight) for weight in self._weights.values()]
@@ -240,4 +254,4 @@ def view_samples(weight: Tensor) -> Tensor:
         flat = part.as_strided((part.numel() if 0 not in part.stride() else 1,), (1,))
         flat = flat.view(torch.uint8) if flat.element_size() == 1 else flat  # float8 cannot be promoted.
         return flat[:: len(flat) // _SAMPLES_PER_WEIGHT | 1]
-    return torch.empty(0)
+    return torch.empty(0, device="cpu" if weight.is_meta else weight.device)

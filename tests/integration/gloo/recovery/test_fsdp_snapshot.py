@@ -1,0 +1,182 @@
+"""The state in and around an FSDP2 model is rolled back without a group, and reaches a new process or is named."""
+
+from __future__ import annotations
+
+import copy
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import DTensor
+
+from disttrain_runtime.distributed.group import SoloGroup
+from disttrain_runtime.errors import RecoveryError
+from disttrain_runtime.rank.checks import RecoveryChecks
+from disttrain_runtime.recovery.dtensors import clone_state
+from disttrain_runtime.recovery.snapshot.records import CheckedState
+from disttrain_runtime.recovery.snapshot.tracker import StateRoots
+from support.harness.gloo_group import run_on_ranks
+
+pytestmark = pytest.mark.torch
+CPU = torch.device("cpu")
+
+
+def interrupt(*_):
+    raise InterruptedError
+
+
+class Net(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.body = nn.Sequential(nn.Linear(4, 3), nn.BatchNorm1d(3))
+        self.head = nn.Linear(3, 1)  # The shards of rank 1 are empty.
+        self.calls = 0
+        mesh = init_device_mesh("cpu", (2,))
+        fully_shard(self.body, mesh=mesh)
+        fully_shard(self, mesh=mesh)
+
+    def forward(self, x, fault=""):
+        self.calls += 1
+        hidden = self.body(x)
+        if fault == "forward":
+            interrupt()
+        if fault == "backward":
+            hidden.register_hook(interrupt)
+        if fault == "view":
+            self.view = self.head.weight.detach()
+        return self.head(hidden).square().sum() / self.calls
+
+
+class Averages:
+    def __init__(self, weights):
+        self.in_place = [weight.detach().clone() for weight in weights]
+        self.replaced = [weight.detach().clone() for weight in weights]
+        self.aliases = []
+        self.teacher = Net().requires_grad_(False)
+
+    def update(self, weights):
+        self.aliases = self.aliases or [weight.detach() for weight in weights]
+        self.replaced = [0.5 * average + weight for average, weight in zip(self.replaced, self.aliases, strict=True)]
+        for average, weight in zip(self.in_place, self.aliases, strict=True):
+            average.lerp_(weight, 0.5)
+
+
+class Loop:
+    def __init__(self):
+        torch.manual_seed(0)
+        self.rank = dist.get_rank()
+        self.batch = torch.randn(2, 8, 4)[self.rank]
+        self.model = Net()
+        self.weights = list(self.model.parameters())
+        self.optimizer = torch.optim.Adam(self.weights, 0.1)
+        self.averages = Averages(self.weights)
+        self.checks = RecoveryChecks(self, require_exact=False)
+        self.state = CheckedState(CPU, "uid", self.checks)
+        self.roots = StateRoots(
+            models={"model": self.model},
+            objects={"averages": self.averages},
+            get_optimizers=lambda: [self.optimizer],
+            is_sharded=True,
+        )
+        self.state.track(self.roots, 2)
+
+    def train(self, group, steps, fault=""):
+        for _ in range(steps):
+            self.optimizer.zero_grad()
+            (self.model(self.batch, fault) * self.averages.teacher(self.batch)).backward()
+            rows = group.all_gather_bytes(self.state.carried.check_step(world_size=2))
+            self.optimizer.step()
+            self.averages.update(self.weights)
+            self.state.carried.set_rows(rows)
+            self.state.carried.capture()
+        return self
+
+    def evaluate(self):
+        with torch.no_grad():
+            self.model.eval()(self.batch)
+        assert not isinstance(self.model.head.weight, DTensor)
+
+    def read(self):
+        shards = [t.to_local() for t in (*self.weights, *self.averages.in_place, *self.averages.replaced)]
+        values = [t.tolist() for t in (*shards, *self.model.buffers(), *self.averages.teacher.buffers())]
+        return values, self.model.calls, self.model.training, self.averages.teacher.calls
+
+    def create_replacement(self):
+        new = Loop()
+        for target, weight in zip(new.weights, self.weights, strict=True):
+            target.detach().copy_(weight.detach())
+        new.optimizer.load_state_dict(copy.deepcopy(self.optimizer.state_dict()))
+        return new
+
+    def report_recovery(self, report):
+        self.report = report
+
+    def list_problems(self):
+        self.checks.set_restored_step(1)
+        self.checks.publish(SoloGroup(0, 1, CPU))
+        return [*self.report.not_restored, *self.report.unchecked]
+
+
+def roll_back(join_group):
+    group, _ = join_group()
+    loops = {fault: Loop().train(group, 3) for fault in ("forward", "backward", "evaluation")}
+    written, replaced = (Loop().train(group, 3) for _ in range(2))
+    expected = written.read()
+    loops["evaluation"].evaluate()
+    for fault in ("forward", "backward"):
+        with pytest.raises(InterruptedError):
+            loops[fault].train(group, 1, fault)
+    written.weights[0].data.mul_(2)
+    replaced.model.body[0].weight = nn.Parameter(replaced.weights[0] * 2)
+    group.barrier()
+    dist.destroy_process_group()
+
+    for loop in loops.values():
+        loop.averages.update(loop.weights)
+        loop.state.roll_back(loop.rank)
+        assert loop.read() == expected
+        assert loop.roots.list_weights()["model.head.weight"] is loop.weights[-2]
+        assert not loop.state.pack_record(loop.rank)["export"]["not_restored"]
+    for loop in (written, replaced):
+        with pytest.raises(RecoveryError, match=r"changed model\.body\.0\.weight"):
+            loop.state.roll_back(loop.rank)
+    join_group()
+
+
+def carry(join_group, folder):
+    group, _ = join_group()
+    old = Loop().train(group, 3)
+    old.evaluate()
+    old.model.train()
+    old.state.prepare_save(group, at_sync_point=False)(folder)
+    group.barrier()
+    from_memory, from_checkpoint, from_other_rank = (old.create_replacement() for _ in range(3))
+    from_memory.state.expect_record(clone_state(old.state.pack_record(group.rank)))
+    from_memory.state.confirm_transfer()
+    from_checkpoint.state.confirm_checkpoint(folder, group.rank, is_resized=False, allows_changes=False)
+    expected = old.train(group, 2).read()
+    for new in (from_memory, from_checkpoint):
+        assert not new.list_problems(), new.report
+        assert new.train(group, 2).read() == expected
+
+    from_other_rank.state.track(from_other_rank.roots, 4)
+    initial = from_other_rank.averages.in_place[0].to_local().clone()
+    from_other_rank.state.confirm_checkpoint(folder, 1 - group.rank, is_resized=True, allows_changes=False)
+    assert "averages.in_place[0]" in from_other_rank.list_problems()[0]
+    assert from_other_rank.averages.in_place[0].to_local().equal(initial)
+    assert from_other_rank.averages.replaced[0].to_local().equal(initial)
+
+    old.averages.norm = old.weights[0].detach().norm()
+    problems = old.train(group, 1, "view").state.pack_record(group.rank)["export"]["not_restored"]
+    assert [problem.split()[0] for problem in problems[:2]] == ["averages.norm", "model.view"], problems
+
+
+def test_interrupted_step_is_rolled_back_without_a_group():
+    run_on_ranks(2, roll_back)
+
+
+def test_shards_are_carried_or_named(tmp_path):
+    run_on_ranks(2, carry, tmp_path)
