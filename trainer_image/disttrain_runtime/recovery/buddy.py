@@ -372,6 +372,12 @@ class BuddyCopies:
             if (label := buffer.label) is not None and label.owner == self._owner
         }
 
+    def discard_other_calls(self) -> None:
+        """Drop the copies of other calls once this one trains, so that a later call cannot take them for its own."""
+        for buffer in (self._own, self._peer):
+            if (label := buffer.label) is not None and label.owner != self._owner:
+                buffer.release()
+
     def recover(self, group: Group, on_chunk: Callable[[], None], *, is_rejected: bool) -> RecoveredShard | None:
         """Return this rank's shard of the latest step that earlier processes have left completely. Collective.
 

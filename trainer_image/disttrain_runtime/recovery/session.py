@@ -785,6 +785,8 @@ class TrainingSession:
         """Report progress if that is due, and return whether the client must now `save` or `stop`. Collective."""
         flags, self._flags = self._flags, ControlFlags()
         if not self._has_checked_replicas:
+            if self._copies is not None:
+                self._copies.discard_other_calls()
             self._check_replicas()
         if self.checks.is_pending:
             self._publish_checks()
@@ -838,10 +840,11 @@ class TrainingSession:
         stop_group(self._runtime, self, self._stopping_rank, self._save_before_stop)
 
     def _save_before_stop(self, is_exiting: bool) -> None:
-        if self._copies is not None:
-            self._copies.wait()
         if is_exiting:
             self._finish_saving(is_result=False)
+        if self._copies is not None:
+            with suppress(RuntimeError, WorkerError):  # The checkpoint has this step too.
+                self._copies.wait()
 
     def finish_steps(self) -> None:
         """Report the last step. From here on a failure restarts all ranks, so the weights may change. Collective."""

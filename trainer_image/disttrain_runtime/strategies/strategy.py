@@ -38,6 +38,7 @@ from disttrain_runtime.distributed.state_transfer import gather_state
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.recovery.load_check import LoadCheck
 from disttrain_runtime.serialization.frozen import FrozenTensors, find_frozen_parameters
+from disttrain_runtime.serialization.structure import restore_layouts
 from disttrain_runtime.strategies.combined_optimizer import CombinedOptimizer, list_optimizers
 from disttrain_runtime.strategies.extra_state import ExtraState
 from disttrain_runtime.strategies.optimizers import gather_whole_matrices, reapply_hyperparameters
@@ -572,6 +573,11 @@ class Strategy:
     def load_shard_state_dict(self, state: Mapping[str, Any]) -> None:
         """Shard the model for the current group, and load the `shard_state_dict` of the same shard. Collective."""
         is_first_replica = self.group.rank < self.num_shards
+        # The state may be in a buffer that is reused, and the task's objects may keep the tensors that they load.
+        copied = (MODEL, OPTIMIZER, _RANK_LOCAL)
+        state = {
+            k: v if k in copied else tree_map_only(Tensor, torch.clone, restore_layouts(v)) for k, v in state.items()
+        }
         source = state[_RANK_LOCAL] if _RANK_LOCAL in state and is_first_replica else self.rank_local_state()
         # The synchronizer may keep the tensors that it loads. The moments are copied when they are loaded.
         rank_local = {k: v if k == _MOMENTS else tree_map_only(Tensor, torch.clone, v) for k, v in source.items()}

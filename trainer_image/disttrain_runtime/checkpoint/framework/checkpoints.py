@@ -466,7 +466,8 @@ class FrameworkCheckpoints:
     def identify_call(self) -> str:
         """Return a text that is the same for the current call in each start of the script."""
         call = self._calls[-1]
-        return f"{self._config.run.stage} {call.position} {call.identity.model} {call.program_without_times}"
+        identity = replace(call.identity, output_dir=hash_without_times([call.identity.output_dir]))
+        return f"{self._config.run.stage} {call.position} {identity} {call.program_without_times}"
 
     def set_call_name(self, name: str) -> None:
         """Use the directory that rank zero has chosen, which depends on what the volume held at that time."""
