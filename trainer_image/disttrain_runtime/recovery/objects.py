@@ -416,15 +416,15 @@ class ObjectState(TrainingState):
 
     @override
     def find_roots(self) -> StateRoots | None:
-        if self._sharded:
-            return None
-        return StateRoots(
+        roots = StateRoots(
             models=self._modules,
             get_optimizers=lambda: list(self._optimizers.values()),
             excluded=self._others | self._rank_local.objects,
+            is_sharded=self.is_sharded,
             has_modes=False,
             copies_weights=self._copies_everything,
         )
+        return None if roots.is_opaque else roots
 
     @override
     def can_roll_back(self) -> bool:
