@@ -16,6 +16,7 @@ from typing import Any
 
 from disttrain_contract.env import InstrumentationLevel, LaunchMode, RunConfig
 from disttrain_contract.launchers import (
+    DEEPSPEED_PROGRAMS,
     PYTHON,
     LauncherCall,
     count_processes,
@@ -39,7 +40,7 @@ _WRAPPERS = frozenset(
 _PACKAGE_VERBS = frozenset({"pip", "install", "add", "activate", "create", "remove", "sync", "update"})
 _NAME_OPTIONS = frozenset({"-n", "--name", "-p", "--prefix", "-e", "--environment", "--with", "--extra", "--group"})
 """The options of wrappers that may name an environment or a package, as in `conda run -n deepspeed`."""
-_UNSUPPORTED = frozenset({"deepspeed", "mpirun", "mpiexec", "horovodrun", "srun"})
+_UNSUPPORTED = frozenset({"mpirun", "mpiexec", "horovodrun", "srun"})
 """Launchers that start processes on other nodes by themselves."""
 _SETUP = frozenset(
     {
@@ -156,10 +157,16 @@ def _find_call_problem(call: LauncherCall, run: RunConfig, workers: int) -> str 
         workers = 1
     if problem := find_size_problem(call, workers, run.processes_per_worker, elastic=run.elastic):
         return problem
+    if call.needs_ssh and workers > 1 and not run.independent_workers:
+        problem = f"{call.name} reaches other nodes through SSH, which worker pods do not have"
+        if call.own_option:
+            return f"with --{call.own_option}, {problem}. Write `{call.corrected}`, which takes its size from the spec"
+        if run.instrumentation == InstrumentationLevel.NONE:
+            return f"without instrumentation, {problem}. Remove spec.instrumentation, or start the script with torchrun"
     if run.instrumentation != InstrumentationLevel.NONE or workers == 1:
         return None
     # The launcher really runs, so its own options must be right.
-    if call.name != "torchrun" and not call.has_nodes:
+    if call.name == "accelerate launch" and not call.has_nodes:
         return (
             "without instrumentation, accelerate launch does not learn about the other workers. Remove "
             "spec.instrumentation, or add `--num_machines=$PET_NNODES --machine_rank=$PET_NODE_RANK "
@@ -244,7 +251,7 @@ class _Scanner:
             self.line.is_simple = False
             for index, word in enumerate(takewhile(lambda word: word not in _PACKAGE_VERBS, words[1:]), start=1):
                 name = PurePosixPath(word).name
-                if name in _UNSUPPORTED and words[index - 1] in _NAME_OPTIONS:
+                if name in _UNSUPPORTED | DEEPSPEED_PROGRAMS and words[index - 1] in _NAME_OPTIONS:
                     continue
                 is_known = name in _SHELLS | _UNSUPPORTED or PYTHON.fullmatch(name) or name.endswith(".sh")
                 if is_known or parse_launcher(words[index : index + 4]) is not None:

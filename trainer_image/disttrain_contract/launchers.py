@@ -1,4 +1,4 @@
-"""Reads the options of torchrun and `accelerate launch`, and compares the size that they ask for with the job's.
+"""Reads the options of torchrun, `accelerate launch` and deepspeed, and compares their size with the job's.
 
 The agent takes the launcher's place, so only the program and the size matter. Options for the rendezvous, restarts and
 log files are accepted and have no effect. The operator, the agent and the launcher's own process all use this module,
@@ -34,7 +34,29 @@ _VALUE_OPTIONS = _GROUP_OPTIONS | {
     "logs_specs", "numa_binding", "signals_to_handle", "shutdown_timeout",
 }  # fmt: skip
 _FLAGS = frozenset({"standalone", "module", "no_python", "run_path", "use_env"})
-_SHORT_OPTIONS = {"-m": "module", "-r": "redirects", "-t": "tee"}
+_SHORT_OPTIONS = {
+    "-m": "module",
+    "-r": "redirects",
+    "-t": "tee",
+    "-H": "hostfile",
+    "-i": "include",
+    "-e": "exclude",
+    "-q": "quiet",
+}
+DEEPSPEED_PROGRAMS = frozenset({"deepspeed", "deepspeed.launcher.runner"})
+_DEEPSPEED_OWN_OPTIONS = frozenset({"include", "exclude", "autotuning", "venv_script"})
+"""The options that only deepspeed itself can carry out."""
+_DEEPSPEED_GROUP_OPTIONS = _DEEPSPEED_OWN_OPTIONS | {
+    "hostfile", "num_nodes", "num_gpus", "num_accelerators", "min_elastic_nodes", "max_elastic_nodes", "node_rank",
+    "master_addr", "master_port", "launcher", "launcher_args", "ssh_port",
+}  # fmt: skip
+_DEEPSPEED_VALUE_OPTIONS = _DEEPSPEED_GROUP_OPTIONS | {"enable_each_rank_log", "bind_core_list", "log_level"}
+_DEEPSPEED_FLAGS = frozenset(
+    {
+        "module", "no_python", "no_local_rank", "no_ssh", "no_ssh_check", "force_multi", "save_pid",
+        "elastic_training", "bind_cores_to_rank", "quiet",
+    }
+)  # fmt: skip
 _ACCELERATE_GROUP_OPTION = re.compile(
     r"--(num[-_]processes|num[-_]machines|machine[-_]rank|main[-_]process[-_](?:ip|port))(?:=(.*))?"
 )
@@ -72,10 +94,14 @@ class LauncherCall:
     """The rendezvous address that the line names."""
     has_nodes: bool = False
     """Whether the line says how many nodes there are, even if that is a variable."""
+    own_option: str = ""
+    """An option that the agent cannot carry out, so that the launcher really runs."""
+    needs_ssh: bool = False
+    """Whether the launcher, if it really runs, reaches other nodes through SSH."""
 
 
 def parse_launcher(words: Sequence[str], environment: Mapping[str, str] | None = None) -> LauncherCall | None:
-    """Parse a command if it is torchrun or `accelerate launch`, and return None otherwise.
+    """Parse a command if it is torchrun, `accelerate launch` or deepspeed, and return None otherwise.
 
     Args:
         words: The command. A value that still contains a variable counts as not given.
@@ -84,6 +110,9 @@ def parse_launcher(words: Sequence[str], environment: Mapping[str, str] | None =
     name, arguments = _split_program(words)
     if name == "torchrun" or name in _TORCHRUN_MODULES:
         return _parse_torchrun(name, arguments, environment or {})
+    # The word is also the name of a package and of a strategy, as in `PACKAGES="deepspeed peft"`.
+    if name in DEEPSPEED_PROGRAMS and arguments and re.search(r"^-|[$/]|\.py$", arguments[0]):
+        return _parse_deepspeed(arguments)
     if name == "accelerate" and arguments[:1] == ["launch"]:
         return _parse_accelerate(arguments[1:])
     return _parse_accelerate(arguments) if name in ("accelerate-launch", _ACCELERATE_MODULE) else None
@@ -101,24 +130,41 @@ def _split_program(words: Sequence[str]) -> tuple[str, list[str]]:
     return name, arguments
 
 
-def _parse_torchrun(name: str, arguments: list[str], environment: Mapping[str, str]) -> LauncherCall:
-    known = _VALUE_OPTIONS | _FLAGS
-    options = {option: environment[key] for option in known if (key := f"PET_{option.upper()}") in environment}
+def _read_options(
+    arguments: Sequence[str], with_value: frozenset[str], flags: frozenset[str], dropped: frozenset[str]
+) -> tuple[dict[str, str], list[str], list[str]]:
+    """Read a launcher's options, up to the program or to the first option that is not understood.
+
+    Returns:
+        The value of each option, the words of those that are not in `dropped`, and the remaining words.
+    """
+    options: dict[str, str] = {}
     kept: list[str] = []
-    rest, is_understood = list(arguments), True
+    rest = list(arguments)
     while rest and rest[0].startswith("-"):
         word = rest.pop(0)
         if word == "--":
             break
         text, has_value, value = word.partition("=")
-        option = _find_option(text, known)
-        lacks_value = option in _VALUE_OPTIONS and not has_value and (not rest or rest[0].startswith("--"))
+        option = _find_option(text, with_value | flags)
+        lacks_value = option in with_value and not has_value and (not rest or re.fullmatch(r"--\S*", rest[0]))
         if option is None or lacks_value:
-            rest, is_understood = [word, *rest], False
-            break
-        written = [word, rest.pop(0)] if option in _VALUE_OPTIONS and not has_value else [word]
-        options[option] = "1" if option in _FLAGS else value if has_value else written[1]
-        kept += [] if option in _GROUP_OPTIONS or option == "standalone" else written
+            return options, kept, [word, *rest]
+        written = [word, rest.pop(0)] if option in with_value and not has_value else [word]
+        options[option] = "1" if option in flags else value if has_value else written[1]
+        kept += [] if option in dropped else written
+    return options, kept, rest
+
+
+def _is_program(words: Sequence[str]) -> bool:
+    return bool(words) and not words[0].startswith(("-", "$"))
+
+
+def _parse_torchrun(name: str, arguments: list[str], environment: Mapping[str, str]) -> LauncherCall:
+    known = _VALUE_OPTIONS | _FLAGS
+    options = {option: environment[key] for option in known if (key := f"PET_{option.upper()}") in environment}
+    written, kept, rest = _read_options(arguments, _VALUE_OPTIONS, _FLAGS, _GROUP_OPTIONS | {"standalone"})
+    options |= written
     flags = {flag for flag in _FLAGS if options.get(flag, "0") != "0"}
     nodes = _NODES.fullmatch("1" if "standalone" in flags else options.get("nnodes", ""))
     local_rank = ["--local-rank=$(LOCAL_RANK)"] if name == _LEGACY_MODULE and "use_env" not in flags else []
@@ -131,18 +177,42 @@ def _parse_torchrun(name: str, arguments: list[str], environment: Mapping[str, s
             processes=_parse_count(options.get("nproc_per_node", "")),
         ),
         corrected=format_line([*(["torchrun"] if name == "torchrun" else ["python", "-m", name]), *kept, *rest]),
-        program=program if is_understood and rest and not rest[0].startswith("$") else (),
+        program=program if _is_program(rest) else (),
         uses_python="no_python" not in flags,
         address=options.get("rdzv_endpoint") or options.get("master_addr", ""),
         has_nodes="nnodes" in options,
     )
 
 
+def _parse_deepspeed(arguments: list[str]) -> LauncherCall:
+    options, kept, rest = _read_options(arguments, _DEEPSPEED_VALUE_OPTIONS, _DEEPSPEED_FLAGS, _DEEPSPEED_GROUP_OPTIONS)
+    nodes = _parse_count(options.get("num_nodes", ""))
+    processes = _parse_count(options.get("num_gpus") or options.get("num_accelerators", ""))
+    slots = options.get("include", "").count(",") + 1
+    if options.get("include") == "localhost:" + ",".join(map(str, range(slots))):
+        del options["include"]
+        nodes = 1
+        processes = slots
+    own_option = min(_DEEPSPEED_OWN_OPTIONS.intersection(options), default="")
+    local_rank = [] if options.keys() & {"no_local_rank", "elastic_training"} else ["--local_rank=$(LOCAL_RANK)"]
+    program = (*(["-m"] if "module" in options else []), *rest[:1], *local_rank, *rest[1:])
+    return LauncherCall(
+        name="deepspeed",
+        size=LaunchSize(min_nodes=nodes, max_nodes=nodes, processes=processes),
+        corrected=format_line(["deepspeed", *kept, *rest]),
+        program=program if _is_program(rest) and not own_option else (),
+        uses_python="no_python" not in options,
+        address=options.get("master_addr", ""),
+        own_option=own_option,
+        needs_ssh="no_ssh" not in options,
+    )
+
+
 def _find_option(text: str, known: frozenset[str]) -> str | None:
     """Return the name of an option. As in argparse, an unambiguous prefix such as `--nproc` is enough."""
-    if not text.startswith("--"):
-        return _SHORT_OPTIONS.get(text)
-    name = text[2:].replace("-", "_")
+    name = text[2:].replace("-", "_") if text.startswith("--") else _SHORT_OPTIONS.get(text, text)
+    if name in known:
+        return name
     matches = [option for option in known if option.startswith(name)]
     return matches[0] if len(matches) == 1 else None
 

@@ -256,6 +256,8 @@ class Instrumentation:
     """Which features are off and why, such as an old torch version or FSDP. Empty if there is nothing to say."""
     can_resize: bool = True
     """Whether a rank that recovers in process can also continue in a group of another size."""
+    fixed_workers: int | None = None
+    """The number of workers, if no other number can load the program's checkpoints, as with DeepSpeed ZeRO."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -259,7 +259,7 @@ def _root_schema(spec: Schema, status: Schema) -> Schema:
             "spec": spec,
             "status": status,
         },
-        schema.RULES: [*(r.to_schema() for r in job.NAME_RULES), _suspension_observed_rule()],
+        schema.RULES: [*(r.to_schema() for r in (*job.NAME_RULES, job.FIXED_SIZE_RULE)), _suspension_observed_rule()],
     }
 
 

@@ -134,6 +134,10 @@ class InstrumentationStatus(ApiModel):
     can_resize: bool | None = Field(
         None, description="False if ranks that recover in process must restart when the number of workers changes."
     )
+    fixed_workers: int | None = Field(
+        None,
+        description="The number of workers that the job keeps, even with spec.elastic, because it uses DeepSpeed ZeRO.",
+    )
 
 
 class CommittedCheckpoint(ApiModel):

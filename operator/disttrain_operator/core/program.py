@@ -6,6 +6,7 @@ That is fixed for a task. The ranks of a command report it while they run, and `
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import replace
 from pathlib import PurePosixPath
 
 from disttrain_contract.messages import Checkpoint, Instrumentation, RecoveryMode, Report, Restore
@@ -30,10 +31,15 @@ def merge_instrumentation(spec: Spec, status: Status, reports: Iterable[Report])
     reported = [report.instrumentation for report in reports if report.instrumentation is not None]
     if not reported:
         return known
+    sizes = (attached.fixed_workers for attached in (*reported, known) if attached is not None)
+    return replace(_select_mode(known, reported), fixed_workers=next(filter(None, sizes), None))
+
+
+def _select_mode(known: Instrumentation | None, reported: Iterable[Instrumentation]) -> Instrumentation:
     best = max(reported, key=lambda attached: (_STRENGTH[attached.recovery], bool(attached.message)))
     if known is None or _STRENGTH[best.recovery] >= _STRENGTH[known.recovery]:
         is_explained = known is not None and known.recovery is best.recovery is RecoveryMode.CHECKPOINT
-        return known if is_explained and not best.message else best
+        return known if known is not None and is_explained and not best.message else best
     has_new_reason = best.message not in known.message and best.integration == known.integration
     return best if has_new_reason else known
 

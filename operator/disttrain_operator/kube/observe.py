@@ -34,6 +34,7 @@ from disttrain_operator.core.model import (
     Rule,
     RuleAction,
     Spec,
+    Status,
 )
 from disttrain_operator.manifests import drills, quantity, raw, runtime, status, workload
 from disttrain_operator.manifests import pod as pod_manifest
@@ -91,7 +92,8 @@ def parse_job(obj: Raw, previous: Job | None = None) -> Job:
     if state.runtime is not None and _check_spec_size(spec) is None:
         spec = runtime.apply_runtime(spec, state.runtime)
     is_same_job = previous is not None and previous.uid == meta.get("uid") and previous.status.runtime == state.runtime
-    if previous is not None and is_same_job and previous.raw_spec == spec:
+    is_same_size = previous is not None and _get_fixed_workers(previous.status) == _get_fixed_workers(state)
+    if previous is not None and is_same_job and is_same_size and previous.raw_spec == spec:
         return replace(
             previous,
             spec=previous.spec if previous.spec.queue == queue else replace(previous.spec, queue=queue),
@@ -110,7 +112,7 @@ def parse_job(obj: Raw, previous: Job | None = None) -> Job:
         uid=raw.text(meta, "uid") or "",
         generation=raw.integer(meta, "generation") or 0,
         created=parse_time(meta.get("creationTimestamp")) or _EPOCH,
-        spec=replace(_parse_spec(spec, name), queue=queue),
+        spec=replace(_apply_fixed_size(_parse_spec(spec, name), state), queue=queue),
         kueue_labels=kueue_labels,
         status=state,
         deleting="deletionTimestamp" in meta,
@@ -124,6 +126,18 @@ def parse_job(obj: Raw, previous: Job | None = None) -> Job:
         job = replace(job, invalid=runtime.describe_forbidden_overrides(own_spec, state.runtime))
     lacks_runtime = job.spec.runtime is not None and state.runtime is None
     return job if job.invalid is not None or lacks_runtime else _check_pod_manifest(job)
+
+
+def _get_fixed_workers(state: Status) -> int | None:
+    return state.instrumentation.fixed_workers if state.instrumentation is not None else None
+
+
+def _apply_fixed_size(spec: Spec, state: Status) -> Spec:
+    """Narrow an elastic job to the size that its program needs. A rank's report cannot exceed the spec's range."""
+    workers = _get_fixed_workers(state)
+    if workers is None or spec.min_workers is None or not spec.min_workers <= workers <= spec.workers:
+        return spec
+    return replace(spec, workers=workers, min_workers=workers)
 
 
 def _parse_inherited_labels(meta: Raw) -> dict[str, str]:

@@ -313,6 +313,7 @@ def _write_instrumentation(attached: Instrumentation | None) -> Wire | None:
         recovery=str(attached.recovery),
         message=attached.message[:MAX_TEXT] or None,
         canResize=None if attached.can_resize else False,
+        fixedWorkers=_safe_integer(attached.fixed_workers),
     )
 
 
@@ -325,6 +326,7 @@ def _read_instrumentation(wire: Mapping[str, Any]) -> Instrumentation | None:
         recovery=RecoveryMode(mode),
         message=raw.text(wire, "message") or "",
         can_resize=wire.get("canResize") is not False,
+        fixed_workers=raw.integer(wire, "fixedWorkers"),
     )
 
 

@@ -107,7 +107,7 @@ async def test_lost_launcher_is_never_success(start: Start, end: str) -> None:
     [
         (f"N=4; torchrun --nproc_per_node=$N {PROGRAM} job/rank.py || true", "processesPerWorker to 4"),
         (f"$(echo tor)chrun --nnodes=1:2 {PROGRAM} job/rank.py", "Set spec.launch to PerPod"),
-        ("deepspeed job/rank.py", "Write `torchrun job/rank.py`"),
+        ("mpirun python job/rank.py", "Write `torchrun job/rank.py`"),
     ],
 )
 async def test_refusal_at_run_time(start: Start, text: str, expected: str) -> None:

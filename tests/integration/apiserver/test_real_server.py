@@ -8,7 +8,15 @@ import signal
 import pytest
 
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import AgentState, Failure, Progress, Report, encode_within
+from disttrain_contract.messages import (
+    AgentState,
+    Failure,
+    Instrumentation,
+    Progress,
+    RecoveryMode,
+    Report,
+    encode_within,
+)
 from disttrain_operator.kube.kinds import CLAIMS, LEASES, PODS, SERVICES, Raw
 from disttrain_operator.manifests import claim, pod, service
 from disttrain_operator.manifests.pod import AgentEndpoint
@@ -167,6 +175,31 @@ async def test_elastic_job_shrinks_and_only_it_can_be_scaled(harness: OperatorHa
         "patch", "dtj", "rigid", "-n", "team", "--type=merge", "-p", '{"spec": {"workers": 3}}', check=False
     )
     assert "spec.workers can be changed only while the job is suspended or has spec.elastic" in refused
+
+
+async def test_zero_job_keeps_its_size(harness: OperatorHarness) -> None:
+    harness.start_operator()
+    agents = await harness.run_job("mnist", elastic={"minWorkers": 1, "maxWorkers": 3})
+    zero = Instrumentation(integration="Script", recovery=RecoveryMode.RESTART, fixed_workers=2)
+    agents[0].send_report(Report(incarnation=1, state=AgentState.RUNNING, instrumentation=zero))
+
+    async def is_fixed() -> bool:
+        return "instrumentation" in (await harness.driver.job("mnist"))["status"]
+
+    def edit(verb: str, *options: str) -> str:
+        return harness.server.kubectl(verb, "dtj", "mnist", "-n", "team", *options, check=False)
+
+    await harness.driver.until(is_fixed)
+    assert "DeepSpeed ZeRO" in edit("scale", "--replicas=3")
+    lost = await harness.driver.api.get(PODS, "team", "mnist-0")
+    await harness.driver.api.delete(PODS, "team", "mnist-0", lost["metadata"]["uid"], grace=0)
+    await harness.condition("mnist", "Running", "False")
+    status = (await harness.driver.job("mnist"))["status"]
+    assert (status["incarnation"], status.get("members", [0, 1])) == (2, [0, 1])
+    assert "patched" in edit("patch", "--type=merge", "-p", '{"spec": {"suspend": true}}')
+    await harness.condition("mnist", "Suspended", "True")
+    for patch in ('{"spec": {"workers": 1}}', '{"spec": {"processesPerWorker": 4}}'):
+        assert "DeepSpeed ZeRO" in edit("patch", "--type=merge", "-p", patch)
 
 
 async def test_deleted_pod_is_recreated(harness: OperatorHarness) -> None:

@@ -149,11 +149,8 @@ def test_carried_over_lines_form_one_group_each(tmp_path: Path) -> None:
 
 @pytest.mark.more
 @pytest.mark.torch
-@pytest.mark.parametrize(
-    "start", ["", "import os; os.environ.pop('ACCELERATE_USE_CPU', 0)\n"], ids=["variable", "hook"]
-)
-def test_default_trainer_averages_gradients_on_cpu(tmp_path: Path, start: str) -> None:
-    script = start + (SCRIPTS / "hf_trainer.py").read_text().replace("use_cpu=True", 'ddp_backend="gloo"')
+def test_default_trainer_averages_gradients_on_cpu(tmp_path: Path) -> None:
+    script = (SCRIPTS / "hf_trainer.py").read_text().replace("use_cpu=True", 'ddp_backend="gloo"')
     assert "ddp_backend" in script
     command = ["accelerate", "launch", "--num_processes=2", "train.py"]
     (tmp_path / "train.py").write_text(script)
@@ -275,8 +272,12 @@ def test_lightning_without_size_gets_job_size(tmp_path: Path) -> None:
             "import torch.distributed as dist\ndist.init_process_group('gloo', world_size=8)",
             "a group of 8 ranks, but the job has 2",
         ),
+        (
+            "import accelerate as a\na.Accelerator(fsdp_plugin=a.FullyShardedDataParallelPlugin(fsdp_version=2))",
+            "the script asks for FSDP",
+        ),
     ],
-    ids=["no-group", "group-per-pod", "absent-rank", "too-large"],
+    ids=["no-group", "group-per-pod", "absent-rank", "too-large", "fsdp-on-cpu"],
 )
 def test_wrong_group_fails_once(tmp_path: Path, script: str, message: str) -> None:
     assert_failed_once(run_to_end(tmp_path, ["python", "train.py"], script)[0], message)

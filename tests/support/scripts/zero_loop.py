@@ -12,6 +12,7 @@ parser = argparse.ArgumentParser()
 parser.add_argument("--output-dir")
 parser.add_argument("--stage", type=int, default=2)
 parser.add_argument("--tag", help="save every checkpoint under this one tag")
+parser.add_argument("--local_rank", type=int, help="added by the deepspeed launcher")
 options = parser.parse_args()
 
 deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # It would be compiled, and is not needed.
@@ -35,7 +36,7 @@ while engine.global_steps < 20:
 
 digest = hashlib.sha256(b"".join(safe_get_full_fp32_param(p).detach().numpy().tobytes() for p in model.parameters()))
 print(
-    f"final rank={engine.global_rank} world=2 step={engine.global_steps} digest={digest.hexdigest()[:16]}\n",
+    f"final rank={engine.global_rank} world=2 step={engine.global_steps} digest={digest.hexdigest()[:16]} wrapper={type(engine).__name__} local_rank={options.local_rank}\n",
     end="",
     flush=True,
 )

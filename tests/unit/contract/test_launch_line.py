@@ -29,6 +29,7 @@ def shell(text: str) -> list[str]:
         ["/opt/conda/bin/python3.11", "-u", "-m", "torch.distributed.run", "train.py"],
         ["python", "-m", "torch.distributed.launch", "train.py"],
         ["accelerate", "launch", "train.py"],
+        ["deepspeed", "-H", "hosts", "--launcher", "pdsh", "--num_nodes=2", "--num_gpus", "2", "train.py"],
         ["env", "A=1", "torchrun", "train.py"],
         ["conda", "run", "-n", "ml", "torchrun", "train.py"],
         ["/bin/sh", "-euxc", "cd /job; A='b c' exec torchrun train.py"],
@@ -56,6 +57,7 @@ def test_launcher_runs_once_per_pod(command: list[str]) -> None:
         [],
         shell("echo torchrun; which torchrun  # torchrun train.py"),
         shell("uv pip install accelerate deepspeed && train --deepspeed config.json"),
+        shell('STRATEGY=deepspeed; PACKAGES="deepspeed peft"; uv run --with deepspeed --frozen train'),
         shell("python train.py --rank $RANK"),
         shell("python prepare.py && python train.py"),
         shell("python monitor.py & train"),
@@ -105,7 +107,10 @@ def test_scripts_are_followed() -> None:
         ("torchrun --nproc=8 a.py", {"processesPerWorker": 2}, "or set spec.processesPerWorker to 8"),
         ("accelerate launch --num_machines 1 --multi_gpu a.py", {}, "Write `accelerate launch --multi_gpu a.py`"),
         ("accelerate launch --num-processes=3 a.py", {}, "cannot be spread evenly over 2 workers"),
-        ("deepspeed --num_gpus 8 a.py --deepspeed ds.json", {}, "Write `torchrun a.py --deepspeed ds.json`"),
+        ("deepspeed --num_nodes 4 a.py --deepspeed ds.json", {}, "Write `deepspeed a.py --deepspeed ds.json`"),
+        ("deepspeed --include localhost:0,1 a.py", {}, "told to use one node"),
+        ("deepspeed -e worker-1:0 a.py", {}, "with --exclude, deepspeed reaches other nodes through SSH"),
+        ("deepspeed a.py", {"instrumentation": "None"}, "start the script with torchrun"),
         ("mpirun -np 4 python a.py", {}, "Write `torchrun a.py`"),
         ("torchrun a.py", {"launch": "PerRank"}, "Remove spec.launch"),
         ("torchrun --rdzv-endpoint=old-master-0:1 a.py", {"instrumentation": "None"}, "wait for old-master-0:1"),
@@ -179,3 +184,19 @@ def test_any_text_can_be_read(parts: list[str]) -> None:
 )
 def test_line_that_reads_files_must_run_again(text: str, expected: bool) -> None:
     assert read_launch_line(shell(text)).reads_state is expected
+
+
+@pytest.mark.parametrize(
+    ("arguments", "program", "processes"),
+    [
+        ("--num_gpus 2 a.py --num_gpus 3", "a.py --local_rank=$(LOCAL_RANK) --num_gpus 3", 2),
+        ("--no_ssh --no_local_rank --module a.b", "-m a.b", None),
+        ("--include=localhost:0,1,2 --no_local_rank a.py", "a.py", 3),
+        ("--include=localhost:2,3 a.py", "", None),
+        ("--autotuning run a.py", "", None),
+        ("--unknown a.py", "", None),
+    ],
+)
+def test_deepspeed_options(arguments: str, program: str, processes: int | None) -> None:
+    (call,) = read_launch_line(["deepspeed", *arguments.split()]).launchers
+    assert (" ".join(call.program), call.size.processes) == (program, processes)

@@ -22,7 +22,6 @@ from disttrain_runtime.agent.python_command import can_fork, parse_python_comman
 from disttrain_runtime.instrumentation import SITE_DIRECTORY
 from disttrain_runtime.rank.nccl import NCCL_RECOVERY_ENV
 from disttrain_runtime.system.allocator import DEFAULT_MMAP_THRESHOLD
-from disttrain_runtime.system.devices import has_accelerator
 
 WORKER_MODULE = "disttrain_runtime.worker"
 PRELOAD = (WORKER_MODULE, "torch._dynamo")
@@ -41,8 +40,6 @@ MALLOC_ENV = {"MALLOC_TRIM_THRESHOLD_": str(1 << 40), "MALLOC_MMAP_THRESHOLD_": 
 With the defaults, the resulting page faults take up to a third of a CPU step, depending on the address layout. The trim
 threshold is never reached. The mmap threshold is the largest that glibc accepts; larger tensors use huge pages.
 """
-_USE_CPU = "ACCELERATE_USE_CPU"
-"""Without it, Accelerate and Hugging Face Trainer ignore RANK on a CPU. They read it on use, not on import."""
 _RESTART_COUNT = "TORCHELASTIC_RESTART_COUNT"
 _INCARNATION_VARIABLES = frozenset(
     {"MASTER_ADDR", "MASTER_PORT", "PET_MASTER_ADDR", "PET_MASTER_PORT", _RESTART_COUNT}
@@ -125,8 +122,7 @@ def filter_static_environment(environment: Mapping[str, str]) -> dict[str, str]:
 
     The interpreter and libraries read them at load time, so a rank can be forked only if they match the fork server's.
     """
-    dynamic = env.RESERVED | {_USE_CPU}
-    return {k: v for k, v in environment.items() if k not in dynamic and not k.startswith(env.PREFIX)}
+    return {k: v for k, v in environment.items() if k not in env.RESERVED and not k.startswith(env.PREFIX)}
 
 
 def build_spare_spec(worker: WorkerEnv, processes: int, base: Mapping[str, str]) -> RankSpec:
@@ -171,10 +167,9 @@ def build_rank_specs(
         return [_build_pod_spec(worker, members, group_rank, base)]
     argv, position = build_rank_command(worker.run), torchrun_env(members, group_rank)
     launcher_env = {} if worker.run.launched_command or _is_training_script(argv) else position
-    defaults = _framework_defaults(worker.run, members)
     specs = []
     for local_rank in range(members.processes_per_worker):
-        environment = defaults | _build_rank_environment(worker, members, group_rank, local_rank, base)
+        environment = _build_rank_environment(worker, members, group_rank, local_rank, base)
         rank = rank_of(group_rank, local_rank, members.processes_per_worker)
         command = argv
         if worker.run.entrypoint is None:  # The user's command may refer to variables.
@@ -202,11 +197,6 @@ def _build_pod_spec(worker: WorkerEnv, members: Membership, group_rank: int, bas
     return RankSpec(
         rank_of(group_rank, 0, members.processes_per_worker), 0, argv, environment | position, is_forkable=False
     )
-
-
-def _framework_defaults(run: RunConfig, members: Membership) -> dict[str, str]:
-    has_peers = members.workers * members.processes_per_worker > 1 and not run.independent_workers
-    return {_USE_CPU: "true"} if run.entrypoint is None and has_peers and not has_accelerator() else {}
 
 
 def _is_training_script(argv: Sequence[str]) -> bool:

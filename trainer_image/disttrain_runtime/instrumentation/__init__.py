@@ -6,6 +6,7 @@ runs the script. Nothing else happens until the program imports one of the modul
 - `launch`: launchers hand their ranks to the agent, and processes report their process group.
 - `observer`, `steps`, `weights`, `resume`, `activity`: step count, NaN weights, the resumed step and signs of life.
 - `atomic_save`, `file_sets`, `accelerate_state`: saves that a kill cannot tear.
+- `zero`: a job with DeepSpeed ZeRO keeps its size.
 - `trackers`: a restarted rank continues its runs in MLflow, Weights & Biases and TensorBoard.
 
 This module, `rank.import_hooks` and `rank.features` load in every process, such as pip, so they import little.
@@ -60,6 +61,7 @@ ATTACHMENTS = (
     Attachment("continuation of Weights & Biases runs", "wandb", f"{__name__}.trackers.wandb", True),
     Attachment("continuation of TensorBoard runs", "torch", f"{__name__}.trackers.tensorboard", True),
     Attachment("protection of Accelerate's checkpoints", "accelerate.accelerator", f"{__name__}.accelerate_state"),
+    Attachment("detection of DeepSpeed ZeRO", "deepspeed.runtime.engine", f"{__name__}.zero"),
     Attachment("the Trainer integration", "transformers.trainer", "disttrain_runtime.integrations.transformers", True),
     Attachment("the Lightning integration", "lightning.pytorch", _LIGHTNING, True),
     Attachment("the Lightning integration", "pytorch_lightning", _LIGHTNING, True),

@@ -90,12 +90,15 @@ class AgentConnection:
     def _send_instrumentation(self) -> None:
         if not _is_child_of_rank:
             message = "; ".join(filter(None, [self.instrumentation.message, *features.describe_features_off()]))
-            self.reporter.report_instrumentation(replace(self.instrumentation, message=message))
+            self.reporter.report_instrumentation(
+                replace(self.instrumentation, message=message, fixed_workers=_fixed_workers)
+            )
 
 
 _lock = threading.RLock()
 _connection: AgentConnection | None = None
 _is_child_of_rank = False
+_fixed_workers: int | None = None
 
 
 def connect() -> AgentConnection | None:
@@ -114,6 +117,14 @@ def connect() -> AgentConnection | None:
 def get_connection() -> AgentConnection | None:
     """Return the connection if this process already is the rank."""
     return _connection
+
+
+def report_fixed_workers(workers: int) -> None:
+    """Tell the agent that the job must keep this number of workers, now or when this process becomes the rank."""
+    global _fixed_workers
+    _fixed_workers = workers
+    if _connection is not None:
+        _connection.announce(_connection.instrumentation)
 
 
 def _open_connection(environment: Mapping[str, str]) -> AgentConnection | None:

@@ -8,16 +8,6 @@ from pathlib import Path
 
 _DEVICE = re.compile(r"nvidia\d+$")
 _NO_RESTRICTION = frozenset({"", "all", "none", "void"})
-_ACCELERATOR = re.compile(r"nvidia\d+|kfd|dri|dxg|accel\d*|vfio|neuron\d+|davinci\d+|cambricon.*|mtgpu.*|tcaicard\d+")
-"""The entries of /dev through which the accelerators that torch supports are reached."""
-
-
-def has_accelerator(dev: Path = Path("/dev")) -> bool:
-    """Return whether the container may have an accelerator of any vendor."""
-    try:
-        return any(_ACCELERATOR.fullmatch(entry.name) for entry in dev.iterdir())
-    except OSError:
-        return True
 
 
 def count_visible_gpus(environment: Mapping[str, str], dev: Path = Path("/dev")) -> int:

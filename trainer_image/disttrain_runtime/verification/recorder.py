@@ -214,6 +214,7 @@ def _digest_parameters(optimizer: Optimizer) -> str:
 
 def _digest_if_readable(tensor: Tensor) -> str:
     """Return an empty string for a tensor without values, such as a freed shard or one that is only traced."""
+    tensor = getattr(tensor, "ds_tensor", tensor)  # Under ZeRO-3 a parameter is empty, and this is its shard.
     try:
         storages = [part.untyped_storage() for part in list_dense_parts(tensor)]
     except RuntimeError:  # The tensors inside `torch.vmap` have no storage.

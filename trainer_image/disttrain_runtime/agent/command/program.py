@@ -79,6 +79,8 @@ def _skip_torchrun(program: Program, call: LauncherCall | None) -> Program | Non
     written = parse_launcher(build_rank_command(run), program.environment)  # Its variables differ between ranks.
     if call is None or written is None or not written.program or run.instrumentation == InstrumentationLevel.NONE:
         return None
+    if call.name != "torchrun":  # Other launchers add variables.
+        return None
     interpreter = _find_interpreter(run.command[0], program.environment)
     if interpreter is None or find_size_problem(call, worker.workers, run.processes_per_worker, elastic=run.elastic):
         return None

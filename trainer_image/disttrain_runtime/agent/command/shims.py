@@ -17,7 +17,7 @@ from disttrain_contract.env import PACKAGES_PATH
 from disttrain_runtime.bundle.packages import PACKAGES_SITE_DIRECTORY
 from disttrain_runtime.instrumentation import SITE_DIRECTORY
 
-_PROGRAMS = ("torchrun", "accelerate", "python", "python3", f"python3.{sys.version_info.minor}")
+_PROGRAMS = ("torchrun", "accelerate", "deepspeed", "python", "python3", f"python3.{sys.version_info.minor}")
 _SCRIPT = """#!/bin/sh
 for entry in {entries}; do
     case ":$PYTHONPATH:" in *":$entry:"*) ;; *) export PYTHONPATH="$entry${{PYTHONPATH:+:$PYTHONPATH}}" ;; esac

@@ -1,4 +1,4 @@
-"""Recognizes the exceptions that the pod's image or permissions cause. They would recur after every restart."""
+"""Recognizes the exceptions that the job's image, permissions or size cause. They would recur after a restart."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ from disttrain_runtime.system.wording import is_local_run
 # Only top-level modules count. Transformers generates some modules at run time, and ranks can race to import them.
 _MISSING_MODULE = re.compile(r"\bModuleNotFoundError: No module named '(?!transformers_modules)(\w+)'$")
 _MISSING_LIBRARY = re.compile(r"\b(?:ImportError|OSError): (\S+): cannot open shared object file")
+_ZERO_SIZE = re.compile(r"a DP world size of (\d+) but the current world size is (\d+)")
 _DENIED = "(?:Permission denied|Read-only file system)"
 _PROGRAM_START = re.compile(
     r", in (?:_execute_child|_posix_spawn|_execvpe)$|\bos\.(?:exec[lv]|posix_spawn)", re.MULTILINE
@@ -52,6 +53,12 @@ def explain_failure(failure: Failure) -> Failure:
         return failure
     if STAYED_FULL in failure.message:
         return replace(failure, failure_class=FailureClass.VOLUME_FULL)
+    if match := _ZERO_SIZE.search(failure.message):
+        message = (
+            f"the checkpoint of DeepSpeed ZeRO needs the same number of ranks, {match[1]}, but the job has {match[2]}. "
+            "Run the job at its earlier size, or export the model and start a new job from it"
+        )
+        return replace(failure, failure_class=FailureClass.INEXACT, message=message)
     if match := _MISSING_MODULE.search(failure.message) or _MISSING_LIBRARY.search(failure.message):
         advice = f"the image lacks {match[1]}, or the command's Python does not find it; install it in the image"
         advice += " or with spec.pip (disttrain run --pip)" if match.re is _MISSING_MODULE else ""

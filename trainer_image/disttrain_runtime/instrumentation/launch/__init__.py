@@ -1,6 +1,6 @@
 """The part of launching that runs in the processes of a job's command. `agent.command` is its counterpart.
 
-- `launchers`: torchrun and `accelerate launch` ask the agent to start their ranks.
+- `launchers`: torchrun, `accelerate launch` and deepspeed ask the agent to start their ranks.
 - `group`: every process tells the agent which process group it joins, and whether it trains without one.
 - `frameworks`: Accelerate and Lightning join the job's group with their default settings.
 - `pip_lock`: the ranks of a pod do not run the same `pip install` at once.
@@ -47,10 +47,14 @@ def install() -> None:
     for trigger, submodule, function in _HOOKS:
         when_imported(trigger, partial(_call, submodule, function))
     names = [word.rpartition("/")[2] for word in sys.orig_argv[1:4]]
+    program = next((name for name in names if not name.startswith("-")), "")
     if any(name == "torchrun" or name.startswith("torch.distributed.") for name in names):
         with guard("starting the ranks of torchrun in the agent"):
             _import("launchers").replace_torchrun()
-    elif os.environ.get(SCRIPT_VARIABLE) == next((name for name in names if not name.startswith("-")), ""):
+    elif program in ("deepspeed", "deepspeed.launcher.runner"):
+        with guard("starting the ranks of deepspeed in the agent"):
+            _import("launchers").replace_deepspeed()
+    elif os.environ.get(SCRIPT_VARIABLE) == program:
         with guard("starting the ranks of a shell line in the agent"):
             _import("launchers").replace_script()
     elif any(name.rstrip("0123456789.") == "pip" for name in names[:2]):

@@ -14,29 +14,56 @@ from types import ModuleType
 from typing import Any
 
 from disttrain_contract import env
+from disttrain_contract.exits import ExitCode
+from disttrain_contract.failures import FailureClass
 from disttrain_runtime.instrumentation.launch.group import is_helper
 from disttrain_runtime.rank.features import guard
 
 _USE_CPU = "ACCELERATE_USE_CPU"
+_NO_FSDP = (
+    "the script asks for FSDP, which Accelerate ignores without an accelerator, so each rank would train alone. "
+    f"Request GPUs, or set {_USE_CPU}=true to train with DDP instead"
+)
 
 
 def default_to_cpu_group(module: ModuleType) -> None:
-    """Make Accelerate use the CPU if it finds no accelerator.
+    """Make Accelerate form a group of CPU ranks if it finds no accelerator.
 
-    The agent sets the variable for that in a pod without device files. Those may exist although torch cannot use them.
+    Only `PartialState` is told to use the CPU. ACCELERATE_USE_CPU would also reach `AcceleratorState`, which then
+    replaces DeepSpeed with DDP.
     """
-    original = module.PartialState.__init__
+    initialize_group = module.PartialState.__init__
+    initialize_plugins = module.AcceleratorState.__init__
+    has_chosen_cpu = False
 
-    @functools.wraps(original)
-    def initialize(self: Any, cpu: bool = False, *args: Any, **options: Any) -> None:
+    @functools.wraps(initialize_group)
+    def choose_device(self: Any, cpu: bool = False, *args: Any, **options: Any) -> None:
+        nonlocal has_chosen_cpu
         with guard("the choice of the CPU for Accelerate"):
-            is_open = not cpu and not type(self)._shared_state and os.environ.get(_USE_CPU, "true") == "true"
-            if is_open and _has_peers(os.environ) and not is_helper() and "torch_xla" not in sys.modules:
-                cpu = self.default_device.type == "cpu"
-                os.environ.update({_USE_CPU: "true"} if cpu else {})
-        original(self, cpu, *args, **options)
+            if not type(self)._shared_state:
+                has_chosen_cpu = not cpu and _needs_group(options) and self.default_device.type == "cpu"
+                cpu = cpu or has_chosen_cpu
+        initialize_group(self, cpu, *args, **options)
 
-    module.PartialState.__init__ = initialize
+    @functools.wraps(initialize_plugins)
+    def check_plugins(self: Any, *args: Any, **options: Any) -> None:
+        initialize_plugins(self, *args, **options)
+        needs_fsdp = has_chosen_cpu and options.get("fsdp_plugin") is not None and _USE_CPU not in os.environ
+        if needs_fsdp and self.distributed_type == "MULTI_CPU":
+            from disttrain_runtime.instrumentation.observer import exit_rank
+
+            exit_rank(FailureClass.LAUNCH, ExitCode.USER_ERROR, _NO_FSDP)
+
+    module.PartialState.__init__ = choose_device
+    module.AcceleratorState.__init__ = check_plugins
+
+
+def _needs_group(options: Mapping[str, Any]) -> bool:
+    """Return whether a `PartialState` with these options would leave CPU ranks apart that should train together."""
+    if options.get("backend") and os.environ.get("ACCELERATE_USE_DEEPSPEED", "").lower() == "true":
+        return False  # DeepSpeed forms the group.
+    is_allowed = os.environ.get(_USE_CPU, "true") == "true" and "torch_xla" not in sys.modules
+    return is_allowed and _has_peers(os.environ) and not is_helper()
 
 
 def default_to_job_size(module: ModuleType) -> None:

@@ -1,4 +1,4 @@
-"""Makes torchrun and `accelerate launch` ask the agent to start their ranks, instead of starting them themselves.
+"""Makes torchrun, `accelerate launch` and deepspeed ask the agent to start their ranks.
 
 The launcher's process stays, waits until the ranks have ended and exits with their result, so that the rest of a shell
 line runs as usual. Meanwhile the agent may restart the ranks any number of times.
@@ -15,6 +15,7 @@ import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from pathlib import Path
 from types import ModuleType
 from typing import Any
 
@@ -42,6 +43,27 @@ def replace_torchrun() -> None:
     interpreter = [os.environ.get("PYTHON_EXEC", sys.executable), "-u"] if call.uses_python else []
     if (code := _hand_over(call, [*interpreter, *call.program], os.environ)) is not None:
         os._exit(code)  # An exception would be a fatal error, because the interpreter is still starting.
+
+
+def replace_deepspeed() -> None:
+    """Hand over the ranks before torch is imported, if this process is deepspeed and all its options are known."""
+    call = parse_launcher(["python", *sys.orig_argv[1:]])
+    if call is None or not call.program:
+        return
+    interpreter = [sys.executable, "-u"] if call.uses_python else []
+    exports = _read_deepspeed_exports() if call.needs_ssh and os.environ.get("GROUP_WORLD_SIZE", "1") != "1" else {}
+    if (code := _hand_over(call, [*interpreter, *call.program], os.environ | exports)) is not None:
+        os._exit(code)
+
+
+def _read_deepspeed_exports() -> dict[str, str]:
+    """Return the variables that deepspeed adds when it starts ranks on several nodes."""
+    exports = {"PYTHONPATH": os.pathsep.join(filter(None, [str(Path.cwd()), os.environ.get("PYTHONPATH")]))}
+    for directory in (os.environ.get("HOME", "."), "."):
+        with suppress(OSError):
+            text = Path(directory, os.environ.get("DS_ENV_FILE", ".deepspeed_env")).read_text()
+            exports |= {name: value.strip().strip("\"'") for name, value in re.findall(r"(?m)^ *(\w+) *=(.*)", text)}
+    return exports
 
 
 def replace_script() -> None:

@@ -1,0 +1,97 @@
+"""Tests that DeepSpeed ZeRO and FSDP2 keep their wrapper and their result under each framework and launcher."""
+
+from __future__ import annotations
+
+import os
+import re
+from pathlib import Path
+
+import pytest
+
+from dev.overlays import ensure_overlay
+from tests.support.harness.local_run import LocalRun, build_environment, find_condition, reference_digests, with_fault
+
+pytestmark = [pytest.mark.torch, pytest.mark.more, pytest.mark.timeout(400)]
+ENGINE = "DeepSpeedEngine"
+
+
+def build_deepspeed_environment() -> dict[str, str]:
+    overlay = ensure_overlay("deepspeed")
+    base = build_environment()
+    return {"PYTHONPATH": f"{overlay}{os.pathsep}{base['PYTHONPATH']}", "PATH": f"{base['PATH']}:{overlay}/bin"}
+
+
+def assert_recovered(run: LocalRun, wrapper: str, digests: dict[int, str]) -> None:
+    """Check a job of 20 steps that has saved step 10 and has lost a rank in step 13."""
+    status = run.wait()["status"]
+    assert (status["state"], status["incarnation"], status["progress"]["step"]) == ("Succeeded", 2, 20)
+    assert re.findall(r"wrapper=(\w+)", run.log) == [wrapper] * 2
+    assert run.digests == digests
+    assert status["recovery"]["last"]["lostSteps"] <= 3
+    assert ("fixedWorkers" in status["instrumentation"]) == (wrapper == ENGINE)
+
+
+@pytest.mark.parametrize(
+    ("line", "call", "wrapper"),
+    [
+        pytest.param("sharded_trainer.py zero2", 25, ENGINE, id="trainer-zero2"),
+        pytest.param("sharded_trainer.py zero3", 25, ENGINE, id="trainer-zero3"),
+        pytest.param("sharded_trainer.py fsdp-sharded", 13, "FSDPLlamaForCausalLM", id="trainer-fsdp"),
+        pytest.param("sharded_accelerate.py zero3", 13, ENGINE, id="accelerate-zero3"),
+        pytest.param("sharded_accelerate.py fsdp", 13, "FSDPSequential", id="accelerate-fsdp"),
+        pytest.param("zero_loop.py --stage=3", 25, ENGINE, id="loop-zero3"),
+        pytest.param("fsdp_loop.py", 13, "FSDPSequential", id="loop-fsdp"),
+        pytest.param("sharded_lightning.py", 13, "FSDPSequential", id="lightning-fsdp"),
+    ],
+)
+def test_killed_rank(tmp_path: Path, line: str, call: int, wrapper: str) -> None:
+    """`call` counts the calls of the optimizer, of which ZeRO makes one for each parameter group."""
+    env = build_deepspeed_environment() if wrapper == ENGINE else {}
+    digests = reference_digests(*line.split(), env=env)
+    with LocalRun(tmp_path, with_fault("kill", 1, call, *line.split()), workers=2, env=env) as run:
+        assert_recovered(run, wrapper, digests)
+
+
+def test_accelerate_launch_keeps_deepspeed(tmp_path: Path) -> None:
+    env = build_deepspeed_environment()
+    digests = reference_digests("sharded_accelerate.py", "zero2", env=env)
+    (tmp_path / "config.yaml").write_text(
+        "compute_environment: LOCAL_MACHINE\ndistributed_type: DEEPSPEED\nnum_machines: 1\nnum_processes: 2\n"
+        "deepspeed_config: {zero_stage: 2, gradient_accumulation_steps: 1}\n"
+    )
+    script = with_fault("kill", 1, 13, "sharded_accelerate.py", "configured")[1:]
+    with LocalRun(tmp_path, ["accelerate", "launch", "--config_file=config.yaml", *script], workers=1, env=env) as run:
+        assert_recovered(run, ENGINE, digests)
+
+
+def test_deepspeed_line_on_two_workers(tmp_path: Path) -> None:
+    env = build_deepspeed_environment()
+    digests = reference_digests("zero_loop.py", env=env)
+    (tmp_path / ".deepspeed_env").write_text("EXPORTED=yes\n")
+    (tmp_path / "train.py").write_text(
+        "import os, runpy, sys\nassert os.environ['EXPORTED'] == 'yes'\n"
+        "sys.argv = [*sys.argv[2:], sys.argv[1]]\nrunpy.run_path(sys.argv[0])\n"
+    )
+    script = with_fault("kill", 1, 25, "zero_loop.py")[1:]
+    command = ["deepspeed", "--hostfile=hosts", "--num_nodes=2", "--num_gpus", "1", "train.py", *script]
+    with LocalRun(tmp_path, command, workers=2, env=env) as run:
+        assert_recovered(run, ENGINE, digests)
+    assert run.log.count(f"{ENGINE} local_rank=0") == 2
+
+
+@pytest.mark.parametrize(
+    ("line", "before", "after"),
+    [("sharded_trainer.py zero2", 2, 1), ("zero_loop.py --stage=3", 1, 2)],
+    ids=["fewer", "more"],
+)
+def test_rerun_with_other_size_fails_once(tmp_path: Path, line: str, before: int, after: int) -> None:
+    env = build_deepspeed_environment()
+    command = with_fault("kill", 0, 25, *line.split())
+    recovery = {"rules": [{"onReason": "Signal", "action": "Fail"}]}
+    with LocalRun(tmp_path, command, workers=before, env=env, recovery=recovery) as run:
+        run.wait()
+    with LocalRun(tmp_path, command, workers=after, env=env) as run:
+        job = run.wait()
+    failed = find_condition(job, "Failed")
+    assert (failed["reason"], job["status"]["incarnation"]) == ("InexactRecovery", 1)
+    assert f"needs the same number of ranks, {before}, but the job has {after}" in failed["message"]
