@@ -234,7 +234,8 @@ spec:
               rule: '!has(self.strategy) || has(self.entrypoint)'
             - message: spec.recovery.buddyEverySteps copies model shards, but without spec.strategy.parallelism every rank
                 already holds the full model. Remove the field.
-              rule: '!has(self.recovery) || !has(self.recovery.buddyEverySteps) || has(self.strategy) && has(self.strategy.parallelism)'
+              rule: '!has(self.recovery) || !has(self.recovery.buddyEverySteps) || !has(self.entrypoint) || has(self.strategy)
+                && has(self.strategy.parallelism)'
             - message: spec.seed applies only to jobs with an entrypoint. Pass the seed to a command in spec.args or spec.env.
               rule: '!has(self.seed) || self.seed == 0 || has(self.entrypoint)'
             - message: spec.processesPerWorker must be auto or a number from 1 to 64
@@ -2194,9 +2195,10 @@ spec:
                     type: string
                   recovery:
                     description: 'What surviving ranks do after a failure during training. InProcess: they keep their process
-                      and state. SurvivorCheckpoint: one of them saves the last completed step, and all restart from it. Checkpoint:
-                      they restart from the newest verified checkpoint. Restart: they restart, and the program resumes with
-                      its own code, if it has any.'
+                      and state. SurvivorCheckpoint: one of them saves the last completed step, and all restart from it. Memory:
+                      all restart, and load their shards from the memory of the surviving pods. Checkpoint: they restart from
+                      the newest verified checkpoint. Restart: they restart, and the program resumes with its own code, if
+                      it has any.'
                     maxLength: 64
                     type: string
                   message:
@@ -2206,6 +2208,10 @@ spec:
                   canResize:
                     type: boolean
                     description: False if ranks that recover in process must restart when the number of workers changes.
+                  fixedWorkers:
+                    type: integer
+                    description: The number of workers that the job keeps, even with spec.elastic, because it uses DeepSpeed
+                      ZeRO.
               checkpoint:
                 description: The checkpoints from which the job can restore.
                 type: object
@@ -2330,8 +2336,9 @@ spec:
                         type: string
                         description: 'How training continued. InProcess: the surviving ranks kept their process and state.
                           SurvivorCheckpoint: all ranks restarted from a checkpoint that a survivor wrote after the failure.
-                          Checkpoint: they continued from the newest verified checkpoint. Restart: the program started again,
-                          and resumed with its own code if it has any. Absent until it is known.'
+                          Memory: all ranks restarted from shards in the memory of the surviving pods. Checkpoint: they continued
+                          from the newest verified checkpoint. Restart: the program started again, and resumed with its own
+                          code if it has any. Absent until it is known.'
                       fallback:
                         maxLength: 32768
                         type: string
@@ -2405,8 +2412,9 @@ spec:
                           type: string
                           description: 'How training continued. InProcess: the surviving ranks kept their process and state.
                             SurvivorCheckpoint: all ranks restarted from a checkpoint that a survivor wrote after the failure.
-                            Checkpoint: they continued from the newest verified checkpoint. Restart: the program started again,
-                            and resumed with its own code if it has any. Absent until it is known.'
+                            Memory: all ranks restarted from shards in the memory of the surviving pods. Checkpoint: they
+                            continued from the newest verified checkpoint. Restart: the program started again, and resumed
+                            with its own code if it has any. Absent until it is known.'
                         fallback:
                           maxLength: 32768
                           type: string
@@ -2639,6 +2647,11 @@ spec:
         - rule: self.metadata.name.matches('^[a-z]([-a-z0-9]*[a-z0-9])?$')
           message: metadata.name must start with a letter and contain only a-z, 0-9 and '-', because it is also the name of
             a Service.
+        - rule: '!has(oldSelf.status) || !has(oldSelf.status.instrumentation) || !has(oldSelf.status.instrumentation.fixedWorkers)
+            || (self.spec.workers in [oldSelf.spec.workers, oldSelf.status.instrumentation.fixedWorkers] && self.spec.processesPerWorker
+            == oldSelf.spec.processesPerWorker)'
+          message: spec.workers and spec.processesPerWorker cannot be changed, because the job uses DeepSpeed ZeRO, whose
+            checkpoints need the same number of ranks. For another size, export the model and start a new job from it.
         - rule: '!oldSelf.spec.suspend || !has(oldSelf.status) || !has(oldSelf.status.incarnation) || oldSelf.status.incarnation
             == 0 || (has(oldSelf.status.state) && oldSelf.status.state in [''Suspending'', ''Suspended'']) || ((has(self.spec.image)
             == has(oldSelf.spec.image) && (!has(self.spec.image) || self.spec.image == oldSelf.spec.image)) && (has(self.spec.elastic)
