@@ -156,6 +156,18 @@ def _suspension_rule(name: str, without: str | None) -> Schema:
     }
 
 
+def _fixed_size_rule() -> Schema:
+    """Return the rule that refuses to resize a job whose ranks have reported that they cannot resume after that."""
+    fixed = "oldSelf.status.instrumentation.fixedWorkers"
+    return {
+        "rule": f"!has(oldSelf.status) || !has(oldSelf.status.instrumentation) || !has({fixed}) || "
+        f"(self.spec.workers in [oldSelf.spec.workers, {fixed}] && "
+        f"{_is_unchanged('processesPerWorker', 'self.spec', 'oldSelf.spec')})",
+        "message": "spec.workers and spec.processesPerWorker cannot be changed, because the job uses DeepSpeed ZeRO, "
+        "whose checkpoints need the same number of ranks. For another size, export the model and start a new job.",
+    }
+
+
 def _suspension_observed_rule() -> Schema:
     """Return the rule that delays edits until the operator has seen the suspension.
 
@@ -259,7 +271,7 @@ def _root_schema(spec: Schema, status: Schema) -> Schema:
             "spec": spec,
             "status": status,
         },
-        schema.RULES: [*(r.to_schema() for r in (*job.NAME_RULES, job.FIXED_SIZE_RULE)), _suspension_observed_rule()],
+        schema.RULES: [*(r.to_schema() for r in job.NAME_RULES), _suspension_observed_rule(), _fixed_size_rule()],
     }
 
 

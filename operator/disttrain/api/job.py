@@ -23,14 +23,6 @@ NAME_RULES = (
         "name of a Service.",
     ),
 )
-FIXED_SIZE_RULE = Rule(
-    "!has(oldSelf.status) || !has(oldSelf.status.instrumentation) || "
-    "!has(oldSelf.status.instrumentation.fixedWorkers) || "
-    "(self.spec.workers in [oldSelf.spec.workers, oldSelf.status.instrumentation.fixedWorkers] && "
-    "self.spec.processesPerWorker == oldSelf.spec.processesPerWorker)",
-    "spec.workers and spec.processesPerWorker cannot be changed, because the job uses DeepSpeed ZeRO, whose "
-    "checkpoints need the same number of ranks. For another size, export the model and start a new job from it.",
-)
 
 
 LabelValue = Annotated[str, Field(max_length=63, pattern=r"^([A-Za-z0-9]([-A-Za-z0-9_.]*[A-Za-z0-9])?)?$")]

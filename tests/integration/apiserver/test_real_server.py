@@ -197,7 +197,6 @@ async def test_zero_job_keeps_its_size(harness: OperatorHarness) -> None:
     status = (await harness.driver.job("mnist"))["status"]
     assert (status["incarnation"], status.get("members", [0, 1])) == (2, [0, 1])
     assert "patched" in edit("patch", "--type=merge", "-p", '{"spec": {"suspend": true}}')
-    await harness.condition("mnist", "Suspended", "True")
     for patch in ('{"spec": {"workers": 1}}', '{"spec": {"processesPerWorker": 4}}'):
         assert "DeepSpeed ZeRO" in edit("patch", "--type=merge", "-p", patch)
 
