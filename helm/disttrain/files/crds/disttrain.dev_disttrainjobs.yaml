@@ -2647,11 +2647,6 @@ spec:
         - rule: self.metadata.name.matches('^[a-z]([-a-z0-9]*[a-z0-9])?$')
           message: metadata.name must start with a letter and contain only a-z, 0-9 and '-', because it is also the name of
             a Service.
-        - rule: '!has(oldSelf.status) || !has(oldSelf.status.instrumentation) || !has(oldSelf.status.instrumentation.fixedWorkers)
-            || (self.spec.workers in [oldSelf.spec.workers, oldSelf.status.instrumentation.fixedWorkers] && self.spec.processesPerWorker
-            == oldSelf.spec.processesPerWorker)'
-          message: spec.workers and spec.processesPerWorker cannot be changed, because the job uses DeepSpeed ZeRO, whose
-            checkpoints need the same number of ranks. For another size, export the model and start a new job from it.
         - rule: '!oldSelf.spec.suspend || !has(oldSelf.status) || !has(oldSelf.status.incarnation) || oldSelf.status.incarnation
             == 0 || (has(oldSelf.status.state) && oldSelf.status.state in [''Suspending'', ''Suspended'']) || ((has(self.spec.image)
             == has(oldSelf.spec.image) && (!has(self.spec.image) || self.spec.image == oldSelf.spec.image)) && (has(self.spec.elastic)
@@ -2674,3 +2669,9 @@ spec:
             has(oldSelf.spec.queueName) && (!has(self.spec.queueName) || self.spec.queueName == oldSelf.spec.queueName)))'
           message: the job can be edited only in the state Suspending or Suspended. Wait until `kubectl get dtj` shows one
             of them. If the job has finished, delete it and create it again.
+        - rule: '!has(oldSelf.status) || !has(oldSelf.status.instrumentation) || !has(oldSelf.status.instrumentation.fixedWorkers)
+            || (self.spec.workers in [oldSelf.spec.workers, oldSelf.status.instrumentation.fixedWorkers] && has(self.spec.processesPerWorker)
+            == has(oldSelf.spec.processesPerWorker) && (!has(self.spec.processesPerWorker) || self.spec.processesPerWorker
+            == oldSelf.spec.processesPerWorker))'
+          message: spec.workers and spec.processesPerWorker cannot be changed, because the job uses DeepSpeed ZeRO, whose
+            checkpoints need the same number of ranks. For another size, export the model and start a new job.
