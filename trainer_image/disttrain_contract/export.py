@@ -8,8 +8,12 @@ from __future__ import annotations
 
 import io
 import json
+import re
 import zipfile
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
+
+from disttrain_contract.checkpoint_files import ELEMENT_BYTES, StoredTensor
 
 PLAN_FILE = "export.zip"
 """The name of the plan among the static files of a checkpoint."""
@@ -17,6 +21,14 @@ MODEL_WEIGHTS = "model.safetensors"
 ADAPTER_WEIGHTS = "adapter_model.safetensors"
 BASE_FOLDER = "base/"
 """Contains the model to which an adapter applies."""
+TRAINER_PLAN_FILE = "disttrain_export.zip"
+"""The plan in a checkpoint of a sharded Trainer. It has one weights file, or none and a warning that says why."""
+JOINED_WEIGHTS = "disttrain_export_weights"
+"""That weights file, if the job has joined its shards itself."""
+FSDP_SHARDS = "pytorch_model_fsdp_0"
+TRAINER_WEIGHTS = re.compile(r"(.*/)?(adapter_|pytorch_)?model(-\d+-of-\d+)?\.(safetensors|bin)")
+_SHARD_FILE = re.compile(rf"({FSDP_SHARDS}|global_step\d+)/.+")
+_EMPTY_SAFETENSORS_BYTES = 48
 _INDEX, _FILES = "plan.json", "files/"
 
 
@@ -61,3 +73,36 @@ class ExportPlan:
             )
         except (zipfile.BadZipFile, ValueError, KeyError, TypeError, AttributeError, RuntimeError) as error:
             raise ValueError(f"{PLAN_FILE} cannot be read ({error})") from error
+
+
+def find_shards(sizes: Mapping[str, int]) -> str | None:
+    """Return the subdirectory with the model's shards, unless the Trainer has also saved the whole model.
+
+    Args:
+        sizes: The size in bytes of each file of a Trainer's checkpoint, by path.
+    """
+    # Under ZeRO-3, older versions of transformers leave an adapter file without tensors.
+    if any(TRAINER_WEIGHTS.fullmatch(name) and size > _EMPTY_SAFETENSORS_BYTES for name, size in sizes.items()):
+        return None
+    folders = {match[1] for match in map(_SHARD_FILE.fullmatch, sizes) if match}
+    if len(folders) > 1:
+        raise ValueError(f"it has the shards of several saves ({', '.join(sorted(folders))})")
+    return next(iter(folders), None)
+
+
+def encode_safetensors(
+    tensors: Mapping[str, StoredTensor], read: Callable[[str], bytes | bytearray]
+) -> Iterator[bytes | bytearray]:
+    """Yield the header and then each tensor. Larger elements come first, so that every tensor is aligned."""
+    names = sorted(tensors, key=lambda name: (-ELEMENT_BYTES[tensors[name].dtype], name))
+    fields: dict[str, object] = {"__metadata__": {"format": "pt"}}
+    end = 0
+    for name in names:
+        tensor = tensors[name]
+        fields[name] = {"dtype": tensor.dtype, "shape": tensor.shape, "data_offsets": (end, end + tensor.nbytes)}
+        end += tensor.nbytes
+    header = json.dumps(fields, separators=(",", ":")).encode()
+    header += b" " * (-len(header) % 8)
+    yield len(header).to_bytes(8, "little") + header
+    for name in names:
+        yield read(name)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from enum import StrEnum
@@ -15,6 +16,7 @@ from disttrain.cli.exits import CliExitCode
 
 if TYPE_CHECKING:
     from disttrain.sdk import CheckpointInfo, Downloaded, Exported, FileInfo
+    from disttrain.sdk.volume.files import JobFiles
 
 
 class ListFormat(StrEnum):
@@ -58,6 +60,12 @@ Step = Annotated[
     typer.Option("--step", metavar="N", help="The checkpoint to export. Defaults to the newest.", show_default=False),
 ]
 WithBase = Annotated[bool, typer.Option("--with-base", help="Also write the base model of an adapter, to DEST/base.")]
+AllowPickle = Annotated[
+    bool,
+    typer.Option(
+        "--allow-pickle", help="Do not ask before unpickling FSDP or ZeRO shards, which can run code on this machine."
+    ),
+]
 Local = Annotated[bool, typer.Option("--local", help="JOB names a run of `run --local` in ./disttrain-runs.")]
 Recursive = Annotated[bool, typer.Option("--recursive", "-R", help="List subdirectories too.")]
 Verify = Annotated[bool, typer.Option("--verify", help="Read every file and compare it with its digest.")]
@@ -134,6 +142,7 @@ def export(
     dest: ExportDest,
     step: Step = None,
     with_base: WithBase = False,
+    allow_pickle: AllowPickle = False,
     local: Local = False,
     claim: options.Claim = None,
     storage: options.Storage = None,
@@ -156,17 +165,25 @@ def export(
     folder = _find_local_folder(
         source, local=local, names_cluster=bool(claim or bucket or namespace or context or kubeconfig)
     )
+
+    def write(files: Path | JobFiles, *, allow_pickle: bool) -> Exported:
+        try:
+            with _show_progress() as bar:
+                origin = FolderSource(files) if isinstance(files, Path) else VolumeSource(source, files, bar)
+                return export_model(origin, dest, step=step, with_base=with_base, allow_pickle=allow_pickle)
+        except errors.PickleNotAllowed as error:
+            if not _confirm_unpickling(str(error)):
+                raise
+        return write(files, allow_pickle=True)
+
     try:
         with session.interrupt_on_signals():
             if folder is not None:
-                result = export_model(FolderSource(folder), dest, step=step, with_base=with_base)
+                result = write(folder, allow_pickle=allow_pickle)
             else:
                 client = session.client(kubeconfig, context, namespace)
-                with (
-                    client.open_files(source, claim=claim, storage=bucket, on_status=session.note) as files,
-                    _show_progress() as bar,
-                ):
-                    result = export_model(VolumeSource(source, files, bar), dest, step=step, with_base=with_base)
+                with client.open_files(source, claim=claim, storage=bucket, on_status=session.note) as files:
+                    result = write(files, allow_pickle=allow_pickle)
     except KeyboardInterrupt:
         session.note("interrupted; repeat the command to continue")
         return CliExitCode.INTERRUPTED
@@ -177,6 +194,13 @@ def export(
         raise
     _print_export(result)
     return CliExitCode.SUCCEEDED
+
+
+def _confirm_unpickling(risk: str) -> bool:
+    if not sys.stdin.isatty():
+        return False
+    session.note(risk)
+    return typer.confirm("Do you trust the job and everyone who can write to its storage?", err=True)
 
 
 def _find_local_folder(source: str, *, local: bool, names_cluster: bool) -> Path | None:

@@ -27,6 +27,7 @@ from disttrain.sdk.errors import (
     NoSuchFile,
     NotAllowed,
     NotFound,
+    PickleNotAllowed,
     Refused,
     TimedOut,
     Unreachable,
@@ -47,6 +48,7 @@ if TYPE_CHECKING:
 __all__ = [
     "Bucket",
     "BadInput", "Busy", "Client", "Conflict", "DisttrainError", "Event", "EventOccurred", "FieldError", "Invalid",
+    "PickleNotAllowed",
     "Job", "JobDeleted", "JobUpdated", "LogLine", "NoCluster", "NotAllowed", "NotFound", "Refused", "Submitted", "Tick",
     "TimedOut", "Unreachable", "Update", "Worker",
     "CheckpointInfo", "DigestMismatch", "Downloaded", "Exported", "FileInfo", "JobFiles", "NoSuchFile", "VolumeError",

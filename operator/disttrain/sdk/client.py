@@ -588,7 +588,14 @@ class Client:
             return files.download(path, dest)
 
     def export(
-        self, name: str, dest: str | Path, *, step: int | None = None, with_base: bool = False, claim: str | None = None
+        self,
+        name: str,
+        dest: str | Path,
+        *,
+        step: int | None = None,
+        with_base: bool = False,
+        allow_pickle: bool = False,
+        claim: str | None = None,
     ) -> Exported:
         """Write a job's model to a folder that `from_pretrained` or `PeftModel.from_pretrained` loads.
 
@@ -600,17 +607,22 @@ class Client:
             dest: A directory that is empty or does not exist.
             step: The step of the checkpoint. The default is the newest one.
             with_base: Also write the base model of an adapter, to the subdirectory `base`.
+            allow_pickle: Join a Trainer's FSDP or ZeRO shards on this machine if necessary. That needs torch, and
+                deepspeed for ZeRO. It unpickles the shards, which can run code, so the job must be trusted.
             claim: See `open_files`.
 
         Raises:
             NoSuchFile: There is no such checkpoint.
             DigestMismatch: The checkpoint is damaged.
+            PickleNotAllowed: The checkpoint needs `allow_pickle`.
             BadInput: `dest` cannot be used, or the checkpoint has no model that can be exported.
         """
         from disttrain.sdk.export import VolumeSource, export_model
 
         with self.open_files(name, claim=claim) as files:
-            return export_model(VolumeSource(name, files), dest, step=step, with_base=with_base)
+            return export_model(
+                VolumeSource(name, files), dest, step=step, with_base=with_base, allow_pickle=allow_pickle
+            )
 
     def checkpoints(self, name: str, *, verify: bool = False, claim: str | None = None) -> Sequence[CheckpointInfo]:
         """List the checkpoints on a job's volume. With `verify`, compare their files with their digests."""

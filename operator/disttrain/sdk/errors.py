@@ -2,6 +2,7 @@
 
 DisttrainError        Base class. `.hint` suggests a fix.
 ├── BadInput          A file or an argument is invalid.
+│   └── PickleNotAllowed  An export would have to unpickle files of the job.
 ├── NoCluster         There is no usable kubeconfig.
 ├── Unreachable       The API server does not respond.
 ├── TimedOut          A wait timed out. The operation may still complete.
@@ -40,6 +41,10 @@ class DisttrainError(Exception):
 
 class BadInput(DisttrainError):
     """A file or an argument is invalid."""
+
+
+class PickleNotAllowed(BadInput):
+    """An export would have to unpickle files of the job, and `allow_pickle` was not set."""
 
 
 class NoCluster(DisttrainError):

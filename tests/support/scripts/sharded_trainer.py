@@ -9,13 +9,16 @@ import os
 
 import torch
 from accelerate import DistributedType, ParallelismConfig, PartialState
-from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainingArguments, set_seed
+from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast, Trainer, TrainingArguments, set_seed
 from transformers.trainer_utils import get_last_checkpoint
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--output-dir")
-parser.add_argument("sharding", choices=["zero2", "zero3", "fsdp-sharded", "fsdp-full", "fsdp-hybrid"])
+parser.add_argument("sharding", choices=["zero1", "zero2", "zero3", "fsdp-sharded", "fsdp-full", "fsdp-hybrid"])
 parser.add_argument("--resume", action="store_true")
+parser.add_argument("--tied", action="store_true")
+parser.add_argument("--lora", metavar="BASE", help="Train an adapter, and save its base model there.")
+parser.add_argument("--tokenizer")
 options = parser.parse_args()
 is_zero = options.sharding.startswith("zero")
 
@@ -55,8 +58,14 @@ arguments = TrainingArguments(
 set_seed(0)
 rows = [{"input_ids": ids, "labels": ids} for ids in torch.randint(0, 64, (96, 16))]
 sizes = {"vocab_size": 64, "hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 1, "num_attention_heads": 4}
-model = LlamaForCausalLM(LlamaConfig(attention_dropout=0.1, **sizes))
-trainer = Trainer(model=model, args=arguments, train_dataset=rows)
+model = LlamaForCausalLM(LlamaConfig(attention_dropout=0.1, tie_word_embeddings=options.tied, **sizes))
+if options.lora:
+    from peft import LoraConfig, get_peft_model
+
+    model.save_pretrained(options.lora)
+    model = get_peft_model(model, LoraConfig(task_type="CAUSAL_LM"))
+tokenizer = PreTrainedTokenizerFast.from_pretrained(options.tokenizer) if options.tokenizer else None
+trainer = Trainer(model=model, args=arguments, train_dataset=rows, processing_class=tokenizer)
 newest = get_last_checkpoint(options.output_dir) if options.resume and os.path.isdir(options.output_dir) else None
 trainer.train(resume_from_checkpoint=newest)
 
@@ -65,7 +74,11 @@ for parameter in model.parameters():
     if hasattr(parameter, "ds_id"):
         from deepspeed.utils import safe_get_full_fp32_param
 
-        full = safe_get_full_fp32_param(parameter)
+        if parameter.requires_grad:
+            full = safe_get_full_fp32_param(parameter)
+        else:
+            with deepspeed.zero.GatheredParameters(parameter):
+                full = parameter.clone()
     else:
         full = parameter.full_tensor() if hasattr(parameter, "full_tensor") else parameter
     digest.update(full.detach().numpy().tobytes())

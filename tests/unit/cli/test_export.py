@@ -1,8 +1,10 @@
-"""Tests `export` on folders and with the real program of the short-lived pod. No test imports torch."""
+"""Tests `export` on folders and with the real program of the short-lived pod."""
 
 from __future__ import annotations
 
 import json
+import os
+import pickle
 import shutil
 import subprocess
 import sys
@@ -14,7 +16,7 @@ import pytest
 
 from disttrain.sdk import Client
 from disttrain.sdk.export import FolderSource, export_model
-from disttrain_contract.export import ExportPlan
+from disttrain_contract.export import TRAINER_PLAN_FILE, ExportPlan
 from disttrain_runtime.checkpoint.manifest import ParameterShape
 from support.api_objects import job
 from support.cli import Cli
@@ -153,6 +155,55 @@ def test_trainer_lightning_and_other_scripts(cli: Cli, job_dir: Path) -> None:
     write_checkpoint(job_dir, 30, {"last.ckpt": b""}, "Lightning")
     assert "disttrain cp mnist:/checkpoints/call-0001/step-00000030" in cli("export", "mnist", "other").err
     assert not Path("other").exists()
+
+
+def write_sharded_checkpoint(job_dir: Path, shard: str = "pytorch_model_fsdp_0/.metadata") -> Path:
+    """Write a checkpoint whose shard is a pickled list. A converter that has read it complains about that type."""
+    plan = ExportPlan(weights={"model.safetensors": {}})
+    return write_checkpoint(job_dir, 10, {shard: pickle.dumps([]), TRAINER_PLAN_FILE: plan.encode()}, "Trainer")
+
+
+@pytest.mark.torch
+@pytest.mark.parametrize(
+    ("is_terminal", "answer", "is_read"),
+    [(False, "y", False), (True, "", False), pytest.param(True, "y", True, marks=pytest.mark.more)],
+)
+def test_unpickling_needs_consent(
+    cli: Cli, job_dir: Path, monkeypatch: pytest.MonkeyPatch, is_terminal: bool, answer: str, is_read: bool
+) -> None:
+    write_sharded_checkpoint(job_dir)
+    writer, reader = os.openpty() if is_terminal else reversed(os.pipe())
+    with os.fdopen(writer, "w") as keyboard, os.fdopen(reader) as stdin:
+        print(answer, file=keyboard, flush=True)
+        monkeypatch.setattr(sys, "stdin", stdin)
+        result = cli("export", "mnist", "out")
+    assert result.code != 0
+    assert ("Do you trust" in result.err) == is_terminal
+    assert ("'list' object" in result.err) == is_read
+    assert ("--allow-pickle" in result.err) != is_read
+    assert any(Path("out").rglob(".metadata")) == is_read
+
+
+@pytest.mark.torch
+def test_damaged_shard_is_not_unpickled(cli: Cli, job_dir: Path) -> None:
+    (write_sharded_checkpoint(job_dir) / "pytorch_model_fsdp_0/.metadata").write_bytes(pickle.dumps({}))
+    assert ".metadata does not match its digest" in cli("export", str(job_dir), "out", "--allow-pickle").err
+
+
+def test_missing_converter_is_named(cli: Cli, job_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    write_sharded_checkpoint(job_dir, "global_step10/zero_pp_rank_0_mp_rank_00_model_states.pt")
+    monkeypatch.setitem(sys.modules, "deepspeed", None)
+    assert "deepspeed on this machine" in cli("export", str(job_dir), "out", "--allow-pickle").err
+
+
+def test_empty_adapter_is_refused(cli: Cli, job_dir: Path) -> None:
+    files = {
+        "adapter_model.safetensors": safetensors.save({}, metadata={"format": "pt"}),
+        "global_step10/zero_pp_rank_0_mp_rank_00_model_states.pt": b"",
+        TRAINER_PLAN_FILE: ExportPlan(warnings=["the reason"]).encode(),
+    }
+    write_checkpoint(job_dir, 10, files, "Trainer")
+    assert "cannot be joined (the reason)" in cli("export", str(job_dir), "out").err
 
 
 def test_memory_does_not_grow_with_the_model(tmp_path: Path) -> None:

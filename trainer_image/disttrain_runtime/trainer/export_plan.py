@@ -52,7 +52,7 @@ def make_export_plan(task: Task) -> ExportPlan:
         plan = ExportPlan(warnings=[f"{problem}. Load {MODEL_WEIGHTS} with load_state_dict instead"])
     if task.processor is not None:
         try:
-            plan.files = _capture_files(task.processor.save_pretrained) | plan.files
+            plan.files = capture_files(task.processor.save_pretrained) | plan.files
         except Exception as error:
             plan.warnings.append(f"Task.processor cannot be saved ({type(error).__name__}: {error}). Save it yourself")
     for warning in plan.warnings:
@@ -98,8 +98,8 @@ def _plan_model(model: nn.Module) -> ExportPlan:
     names = list(model.state_dict())
     for path, module in model.named_modules():
         prefix = f"{path}." if path else ""
-        is_peft = _is_instance(module, "peft", "PeftModel") or getattr(module, "_hf_peft_config_loaded", False)
-        is_hub_model = _is_instance(module, _MODELING, "PreTrainedModel")
+        is_peft = is_instance(module, "peft", "PeftModel") or getattr(module, "_hf_peft_config_loaded", False)
+        is_hub_model = is_instance(module, _MODELING, "PreTrainedModel")
         # torch.compile forwards attributes to the model that it wraps.
         if (is_peft or is_hub_model) and not hasattr(module, "_orig_mod") and all(n.startswith(prefix) for n in names):
             own = {name.removeprefix(prefix): name.removeprefix(prefix) for name in names}
@@ -113,9 +113,7 @@ def _plan_pretrained(model: Any, names: Mapping[str, str]) -> ExportPlan:
     """Describe a transformers model. `names` maps the keys that it has without adapters to those in its state dict."""
     state = model.state_dict(keep_vars=True)
     tensors = {name: state[source] for name, source in names.items()}
-    for target, source in (getattr(model, "all_tied_weights_keys", None) or {}).items():
-        if target != source and source in tensors and tensors.get(target) is tensors[source]:
-            del tensors[target]  # from_pretrained ties it again.
+    remove_tied_weights(model, tensors)
     placeholders = _make_placeholders(tensors)
     # Some models have other names on the hub than in memory. Where their values differ too, as for fused experts,
     # the names in memory are kept, as by save_pretrained(save_original_format=False).
@@ -124,8 +122,23 @@ def _plan_pretrained(model: Any, names: Mapping[str, str]) -> ExportPlan:
     if renamed is None or len(renamed) != len(tensors):
         renamed = {name: name for name in tensors}
 
+    return ExportPlan(
+        files=capture_config_files(model), weights={MODEL_WEIGHTS: {k: names[v] for k, v in renamed.items()}}
+    )
+
+
+def remove_tied_weights(model: Any, tensors: dict[str, Any]) -> None:
+    """Remove the entries of a state dict that `from_pretrained` ties again."""
+    for target, source in (getattr(model, "all_tied_weights_keys", None) or {}).items():
+        if target != source and source in tensors and tensors.get(target) is tensors[source]:
+            del tensors[target]
+
+
+def capture_config_files(model: Any) -> dict[str, bytes]:
+    """Return the files that `save_pretrained` of a transformers model writes besides the weights."""
     config = copy.deepcopy(model.config)
-    config.architectures, config.dtype = [type(model).__name__], str(model.dtype).removeprefix("torch.")
+    config.architectures = [type(model).__name__.removeprefix("FSDP")]
+    config.dtype = str(model.dtype).removeprefix("torch.")
 
     def save(folder: str) -> None:
         if getattr(model, "_auto_class", None) is not None:  # The model's code comes with its weights.
@@ -136,12 +149,12 @@ def _plan_pretrained(model: Any, names: Mapping[str, str]) -> ExportPlan:
             generation.compile_config = None
             generation.to_json_file(Path(folder, _GENERATION_CONFIG))
 
-    return ExportPlan(files=_capture_files(save), weights={MODEL_WEIGHTS: {k: names[v] for k, v in renamed.items()}})
+    return capture_files(save)
 
 
 def _plan_adapters(model: Any) -> ExportPlan:
     """Describe the adapters of a `PeftModel`, or of a transformers model after `add_adapter`, and their base model."""
-    is_wrapped = _is_instance(model, "peft", "PeftModel")
+    is_wrapped = is_instance(model, "peft", "PeftModel")
     base = model.get_base_model() if is_wrapped else model
     prefix = next(f"{path}." if path else "" for path, module in model.named_modules() if module is base)
     base_names = _list_base_names(base)
@@ -155,9 +168,9 @@ def _plan_adapters(model: Any) -> ExportPlan:
         folder = "" if adapter == adapters[0] else f"{adapter}/"
         names = changing | _list_adapter_names(model, adapter, has_embeddings=is_resized)
         plan.weights[folder + ADAPTER_WEIGHTS] = {("" if is_wrapped else _PEFT_PREFIX) + k: v for k, v in names.items()}
-        plan.files[folder + _ADAPTER_CONFIG] = _encode_adapter_config(model.peft_config[adapter], base, origin)
+        plan.files[folder + _ADAPTER_CONFIG] = encode_adapter_config(model.peft_config[adapter], base, origin)
 
-    if _is_instance(base, _MODELING, "PreTrainedModel"):
+    if is_instance(base, _MODELING, "PreTrainedModel"):
         if getattr(base, "hf_quantizer", None) is not None:
             return plan  # Only the quantizer can serialize these weights.
         inner = _plan_pretrained(base, base_names)
@@ -230,7 +243,8 @@ def _may_be_resized(base: Any, origin: str) -> bool:
         return True
 
 
-def _encode_adapter_config(config: Any, base: nn.Module, origin: str | None) -> bytes:
+def encode_adapter_config(config: Any, base: nn.Module, origin: str | None) -> bytes:
+    """Return adapter_config.json. `origin` is the name from which the base model was loaded."""
     config = copy.deepcopy(config)
     config.inference_mode = True
     config.base_model_name_or_path = config.base_model_name_or_path or origin
@@ -256,13 +270,13 @@ def _find_sources(result: Mapping[str, Tensor], placeholders: Mapping[str, Tenso
     return {name: sources[id(tensor)] for name, tensor in result.items()}
 
 
-def _capture_files(save: Callable[[str], object]) -> dict[str, bytes]:
+def capture_files(save: Callable[[str], object]) -> dict[str, bytes]:
     """Return the files that a function writes to a folder."""
     with tempfile.TemporaryDirectory() as folder:
         save(folder)
         return {p.relative_to(folder).as_posix(): p.read_bytes() for p in Path(folder).rglob("*") if p.is_file()}
 
 
-def _is_instance(value: object, module: str, name: str) -> bool:
+def is_instance(value: object, module: str, name: str) -> bool:
     """Check the type without importing its library. If the user's code has not imported it, nothing has that type."""
     return module in sys.modules and isinstance(value, getattr(sys.modules[module], name))

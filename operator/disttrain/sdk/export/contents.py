@@ -3,23 +3,33 @@
 from __future__ import annotations
 
 import hashlib
-import json
 import re
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
-from disttrain_contract.checkpoint_files import ELEMENT_BYTES, StoredCheckpoint, StoredTensor
-from disttrain_contract.export import BASE_FOLDER, MODEL_WEIGHTS, PLAN_FILE, ExportPlan
+from disttrain.sdk.export.conversion import Conversion
+from disttrain.sdk.volume.destination import check_name
+from disttrain_contract.checkpoint_files import StoredCheckpoint, StoredTensor
+from disttrain_contract.export import (
+    BASE_FOLDER,
+    JOINED_WEIGHTS,
+    MODEL_WEIGHTS,
+    PLAN_FILE,
+    TRAINER_PLAN_FILE,
+    TRAINER_WEIGHTS,
+    ExportPlan,
+    encode_safetensors,
+    find_shards,
+)
 
 _CHUNK = 4 * 1024 * 1024
-_TRAINER_WEIGHTS = re.compile(r"(.*/)?(adapter_|pytorch_)?model(-\d+-of-\d+)?\.(safetensors|bin)")
 _TRAINER_STATE = re.compile(
     r"(optimizer|scheduler|scaler|rng_state|trainer_state|training_args|call\.json|disttrain_state"
-    r"|global_step|pytorch_model_fsdp|latest$|zero_to_fp32).*"
+    r"|disttrain_export|global_step|pytorch_model_fsdp|latest$|zero_to_fp32).*"
 )
-"""What the Trainer, DeepSpeed, FSDP and the runtime save only in order to resume."""
+"""What the Trainer, DeepSpeed, FSDP and the runtime save besides the files of `save_pretrained`."""
 
 Chunks = Callable[[], Iterator[bytes | bytearray]]
 
@@ -34,13 +44,20 @@ class Contents:
 
     Attributes:
         files: For each path, a function that yields its bytes.
-        needed: The files of the checkpoint that these functions read.
+        needed: The files of the checkpoint that these functions and the conversion read.
         warnings: What the folder lacks.
+        conversion: Produces one more file, if the weights are in the shards of FSDP or DeepSpeed.
     """
 
     files: Mapping[str, Chunks]
     needed: frozenset[str]
     warnings: list[str] = field(default_factory=list)
+    conversion: Conversion | None = None
+
+    @property
+    def paths(self) -> list[str]:
+        """The paths of all files of the export."""
+        return sorted({*self.files, *([self.conversion.path] if self.conversion else [])})
 
 
 def list_contents(folder: Path, *, with_base: bool) -> Contents:
@@ -81,15 +98,51 @@ def _list_converted(checkpoint: StoredCheckpoint, *, with_base: bool) -> Content
 
 
 def _list_copied(folder: Path, checkpoint: StoredCheckpoint, *, with_base: bool) -> Contents:
-    """Copy what the Trainer has saved with `save_pretrained`."""
-    names = [name for name in checkpoint.files if not _TRAINER_STATE.fullmatch(name)]
-    if not any(map(_TRAINER_WEIGHTS.fullmatch, names)):
-        raise NoModelError("the Trainer has saved its weights in shards of FSDP or DeepSpeed")
-    files: dict[str, Chunks] = {
-        name: partial(_read_verified, folder, name, checkpoint.files[name][1]) for name in names
-    }
+    """Copy what the Trainer has saved with `save_pretrained`, and follow the export plan if that lacks the weights."""
+    copied = {name: name for name in checkpoint.files if not _TRAINER_STATE.fullmatch(name)}
+    files: dict[str, Chunks] = {}
+    needed: set[str] = set()
+    conversion = None
+    if shards := find_shards({name: size for name, (size, _) in checkpoint.files.items()}):
+        plan = _read_trainer_plan(folder, checkpoint)
+        (weights,) = plan.weights
+        files = {path: partial(_yield_bytes, data) for path, data in plan.files.items()}
+        copied.pop(weights, None)
+        if JOINED_WEIGHTS in checkpoint.files:
+            copied[weights] = JOINED_WEIGHTS
+        else:
+            conversion = Conversion(folder / shards, weights)
+            needed = {name for name in checkpoint.files if name.startswith(f"{shards}/")}
+    elif not any(map(TRAINER_WEIGHTS.fullmatch, copied)):
+        raise NoModelError("the Trainer has saved its weights in an unknown format")
+    files |= {path: partial(_read_verified, folder, name, checkpoint.files[name][1]) for path, name in copied.items()}
     warning = "this is a checkpoint of the Trainer. A model that the script saves after training may differ from it"
-    return Contents(files=files, needed=frozenset(names), warnings=[warning, *_check_base(files, with_base)])
+    warnings = [warning, *_check_base(files, with_base)]
+    return Contents(
+        files=files, needed=frozenset({*needed, *copied.values()}), warnings=warnings, conversion=conversion
+    )
+
+
+def _read_trainer_plan(folder: Path, checkpoint: StoredCheckpoint) -> ExportPlan:
+    plan = ExportPlan(warnings=[f"it has no {TRAINER_PLAN_FILE}"])
+    if TRAINER_PLAN_FILE in checkpoint.files:
+        checkpoint.verify([TRAINER_PLAN_FILE])
+        plan = ExportPlan.decode((folder / TRAINER_PLAN_FILE).read_bytes())
+    if not plan.weights:
+        raise NoModelError(
+            f"its shards of FSDP or DeepSpeed cannot be joined ({'; '.join(plan.warnings)}). The Trainer saves a whole "
+            "model with FSDP's FULL_STATE_DICT or DeepSpeed's stage3_gather_16bit_weights_on_model_save"
+        )
+    return plan
+
+
+def verify_files(folder: Path, names: frozenset[str]) -> None:
+    """Compare files of a checkpoint, also those in subdirectories, with its manifest."""
+    files = StoredCheckpoint.open(folder).files
+    for name in names:
+        check_name(name)
+        for _ in _read_verified(folder, name, files[name][1]):
+            pass
 
 
 def _check_base(files: Mapping[str, Chunks], with_base: bool) -> list[str]:
@@ -101,19 +154,7 @@ def _check_base(files: Mapping[str, Chunks], with_base: bool) -> list[str]:
 def _encode_safetensors(
     checkpoint: StoredCheckpoint, tensors: Mapping[str, StoredTensor]
 ) -> Iterator[bytes | bytearray]:
-    """Yield the header and then each tensor. Larger elements come first, so that every tensor is aligned."""
-    names = sorted(tensors, key=lambda name: (-ELEMENT_BYTES[tensors[name].dtype], name))
-    fields: dict[str, object] = {"__metadata__": {"format": "pt"}}
-    end = 0
-    for name in names:
-        tensor = tensors[name]
-        fields[name] = {"dtype": tensor.dtype, "shape": tensor.shape, "data_offsets": (end, end + tensor.nbytes)}
-        end += tensor.nbytes
-    header = json.dumps(fields, separators=(",", ":")).encode()
-    header += b" " * (-len(header) % 8)
-    yield len(header).to_bytes(8, "little") + header
-    for name in names:
-        yield checkpoint.read_tensor(tensors[name])
+    return encode_safetensors(tensors, lambda name: checkpoint.read_tensor(tensors[name]))
 
 
 def _yield_bytes(data: bytes) -> Iterator[bytes]:

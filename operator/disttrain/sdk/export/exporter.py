@@ -10,11 +10,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from disttrain.sdk import errors
-from disttrain.sdk.export.contents import Contents, NoModelError, list_contents
+from disttrain.sdk.export.contents import Contents, NoModelError, list_contents, verify_files
 from disttrain.sdk.export.sources import Candidate, CheckpointSource
 from disttrain.sdk.volume.destination import STAGING, Destination, check_name
 from disttrain_contract.checkpoint_files import STATIC_PREFIX, is_index_file
-from disttrain_contract.export import PLAN_FILE
+from disttrain_contract.export import PLAN_FILE, TRAINER_PLAN_FILE
 
 MAX_ATTEMPTS = 4
 """How many checkpoints of a running job are tried, if the job deletes each during its export."""
@@ -42,7 +42,12 @@ class Exported:
 
 
 def export_model(
-    source: CheckpointSource, dest: str | os.PathLike[str], *, step: int | None = None, with_base: bool = False
+    source: CheckpointSource,
+    dest: str | os.PathLike[str],
+    *,
+    step: int | None = None,
+    with_base: bool = False,
+    allow_pickle: bool = False,
 ) -> Exported:
     """Export the model of a checkpoint. See `Client.export`."""
     try:
@@ -51,12 +56,12 @@ def export_model(
         with destination.lock():
             for _ in range(MAX_ATTEMPTS - 1):
                 try:
-                    return _export_checkpoint(source, checkpoint, destination, with_base)
-                except (errors.VolumeError, FileNotFoundError):
+                    return _export_checkpoint(source, checkpoint, destination, with_base, allow_pickle)
+                except (errors.VolumeError, errors.BadInput, FileNotFoundError):
                     if checkpoint in source.list_checkpoints():
                         raise
                     checkpoint = _choose_checkpoint(source, step)
-            return _export_checkpoint(source, checkpoint, destination, with_base)
+            return _export_checkpoint(source, checkpoint, destination, with_base, allow_pickle)
     except OSError as error:
         hint = "make room and repeat the command" if error.errno == errno.ENOSPC else ""
         raise errors.BadInput(f"cannot export to {dest}: {error}", hint=hint) from error
@@ -87,18 +92,24 @@ def _choose_checkpoint(source: CheckpointSource, step: int | None) -> Candidate:
 
 
 def _export_checkpoint(
-    source: CheckpointSource, checkpoint: Candidate, destination: Destination, with_base: bool
+    source: CheckpointSource, checkpoint: Candidate, destination: Destination, with_base: bool, allow_pickle: bool
 ) -> Exported:
     # It survives an interruption, so that the download continues. No exported file can have this name.
     scratch, name = destination.get_partial_path("/checkpoint"), source.describe(checkpoint.path)
     try:
         folder = source.fetch(
-            checkpoint, lambda file: is_index_file(file) or file == STATIC_PREFIX + PLAN_FILE, scratch
+            checkpoint,
+            lambda file: is_index_file(file) or file in (STATIC_PREFIX + PLAN_FILE, TRAINER_PLAN_FILE),
+            scratch,
         )
         contents = list_contents(folder, with_base=with_base)
-        for path in contents.files:
+        for path in contents.paths:
             check_name(path)
+        if contents.conversion is not None:
+            contents.conversion.check(name, allow_pickle=allow_pickle)
         source.fetch(checkpoint, contents.needed.__contains__, scratch)
+        if contents.conversion is not None:
+            verify_files(folder, contents.needed)
         size = _write_files(contents, destination)
     except NoModelError as error:
         shutil.rmtree(scratch, ignore_errors=True)
@@ -108,9 +119,9 @@ def _export_checkpoint(
         others = [other for other in source.list_checkpoints() if other != checkpoint]
         hint = f"choose another one with --step: {_format_steps(others)}" if others else ""
         raise errors.DigestMismatch(f"checkpoint {name} is damaged: {error}", hint=hint) from error
-    destination.commit((), contents.files)
+    destination.commit((), contents.paths)
     return Exported(
-        source=name, step=checkpoint.step, path=destination.target, files=tuple(sorted(contents.files)), size=size,
+        source=name, step=checkpoint.step, path=destination.target, files=tuple(contents.paths), size=size,
         warnings=tuple(contents.warnings),
     )  # fmt: skip
 
@@ -125,8 +136,14 @@ def _write_files(contents: Contents, destination: Destination) -> int:
                 size += file.tell()
                 file.flush()
                 os.fsync(file.fileno())  # The user may delete the job next.
+        if contents.conversion is not None:
+            joined = destination.get_partial_path(contents.conversion.path)
+            contents.conversion.run(joined)
+            with joined.open("ab") as file:
+                size += file.tell()
+                os.fsync(file.fileno())
     except BaseException:
-        for path in contents.files:
+        for path in contents.paths:
             destination.get_partial_path(path).unlink(missing_ok=True)
         raise
     return size

@@ -34,6 +34,7 @@ from disttrain_runtime.integrations.transformers.best_model import (
     compare_best_model,
     record_best_model,
 )
+from disttrain_runtime.integrations.transformers.export import ShardedExport
 from disttrain_runtime.integrations.transformers.loop_state import (
     LoopState,
     SavedLoop,
@@ -94,6 +95,7 @@ class TrainerCall:
         """Prepare the call `train(trainer, **arguments)`, where `train` is the method without the integration."""
         self._trainer, self._session, self._train, self._arguments = trainer, session, train, dict(arguments)
         self._is_sharded = is_sharded(trainer)
+        self._export = ShardedExport(trainer)
         self._best_copy: Path | None = None
         self._start = Start(step=0)
         self._step_loss: Tensor | None = None
@@ -527,6 +529,8 @@ class TrainerCall:
             session.group.barrier()
             if session.owns_job_dir:
                 self._move_trainer_files(draft)
+            if is_finished and session.group.is_rank_zero:
+                self._export.add_joined_weights(draft)
 
     def _write_trainer_files(self, draft: Path) -> None:
         trainer = self._trainer
@@ -559,6 +563,8 @@ class TrainerCall:
         if draft is not None and session.group.is_rank_zero and self._trainer.state.global_step:
             with session.catch_write_errors():
                 write_saved_loop(draft, self._loop.describe(stage), locals_, session.layout)
+                if self._trainer.is_fsdp_enabled or self._trainer.is_deepspeed_enabled:
+                    self._export.write_plan(draft)
 
     def _write_without_group(self, draft: Path, snapshot: Mapping[str, Any], locals_: Sequence[bytes]) -> None:
         """Write the checkpoint that the ranks would have written when the snapshot was taken."""

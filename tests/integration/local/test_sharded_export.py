@@ -1,0 +1,89 @@
+"""Tests that `from_pretrained` gets the trained weights from the export of a Trainer with FSDP2 or ZeRO."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+from pathlib import Path
+
+import pytest
+
+from dev.overlays import ensure_overlay
+from disttrain.sdk.errors import PickleNotAllowed
+from disttrain.sdk.export import FolderSource, export_model
+from disttrain_contract.checkpoint_files import digest_manifest
+from disttrain_contract.export import JOINED_WEIGHTS
+from tests.support.harness.local_run import LocalRun, build_environment, with_fault
+from tests.support.job_files import read_files
+
+pytestmark = pytest.mark.torch
+
+
+def remove_joined_weights(checkpoint: Path) -> None:
+    """Make the checkpoint look like that of a large model."""
+    (checkpoint / JOINED_WEIGHTS).unlink()
+    manifest = json.loads((checkpoint / "manifest.json").read_bytes())
+    del manifest["digest"]
+    manifest["files"] = [file for file in manifest["files"] if file["name"] != JOINED_WEIGHTS]
+    (checkpoint / "manifest.json").write_text(json.dumps(manifest | {"digest": digest_manifest(manifest)}))
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize(
+    ("sharding", "kind", "is_joined"),
+    [
+        ("fsdp-sharded", "tied", True),
+        ("zero3", "tied", True),
+        ("fsdp-sharded", "lora", True),
+        ("zero3", "lora", False),
+        ("fsdp-full", "tied", False),
+        ("zero2", "tied", False),
+        ("zero1", "untied", False),
+    ],
+)
+def test_export_has_the_trained_weights(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sharding: str, kind: str, is_joined: bool
+) -> None:
+    from peft import PeftModel
+    from tokenizers import Tokenizer, models
+    from transformers import AutoModelForCausalLM, AutoTokenizer, PreTrainedTokenizerFast
+
+    path = build_environment()["PYTHONPATH"]
+    if sharding.startswith("zero"):
+        path = f"{ensure_overlay('deepspeed')}{os.pathsep}{path}"
+    words = Tokenizer(models.WordLevel({"pad": 0, "word": 1}, unk_token="pad"))
+    PreTrainedTokenizerFast(tokenizer_object=words, pad_token="pad").save_pretrained(tmp_path / "tokenizer")
+    options = {"tied": ["--tied"], "lora": [f"--lora={tmp_path / 'base'}"], "untied": []}[kind]
+    command = with_fault(
+        "none", 0, 0, "sharded_trainer.py", sharding, f"--tokenizer={tmp_path / 'tokenizer'}", *options
+    )
+    with LocalRun(tmp_path, command, workers=2, env={"PYTHONPATH": path}) as run:
+        run.wait()
+    assert f"wrapper={'DeepSpeedEngine' if sharding.startswith('zero') else 'FSDP'}" in run.log, run.log
+
+    source = FolderSource(run.job_dir)
+    result = export_model(source, tmp_path / "model")
+    assert {Path(name).suffix for name in result.files} <= {".json", ".safetensors", ".md"}, result.files
+    assert AutoTokenizer.from_pretrained(result.path).get_vocab()["word"] == 1
+    if kind == "lora":
+        model = PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained(tmp_path / "base"), result.path)
+    else:
+        model = AutoModelForCausalLM.from_pretrained(result.path)
+        assert (model.lm_head.weight is model.model.embed_tokens.weight) == (kind == "tied")
+        assert model.config.architectures == ["LlamaForCausalLM"]
+        assert "generation_config.json" in result.files
+    digest = hashlib.sha256(b"".join(parameter.detach().numpy().tobytes() for parameter in model.parameters()))
+    assert f"digest={digest.hexdigest()[:16]}" in run.log
+    if not is_joined:
+        return
+
+    checkpoint = Path(result.source)
+    remove_joined_weights(checkpoint)
+    (checkpoint / "zero_to_fp32.py").unlink(missing_ok=True)
+    monkeypatch.setenv("PYTHONPATH", path)
+    monkeypatch.syspath_prepend(path.split(os.pathsep)[0])
+    for step in (15, 20):  # The script has saved the first, and the runtime the second.
+        with pytest.raises(PickleNotAllowed):
+            export_model(source, tmp_path / "converted", step=step)
+    assert read_files(export_model(source, tmp_path / "converted", allow_pickle=True).path) == read_files(result.path)
