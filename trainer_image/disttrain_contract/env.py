@@ -115,6 +115,8 @@ class CheckpointConfig:
 
     every_steps: int | None = None
     every_seconds: float | None = None
+    has_default_interval: bool = False
+    """Whether the job has not chosen `every_seconds`, so that the runtime may choose another interval."""
     keep: int = DEFAULT_KEEP
     asynchronous: bool = True
     remote: str | None = None

@@ -197,11 +197,12 @@ OUT_OF_MEMORY = frozenset({"MemoryError", "OutOfMemoryError"})
 
 def classify_failure(error: BaseException) -> ClassifiedFailure:
     """Return the failure class, the exit code and the message for an exception."""
-    failure_class, exit_code = _get_class_and_exit_code(error)
+    cause = unwrap_checkpoint_error(error)
+    failure_class, exit_code = _get_class_and_exit_code(cause)
     if isinstance(error, WorkerError) and not _needs_traceback(error):
         fenced_by = error.fenced_by if isinstance(error, FencedError) else None
         return ClassifiedFailure(failure_class, exit_code, str(error), "", fenced_by)
-    message = str(error) if isinstance(error, WorkerError) else _format_last_line(error)
+    message = str(error) if isinstance(error, WorkerError) else _format_last_line(cause)
     if (gpu := _find_gpu_error(error)) is not None:
         failure_class = gpu.kind.failure_class
         exit_code = FAILED
@@ -214,8 +215,19 @@ def classify_failure(error: BaseException) -> ClassifiedFailure:
     )
 
 
+def unwrap_checkpoint_error(error: BaseException) -> BaseException:
+    """Return the cause inside a `CheckpointException`, preferring one that is no peer failure, or else `error`.
+
+    torch's distributed checkpoint raises this BaseException on all ranks, with the errors of those that have failed.
+    """
+    failures = getattr(error, "failures", {}) if type(error).__name__ == "CheckpointException" else {}
+    causes: list[BaseException] = [cause for cause, _ in failures.values()]
+    return min(causes, key=is_peer_failure, default=error)
+
+
 def is_peer_failure(error: BaseException) -> bool:
     """Return whether a peer or the network caused the error. Causes are followed, because torch wraps errors."""
+    error = unwrap_checkpoint_error(error)
     if (gpu := _find_gpu_error(error)) is not None:
         return gpu.kind.failure_class is FailureClass.NETWORK
     if not isinstance(error, WorkerError) and error.__cause__ is not None and is_peer_failure(error.__cause__):
@@ -242,6 +254,7 @@ def is_device_failure(error: BaseException) -> bool:
 
 def _find_gpu_error(error: BaseException) -> GpuError | None:
     """Search the error and its causes. Only a sticky cause overrides the class of one of the runtime's own errors."""
+    error = unwrap_checkpoint_error(error)
     cause = _find_gpu_error(error.__cause__) if error.__cause__ is not None else None
     if cause is not None and cause.kind.is_sticky and not isinstance(error, HardwareError):
         return cause

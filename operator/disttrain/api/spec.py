@@ -135,7 +135,8 @@ class CheckpointSpec(ApiModel):
         None,
         ge=1,
         description="Steps between checkpoints. A save is postponed while the previous one is being written. "
-        "By default, a checkpoint is saved every 60 seconds.",
+        "By default, a checkpoint is saved every 60 seconds. With DeepSpeed, the default follows from the duration "
+        "of a save and the job's failure rate.",
     )
     every_seconds: int | None = Field(
         None,

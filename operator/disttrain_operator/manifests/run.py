@@ -109,11 +109,13 @@ def _build_pip_config(spec: Mapping[str, Any]) -> PipConfig | None:
 
 def _build_checkpoint_config(job: Job, spec: Mapping[str, Any]) -> CheckpointConfig:
     steps, seconds = raw.integer(spec, "everySteps"), raw.number(spec, "everySeconds")
-    if spec and steps is None and seconds is None:  # A job without spec.checkpoint saves nothing.
+    is_default = bool(spec) and steps is None and seconds is None  # A job without spec.checkpoint saves nothing.
+    if is_default:
         seconds = DEFAULT_EVERY_SECONDS
     return CheckpointConfig(
         every_steps=steps,
         every_seconds=float(seconds) if seconds is not None else None,
+        has_default_interval=is_default,
         keep=raw.integer(spec, "keep") or 3,
         asynchronous=spec.get("async") is not False,
         remote=_build_remote_url(job, raw.text(spec, "remote")),

@@ -106,6 +106,16 @@ def test_all_ranks_find_the_checkpoint_of_a_plain_script(bucket: Bucket) -> None
     assert run.digests == reference_digests("ddp_loop.py")
 
 
+@pytest.mark.parametrize("options", ["", "--one-folder"])
+def test_kill_in_dcp_save_resumes_in_all_pods(bucket: Bucket, options: str) -> None:
+    with bucket.start(with_fault("kill-save", 1, 45, "fsdp_loop.py", *options.split())) as run:
+        status = run.wait()["status"]
+    assert (status["state"], status["recovery"]["last"]["restoredStep"]) == ("Succeeded", 5)
+    assert "ConflictingFiles" not in str(status)
+    assert len(bucket.find(r"out/step-(0010|last)/.*")) == 3
+    assert run.digests == reference_digests("fsdp_loop.py")
+
+
 def test_evicted_pod_loses_no_output(bucket: Bucket) -> None:
     (bucket.folder / "slow").touch()
     with bucket.start(["python", "-c", APPENDING_LOOP], recovery=NO_BUDGET) as run:

@@ -21,6 +21,7 @@ from disttrain_contract.stall import Phase
 from disttrain_runtime.checkpoint import emergency, space
 from disttrain_runtime.checkpoint.buffers import Constants
 from disttrain_runtime.checkpoint.fence import Fence
+from disttrain_runtime.checkpoint.interval import MAX_SAVE_FRACTION
 from disttrain_runtime.checkpoint.loading import (
     BroadcastLoader,
     LazyLoader,
@@ -35,7 +36,7 @@ from disttrain_runtime.checkpoint.saver import SaveEvent, Saver
 from disttrain_runtime.checkpoint.search import SearchResult
 from disttrain_runtime.checkpoint.sharded import ShardedSave, ShardedTarget, make_draft_name
 from disttrain_runtime.checkpoint.state import RECORD_KEY, CheckpointableState
-from disttrain_runtime.checkpoint.store import MAX_SAVE_FRACTION, CheckpointStore
+from disttrain_runtime.checkpoint.store import CheckpointStore
 from disttrain_runtime.checkpoint.writer import commit_orphaned_drafts, convert_os_errors, make_checkpoint_event
 from disttrain_runtime.config import JobIdentity, WorkerConfig
 from disttrain_runtime.distributed.group import Group

@@ -23,6 +23,7 @@ from disttrain_contract import paths
 from disttrain_contract.messages import Checkpoint, CheckpointProblem, RemoteCopy, Restore
 from disttrain_runtime.checkpoint import script_saves, space
 from disttrain_runtime.checkpoint.fence import Fence, FenceHolder, file_lock, read_holder
+from disttrain_runtime.checkpoint.interval import MAX_SAVE_FRACTION, FailureHistory, choose_interval
 from disttrain_runtime.checkpoint.manifest import ExpectedCheckpoint, LoadFailedError, Manifest, RejectedError
 from disttrain_runtime.checkpoint.previous_run import (
     archive_previous_run,
@@ -48,8 +49,6 @@ from disttrain_runtime.system.wording import choose_wording
 
 logger = logging.getLogger(__name__)
 
-MAX_SAVE_FRACTION = 0.1
-"""The fraction of the time that training may wait for time-based checkpoints. Slow saves become less frequent."""
 OUTAGE_WAIT_SECONDS = 300.0
 """How long one incarnation waits for remote storage. The next one waits again, before this would count as a hang."""
 _OUTAGE_RETRY_SECONDS = 3.0
@@ -70,6 +69,7 @@ class CheckpointStore:
         problem: Why the last save has failed, or None if it has not.
         last_save: When the last save began, or training started. The client sets it.
         save_seconds: How long training waited for the last save. The client sets it.
+        history: If the client sets it, the interval follows from it as soon as a save has been measured.
         is_remote_only: Whether the job has only remote storage.
         best_steps: The evaluated steps from best to worst, or None while they are unknown. The client sets it.
     """
@@ -90,6 +90,7 @@ class CheckpointStore:
         self.fence: Fence | None = None
         self.last_save = StepTime(0, 0.0)
         self.save_seconds = 0.0
+        self.history: FailureHistory | None = None
         self.problem: CheckpointProblem | None = None
         self.is_remote_only = checkpoint.is_remote_only
         self.best_steps: tuple[int, ...] | None = None if config.run.evaluation.metric else ()
@@ -254,6 +255,8 @@ class CheckpointStore:
 
     def is_due(self, step: int, now: float) -> bool:
         """Return whether `spec.checkpoint` asks for a save after `step`."""
+        if self.history is not None and self.history.save_seconds:
+            return PeriodicSchedule(every_seconds=choose_interval(self.history)).is_due(self.last_save, step, now)
         return self._schedule.is_due(self.last_save, step, now, min_interval=self.save_seconds / MAX_SAVE_FRACTION)
 
     def steps_until_due(self, step: int) -> int | None:

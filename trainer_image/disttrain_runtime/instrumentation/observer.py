@@ -30,9 +30,9 @@ from disttrain_contract.messages import PROGRESS_SECONDS, Failure, NonFinite, Pr
 from disttrain_contract.stall import Phase
 from disttrain_runtime.errors import FAILED
 from disttrain_runtime.instrumentation import activity, records, weights
-from disttrain_runtime.instrumentation.accelerate_state import describe_moved_folders
 from disttrain_runtime.instrumentation.file_sets import journal
 from disttrain_runtime.instrumentation.file_sets.recorder import SaveRecorder
+from disttrain_runtime.instrumentation.folders.saves import describe_moved_folders
 from disttrain_runtime.instrumentation.resume import ResumeEvidence, StepRecords, infer_restore
 from disttrain_runtime.instrumentation.steps import PartialUpdates, StepCounter
 from disttrain_runtime.rank.connection import AgentConnection, connect, get_connection
@@ -299,6 +299,13 @@ def record_save(file: object) -> None:
     """Record that tensors are about to be saved to a file. See `file_sets`."""
     if (observer := _get_observer()) is not None:
         observer.saves.record_write(file, is_save=True)
+
+
+@guarded(STEPS)
+def report_step() -> None:
+    """Report the current step now, so that the status has it if the rank dies in the save that follows."""
+    if (observer := _get_observer()) is not None:
+        observer.report_progress()
 
 
 def count_updates() -> int:

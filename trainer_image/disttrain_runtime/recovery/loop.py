@@ -26,6 +26,7 @@ from disttrain_runtime.errors import (
     is_device_failure,
     is_device_lost,
     is_peer_failure,
+    unwrap_checkpoint_error,
 )
 from disttrain_runtime.rank.runtime import RankRuntime
 
@@ -72,21 +73,23 @@ def _retry(runtime: RankRuntime, client: GroupClient, train: Callable[[], T]) ->
         while True:
             try:
                 return train()
-            except Exception as error:
-                if not _can_survive(runtime, client, error, interrupted_step):
+            except BaseException as raised:
+                error = unwrap_checkpoint_error(raised)
+                if not isinstance(error, Exception) or not _can_survive(runtime, client, error, interrupted_step):
                     raise
                 intact_step = _leave_group(runtime, client, error)
                 if client.recovery_mode is not RecoveryMode.IN_PROCESS or not runtime.wait_for_reconfigure():
                     _save_and_exit(runtime, client, error, intact_step)
                 interrupted_step = client.step if intact_step != NO_STATE else NO_STATE
+                del error  # Its traceback refers to the failed group.
     except (TrainingStopped, KeyboardInterrupt):
         raise
-    except BaseException as error:
-        if runtime.stop_requested and is_peer_failure(error):
+    except BaseException as failure:
+        if runtime.stop_requested and is_peer_failure(failure):
             raise TrainingStopped from None  # A peer was asked to stop too, and exited first.
         with suppress(Exception):
-            client.handle_failure(error)
-        if isinstance(error, PeerStoppedError):
+            client.handle_failure(failure)
+        if isinstance(failure, PeerStoppedError):
             raise TrainingStopped from None
         raise
 

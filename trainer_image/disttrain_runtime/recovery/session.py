@@ -14,13 +14,14 @@ from __future__ import annotations
 
 import json
 import logging
+import os
 import shutil
 import signal
 import struct
 import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import asdict, dataclass, replace
 from functools import cache
 from pathlib import Path
@@ -51,6 +52,7 @@ from disttrain_runtime.errors import (
     PeerGoneError,
     RecoveryError,
     StateMismatchError,
+    StorageError,
     TrainingStopped,
     WorkerError,
     is_device_failure,
@@ -63,6 +65,7 @@ from disttrain_runtime.rank.progress import ProgressTracker
 from disttrain_runtime.rank.reporting import configure_logging
 from disttrain_runtime.rank.spare import wait_for_promotion
 from disttrain_runtime.recovery.buddy import BuddyCopies
+from disttrain_runtime.recovery.collective_save import catch_collective_errors
 from disttrain_runtime.recovery.consistency import digest_tensors
 from disttrain_runtime.recovery.coordinator import ControlFlags, update_together
 from disttrain_runtime.recovery.dtensors import clone_state
@@ -890,10 +893,9 @@ class TrainingSession:
                 with self.catch_write_errors():
                     write_record(directory)
         group.confirm_collectives()  # Sharded weights are gathered inside the block.
-        has_failed = group.all_gather_int(self._write_error is not None)
+        codes = group.all_gather_int((getattr(self._write_error, "errno", None) or -1) if self._write_error else 0)
         if draft is not None and group.is_rank_zero:
-            problem = f"rank {has_failed.index(True)} could not write its files" if any(has_failed) else None
-            self._commit(draft, self._write_error or problem, source=source, is_finished=is_finished)
+            self._commit(draft, self._write_error or _find_write_error(codes), source=source, is_finished=is_finished)
         self.heartbeat.enter(phase)
 
     @contextmanager
@@ -934,10 +936,26 @@ class TrainingSession:
         try:
             yield
         except Exception as error:
-            if is_peer_failure(error) or is_device_failure(error):
+            if isinstance(error, StorageError) or is_peer_failure(error) or is_device_failure(error):
                 raise
-            logger.warning("this rank's files of step %d were not saved: %s", self.step, error)
-            self._write_error = error
+            self._record_write_error(error)
+
+    def catch_collective_errors(self, draft: Path) -> AbstractContextManager[None]:
+        """Do as `catch_write_errors` for a block that also communicates, or raise `StorageError`. Collective."""
+        return catch_collective_errors(draft, self.group.world_size, self._record_write_error)
+
+    def _record_write_error(self, error: Exception) -> None:
+        logger.warning("this rank's files of step %d were not saved: %s", self.step, error)
+        self._write_error = self._write_error or error.with_traceback(None)  # Its frames hold the gathered state.
+
+
+def _find_write_error(codes: Sequence[int]) -> OSError | str | None:
+    """Return the first error of a save, given each rank's errno, -1 for another error, or 0."""
+    for rank, code in enumerate(codes):
+        if code:
+            message = f"rank {rank} could not write its files"
+            return OSError(code, f"{message}: {os.strerror(code)}") if code > 0 else message
+    return None
 
 
 @contextmanager

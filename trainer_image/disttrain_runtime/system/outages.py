@@ -26,6 +26,9 @@ _PROGRAM_ERRNOS = frozenset(
 )  # fmt: skip
 """Errors that mean an invalid request, which would fail again. Any other errno means that a dependency failed."""
 
+_FAILED_WRITE = re.compile(r"PytorchStreamWriter failed writing file|inline_container\.cc.* unexpected pos \d+ vs \d+")
+"""What `torch.save` raises in the place of the error of the disk."""
+
 _CONNECTION_ERROR_TYPES = re.compile(
     r"^(?!tarfile\.|shutil\.)[\w.]*(Connect\w*Error|(Timeout|Disconnected|IncompleteRead)(Error)?"
     r"|(BrokenPipe|ChunkedEncoding|ClientPayload|Protocol|Read|SSL|MaxRetry|ResponseStreaming)Error)(:|$)"
@@ -68,6 +71,8 @@ def classify_external_error(last_line: str) -> FailureClass | None:
     """
     if is_read_only_mount_error(last_line):
         return None
+    if _FAILED_WRITE.search(last_line):
+        return FailureClass.STORAGE
     if match := _ERRNO.search(last_line):
         number = int(match[1])
         return (

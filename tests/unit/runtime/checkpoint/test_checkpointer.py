@@ -20,8 +20,8 @@ from disttrain_contract.strategy import Compression, StrategyConfig
 from disttrain_runtime.checkpoint import buffers, checkpointer, saver, writer_process
 from disttrain_runtime.checkpoint.checkpointer import Checkpointer
 from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
+from disttrain_runtime.checkpoint.interval import MAX_SAVE_FRACTION
 from disttrain_runtime.checkpoint.read_back import is_verified
-from disttrain_runtime.checkpoint.store import MAX_SAVE_FRACTION
 from disttrain_runtime.checkpoint.volume import Volume
 from disttrain_runtime.config import JobIdentity, RankInfo, WorkerConfig
 from disttrain_runtime.distributed.group import Group

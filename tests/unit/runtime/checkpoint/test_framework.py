@@ -14,6 +14,7 @@ from disttrain_contract.messages import Checkpoint, CheckpointProblem, RemoteCop
 from disttrain_runtime.checkpoint.framework import CallIdentity, FrameworkCheckpoints
 from disttrain_runtime.checkpoint.framework.calls import CallRecord, choose_directories, hash_without_times
 from disttrain_runtime.checkpoint.framework.files import ScriptCheckpoint, SourceChangedError, seal_draft
+from disttrain_runtime.checkpoint.interval import FailureHistory, write_history
 from disttrain_runtime.checkpoint.manifest import RejectedError, decode, encode
 from disttrain_runtime.checkpoint.read_back import ALWAYS_VERIFY_BYTES
 from disttrain_runtime.config import JobIdentity, RankInfo, WorkerConfig
@@ -269,6 +270,22 @@ def test_cadence_counts_from_the_restored_step(tmp_path):
     assert [step for step in range(7, 11) if rank.is_due(step)] == [10]
     rank.save(10)
     assert not rank.is_due(11)
+
+
+@pytest.mark.parametrize(("is_default", "expected"), [(True, [480, 340, 340]), (False, [60, 60, 60])])
+def test_default_interval_follows_failures_but_not_stops(tmp_path, is_default, expected):
+    write_history(tmp_path / "job", FailureHistory(job_uid="a", save_seconds=8))
+    intervals = []
+    for incarnation in (1, 2, 3):
+        rank = Rank(tmp_path, incarnation=incarnation, every_seconds=60, has_default_interval=is_default)
+        rank._clock = lambda: 0.0
+        rank.begin_call(CALL)
+        rank.adapts_interval = True
+        assert not rank.is_due(1)
+        intervals.append(next(now for now in range(1000) if rank._store.is_due(1, now)))
+        if incarnation == 2:
+            rank.finish(is_result=False)
+    assert intervals == expected
 
 
 def test_failed_save_is_reported(tmp_path):

@@ -11,8 +11,8 @@ import pytest
 
 from disttrain_contract import env
 from disttrain_runtime.instrumentation import atomic_save
-from disttrain_runtime.instrumentation.accelerate_state import SaveRecord, is_incomplete
 from disttrain_runtime.instrumentation.atomic_save import write_atomically
+from disttrain_runtime.instrumentation.folders.saves import SaveRecord, is_incomplete
 from disttrain_runtime.rank import features
 
 
@@ -103,7 +103,8 @@ def test_next_incarnation_removes_leftover(target: Path, monkeypatch: pytest.Mon
 def test_incomplete_accelerate_folder() -> None:
     def check(names: list[str], *, is_main: bool, is_finished: bool) -> bool:
         fields = {"folder": "", "job_uid": "", "incarnation": 1, "overwrites": False}
-        return is_incomplete(SaveRecord(is_main=is_main, is_finished=is_finished, **fields), names)
+        prefix = "" if is_main else "random_states_"
+        return is_incomplete(SaveRecord(side_prefix=prefix, is_finished=is_finished, **fields), names)
 
     assert check(["model.safetensors"], is_main=True, is_finished=False)
     assert not check(["model.safetensors"], is_main=True, is_finished=True)

@@ -12,6 +12,8 @@ _RANK_PREFIX = re.compile(r"^(?:\[(?:default|rank)?\d+\]: ?)+")
 _OPEN_LINE = re.compile(r"^.*?((?:\[(?:default|rank)?\d+\]: ?)*Traceback \(most recent call last\):)$", re.MULTILINE)
 _NCCL_DETAILS = re.compile(r"(?:\nnccl[A-Z]\w+: .*)?(?:\nLast error:\n.*)?")
 """The further lines of an NCCL error's message, which have its cause."""
+_CHECKPOINT_ERROR = "CheckpointException ranks:"
+"""torch's distributed checkpoint follows this line with the tracebacks of the ranks that have failed."""
 _FATAL = "Fatal Python error: "
 _SYNTAX_ERROR = re.compile(r"^(SyntaxError|IndentationError|TabError): ")
 
@@ -58,6 +60,8 @@ def _parse_traceback(lines: list[str]) -> ParsedTraceback | None:
     """Parse one traceback. Frames are indented, and the first line that is not is the exception."""
     for i, line in enumerate(lines[1:], start=1):
         if line and not line.startswith(" "):
+            if _CHECKPOINT_ERROR in line and (cause := _parse_traceback(lines[i + 1 :])) is not None:
+                return ParsedTraceback("\n".join([*lines[: i + 1], cause.text]), cause.message)
             details = _NCCL_DETAILS.match("\n".join(["", *lines[i + 1 : i + 4]]))
             return ParsedTraceback("\n".join(lines[: i + 1]) + (details[0] if details else ""), line)
     return None

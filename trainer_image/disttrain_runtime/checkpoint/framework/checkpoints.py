@@ -8,6 +8,7 @@ is collective. The integration broadcasts what rank zero returns.
 from __future__ import annotations
 
 import logging
+import math
 import os
 import sys
 import threading
@@ -47,6 +48,7 @@ from disttrain_runtime.checkpoint.framework.files import (
     seal_draft,
     verify_checkpoint,
 )
+from disttrain_runtime.checkpoint.interval import choose_interval, read_history, write_history
 from disttrain_runtime.checkpoint.manifest import ExpectedCheckpoint, Fingerprint, Manifest, RejectedError, Sampling
 from disttrain_runtime.checkpoint.read_back import ReadBackVerifier
 from disttrain_runtime.checkpoint.restore import VerifiedCheckpoint
@@ -130,6 +132,10 @@ class FrameworkCheckpoints:
         """The step that this process has last committed or restored, by the directory of its call."""
         self.script_limit: int | None = None
         """How many checkpoints the script keeps in the current call, if it has a limit. The integration sets it."""
+        self.adapts_interval = False
+        """Whether to choose the interval of the current call, unless the job has one. The integration sets it."""
+        self._history_at = 0.0
+        self._logged_interval = 0.0
         self._stalled_seconds = 0.0
         self._reset_call()
 
@@ -137,6 +143,7 @@ class FrameworkCheckpoints:
         self._volume: Volume | None = None
         self._rejected: set[int] = set()
         self._store.last_save = StepTime(0, self._clock())
+        self._store.history = None
         self._has_failed = False
         self._call_name = ""
         self.committed_step: int | None = None
@@ -271,9 +278,38 @@ class FrameworkCheckpoints:
         if not self.is_enabled:
             return False
         self.poll()
+        if self._store.history is None and self.adapts_interval and self._config.run.checkpoint.has_default_interval:
+            self._store.history = read_history(self._store.volume.job_dir, self._store.holder.job_uid)
+            self._history_at = self._clock()
+            self._update_history()
         if self._pending and self._config.run.checkpoint.every_steps is None:
             return False
         return self._store.is_due(step, self._clock())
+
+    def _update_history(self, save_seconds: float = 0.0, *, is_training: bool = True) -> None:
+        """Store the time trained and the duration of a new save, and log the interval if it has changed much."""
+        if (history := self._store.history) is None:
+            return
+        now = self._clock()
+        history = replace(
+            history,
+            trained_seconds=history.trained_seconds + now - self._history_at,
+            save_seconds=save_seconds or history.save_seconds,
+            is_training=is_training,
+        )
+        self._store.history = history
+        self._history_at = now
+        write_history(self._store.volume.job_dir, history)
+        interval = choose_interval(history)
+        if history.save_seconds and not math.isclose(interval, self._logged_interval, rel_tol=0.25):
+            self._logged_interval = interval
+            logger.info(
+                "saving every %.0f s, because a save takes %.2f s and a failure is expected every %.0f min (%d so far)",
+                interval,
+                history.save_seconds,
+                history.seconds_between_failures / 60,
+                history.failures,
+            )
 
     def steps_until_due(self, step: int) -> int | None:
         """Return the number of steps to the next step-based save, or None if there is none."""
@@ -319,6 +355,7 @@ class FrameworkCheckpoints:
             self.abandon(draft, step, error)
             return
         record = replace(self._calls[-1], is_finished=is_finished)
+        self._update_history(time.monotonic() - self._drafts[draft])
         if source is None:  # The script would have waited for its own save anyway.
             self._store.save_seconds = time.monotonic() - self._drafts[draft]
             self._stalled_seconds += self._store.save_seconds
@@ -363,6 +400,7 @@ class FrameworkCheckpoints:
     def finish(self, *, is_result: bool = True) -> bool:
         """Wait as `wait` does, and also for the copy to remote storage. See `CheckpointStore.wait_for_uploads`."""
         is_saved = self.wait()
+        self._update_history(is_training=False)
         # After a failed save the result is only in memory, and an error would keep the script from saving it.
         self._store.wait_for_uploads(is_result=is_result and is_saved)
         return is_saved

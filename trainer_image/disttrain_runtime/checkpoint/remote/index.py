@@ -142,7 +142,13 @@ def find_conflicts(own: Mapping[str, StoredFile], others: Iterable[Index]) -> li
         if (file := own.get(name)) is not None
         and file.key and other.key and file.sha256 != other.sha256
         and other.version > file.downloaded_version and file.version > other.downloaded_version
+        and not (_is_put_back(file) or _is_put_back(other))
     })  # fmt: skip
+
+
+def _is_put_back(file: StoredFile) -> bool:
+    """Return whether a file is older than the one it replaced, as after each pod has undone an interrupted save."""
+    return 0 < file.modified_ns < file.downloaded_version
 
 
 def find_stale_reads(indexes: list[Index]) -> list[str]:

@@ -76,6 +76,7 @@ def run_fit(
     client = FitCall(package, trainer, session, initial, run, ckpt_path, options)
     session.write_without_group = client.write_without_group
     session.checkpoints.script_limit = files.count_kept_checkpoints(trainer.checkpoint_callbacks)
+    session.checkpoints.adapts_interval = isinstance(trainer.strategy, package.strategies.DeepSpeedStrategy)
     if named is not None and trainer.is_global_zero and files.is_torn_last_checkpoint(named):
         session.add_note(f"{named} was skipped, because it is incomplete")
         named = None
@@ -677,7 +678,8 @@ class FitAttempt:
                     with path.open("wb") as file:
                         torch.save(checkpoint, file)
             else:
-                type(trainer).save_checkpoint(trainer, path, False)
+                with self._session.catch_collective_errors(directory):
+                    type(trainer).save_checkpoint(trainer, path, False)
             shared = snapshot.capture_shared(trainer, self._files)
             own = snapshot.start_rank_capture(self._package, trainer, {})(None) if is_finished else self._capture_rank()
             self._write_snapshots(directory, path.name, shared, own)

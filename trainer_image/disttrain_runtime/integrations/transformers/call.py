@@ -109,6 +109,7 @@ class TrainerCall:
         self._has_layout = False
         session.write_without_group = None if self._is_sharded else self._write_without_group
         session.checkpoints.script_limit = max(trainer.args.save_total_limit or 0, 0)
+        session.checkpoints.adapts_interval = trainer.is_deepspeed_enabled
 
     def run(self) -> Any:
         """Train, and return the trainer's result. Collective."""
@@ -523,7 +524,7 @@ class TrainerCall:
         with session.save(is_finished=is_finished) as draft:
             if draft is None:
                 return
-            with session.catch_write_errors():
+            with session.catch_collective_errors(draft) if self._is_sharded else session.catch_write_errors():
                 self._write_trainer_files(draft)
             self._write_state(draft, after_script_save=False)
             session.group.barrier()

@@ -1,0 +1,160 @@
+"""Tests write errors and kills inside the collective saves of FSDP2 and DeepSpeed."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+from dev.overlays import ensure_overlay
+from support.cases import more
+from support.harness.local_run import (
+    OUT,
+    SCRIPTS,
+    LocalRun,
+    Raw,
+    build_environment,
+    find_condition,
+    reference_digests,
+    with_fault,
+)
+
+pytestmark = pytest.mark.torch
+
+BACKGROUND_SAVES = """
+import os, sys, torch, torch.distributed.checkpoint as dcp
+folder = os.environ["DISTTRAIN_JOB_DIR"] + "/last"
+incarnation = int(os.environ["DISTTRAIN_INCARNATION"])
+state = {"weight": torch.ones(4)}
+if os.path.exists(folder):
+    dcp.load(state, checkpoint_id=folder)
+    sys.exit()
+if incarnation == 2:
+    dcp.async_save(state, checkpoint_id=folder).result()
+    os.utime(folder + "/__0_0.distcp", (0, 0))
+dcp.FileSystemWriter.finish = lambda *_, **__: os.kill(os.getpid(), 9)
+dcp.async_save(state, checkpoint_id=folder).result()
+"""
+FAILS_BETWEEN_COLLECTIVES = """
+def save_model(*_, **__):
+    raise OSError(5, "Input/output error")
+if os.environ["RANK"] == "1" and os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
+    trainer.save_model = save_model
+trainer.train("""
+DIES_AFTER_LATEST = """
+import os, pathlib
+barrier = deepspeed.comm.barrier
+def die_or_wait(*args, **kwargs):
+    if engine.global_steps == 15 and engine.global_rank == 0 and os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
+        if pathlib.Path(options.output_dir, "latest").read_text() == "global_step15":
+            os.kill(os.getpid(), 9)
+    return barrier(*args, **kwargs)
+deepspeed.comm.barrier = die_or_wait
+while engine"""
+
+
+def build_env(sharding: str) -> dict[str, str]:
+    if not sharding.startswith("zero"):
+        return {}
+    return {"PYTHONPATH": f"{ensure_overlay('deepspeed')}{os.pathsep}{build_environment()['PYTHONPATH']}"}
+
+
+def with_write_error(rank: int, at: int, script: str, *arguments: str) -> list[str]:
+    injector = str(SCRIPTS / "with_write_error.py")
+    return ["python", injector, str(rank), str(at), str(SCRIPTS / script), "--output-dir", OUT, *arguments]
+
+
+def edit_script(folder: Path, name: str, old: str, new: str) -> Path:
+    text = (SCRIPTS / name).read_text()
+    assert old in text
+    (folder / name).write_text(text.replace(old, new))
+    return folder / name
+
+
+def describe_steps(status: Raw) -> tuple[int, ...]:
+    last = status["recovery"]["last"]
+    return last["step"], last["restoredStep"], last["lostSteps"], status["progress"]["step"]
+
+
+@pytest.mark.more
+@pytest.mark.parametrize(
+    ("script", "sharding", "rank"),
+    [
+        ("sharded_trainer.py", "zero2", 1),
+        ("sharded_trainer.py", "fsdp-sharded", 1),
+        ("sharded_trainer.py", "fsdp-full", 0),
+        ("lightning_variants.py", "--variant sharded", 1),
+    ],
+)
+def test_training_continues_after_write_error(tmp_path: Path, script: str, sharding: str, rank: int) -> None:
+    env = build_env(sharding)
+    command = with_write_error(rank, 1, script, *sharding.split())
+    with LocalRun(tmp_path, command, workers=2, env=env, checkpoint={"everySteps": 3}) as run:
+        status = run.wait()["status"]
+    assert (status["state"], status["incarnation"]) == ("Succeeded", 1)
+    assert "files of step 3 were not saved" in run.log
+    assert "the checkpoint volume is full" in run.log
+    assert "saving every" not in run.log
+    assert run.digests == reference_digests(script, *sharding.split(), env=env)
+
+
+@pytest.mark.more
+def test_error_between_collectives_restarts_all_ranks(tmp_path: Path) -> None:
+    script = edit_script(tmp_path, "sharded_trainer.py", "\ntrainer.train(", FAILS_BETWEEN_COLLECTIVES)
+    command = with_fault("none", 0, 0, script, "fsdp-sharded")
+    with LocalRun(tmp_path, command, workers=2, checkpoint={"everySteps": 3}) as run:
+        last = run.wait()["status"]["recovery"]["last"]
+    assert (last["class"], last["rank"]) == ("Storage", 1)
+    assert "Input/output error" in last["cause"]
+    assert run.digests == reference_digests("sharded_trainer.py", "fsdp-sharded")
+
+
+@pytest.mark.more
+@pytest.mark.parametrize(
+    ("script", "sharding", "at"),
+    [("fsdp_loop.py", "", 45), ("sharded_trainer.py", "zero2", 3), ("sharded_trainer.py", "fsdp-sharded", 1)],
+)
+def test_write_error_of_script_is_storage_failure(tmp_path: Path, script: str, sharding: str, at: int) -> None:
+    env = build_env(sharding)
+    with LocalRun(tmp_path, with_write_error(1, at, script, *sharding.split()), workers=2, env=env) as run:
+        last = run.wait()["status"]["recovery"]["last"]
+    assert last["class"] == "Storage"
+    assert "No space left on device" in last["cause"]
+    assert ("a failure is expected every 120 min (1 so far)" in run.log) == (sharding == "zero2")
+    assert run.digests == reference_digests(script, *sharding.split(), env=env)
+
+
+@pytest.mark.parametrize("options", ["", *more("--one-folder")])
+def test_kill_in_dcp_save_resumes_from_previous_checkpoint(tmp_path: Path, options: str) -> None:
+    script = edit_script(tmp_path, "fsdp_loop.py", "64", "2048")  # Shards of this size are kept as hard links.
+    with LocalRun(tmp_path, with_fault("kill-save", 1, 45, script, *options.split()), workers=2) as run:
+        status = run.wait()["status"]
+    assert describe_steps(status) == (10, 5, 5, 20)
+    assert run.digests == reference_digests(script)
+    assert " is off" not in run.log
+
+
+@pytest.mark.more
+def test_kill_in_async_save_moves_new_folder_and_refuses_overwritten_one(tmp_path: Path) -> None:
+    recovery = {"rules": [{"onReason": "Signal", "action": "Ignore"}]}
+    with LocalRun(tmp_path, ["python", "-c", BACKGROUND_SAVES], workers=1, recovery=recovery) as run:
+        job = run.wait()
+    assert "it was moved to" in run.log
+    assert "last is incomplete: a save into it" in find_condition(job, "Failed")["message"]
+    assert job["status"]["incarnation"] == 3
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("fault", ["kill-save", "none"], ids=["in-shard", "after-latest"])
+def test_kill_in_deepspeed_save_resumes_from_previous_tag(tmp_path: Path, fault: str) -> None:
+    env = build_env("zero")
+    script = SCRIPTS / "zero_loop.py"
+    if fault == "none":
+        script = edit_script(tmp_path, script.name, "\nwhile engine", DIES_AFTER_LATEST)
+    with LocalRun(tmp_path, with_fault(fault, 1, 3, script), workers=2, env=env) as run:
+        status = run.wait()["status"]
+    assert describe_steps(status) == (15, 10, 5, 20)
+    assert status["incarnation"] == 2
+    assert "global_step15 is incomplete" in run.log
+    assert run.digests == reference_digests("zero_loop.py", env=env)

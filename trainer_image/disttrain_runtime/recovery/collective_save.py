@@ -1,0 +1,85 @@
+"""Handles an error inside a framework's sharded save, in which writes alternate with collectives.
+
+A rank that left such a save alone would wait in another collective than its peers. `TrainingSession` therefore lets it
+go on after a failed write of tensors, and discards the checkpoint afterward. After any other error, training continues
+only if all ranks have left at the same place.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import sys
+import time
+import traceback
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Any
+
+import torch.distributed as dist
+
+from disttrain_runtime.errors import StorageError, is_device_failure, is_peer_failure, unwrap_checkpoint_error
+from disttrain_runtime.system.patching import patch_attribute
+
+AGREEMENT_SECONDS = 10.0
+"""How long a rank that has left a save waits for the others to do the same."""
+_POLL_SECONDS = 0.05
+_WRITERS = (("torch", "save", "f"), ("safetensors.torch", "serialize_file", "filename"))
+"""The module and the name of each function that writes tensors, and the name of its second argument, the file."""
+
+
+@contextmanager
+def catch_collective_errors(draft: Path, world_size: int, record: Callable[[Exception], None]) -> Iterator[None]:
+    """Pass the errors of a save into `draft` to `record`, if all ranks can continue after the block. Collective.
+
+    Raises:
+        StorageError: Other ranks may still be inside the save, so all must restart.
+    """
+    try:
+        with ExitStack() as patches:
+            for module_name, name, keyword in _WRITERS:
+                module = sys.modules.get(module_name)
+                if (write := getattr(module, name, None)) is not None:
+                    patches.enter_context(patch_attribute(module, name, _defer_errors(write, keyword, draft, record)))
+            yield
+    except BaseException as error:
+        cause = unwrap_checkpoint_error(error)
+        if not isinstance(cause, Exception) or is_peer_failure(cause) or is_device_failure(cause):
+            raise
+        if world_size > 1 and not _is_raised_on_all_ranks(error, world_size):
+            raise StorageError(
+                f"this rank could not write its part of a checkpoint in {draft.parent}, and the others cannot finish "
+                f"that save without it ({type(cause).__name__}: {cause}). Check the volume"
+            ) from error
+        record(cause)
+
+
+def _defer_errors(
+    write: Callable[..., Any], keyword: str, draft: Path, record: Callable[[Exception], None]
+) -> Callable[..., None]:
+    def write_or_record(*args: Any, **kwargs: Any) -> None:
+        try:
+            write(*args, **kwargs)
+        except Exception as error:
+            file = args[1] if len(args) > 1 else kwargs.get(keyword)
+            path = Path(file if isinstance(file, str | os.PathLike) else str(getattr(file, "name", "")))
+            if not path.is_relative_to(draft) or is_peer_failure(error) or is_device_failure(error):
+                raise
+            record(error)
+
+    return write_or_record
+
+
+def _is_raised_on_all_ranks(error: BaseException, world_size: int) -> bool:
+    """Count the ranks with the same traceback. This uses the store, because the others may be in any collective."""
+    place = "/".join(f"{frame.f_code.co_name}:{line}" for frame, line in traceback.walk_tb(error.__traceback__))
+    key = f"disttrain/failed-save/{place}"
+    store = dist.distributed_c10d._get_default_store()
+    target = math.ceil(store.add(key, 1) / world_size) * world_size  # Earlier saves may have failed in the same way.
+    deadline = time.monotonic() + AGREEMENT_SECONDS
+    while store.add(key, 0) < target:
+        if time.monotonic() > deadline:
+            return False
+        time.sleep(_POLL_SECONDS)
+    return True
