@@ -10,3 +10,11 @@ def download_vit() -> Path:
     from huggingface_hub import snapshot_download
 
     return Path(snapshot_download("google/vit-base-patch16-224", allow_patterns=["config.json", "model.safetensors"]))
+
+
+def download_distilgpt2() -> Path:
+    """Return a folder with distilbert/distilgpt2 and its tokenizer (350 MB)."""
+    from huggingface_hub import snapshot_download
+
+    files = ["config.json", "model.safetensors", "tokenizer.json", "tokenizer_config.json"]
+    return Path(snapshot_download("distilbert/distilgpt2", allow_patterns=files))

@@ -1,0 +1,15 @@
+# An unchanged Hugging Face Trainer script with FSDP2 on two workers. Run `kubectl apply -f job.yaml`, then
+# `kubectl get dtj fsdp -w`.
+apiVersion: disttrain.dev/v1alpha1
+kind: DistTrainJob
+metadata:
+  name: fsdp
+spec:
+  image: docker.io/disttrain/trainer:dev
+  command: [python, /workspace/examples/fsdp/train.py, --output-dir, $(DISTTRAIN_JOB_DIR)/out]
+  env: [{name: HF_HOME, value: /checkpoints/fsdp/huggingface}]
+  workers: 2
+  resources:
+    requests: {memory: 4Gi}
+  checkpoint:
+    volume: {size: 8Gi}    # It also holds the downloaded model, so that a new pod does not download it again.
