@@ -238,6 +238,14 @@ bench-lightning-recovery: setup ## compare the recovery of an unchanged Lightnin
 bench-fallback-recovery: setup ## compare the recovery of a Trainer script on transformers 4.57 with torchrun (15 minutes)
 	@$(PY) -m benchmarks.scripts.recovery fallback $(OPTIONS)
 
+.PHONY: bench-fsdp-recovery
+bench-fsdp-recovery: setup ## compare the recovery of a Trainer script with FSDP2 with torchrun (15 minutes)
+	@$(PY) -m benchmarks.scripts.recovery fsdp $(OPTIONS)
+
+.PHONY: bench-fsdp-throughput
+bench-fsdp-throughput: setup ## compare the speed of a Trainer script with FSDP2 without faults with torchrun (15 minutes)
+	@$(PY) -m benchmarks.scripts.throughput fsdp $(OPTIONS)
+
 .PHONY: bench-script-throughput
 bench-script-throughput: setup ## compare the speed of a Trainer script without faults with torchrun (15 minutes)
 	@$(PY) -m benchmarks.scripts.throughput $(OPTIONS)
@@ -308,7 +316,7 @@ bench-shard-memory: setup ## compare the peak memory of a sharded rank with hand
 
 .PHONY: bench-storm
 bench-storm: setup install ## check that random faults on the cluster leave the final weights bit-identical (SECONDS=600 SEED=…)
-	@$(PY) -m benchmarks.recovery.storm --seconds $(or $(SECONDS),600) $(if $(SEED),--seed $(SEED))
+	@$(PY) -m benchmarks.recovery.storm --seconds $(or $(SECONDS),600) $(if $(SEED),--seed $(SEED)) $(OPTIONS)
 
 .PHONY: bench-drain-pause
 bench-drain-pause: setup ## compare the pause in a drain with that of commit 8e519496 (local two-node cluster)

@@ -19,6 +19,8 @@ BENCHMARKS = {
     "device_waits": "scripts.device_waits",
     "edit_to_step": "startup.samples",
     "fallback_recovery": "scripts.recovery",
+    "fsdp_recovery": "scripts.recovery",
+    "fsdp_throughput": "scripts.throughput",
     "goodput": "recovery.trace",
     "hang": "recovery.hang",
     "lightning_recovery": "scripts.recovery",
@@ -31,6 +33,8 @@ BENCHMARKS = {
     "shard_peak_memory": "strategies.shard_memory",
     "steps_under_faults": "scripts.faults",
     "storm": "recovery.storm",
+    "storm_ddp": "recovery.storm",
+    "storm_fsdp": "recovery.storm",
     "task_throughput": "scripts.throughput",
     "trainer_recovery": "scripts.recovery",
 }

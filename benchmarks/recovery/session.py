@@ -85,7 +85,7 @@ def run_session(
         start = time.monotonic()
         wait_for_step(run.every_steps + 1, START_SECONDS, job, run, step_log)
         ready = time.monotonic() - start
-        step_seconds = _step_seconds(step_log)
+        step_seconds = compute_step_seconds(step_log)
         samples = []
         time.sleep(warm_up)
         for fault in faults:
@@ -149,7 +149,7 @@ def wait_for_step(goal: int, seconds: float, job: RunningJob, run: Run, step_log
     wait_until(lambda: step_log.refresh().latest_step >= goal, seconds, job, run)
 
 
-def _step_seconds(step_log: StepLog) -> float:
+def compute_step_seconds(step_log: StepLog) -> float:
     """Return the median step time in seconds."""
     times = [at for at, _, _ in complete_steps(step_log.records)]
     gaps = sorted(b - a for a, b in zip(times, times[1:], strict=False))

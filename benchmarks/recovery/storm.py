@@ -1,11 +1,14 @@
 """Check that random faults on the cluster leave the training result bit-identical.
 
-    make bench-storm [SECONDS=600] [SEED=...]
+    make bench-storm [SECONDS=600] [SEED=...] [OPTIONS='--workload fsdp']
 
 Two jobs with the same spec run one after the other. The first suffers killed and stopped ranks, killed, evicted and
-partitioned pods, killed operators and full disks. The second runs undisturbed. The exit code is 0 if the faults
-continued for the full duration and all files of the two final checkpoints have equal digests. The printed seed
-reproduces the sequence of faults. The results go to storm.json, .md and .png.
+partitioned pods, drained nodes, killed operators, full disks and corrupt checkpoints. The second runs undisturbed. The
+exit code is 0 if the faults continued for the full duration and the results have equal digests. The printed seed
+reproduces the sequence of faults. The results go to storm.json, .md and .png, or to storm_WORKLOAD.*.
+
+The default workload is a `Task`, whose result is every file of its last checkpoint. `ddp` and `fsdp` are an unchanged
+Trainer script, which stops soon after the last fault. Its result is the weights on every rank.
 """
 
 from __future__ import annotations
@@ -14,25 +17,36 @@ import argparse
 import json
 import os
 import random
+import re
 import statistics
 import subprocess
 import time
 from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from shutil import which
 from typing import Any
 
 from benchmarks import report
+from benchmarks.scripts.cluster import build_script_spec, upload_script
 from dev.access import environment, run
 from dev.cluster.progress import print_line, step
 from disttrain.api.status import DrillResult
 from disttrain.sdk import Client, errors
-from disttrain.sdk.drill.state import POD_FAULTS, DrillOptions
+from disttrain.sdk.drill.state import POD_FAULTS, DrillOptions, DrillState, JobObservation
+from disttrain_contract import labels
 from disttrain_contract.drill import RANK_FAULTS, Fault
+from disttrain_contract.paths import CHECKPOINT_MOUNT
+from tests.support.harness.cluster import PYTHON, Cluster
 
 NAMESPACE = "bench-storm"
 WORKERS = 3
-WEIGHTS = {
+DRAIN = "drain"
+CORRUPT = "corrupt-checkpoint"
+"""Damages the newest checkpoint and deletes all pods, so that the job needs the volume."""
+WEIGHTS: dict[str, int] = {
     Fault.KILL_RANK: 6, Fault.STOP_RANK: 3, Fault.KILL_POD: 4, Fault.EVICT: 2, Fault.KILL_OPERATOR: 2,
-    Fault.FILL_DISK: 2, Fault.PARTITION: 2,
+    Fault.FILL_DISK: 2, Fault.PARTITION: 2, DRAIN: 2, CORRUPT: 1,
 }  # fmt: skip
 PAUSES = (0.0, 0.5, 2.0, 6.0)
 """Seconds between a recovery and the next fault. Short pauses hit before spares and standbys are replaced."""
@@ -44,6 +58,25 @@ JOB_TIMEOUT = 3600.0
 STEPS_PER_EPOCH = 15
 STEPS_PER_SECOND = 40
 """Steps to train per second of faults, so that training outlasts them. Two cores ran 57 without faults, 20 with."""
+SCRIPT_MEGABYTES = 16
+"""Shards of this state are large enough to be sent to their buddies in the background."""
+FINAL_STEPS = 150
+"""Steps of the Trainer script after the last fault. They must outlast the delay of the status."""
+CORRUPT_SCRIPT = """
+import os, pathlib, signal, sys
+manifests = sorted(pathlib.Path(sys.argv[1]).rglob("step-*/manifest.json"))
+if len(manifests) < 2:
+    sys.exit("there is no older checkpoint")
+files = [path for path in manifests[-1].parent.rglob("*") if path.is_file()]
+largest = max(files, key=lambda path: path.stat().st_size)
+with largest.open("r+b") as file:
+    file.seek(largest.stat().st_size // 2)
+    file.write(b"corrupt!")
+for name in pathlib.Path("/proc").glob("[0-9]*/comm"):
+    if name.read_text().startswith("rank-"):
+        os.kill(int(name.parent.name), signal.SIGSTOP)  # The group must not save again as its pods are deleted.
+print(manifests[-1].parent.name)
+"""
 
 
 def main() -> int:
@@ -51,29 +84,41 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.recovery.storm", description=__doc__)
     parser.add_argument("--seconds", type=float, default=600.0)
     parser.add_argument("--seed", type=int, default=None)
-    parser.add_argument("--steps", type=int, help=f"training steps (default: {STEPS_PER_SECOND} per second)")
+    parser.add_argument("--steps", type=int, help=f"steps of the Task (default: {STEPS_PER_SECOND} per second)")
     parser.add_argument("--standby", type=int, default=0)
+    parser.add_argument("--workload", choices=("task", "ddp", "fsdp"), default="task")
+    parser.add_argument("--faults", nargs="+", choices=list(map(str, WEIGHTS)), default=[], help="the first faults")
     args = parser.parse_args()
     seed = args.seed if args.seed is not None else random.SystemRandom().randrange(1_000_000)
     steps = args.steps or round(args.seconds * STEPS_PER_SECOND)
-    command = f"python -m benchmarks.recovery.storm --seed {seed} --seconds {args.seconds:g} --steps {steps}"
-    print_line(f"seed {seed}: reproduce this run with `{command}`")
+    is_script = args.workload != "task"
+    print_line(f"seed {seed}: reproduce this run by adding `--seed {seed}`")
     env = environment()
     os.environ["KUBECONFIG"] = env["KUBECONFIG"]
     reset_namespace(env)
     client = Client.connect(kubeconfig=env["KUBECONFIG"], namespace=NAMESPACE)
-    client.submit(build_job("stormy", steps, args.standby))
+    cluster = Cluster(Path(env["KUBECONFIG"]), NAMESPACE, which("kubectl", path=env["PATH"]) or "kubectl")
+    upload_script(cluster)
+    client.submit(build_job("stormy", args.workload, steps, args.standby))
     with step("stormy: the first checkpoint"):  # A full disk would go unnoticed before the first checkpoint.
         client.wait("stormy", until=lambda j: j.finished or j.is_condition_true("Checkpointed"), timeout=JOB_TIMEOUT)
     start = time.monotonic()
-    faults = list(inject_faults(client, random.Random(seed), args.seconds))
+    faults = list(inject_faults(client, cluster, random.Random(seed), args.seconds, args.faults))
     lasted = time.monotonic() - start
+    if is_script:
+        steps = cluster.job("stormy").wait_step(1) + FINAL_STEPS
+        set_last_step(cluster, "stormy", steps)
     stormy = wait_for_success(client, "stormy")
-    client.submit(build_job("quiet", steps, 0))
+    client.submit(build_job("quiet", args.workload, steps, 0))
+    if is_script:
+        set_last_step(cluster, "quiet", steps)
     quiet = wait_for_success(client, "quiet")
+    digests = (
+        {n: read_weight_digests(cluster, n) for n in ("stormy", "quiet")} if is_script else read_final_digests(env)
+    )
     results = {"seed": seed, "seconds": args.seconds, "lasted": lasted, "steps": steps, "faults": faults,
-             "files": read_final_digests(env), "stormy": stormy, "quiet": quiet}  # fmt: skip
-    report.write("storm", results, build_report(results))
+             "files": digests, "stormy": stormy, "quiet": quiet}  # fmt: skip
+    report.write(f"storm_{args.workload}" if is_script else "storm", results, build_report(results))
     return print_verdict(results)
 
 
@@ -83,54 +128,123 @@ def reset_namespace(env: dict[str, str]) -> None:
     run(["kubectl", "create", "namespace", NAMESPACE], env, quiet=True)
 
 
-def build_job(name: str, steps: int, standby: int) -> dict[str, Any]:
-    """Return a long digits job on a size-limited volume that can be filled safely."""
+def build_job(name: str, workload: str, steps: int, standby: int) -> dict[str, Any]:
+    """Return a long job on a size-limited volume that can be filled safely."""
     volume = {"size": "64Mi", "storageClassName": "disttrain-sized"}
+    program: dict[str, Any]
+    if workload == "task":
+        program = {
+            "image": "docker.io/disttrain/trainer:dev", "entrypoint": "digits.task:build",
+            "args": ["--epochs", str(-(-steps // STEPS_PER_EPOCH))],
+            "checkpoint": {"volume": volume, "everySteps": 50, "keep": 3},
+        }  # fmt: skip
+    else:
+        settings = {
+            "WRAPPER": workload, "MEGABYTES": SCRIPT_MEGABYTES, "BATCH": 1, "STEP_LOG": "/dev/null",
+            "LAST_STEP_FILE": f"{CHECKPOINT_MOUNT}/{name}/last-step",
+        }  # fmt: skip
+        program = build_script_spec(name, settings) | {"checkpoint": {"volume": volume | {"size": "256Mi"}}}
     return {
         "apiVersion": "disttrain.dev/v1alpha1", "kind": "DistTrainJob",
         "metadata": {"name": name, "namespace": NAMESPACE},
         "spec": {
-            "image": "docker.io/disttrain/trainer:dev", "entrypoint": "digits.task:build",
-            "args": ["--epochs", str(-(-steps // STEPS_PER_EPOCH))], "workers": WORKERS, "standby": standby,
-            "checkpoint": {"volume": volume, "everySteps": 50, "keep": 3},
-            "recovery": {"budget": {"failures": 100, "windowSeconds": 86400}},
+            **program, "workers": WORKERS, "standby": standby,
+            "recovery": {"budget": {"failures": 1000, "windowSeconds": 86400}},
         },
     }  # fmt: skip
 
 
-def inject_faults(client: Client, rng: random.Random, seconds: float) -> Iterator[dict[str, Any]]:
-    """Inject faults for `seconds` and yield the result of each."""
+def set_last_step(cluster: Cluster, name: str, last_step: int) -> None:
+    """Tell the Trainer script where to stop."""
+    cluster.job(name).wait_step(1, RECOVERY_TIMEOUT)
+    command = ["exec", f"{name}-0", "--", "sh", "-c", f"echo {last_step} > $BENCH_LAST_STEP_FILE"]
+    cluster.until("the last step is set", lambda: not cluster.kubectl(*command, check=False).returncode, 60)
+
+
+def read_weight_digests(cluster: Cluster, name: str) -> dict[str, str]:
+    """Return the digest that each rank of the Trainer script has printed."""
+
+    def read() -> dict[str, str]:
+        logs = cluster.kubectl("logs", f"--selector={labels.JOB}={name}", "--tail=100", check=False).stdout
+        digests = dict(re.findall(r"final (rank=\d+) digest=(\w+)", logs))
+        return digests if len(digests) == WORKERS else {}
+
+    return dict(cluster.until(f"all ranks of {name} print a digest", read, 60))
+
+
+def inject_faults(
+    client: Client, cluster: Cluster, rng: random.Random, seconds: float, first: list[str]
+) -> Iterator[dict[str, Any]]:
+    """Inject the `first` faults and then random ones until `seconds` have passed, and yield the result of each."""
     end = time.monotonic() + seconds
-    while time.monotonic() < end:
-        drill = draw_fault(rng)
-        fault, pause = drill.fault, rng.choice(PAUSES)
-        with step(
-            f"{fault} {'' if drill.rank is None else drill.rank}{'' if drill.worker is None else drill.worker}"
-        ) as current:
+    pending = list(first)
+    while pending or time.monotonic() < end:
+        fault = pending.pop(0) if pending else rng.choices(list(WEIGHTS), list(WEIGHTS.values()))[0]
+        target = rng.randrange(WORKERS)
+        pause = rng.choice(PAUSES)
+        with step(f"{fault} {target}") as current:
             try:
-                (result,) = client.drill("stormy", drill)
+                if fault in (DRAIN, CORRUPT):
+                    result = inject_with_kubectl(client, cluster, fault, target)
+                else:
+                    (result,) = client.drill("stormy", build_drill(Fault(fault), target))
             except errors.DisttrainError as error:
                 if (job := client.get("stormy")).finished:
+                    if job.failed:
+                        raise SystemExit(f"the job has failed: {job.condition('Failed')}") from error
                     left = end - time.monotonic()
                     print_line(f"the job ended ({job.state}) {left:.0f} s too early; increase --steps")
                     return
                 current.note = f"could not be injected: {error}"
                 yield {"fault": fault, "made": False, "why": str(error)}
                 continue
-            current.note = _describe(result)
+            last = cluster.job("stormy").status["recovery"]["last"] if result.source else {}
+            current.note = f"{_describe(result)} {last.get('method', '')} {last.get('fallback', '')}".strip()
             yield {
                 "fault": fault, "made": True, "where": result.where, "step": result.step, "class": result.failure_class,
                 "recovered": result.recovered, "seconds": result.recover_seconds, "source": result.source,
-                "lost_steps": result.lost_steps,
+                "lost_steps": result.lost_steps, "method": last.get("method"), "fallback": last.get("fallback"),
+                "restored_step": last.get("restoredStep"),
             }  # fmt: skip
             if not result.recovered:
                 raise SystemExit(f"the job did not recover from {fault} in {RECOVERY_TIMEOUT:g} s")
         time.sleep(pause)
 
 
-def draw_fault(rng: random.Random) -> DrillOptions:
-    """Draw the next fault and its target."""
-    fault, target = rng.choices(list(WEIGHTS), WEIGHTS.values())[0], rng.randrange(WORKERS)
+def inject_with_kubectl(client: Client, cluster: Cluster, fault: str, target: int) -> DrillResult:
+    """Inject a fault that no drill offers, and wait for the recovery. Raises DisttrainError if that is impossible."""
+    before = JobObservation(client.get("stormy"), time.monotonic())
+    if not before.job.is_condition_true("Running"):
+        raise errors.DisttrainError("the job is not running")
+    worker = before.job.members[target]
+    selector = f"{labels.JOB}=stormy"
+    with ExitStack() as stack:
+        if fault == DRAIN:
+            if len(cluster.list("node")) < 2:
+                raise errors.DisttrainError("the cluster has only one node")
+            where = cluster.pods("stormy")[f"stormy-{worker}"]["spec"]["nodeName"]
+            stack.callback(cluster.kubectl, "uncordon", where)
+            options = ["--delete-emptydir-data", f"--pod-selector={selector}"]
+            cluster.kubectl("drain", where, *options, timeout=WORKERS * RECOVERY_TIMEOUT)
+        else:
+            command = [PYTHON, "-c", CORRUPT_SCRIPT, f"{CHECKPOINT_MOUNT}/stormy/checkpoints"]
+            corruption = cluster.kubectl("exec", f"stormy-{worker}", "--", *command, check=False)
+            if corruption.returncode:
+                raise errors.DisttrainError(corruption.stderr.strip())
+            where = corruption.stdout.strip()
+            cluster.kubectl("delete", "pods", f"--selector={selector}", "--force", "--grace-period=0", "--wait=false")
+        state = DrillState(Fault.KILL_POD, before)
+        now = before
+        end = time.monotonic() + RECOVERY_TIMEOUT
+        while state.recovered is None and not now.job.finished and now.at < end:
+            time.sleep(0.5)
+            now = JobObservation(client.get("stormy"), time.monotonic())
+            state = state.after(now)
+    return state.result(where, now)
+
+
+def build_drill(fault: Fault, target: int) -> DrillOptions:
+    """Aim a fault at a rank or a worker."""
     return DrillOptions(
         fault=fault, rank=target if fault in RANK_FAULTS else None, worker=target if fault in POD_FAULTS else None,
         timeout=RECOVERY_TIMEOUT, seconds=DISK_FULL_SECONDS,
@@ -215,7 +329,7 @@ def print_verdict(results: dict[str, Any]) -> int:
     injected = sum(f["made"] for f in results["faults"])
     print_line(f"{injected} faults, {stormy['recovery']['count']} recoveries, goodput {stormy['goodput']['ratio']:.2f}")
     same, ran_to_end = files["stormy"] == files["quiet"], results["lasted"] >= results["seconds"]
-    print_line("every file of the last checkpoint has the same digest" if same else f"THE RESULT DIFFERS: {files}")
+    print_line("the results have the same digests" if same else f"THE RESULT DIFFERS: {files}")
     if not ran_to_end:
         print_line(f"the faults lasted only {results['lasted']:.0f} s")
     return 0 if same and ran_to_end else 1

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from shutil import which
+from typing import Any
 
 from dev import access
 from dev.cluster import local
 from dev.cluster.paths import current_paths
+from disttrain_contract.paths import CHECKPOINT_MOUNT
 from tests.support.harness.cluster import Cluster
 
 FILES = ("benchmarks/scripts/trainer_script.py", "benchmarks/scripts/workload.py", "benchmarks/recovery/step_log.py")
@@ -30,6 +32,25 @@ def create_namespace(name: str) -> Iterator[Cluster]:
         yield cluster
     finally:
         cluster.kubectl("delete", "namespace", name, "--wait=false")
+
+
+def upload_script(cluster: Cluster) -> None:
+    """Create the ConfigMap that `build_script_spec` mounts."""
+    cluster.kubectl("create", "configmap", "code", *(f"--from-file={access.REPOSITORY / file}" for file in FILES))
+
+
+def build_script_spec(name: str, settings: Mapping[str, object]) -> dict[str, Any]:
+    """Return the fields with which the job `name` runs the script. The settings become BENCH_* variables."""
+    items = [{"key": Path(file).name, "path": file} for file in FILES]
+    variables = {"PYTHONPATH": "/code", "BENCH_FOLDER": f"{CHECKPOINT_MOUNT}/{name}"}
+    variables |= {f"BENCH_{key}": str(value) for key, value in settings.items()}
+    return {
+        "image": access.image("stock", access.environment()),
+        "command": ["python", f"/code/{FILES[0]}"],
+        "env": [{"name": key, "value": value} for key, value in variables.items()],
+        "volumes": [{"name": "code", "configMap": {"name": "code", "items": items}}],
+        "volumeMounts": [{"name": "code", "mountPath": "/code"}],
+    }
 
 
 def delete_jobs(cluster: Cluster) -> None:

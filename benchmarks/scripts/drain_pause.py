@@ -17,7 +17,7 @@ from pathlib import Path
 
 from benchmarks.compare_commits import check_out
 from benchmarks.recovery.step_log import StepRecord
-from benchmarks.scripts.cluster import FILES, create_namespace, delete_jobs
+from benchmarks.scripts.cluster import build_script_spec, create_namespace, delete_jobs, upload_script
 from benchmarks.scripts.results import TargetResult, publish
 from benchmarks.startup.samples import Sample, build_report, list_seconds
 from dev import access, install
@@ -27,7 +27,6 @@ from dev.cluster.images.build import Buildah
 from dev.cluster.images.load import load
 from dev.cluster.paths import current_paths
 from disttrain_contract import labels
-from disttrain_contract.paths import CHECKPOINT_MOUNT
 from tests.support.harness.cluster import Cluster, Job, job
 
 OURS = "disttrain"
@@ -73,25 +72,14 @@ def install_operators() -> Iterator[dict[str, Cluster]]:
         run_helm("upgrade", "--install", "baseline", f"{checkout}/helm/disttrain", namespace, *values, watch[BASELINE])
         for cluster in clusters.values():
             stack.callback(delete_jobs, cluster)
-            cluster.kubectl("create", "configmap", "code", *(f"--from-file={access.REPOSITORY / f}" for f in FILES))
+            upload_script(cluster)
         yield clusters
 
 
 def submit_job(cluster: Cluster, name: str) -> Job:
     """Create a job with the default grace period and no standby."""
-    items = [{"key": Path(file).name, "path": file} for file in FILES]
-    variables = {"PYTHONPATH": "/code", "BENCH_STEP_LOG": STEP_LOG, "BENCH_FOLDER": f"{CHECKPOINT_MOUNT}/{name}"}
-    manifest = job(
-        name,
-        image=access.image("stock", access.environment()),
-        workers=2,
-        command=["python", f"/code/{FILES[0]}"],
-        env=[{"name": key, "value": value} for key, value in variables.items()],
-        checkpoint={"volume": {"size": "1Gi"}},
-        volumes=[{"name": "code", "configMap": {"name": "code", "items": items}}],
-        volumeMounts=[{"name": "code", "mountPath": "/code"}],
-    )
-    cluster.apply(manifest)
+    spec = build_script_spec(name, {"STEP_LOG": STEP_LOG})
+    cluster.apply(job(name, workers=2, checkpoint={"volume": {"size": "1Gi"}}, **spec))
     return cluster.job(name)
 
 

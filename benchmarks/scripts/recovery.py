@@ -2,6 +2,7 @@
 
 `trainer_recovery` and `lightning_recovery` recover in process. The checks of a recovery are always on, so the first
 also gives `checked_recovery`. `fallback_recovery` uses transformers 4.57, where a survivor saves and all ranks restart.
+In `fsdp_recovery`, all ranks restart from copies in memory and repeat the steps since the last copy.
 
 The systems take turns. In each turn one job runs and is killed several times, at the same points for both systems.
 """
@@ -9,15 +10,36 @@ The systems take turns. In each turn one job runs and is killed several times, a
 from __future__ import annotations
 
 import argparse
+import random
 import statistics
-from collections.abc import Sequence
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import asdict
 from typing import Any
 
-from benchmarks.recovery.session import draw_faults, run_session
-from benchmarks.recovery.systems.base import RANKS, Run
+from benchmarks.recovery.session import (
+    RECOVERY_SECONDS,
+    START_SECONDS,
+    compute_step_seconds,
+    draw_faults,
+    inject_and_wait,
+    run_session,
+    wait_for_step,
+)
+from benchmarks.recovery.step_log import StepLog
+from benchmarks.recovery.systems.base import RANKS, Run, System
 from benchmarks.report import Report
 from benchmarks.scripts.results import MEGABYTES, TargetResult, create_work_directory, publish, record_result
-from benchmarks.scripts.systems import BASELINE, OURS, SCRIPTS, build_systems, order_pair
+from benchmarks.scripts.systems import (
+    BASELINE,
+    FSDP_EVERY_STEPS,
+    FSDP_MEGABYTES,
+    OURS,
+    SCRIPTS,
+    build_fsdp_run,
+    build_systems,
+    order_pair,
+)
 from benchmarks.targets import is_met
 
 Sample = dict[str, Any]
@@ -26,8 +48,10 @@ TURNS = 2
 EVERY_STEPS = 20
 """The script's own checkpoint interval, as in `make bench-recovery` at this size."""
 SETTLE_SECONDS = 3.0
-TARGETS = {"trainer": "<= 0.1", "lightning": "<= 0.1", "fallback": "<= 0.2"}
+TARGETS = {"trainer": "<= 0.1", "lightning": "<= 0.1", "fallback": "<= 0.2", "fsdp": "<= 0.25"}
 CHECKED_TARGET = "<= 0.05"
+FSDP_KILL_DISTANCE = 20
+"""The mean number of steps between two kills of one job."""
 
 
 def measure(framework: str, trials: int) -> list[Sample]:
@@ -45,24 +69,75 @@ def measure(framework: str, trials: int) -> list[Sample]:
     return samples
 
 
+def draw_fsdp_kills(turn: int) -> list[float]:
+    """Return the points at which the jobs of one turn are killed. 53.5 is half a step after the end of step 53.
+
+    This is a stratified sample: over both turns, each tenth of the save interval gets one uniformly random point.
+    """
+    rng = random.Random(turn)
+    width = FSDP_EVERY_STEPS / TRIALS
+    first = FSDP_EVERY_STEPS + 1 + turn * width
+    return [first + index * FSDP_KILL_DISTANCE + rng.uniform(0, width) for index in range(TRIALS // TURNS)]
+
+
+def kill_at_points(system: System, run: Run, points: Sequence[float], first_rank: int) -> Iterator[Sample]:
+    """Start a job, kill its ranks in rotation, and yield one sample per kill."""
+    run.folder.mkdir(parents=True)
+    step_log = StepLog(run.step_log)
+    with system.train(run) as job:
+        wait_for_step(run.every_steps, START_SECONDS, job, run, step_log)
+        step_seconds = compute_step_seconds(step_log)
+        for index, point in enumerate(points, first_rank):
+            wait_for_step(int(point), RECOVERY_SECONDS, job, run, step_log)
+            time.sleep(point % 1 * step_seconds)
+            recovery = inject_and_wait(job, run, step_log, index % run.ranks)
+            wait_for_step(recovery.before + 5, RECOVERY_SECONDS, job, run, step_log)  # The status lags behind.
+            yield {
+                "arm": system.name, "megabytes": run.megabytes, "fault": f"kill rank {index % run.ranks}",
+                **asdict(recovery), "recomputed": recovery.recomputed, "step_seconds": step_seconds,
+                "facts": dict(job.last_recovery()),
+            }  # fmt: skip
+
+
+def measure_fsdp(trials: int, megabytes: int) -> list[Sample]:
+    """Kill each system at the first `trials` points, and return one sample per kill."""
+    systems = build_systems("fsdp")
+    samples = []
+    with create_work_directory() as directory:
+        for turn, done in enumerate(range(0, trials, TRIALS // TURNS)):
+            points = draw_fsdp_kills(turn)[: trials - done]
+            for name in order_pair(turn):
+                run = build_fsdp_run(directory / f"{name}-{turn}", megabytes)
+                for sample in kill_at_points(systems[name], run, points, done):
+                    samples.append(sample)
+                    print(sample, flush=True)
+    return samples
+
+
 def _select(samples: Sequence[Sample], name: str, key: str) -> list[float]:
     return [sample[key] for sample in samples if sample["arm"] == name]
 
 
 def summarize(samples: Sequence[Sample], framework: str, target: str = "") -> TargetResult:
-    """Compare the medians. The target also requires that no trial of disttrain has lost a step."""
+    """Compare the medians. Without sharding, the target also requires that disttrain has lost no step."""
     seconds = {name: statistics.median(_select(samples, name, "new_at")) for name in (OURS, BASELINE)}
     lost = {name: sum(_select(samples, name, "recomputed")) for name in (OURS, BASELINE)}
     ratio = seconds[OURS] / seconds[BASELINE]
     target = target or TARGETS[framework]
+    is_sharded = framework == "fsdp"
+    note = f"Steps lost in all trials: {lost[OURS]}{'' if is_sharded else ' (must be 0)'}"
+    note += f", and {lost[BASELINE]} with torchrun."
+    if is_sharded:
+        methods = [sample["facts"]["method"] for sample in samples if sample["arm"] == OURS]
+        note += f" {methods.count('Memory')} of {len(methods)} recoveries were from memory."
     return TargetResult(
         value=ratio,
         target=target,
-        met=is_met(ratio, target) and lost[OURS] == 0,
+        met=is_met(ratio, target) and (is_sharded or lost[OURS] == 0),
         ours=f"{seconds[OURS]:.2f} s",
         baseline=f"{seconds[BASELINE]:.2f} s (torchrun)",
         n=len(_select(samples, OURS, "new_at")),
-        note=f"Steps lost in all trials: {lost[OURS]} (must be 0), and {lost[BASELINE]} with torchrun.",
+        note=note,
         command=f"make bench-{framework}-recovery",
     )
 
@@ -87,12 +162,17 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("framework", choices=sorted(SCRIPTS))
     parser.add_argument("--trials", type=int, default=TRIALS, help=f"kills per system; only {TRIALS} is recorded")
+    parser.add_argument("--megabytes", type=int, help="another size for fsdp, which is not recorded")
     options = parser.parse_args()
-    samples = measure(options.framework, options.trials)
+    is_full_run = options.trials == TRIALS and not options.megabytes
+    if options.framework == "fsdp":
+        samples = measure_fsdp(options.trials, options.megabytes or FSDP_MEGABYTES)
+    else:
+        samples = measure(options.framework, options.trials)
     result = summarize(samples, options.framework)
     name = f"{options.framework}_recovery"
-    publish(name, samples, build_report(samples), result, is_full_run=options.trials == TRIALS)
-    if options.framework == "trainer" and options.trials == TRIALS:
+    publish(name, samples, build_report(samples), result, is_full_run=is_full_run)
+    if options.framework == "trainer" and is_full_run:
         record_result("checked_recovery", summarize(samples, "trainer", CHECKED_TARGET))
 
 

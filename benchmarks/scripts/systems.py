@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from benchmarks.recovery.systems.base import RANKS, Run, System, run_python, source_path
+from benchmarks.recovery.systems.base import Run, System, run_python, source_path
 from benchmarks.recovery.systems.torchrun import Torchrun
 from dev.overlays import ensure_overlay
 from disttrain.local.directory import JOB_FILE, STATE
@@ -20,6 +20,10 @@ from disttrain_contract import labels
 OURS, BASELINE = "disttrain", "torchrun"
 SCRIPTS = {name: Path(__file__).with_name(f"{name}_script.py") for name in ("trainer", "lightning")}
 SCRIPTS["fallback"] = SCRIPTS["trainer"]
+SCRIPTS["fsdp"] = SCRIPTS["trainer"]
+FSDP_MEGABYTES = 400
+FSDP_RANKS = 2
+FSDP_EVERY_STEPS = 50
 SHARED_ENV = {"CUDA_VISIBLE_DEVICES": "", "THP_MEM_ALLOC_ENABLE": "1"}
 """The agent turns on huge pages for its ranks, so torchrun gets them too."""
 
@@ -30,7 +34,14 @@ def build_systems(framework: str) -> dict[str, System]:
     environment = dict(SHARED_ENV)
     if framework == "fallback":
         environment["PYTHONPATH"] = f"{ensure_overlay('transformers-4.57')}{os.pathsep}{source_path()}"
+    if framework == "fsdp":
+        environment |= {"BENCH_WRAPPER": "fsdp", "BENCH_BATCH": "1"}
     return {OURS: LocalDisttrain(script, environment), BASELINE: Torchrun([str(script)], environment)}
+
+
+def build_fsdp_run(folder: Path, megabytes: int) -> Run:
+    """Return the run of `fsdp_recovery` and `fsdp_throughput`."""
+    return Run(folder=folder, megabytes=megabytes, every_steps=FSDP_EVERY_STEPS, ranks=FSDP_RANKS)
 
 
 def order_pair(index: int) -> tuple[str, str]:
@@ -39,7 +50,7 @@ def order_pair(index: int) -> tuple[str, str]:
 
 
 class LocalDisttrain:
-    """disttrain with three workers and its default settings, except for a failure budget that lasts."""
+    """disttrain with one rank per worker and its default settings, except for a failure budget that lasts."""
 
     name = OURS
 
@@ -54,7 +65,7 @@ class LocalDisttrain:
     def train(self, run: Run) -> Iterator[_RunningJob]:
         """Start the operator, the agents and the ranks on this machine."""
         spec = {
-            "image": "local", "workers": RANKS, "processesPerWorker": 1, "command": ["python", str(self._script)],
+            "image": "local", "workers": run.ranks, "processesPerWorker": 1, "command": ["python", str(self._script)],
             "checkpoint": {"volume": {"size": "10Gi"}}, "recovery": {"budget": {"failures": 1000}},
         }  # fmt: skip
         job = {"apiVersion": labels.API_VERSION, "kind": labels.KIND, "metadata": {"name": "bench"}, "spec": spec}
@@ -72,7 +83,8 @@ class _RunningJob:
 
     def last_recovery(self) -> Mapping[str, Any]:
         last = json.loads(self._job_file.read_text()).get("status", {}).get("recovery", {}).get("last", {})
-        return {name: last.get(name) for name in ("detectSeconds", "recoverSeconds", "lostSteps", "source", "class")}
+        names = ("detectSeconds", "recoverSeconds", "lostSteps", "source", "class", "method", "fallback")
+        return {name: last.get(name) for name in names}
 
     def delete_pod(self, rank: int, pid: int) -> None:
         raise NotImplementedError("these benchmarks kill only ranks")

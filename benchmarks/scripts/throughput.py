@@ -2,6 +2,9 @@
 
 Each pair starts one job per system. The timed steps follow a warm-up and include the script's own checkpoints. The
 checks of a recovery are always on, so the same run also gives `checked_throughput`.
+
+`fsdp_throughput` shards a larger model, and takes several samples from each job. Pausing two jobs in turn would be no
+substitute, because disttrain schedules its copies by the clock.
 """
 
 from __future__ import annotations
@@ -11,6 +14,7 @@ import math
 import statistics
 from collections.abc import Sequence
 from dataclasses import replace
+from itertools import pairwise
 from typing import Any
 
 from benchmarks.recovery.session import START_SECONDS, wait_until
@@ -18,27 +22,42 @@ from benchmarks.recovery.step_log import StepLog, complete_steps
 from benchmarks.recovery.systems.base import Run, System
 from benchmarks.report import Report
 from benchmarks.scripts.results import MEGABYTES, TargetResult, create_work_directory, publish, record_result
-from benchmarks.scripts.systems import BASELINE, OURS, build_systems, order_pair
+from benchmarks.scripts.systems import (
+    BASELINE,
+    FSDP_EVERY_STEPS,
+    FSDP_MEGABYTES,
+    OURS,
+    build_fsdp_run,
+    build_systems,
+    order_pair,
+)
 
 Sample = dict[str, Any]
 PAIRS = 10
 WARM_UP_STEPS, TIMED_STEPS, EVERY_STEPS = 25, 100, 50
 MIN_STEP_SECONDS = 0.1
 LIMIT = 0.97
+FSDP_LIMIT = 0.95
+FSDP_SAMPLES_PER_JOB = 5
 POLL_SECONDS = 0.5
 
 
 def time_steps(system: System, run: Run, steps: int) -> float:
     """Start a job and return the seconds that it takes for `steps` steps after the warm-up."""
+    return time_intervals(system, run, steps, 1)[0]
+
+
+def time_intervals(system: System, run: Run, steps: int, count: int) -> list[float]:
+    """Start a job and return the seconds of `count` consecutive intervals of `steps` steps after the warm-up."""
     run.folder.mkdir(parents=True)
-    step_log, last = StepLog(run.step_log), WARM_UP_STEPS + steps
+    step_log, last = StepLog(run.step_log), WARM_UP_STEPS + count * steps
     with system.train(run) as job:
         wait_until(lambda: step_log.refresh().latest_step > last + 1, START_SECONDS + last, job, run, POLL_SECONDS)
     completed = complete_steps(step_log.records)
     if len({record.pid for record in step_log.records}) != completed[0][2]:
         raise SystemExit(f"a rank was restarted although no fault was injected; the logs are in {run.folder}")
     times = {step: at for at, step, _ in completed}
-    return (times[last] - times[WARM_UP_STEPS]) / 1e9
+    return [(times[end] - times[start]) / 1e9 for start, end in pairwise(range(WARM_UP_STEPS, last + 1, steps))]
 
 
 def measure(pairs: int, steps: int) -> list[Sample]:
@@ -51,6 +70,22 @@ def measure(pairs: int, steps: int) -> list[Sample]:
                 seconds = time_steps(systems[name], run, steps)
                 samples.append({"arm": name, "pair": pair, "steps": steps, "seconds": seconds})
                 print(f"pair {pair}, {name}: {steps / seconds:.3f} steps/s", flush=True)
+    return samples
+
+
+def measure_fsdp(pairs: int, megabytes: int, samples_per_job: int) -> list[Sample]:
+    """Return one sample per pair and system. Each covers one save interval, with the save in its middle."""
+    systems = build_systems("fsdp")
+    steps = FSDP_EVERY_STEPS
+    samples = []
+    with create_work_directory() as directory:
+        for turn, done in enumerate(range(0, pairs, samples_per_job)):
+            for name in order_pair(turn):
+                run = build_fsdp_run(directory / f"{name}-{turn}", megabytes)
+                intervals = time_intervals(systems[name], run, steps, min(samples_per_job, pairs - done))
+                for pair, seconds in enumerate(intervals, done):
+                    samples.append({"arm": name, "pair": pair, "job": turn, "steps": steps, "seconds": seconds})
+                    print(f"pair {pair}, {name}: {steps / seconds:.3f} steps/s", flush=True)
     return samples
 
 
@@ -88,6 +123,23 @@ def summarize(samples: Sequence[Sample], min_step_seconds: float = MIN_STEP_SECO
     )
 
 
+def summarize_fsdp(samples: Sequence[Sample]) -> TargetResult:
+    """Compare the pairs. There is no confidence interval, because the samples of one job are not independent."""
+    result = summarize(samples)
+    ours = _list_speeds(samples, OURS)
+    baseline = _list_speeds(samples, BASELINE)
+    ratios = [a / b for a, b in zip(ours, baseline, strict=True)]
+    return replace(
+        result,
+        target=f">= {FSDP_LIMIT}",
+        met=result.value >= FSDP_LIMIT,
+        note=f"The pairs range from {min(ratios):.3f} to {max(ratios):.3f}, and the ratio over all steps is "
+        f"{statistics.harmonic_mean(ours) / statistics.harmonic_mean(baseline):.3f}. "
+        f"Jobs per system: {len({sample['job'] for sample in samples})}.",
+        command="make bench-fsdp-throughput",
+    )
+
+
 def build_report(samples: Sequence[Sample]) -> Report:
     """Present the speeds in steps per second."""
     groups = {name: _list_speeds(samples, name) for name in (OURS, BASELINE)}
@@ -102,9 +154,17 @@ def build_report(samples: Sequence[Sample]) -> Report:
 def main() -> None:
     """Run the benchmark."""
     parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("workload", nargs="?", choices=("trainer", "fsdp"), default="trainer")
     parser.add_argument("--pairs", type=int, default=PAIRS, help=f"only {PAIRS} is recorded")
     parser.add_argument("--steps", type=int, default=TIMED_STEPS, help=f"timed steps; only {TIMED_STEPS} is recorded")
+    parser.add_argument("--megabytes", type=int, help="another size for fsdp, which is not recorded")
+    parser.add_argument("--samples-per-job", type=int, default=FSDP_SAMPLES_PER_JOB, help="for fsdp")
     options = parser.parse_args()
+    if options.workload == "fsdp":
+        samples = measure_fsdp(options.pairs, options.megabytes or FSDP_MEGABYTES, options.samples_per_job)
+        is_full_run = options.pairs == PAIRS and not options.megabytes
+        publish("fsdp_throughput", samples, build_report(samples), summarize_fsdp(samples), is_full_run=is_full_run)
+        return
     samples = measure(options.pairs, options.steps)
     is_full_run = (options.pairs, options.steps) == (PAIRS, TIMED_STEPS)
     result = summarize(samples)

@@ -12,8 +12,13 @@ import torch.distributed as dist
 from benchmarks.recovery.step_log import StepLogWriter
 
 VOCABULARY, LENGTH, LAYERS = 512, 32, 4
-BATCH, STEPS_PER_EPOCH = 4, 200
-"""Sequences per rank and step, and steps per epoch on three ranks."""
+BATCH = int(os.environ.get("BENCH_BATCH", "4"))
+"""Sequences per rank and step."""
+STEPS_PER_EPOCH = 200
+"""On three ranks."""
+IS_SHARDED = os.environ.get("BENCH_WRAPPER") == "fsdp"
+LAST_STEP_FILE = os.environ.get("BENCH_LAST_STEP_FILE")
+"""A file that may appear during training, with the step at which the Trainer script stops and prints a digest."""
 STEPS = int(os.environ.get("BENCH_STEPS", "1000000"))
 """By default, the job never finishes."""
 OUTPUT_DIR = Path(os.environ.get("BENCH_FOLDER", ".")) / "out"

@@ -27,6 +27,8 @@ class Run:
     megabytes: int
     every_steps: int
     """Steps between checkpoints."""
+    ranks: int = RANKS
+    """Only the systems of `benchmarks.scripts` support another number."""
 
     @property
     def step_log(self) -> Path:

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from benchmarks.recovery.systems.base import RANKS, Run, run_python
+from benchmarks.recovery.systems.base import Run, run_python
 
 SEPARATE_STORES = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
 DEFAULT_PROGRAM = ("-m", "benchmarks.recovery.systems.torchrun_script")
@@ -36,9 +36,9 @@ class Torchrun:
 
     @contextmanager
     def train(self, run: Run) -> Iterator[_RunningJob]:
-        """Start one torchrun agent with three ranks."""
+        """Start one torchrun agent for all ranks."""
         argv = [
-            "-m", "torch.distributed.run", "--standalone", "--rdzv-backend=c10d", f"--nproc-per-node={RANKS}",
+            "-m", "torch.distributed.run", "--standalone", "--rdzv-backend=c10d", f"--nproc-per-node={run.ranks}",
             "--max-restarts=1000", "--monitor-interval=0.1", *self._program,
         ]  # fmt: skip
         with run_python(argv, run.environment() | self._environment, run.folder / "torchrun.log") as child:

@@ -24,6 +24,11 @@ def test_recovery_target_requires_no_lost_steps(seconds: float, lost: int, met: 
     assert (result.value, result.met) == (seconds / 10, met)
 
 
+def test_fsdp_kills_cover_the_save_interval() -> None:
+    points = [point for turn in range(recovery.TURNS) for point in recovery.draw_fsdp_kills(turn)]
+    assert sorted((point - 1) % 50 // 5 for point in points) == list(range(10))
+
+
 def test_interval_of_pairs() -> None:
     # The logarithms are ±0.1, and the 97.5 % quantile of t with one degree of freedom is 12.706.
     ratio, low, high = throughput.estimate_ratio([1.105171, 0.904837], [1.0, 1.0])
