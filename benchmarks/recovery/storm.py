@@ -156,9 +156,9 @@ def build_job(name: str, workload: str, steps: int, standby: int) -> dict[str, A
 
 def set_last_step(cluster: Cluster, name: str, last_step: int) -> None:
     """Tell the Trainer script where to stop."""
-    cluster.job(name).wait_step(1, RECOVERY_TIMEOUT)
-    command = ["exec", f"{name}-0", "--", "sh", "-c", f"echo {last_step} > $BENCH_LAST_STEP_FILE"]
-    cluster.until("the last step is set", lambda: not cluster.kubectl(*command, check=False).returncode, 60)
+    job = cluster.job(name)
+    job.wait_step(1, JOB_TIMEOUT)
+    job.sh((job.status.get("members") or [0])[0], f"echo {last_step} > $BENCH_LAST_STEP_FILE")
 
 
 def read_weight_digests(cluster: Cluster, name: str) -> dict[str, str]:
@@ -181,13 +181,14 @@ def inject_faults(
     while pending or time.monotonic() < end:
         fault = pending.pop(0) if pending else rng.choices(list(WEIGHTS), list(WEIGHTS.values()))[0]
         target = rng.randrange(WORKERS)
+        worker = client.get("stormy").members[target]  # A pod that has moved has a new index.
         pause = rng.choice(PAUSES)
         with step(f"{fault} {target}") as current:
             try:
                 if fault in (DRAIN, CORRUPT):
-                    result = inject_with_kubectl(client, cluster, fault, target)
+                    result = inject_with_kubectl(client, cluster, fault, worker)
                 else:
-                    (result,) = client.drill("stormy", build_drill(Fault(fault), target))
+                    (result,) = client.drill("stormy", build_drill(Fault(fault), target, worker))
             except errors.DisttrainError as error:
                 if (job := client.get("stormy")).finished:
                     if job.failed:
@@ -211,12 +212,11 @@ def inject_faults(
         time.sleep(pause)
 
 
-def inject_with_kubectl(client: Client, cluster: Cluster, fault: str, target: int) -> DrillResult:
+def inject_with_kubectl(client: Client, cluster: Cluster, fault: str, worker: int) -> DrillResult:
     """Inject a fault that no drill offers, and wait for the recovery. Raises DisttrainError if that is impossible."""
     before = JobObservation(client.get("stormy"), time.monotonic())
     if not before.job.is_condition_true("Running"):
         raise errors.DisttrainError("the job is not running")
-    worker = before.job.members[target]
     selector = f"{labels.JOB}=stormy"
     with ExitStack() as stack:
         if fault == DRAIN:
@@ -243,10 +243,10 @@ def inject_with_kubectl(client: Client, cluster: Cluster, fault: str, target: in
     return state.result(where, now)
 
 
-def build_drill(fault: Fault, target: int) -> DrillOptions:
+def build_drill(fault: Fault, rank: int, worker: int) -> DrillOptions:
     """Aim a fault at a rank or a worker."""
     return DrillOptions(
-        fault=fault, rank=target if fault in RANK_FAULTS else None, worker=target if fault in POD_FAULTS else None,
+        fault=fault, rank=rank if fault in RANK_FAULTS else None, worker=worker if fault in POD_FAULTS else None,
         timeout=RECOVERY_TIMEOUT, seconds=DISK_FULL_SECONDS,
     )  # fmt: skip
 
