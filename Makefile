@@ -311,7 +311,7 @@ bench-strategies: setup ## compare each strategy's traffic, time, memory and acc
 	@PYTHONPATH=.:operator:trainer_image nice -n 5 $(PY) -m benchmarks.strategies $(if $(QUICK),--quick) $(if $(ONLY),--only $(ONLY))
 
 .PHONY: bench-shard-memory
-bench-shard-memory: setup ## compare the peak memory of a sharded rank with hand-written FSDP2 (needs 10 GB)
+bench-shard-memory: setup ## compare the peak memory of a sharded rank with hand-written FSDP2 (needs 17 GB)
 	@$(PY) -m benchmarks.strategies.shard_memory $(OPTIONS)
 
 .PHONY: bench-storm

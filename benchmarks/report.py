@@ -15,6 +15,7 @@ from typing import Any
 
 RESULTS = Path(__file__).parent / "results"
 BENCHMARKS = {
+    "buddy_memory": "strategies.shard_memory",
     "checkpoint_run_time": "checkpoint.run_time",
     "device_waits": "scripts.device_waits",
     "edit_to_step": "startup.samples",

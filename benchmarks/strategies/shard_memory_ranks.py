@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import os
 import sys
+import time
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from threading import Thread
 from typing import TYPE_CHECKING
 
 import torch
@@ -17,7 +20,8 @@ from torch.utils.data import TensorDataset
 if TYPE_CHECKING:
     from disttrain_runtime.task import Task
 
-WIDTH, STEPS = 2048, 3
+WIDTH, STEPS = 2048, 4
+SAMPLE_SECONDS = 0.02
 make_optimizer = partial(torch.optim.AdamW, lr=1e-4)
 
 
@@ -64,10 +68,33 @@ def train_task() -> int:
     """Train with the worker, which takes its settings from the environment."""
     from disttrain_runtime.worker import main
 
+    print(f"runtime: {main.__code__.co_filename}")
     return main([], os.environ)
 
 
+def read_peak_bytes() -> int:
+    """Return the peak resident size, or the present one with all pages of the in-memory files if that is larger."""
+    files = {}
+    for link in Path("/proc/self/fd").iterdir():
+        with suppress(OSError):
+            if str(link.readlink()).startswith("/memfd:"):
+                status = link.stat()
+                files[status.st_ino] = status.st_blocks * 512
+    fields = Path("/proc/self/status").read_text().split()
+    peak, resident, shared = (int(fields[fields.index(name) + 1]) * 1024 for name in ("VmHWM:", "VmRSS:", "RssShmem:"))
+    return max(peak, resident - shared + sum(files.values()))
+
+
+def sample_memory(peaks: list[int]) -> None:
+    """Append measurements until the process exits."""
+    while True:
+        peaks.append(read_peak_bytes())
+        time.sleep(SAMPLE_SECONDS)
+
+
 if __name__ == "__main__":
+    measurements: list[int] = []
+    Thread(target=sample_memory, args=(measurements,), daemon=True).start()
     exit_code = train_baseline(int(sys.argv[1])) if sys.argv[1:] else train_task()
-    print(next(line for line in Path("/proc/self/status").read_text().splitlines() if "VmHWM" in line), flush=True)
+    print(f"peak bytes: {max([*measurements, read_peak_bytes()])}", flush=True)
     os._exit(exit_code)

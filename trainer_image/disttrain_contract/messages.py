@@ -417,6 +417,8 @@ class Membership:
     """The number of launchers in the command that precede the one whose ranks form this group."""
     rejects_survivors_since: int = 0
     """If not 0, the checkpoints that survivors wrote in this incarnation or a later one must not be used."""
+    was_oom_killed: bool = False
+    """Whether the job's recorded failures include an OOM kill. Its ranks then keep no copies of model shards."""
     uses_secret: bool = True
     """False while the group has a pod from before an upgrade, whose ranks would not take part in the proof."""
     secret: str = field(default="", repr=False)

@@ -146,6 +146,7 @@ class Recovery(ApiModel):
         description="Steps between in-memory copies of each model shard (strategy.parallelism) to another worker, its "
         "buddy. Shards that replicas already hold are not copied. By default, copies are made as often as "
         "possible while costing less than 3 % of the training time. 0 disables them, so that all ranks "
-        "restore from the volume after a failure. Each rank needs memory for four times its shard. Existing "
+        "restore from the volume after a failure. Copies take twice the size of a rank's shard, and are turned off if "
+        "they do not fit into memory (see status.instrumentation.message). Existing "
         "pods keep their value.",
     )

@@ -255,6 +255,15 @@ def _find_rejected_incarnation(status: Status) -> int:
     return last.incarnation
 
 
+def _has_oom_kill(status: Status) -> bool:
+    """Return whether the kernel has killed a process for lack of memory. A full GPU has the same failure class."""
+    return any(
+        recovery.failure_class is FailureClass.OOM and "killed" in recovery.cause
+        for recovery in (*status.earlier_recoveries, status.last_recovery)
+        if recovery is not None
+    )
+
+
 def is_resizing(status: Status) -> bool:
     """Return whether the current incarnation was started by a resize and is not running yet."""
     running = find(status.conditions, ConditionType.RUNNING)
@@ -307,6 +316,7 @@ def build_membership(snapshot: JobSnapshot, completed_launches: int = 0) -> Memb
         image_digest=(master.image_digest or "") if records_run else "",
         joins_survivors=job.status.joins_survivors,
         rejects_survivors_since=_find_rejected_incarnation(job.status),
+        was_oom_killed=_has_oom_kill(job.status),
         uses_secret=all(pod.report.version >= FIRST_VERSION_WITH_SECRET for pod in members.values() if pod.report),
     )
 

@@ -25,10 +25,10 @@ def merge_instrumentation(spec: Spec, status: Status, reports: Iterable[Report])
     A rank reports a weaker mode before and after its training loop, and so does every replacement while it starts. A
     weaker mode therefore replaces the known one only if an integration gives a new reason for it.
     """
-    if spec.runs_task:
-        return TASK
     known = status.instrumentation
     reported = [report.instrumentation for report in reports if report.instrumentation is not None]
+    if spec.runs_task:
+        return replace(TASK, message=reported[0].message) if reported else known or TASK
     if not reported:
         return known
     sizes = (attached.fixed_workers for attached in (*reported, known) if attached is not None)

@@ -49,6 +49,7 @@ def inject_faults(ctx: TrainingContext, place: str) -> None:
     """Send this process a signal if FAULTS has `SIGNAL:RANK:PLACE:STEP` for this moment. Each fault strikes once.
 
     In the place of a signal, WAIT waits for the test to kill the pod, and DAMAGE changes the own shard copy and dies.
+    OOM allocates 4 GiB.
     """
     for fault in os.environ.get("FAULTS", "").split():
         name, _, target = fault.partition(":")
@@ -57,6 +58,8 @@ def inject_faults(ctx: TrainingContext, place: str) -> None:
             if name == "WAIT":
                 print_line(f"fault: {fault}")
                 threading.Event().wait()
+            if name == "OOM":
+                torch.ones(2**30)
             if name == "DAMAGE":
                 copy = ShardBuffer(os.environ[SHARD_FILES].split(os.pathsep)[0]).read()
                 copy["state"]["optimizer"]["state"][0]["exp_avg"].values.add_(1)

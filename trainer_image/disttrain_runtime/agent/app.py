@@ -63,7 +63,6 @@ from disttrain_runtime.agent.launch import (
     find_interpreter,
     get_job_directory,
 )
-from disttrain_runtime.agent.memory import MemoryMonitor, find_memory_cgroup
 from disttrain_runtime.agent.output import PodOutput
 from disttrain_runtime.agent.preflight import PreflightRunner
 from disttrain_runtime.agent.rank_process import RankListener, RankProcess
@@ -78,6 +77,7 @@ from disttrain_runtime.checkpoint.previous_run import is_run_refused
 from disttrain_runtime.rank.heartbeat import ExitState
 from disttrain_runtime.run_record import RunRecord, build_record
 from disttrain_runtime.system.devices import count_visible_gpus, resolve_processes_per_worker
+from disttrain_runtime.system.memory import MemoryMonitor, find_memory_cgroup
 
 if TYPE_CHECKING:
     from disttrain_runtime.agent.file_sync import FileSync
@@ -471,6 +471,8 @@ class App:
         self._watchdog.is_whole_group = members.workers == 1
         if not agent.live:
             self._supervisor.kill_orphans()
+            if members.was_oom_killed:  # The script's set-up may not fit beside the copies.
+                self._supervisor.shard_memory.clear()
         self._memory.reset()  # Earlier OOM kills have been diagnosed by now.
         live, failure = self._starter.start_missing_ranks(members, group_rank, agent.live)
         self._agent = sm.record_live_ranks(self._config, self._agent, live)
@@ -578,6 +580,8 @@ class App:
             self._maintain_spares(self._processes)
 
     def _record_mode(self, local_rank: int, mode: RecoveryMode) -> None:
+        if self._config.runs_task:  # Its mode is fixed, and it only reports features that are off.
+            return
         can_save = mode in (RecoveryMode.SURVIVOR_CHECKPOINT, RecoveryMode.MEMORY)
         self._handle(sm.RankModeChanged(local_rank, mode is RecoveryMode.IN_PROCESS, can_save))
 

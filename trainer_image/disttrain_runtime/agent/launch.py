@@ -44,7 +44,7 @@ _RESTART_COUNT = "TORCHELASTIC_RESTART_COUNT"
 _INCARNATION_VARIABLES = frozenset(
     {"MASTER_ADDR", "MASTER_PORT", "PET_MASTER_ADDR", "PET_MASTER_PORT", _RESTART_COUNT}
     | {env.ASSIGNED_ADDRESS, env.INCARNATION, env.IMAGE_DIGEST, env.JOINS_SURVIVORS, env.JOB_SECRET, env.SPARE}
-    | {env.REJECTS_SURVIVORS_SINCE}
+    | {env.REJECTS_SURVIVORS_SINCE, env.WAS_OOM_KILLED}
 )
 """The variables in which a script's spare may differ from the rank that it becomes."""
 _VARIABLE_REFERENCE = re.compile(r"(\$)?\$\(([A-Za-z_][\w.-]*)\)")
@@ -223,6 +223,8 @@ def build_position_environment(
     digest = {env.IMAGE_DIGEST: members.image_digest} if members.image_digest else {}
     incarnation = {env.INCARNATION: str(members.incarnation), env.JOINS_SURVIVORS: str(int(members.joins_survivors))}
     incarnation[env.REJECTS_SURVIVORS_SINCE] = str(members.rejects_survivors_since)
+    if members.was_oom_killed:
+        incarnation[env.WAS_OOM_KILLED] = "1"
     secret = {env.JOB_SECRET: members.secret}  # Even an empty one must replace a survivor's.
     return position | digest | incarnation | secret | {env.ASSIGNED_ADDRESS: members.master_addr}
 

@@ -31,8 +31,8 @@ from disttrain_contract.topology import rank_env
 from disttrain_runtime.agent.execute import detach_popen
 from disttrain_runtime.agent.host_network import bind_port
 from disttrain_runtime.agent.launch import build_default_environment
-from disttrain_runtime.agent.memory import MemoryMonitor
 from disttrain_runtime.system.devices import count_visible_gpus
+from disttrain_runtime.system.memory import MemoryMonitor
 from disttrain_runtime.system.process import kill_on_parent_exit, set_oom_preference
 
 logger = logging.getLogger(__name__)

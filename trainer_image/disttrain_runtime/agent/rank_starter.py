@@ -28,8 +28,8 @@ from disttrain_runtime.agent.launch import (
     is_script_spare,
     select_preload_modules,
 )
-from disttrain_runtime.agent.memory import MemoryMonitor
 from disttrain_runtime.agent.supervisor import Supervisor
+from disttrain_runtime.system.memory import MemoryMonitor
 
 VOLUME_SECONDS = 5.0
 """How long the first ranks wait for the job's directory to be created. The ranks report a hung volume themselves."""

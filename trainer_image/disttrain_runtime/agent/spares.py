@@ -15,10 +15,10 @@ import logging
 from collections.abc import Callable, Sequence
 
 from disttrain_runtime.agent.launch import RankSpec, can_replace, is_script_spare
-from disttrain_runtime.agent.memory import MemoryMonitor
 from disttrain_runtime.agent.rank_process import RankProcess
 from disttrain_runtime.agent.supervisor import Supervisor
 from disttrain_runtime.system import procfs
+from disttrain_runtime.system.memory import MemoryMonitor
 
 logger = logging.getLogger(__name__)
 SPARE_DELAY_SECONDS = 2.0

@@ -15,9 +15,9 @@ from contextlib import suppress
 from dataclasses import asdict, replace
 
 from disttrain_contract.usage import GpuUsage, WorkerUsage
-from disttrain_runtime.agent.memory import find_memory_cgroup
 from disttrain_runtime.bundle.packages import prefer_bundled_package
 from disttrain_runtime.system import procfs
+from disttrain_runtime.system.memory import find_memory_cgroup
 
 SAMPLE_SECONDS = 0.5
 DRIVER_SECONDS = 3.0

@@ -11,7 +11,7 @@ import logging
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from threading import Thread
 from typing import Any
 
@@ -21,7 +21,7 @@ from torch import Tensor
 
 from disttrain_contract.checkpoint_files import STATIC_PREFIX, TENSORS_SUFFIX, name_digests_file, name_frozen_file
 from disttrain_runtime.checkpoint.snapshot import STRUCTURE, SharedMemory, Snapshot, SnapshotFile
-from disttrain_runtime.serialization.frozen import FrozenTensors, digest_each
+from disttrain_runtime.serialization.frozen import FrozenTensors, digest_each, identify_view
 from disttrain_runtime.serialization.structure import flatten_state
 from disttrain_runtime.serialization.tensor_file import FileLayout, compute_layout
 
@@ -42,6 +42,23 @@ class Constants:
 
 
 NO_CONSTANTS = Constants({}, {})
+
+
+class ExistingCopy:
+    """Tensors that have just been copied to shared memory for another purpose, so that a snapshot can refer to them.
+
+    The owner must not change that memory until the snapshot has been written.
+    """
+
+    def __init__(self, memory: SharedMemory, tensors: Sequence[tuple[int, Tensor]]) -> None:
+        """Take each original tensor with the offset of its contiguous copy in `memory`."""
+        self.memory = memory
+        self._tensors = tensors  # Otherwise a new tensor could get the address of a temporary one.
+        self._offsets = {view: offset for offset, tensor in tensors if (view := identify_view(tensor)) is not None}
+
+    def find_offset(self, tensor: Tensor) -> int | None:
+        """Return where the copy of a tensor starts, or None if there is none."""
+        return self._offsets.get(identify_view(tensor))
 
 
 class StateChangedError(Exception):
@@ -65,6 +82,7 @@ class SnapshotBuffers:
         deferred_keys: Collection[str] = (),
         eager_tensors: Iterable[Tensor] = (),
         constants: Constants = NO_CONSTANTS,
+        existing: ExistingCopy | None = None,
     ) -> Capture:
         """Copy the state into the buffers, which invalidates the previous snapshot.
 
@@ -74,6 +92,7 @@ class SnapshotBuffers:
                 `Capture.finish` returns. All other tensors may change as soon as this method returns.
             eager_tensors: Tensors under `deferred_keys` that are copied immediately.
             constants: What goes into shared files, which are copied only if they have changed.
+            existing: Tensors that need neither a buffer nor a copy.
         """
         structure, groups = flatten_state(state, merge_tied=True)
         eager_pointers = {tensor.data_ptr() for tensor in eager_tensors}
@@ -85,9 +104,9 @@ class SnapshotBuffers:
         deferred: list[TensorCopy] = []
         for key, tensors in groups.items():
             if digests := self._digest_frozen(key, tensors, constants.frozen.get(key, {})):
-                files |= self._capture_frozen(key, {name: tensors.pop(name) for name in digests}, digests)
-            name, layout = key + TENSORS_SUFFIX, compute_layout(tensors)
-            files[name] = SnapshotFile(layout.header)
+                files |= self._capture_frozen(key, {name: tensors.pop(name) for name in digests}, digests, existing)
+            name = key + TENSORS_SUFFIX
+            files[name], layout = _plan_file(tensors, existing)
             if layout.bytes:
                 buffer = self._get_buffer(name, layout.bytes, pinned=on_gpu)
                 can_defer = key in deferred_keys and not on_gpu  # GPU copies are fast and need no thread.
@@ -95,8 +114,9 @@ class SnapshotBuffers:
                     (deferred if can_defer and tensor.data_ptr() not in eager_pointers else immediate).append(
                         (destination, tensor)
                     )
-                files[name] = SnapshotFile(layout.header, buffer.memory)
-        for name in self._buffers.keys() - files.keys():  # Shard files are named by rank, which can change.
+                files[name] = replace(files[name], body=buffer.memory)
+        # Shard files are named by rank, which can change.
+        for name in self._buffers.keys() - {name for name, file in files.items() if file.body is not None}:
             self._buffers.pop(name).close()
         if on_gpu:
             _copy(immediate)
@@ -123,19 +143,21 @@ class SnapshotBuffers:
         return {name: digest for name, digest in digests.items() if self._frozen[slots[name]]}
 
     def _capture_frozen(
-        self, key: str, tensors: Mapping[str, Tensor], digests: Mapping[str, str]
+        self, key: str, tensors: Mapping[str, Tensor], digests: Mapping[str, str], existing: ExistingCopy | None
     ) -> dict[str, SnapshotFile]:
-        name, layout, index = name_frozen_file(key), compute_layout(tensors), json.dumps(digests).encode()
+        name = name_frozen_file(key)
+        file, layout = _plan_file(tensors, existing)
+        index = json.dumps(digests).encode()
         version, memory = xxhash.xxh3_128_hexdigest(index), None
         if layout.bytes:
             buffer = self._get_buffer(name, layout.bytes, pinned=False)
-            if buffer.version != version:
+            if buffer.version != version or file.borrowed is not None:
                 buffer.version = ""
                 for destination, tensor in _plan_copies(layout, tensors, buffer.flat):
                     destination.copy_(tensor)
-                buffer.version = version
+                buffer.version = version if file.borrowed is None else ""
             memory = buffer.memory
-        return {name: SnapshotFile(layout.header, memory, version), name_digests_file(key): SnapshotFile(index)}
+        return {name: replace(file, body=memory, version=version), name_digests_file(key): SnapshotFile(index)}
 
     def _capture_static(self, name: str, data: bytes) -> SnapshotFile:
         if not data:
@@ -220,6 +242,24 @@ def _try_pin(flat: Tensor) -> bool:
 
 def _cuda() -> Any:
     return torch.cuda.cudart()  # type: ignore[no-untyped-call]
+
+
+def _plan_file(tensors: Mapping[str, Tensor], existing: ExistingCopy | None) -> tuple[SnapshotFile, FileLayout]:
+    """Return a file without its body, and the layout of that body, which leaves out the tensors of `existing`."""
+    layout = compute_layout(tensors)
+    if existing is None:
+        return SnapshotFile(layout.header), layout
+    regions = []
+    missing = []
+    end = 0
+    for entry in layout.entries:
+        if (offset := existing.find_offset(tensors[entry.name])) is not None:
+            regions.append((True, offset, entry.bytes))
+        elif entry.bytes:
+            regions.append((False, end, entry.bytes))
+            missing.append(replace(entry, offset=end))
+            end += entry.bytes
+    return SnapshotFile(layout.header, borrowed=existing.memory, regions=regions), FileLayout(b"", tuple(missing), end)
 
 
 def _plan_copies(layout: FileLayout, tensors: Mapping[str, Tensor], flat: Tensor) -> list[TensorCopy]:

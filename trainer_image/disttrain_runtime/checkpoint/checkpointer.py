@@ -19,7 +19,7 @@ from typing import Any
 from disttrain_contract.messages import Checkpoint, CheckpointProblem, Restore
 from disttrain_contract.stall import Phase
 from disttrain_runtime.checkpoint import emergency, space
-from disttrain_runtime.checkpoint.buffers import Constants
+from disttrain_runtime.checkpoint.buffers import Constants, ExistingCopy
 from disttrain_runtime.checkpoint.fence import Fence
 from disttrain_runtime.checkpoint.interval import MAX_SAVE_FRACTION
 from disttrain_runtime.checkpoint.loading import (
@@ -63,11 +63,14 @@ class Checkpointer:
         heartbeat: Heartbeat,
         record_state: Callable[[bool], Mapping[str, Any]] = lambda _: {},
         is_cancelled: Callable[[], bool] = lambda: False,
+        copy_shard: Callable[[], ExistingCopy | None] = lambda: None,
     ) -> None:
         """Record the fingerprint of `state`. Buffers that a model creates in its first forward pass must exist.
 
         `record_state` returns the entry `RECORD_KEY`, given whether this rank saves in the place of rank zero.
+        `copy_shard` runs on all ranks before a collective save. Its result must not change while `is_writing_shard`.
         """
+        self._copy_shard = copy_shard
         self._record_state = record_state
         self.loaded_record: Mapping[str, Any] | None = None
         """That entry of the checkpoint that `restore` has loaded, or None if it has found no checkpoint."""
@@ -226,13 +229,16 @@ class Checkpointer:
             logger.warning("the volume is busy, so the best evaluation so far (step %d) has no checkpoint", step)
         return not is_busy
 
-    def prepare(self) -> None:
-        """Allocate the snapshot buffers. Call this after a step, when the optimizer has its state."""
+    def prepare(self, *, has_copy: bool = False) -> None:
+        """Start the writer, and allocate the snapshot buffers unless `copy_shard` will supply a copy.
+
+        Call this after a step, when the optimizer has its state.
+        """
         saver = self._get_shard_saver() if self.is_collective else self._saver
         # Preparing overwrites the buffers, so it must wait while they are being written.
         if saver is not None and not self._prepared and not saver.is_busy:
             self._prepared = True
-            saver.prepare(self._state.checkpoint_state(), self._get_constants())
+            saver.prepare({} if has_copy else self._state.checkpoint_state(), self._get_constants())
 
     def poll_save_due(self, step: int, now: float) -> bool:
         """Report finished saves, and return whether rank zero should request one after `step`.
@@ -271,7 +277,9 @@ class Checkpointer:
             self._report_events(self._start_save(self._saver, step))
         self._store.save_seconds = time.monotonic() - began
 
-    def _start_save(self, saver: Saver, step: int, sharded: ShardedTarget | None = None) -> list[SaveEvent]:
+    def _start_save(
+        self, saver: Saver, step: int, sharded: ShardedTarget | None = None, existing: ExistingCopy | None = None
+    ) -> list[SaveEvent]:
         state = self._state
         return saver.save(
             self._add_record(state.checkpoint_state()) if self._group.is_rank_zero else state.checkpoint_state(),
@@ -280,6 +288,7 @@ class Checkpointer:
             state.forward_mutable_tensors(),
             sharded,
             self._get_constants(),
+            existing,
         )
 
     def _add_record(self, entries: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -297,6 +306,11 @@ class Checkpointer:
 
     def _save_shard(self, step: int) -> None:
         """Start writing this rank's shard. Rank zero commits later, in `commit_shards`."""
+        with self._measure_stall():
+            if self._shard_saver is not None:
+                self._log_shard_problems(self._shard_saver.finish())
+            existing = self._copy_shard()
+        self._heartbeat.enter(Phase.SAVING)
         number, self._saved_step = self._group.all_reduce_max(
             [secrets.randbits(62), self.last_saved_step] if self._group.is_rank_zero else [0, 0]
         )
@@ -305,7 +319,8 @@ class Checkpointer:
         shard_saver = self._get_shard_saver()
         if shard_saver is not None:
             with self._measure_stall():
-                self._log_shard_problems(self._start_save(shard_saver, step, ShardedTarget(name, self._group.rank)))
+                target = ShardedTarget(name, self._group.rank)
+                self._log_shard_problems(self._start_save(shard_saver, step, target, existing))
         if not self._config.run.checkpoint.asynchronous:
             self._finish_save()
 

@@ -21,7 +21,7 @@ from disttrain_runtime.checkpoint.snapshot import SharedMemory, Snapshot, Snapsh
 
 _LENGTHS = struct.Struct("<QQ")
 _MAX_DESCRIPTORS = 253
-"""The kernel's limit of descriptors per message. There is one per file with tensors, typically three."""
+"""The kernel's limit of descriptors per message. Each file with tensors takes one or two."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -56,7 +56,7 @@ class SaveRequest:
         files = self.snapshot.files
         body = json.dumps(_encode(self), separators=(",", ":")).encode()
         headers = b"".join(file.header for file in files.values())
-        descriptors = [file.body.fd for file in files.values() if file.body is not None]
+        descriptors = [memory.fd for file in files.values() for memory in file.memories]
         socket.send_fds(connection, [_LENGTHS.pack(len(body), len(headers))], descriptors)
         connection.sendall(body)
         connection.sendall(headers)
@@ -101,7 +101,7 @@ def _encode(request: SaveRequest) -> dict[str, Any]:
         "schedule": fingerprint.schedule,
         "sharded": (request.sharded.name, request.sharded.shard) if request.sharded else None,
         "files": [
-            (name, len(f.header), len(f.body.map) if f.body else 0, f.version)
+            (name, len(f.header), [len(m.map) if m else 0 for m in (f.body, f.borrowed)], f.version, f.regions)
             for name, f in request.snapshot.files.items()
         ],
     }
@@ -110,10 +110,9 @@ def _encode(request: SaveRequest) -> dict[str, Any]:
 def _decode(fields: Mapping[str, Any], headers: bytes, fds: list[int]) -> SaveRequest:
     files: dict[str, SnapshotFile] = {}
     offset, descriptors = 0, iter(fds)
-    for name, header, body, version in fields["files"]:
-        files[name] = SnapshotFile(
-            headers[offset : offset + header], SharedMemory.attach(next(descriptors), body) if body else None, version
-        )
+    for name, header, sizes, version, regions in fields["files"]:
+        body, borrowed = (SharedMemory.attach(next(descriptors), size) if size else None for size in sizes)
+        files[name] = SnapshotFile(headers[offset : offset + header], body, version, borrowed, regions)
         offset += header
     job, step, world_size, epoch, position = fields["metadata"]
     seed, randomness, samples, batch_size = fields["sampling"]

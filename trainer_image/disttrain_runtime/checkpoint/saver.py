@@ -17,7 +17,14 @@ from typing import Any
 from torch import Tensor
 
 from disttrain_contract.messages import Checkpoint, CheckpointProblem
-from disttrain_runtime.checkpoint.buffers import NO_CONSTANTS, Capture, Constants, SnapshotBuffers, StateChangedError
+from disttrain_runtime.checkpoint.buffers import (
+    NO_CONSTANTS,
+    Capture,
+    Constants,
+    ExistingCopy,
+    SnapshotBuffers,
+    StateChangedError,
+)
 from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
 from disttrain_runtime.checkpoint.helper_process import HelperDiedError
 from disttrain_runtime.checkpoint.manifest import CheckpointMetadata
@@ -171,6 +178,7 @@ class Saver:
         eager_tensors: Iterable[Tensor] = (),
         sharded: ShardedTarget | None = None,
         constants: Constants = NO_CONSTANTS,
+        existing: ExistingCopy | None = None,
     ) -> list[SaveEvent]:
         """Finish the previous save, copy the state and start writing it.
 
@@ -182,6 +190,7 @@ class Saver:
             eager_tensors: Tensors under `deferred_keys` that must be copied immediately.
             sharded: Set if `state` is one shard of a checkpoint that rank 0 commits later.
             constants: What is stored once for all checkpoints in which it is equal.
+            existing: A copy to write from. It must not change while `is_busy`.
 
         Returns:
             The results of saves that finished during this call.
@@ -189,7 +198,7 @@ class Saver:
         events, deferred_keys = self.finish(), deferred_keys if self._may_defer else ()
         with self.measure_stall():
             began = time.monotonic()
-            capture = self._buffers.capture(state, deferred_keys, eager_tensors, constants)
+            capture = self._buffers.capture(state, deferred_keys, eager_tensors, constants, existing)
             self._pending = _PendingSave(capture, metadata, self._fence.holder, began, sharded)
         if not deferred_keys:
             events += self.wait_for_copy()

@@ -9,7 +9,7 @@ from __future__ import annotations
 import mmap
 import os
 import weakref
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -56,11 +56,23 @@ class SnapshotFile:
     body: SharedMemory | None = None
     version: str = ""
     """For a shared file, a digest that changes whenever the contents do (see `sharing`)."""
+    borrowed: SharedMemory | None = None
+    """Memory of another owner that holds some of the tensors (see `buffers.ExistingCopy`)."""
+    regions: Sequence[tuple[bool, int, int]] = ()
+    """With `borrowed`, the data in order: whether a region is in that memory or in `body`, its offset and its size."""
+
+    @property
+    def memories(self) -> list[SharedMemory]:
+        """The shared memory that the writer needs."""
+        return [memory for memory in (self.body, self.borrowed) if memory is not None]
 
     @property
     def parts(self) -> tuple[bytes | memoryview, ...]:
         """The buffers to write, in order."""
-        return (self.header,) if self.body is None else (self.header, memoryview(self.body.map))
+        views = [memoryview(memory.map) for memory in self.memories]
+        if self.borrowed is not None:
+            views = [views[-1 if is_borrowed else 0][start : start + size] for is_borrowed, start, size in self.regions]
+        return (self.header, *views)
 
 
 @dataclass(frozen=True, slots=True)

@@ -68,8 +68,8 @@ def main(fd: int, rank_pid: int) -> None:
         swept = swept or isinstance(event, Checkpoint)
         kind = RankEvent.CHECKPOINT if isinstance(event, Checkpoint) else RankEvent.CHECKPOINT_PROBLEM
         for file in request.snapshot.files.values():
-            if file.body is not None:
-                file.body.close()
+            for memory in file.memories:
+                memory.close()
         signal.sigtimedwait([EXPEDITE_SIGNAL], 0)  # Clear a pending signal, which applied to this request.
         connection.sendall(encode_rank_message(kind, event))
 

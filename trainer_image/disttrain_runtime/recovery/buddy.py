@@ -7,6 +7,7 @@ otherwise the step of the last copy. If there is no such step, the ranks load a 
 
 With shards of n bytes, a rank sends n bytes per copy, and stores n of its own and n of another rank's. The buddy's copy
 is overwritten only when all ranks have their own new one, so a complete step exists unless a pod is lost in between.
+Checkpoints are written from the own copy, and copies are given up if they do not fit (see `memory_budget`).
 
 `BuddyCopies` makes the copies, and restores them in new processes. `BuddyReplication` adds the live shards of ranks
 that keep their process. See docs/design/0063-shards-outlive-the-rank.md.
@@ -15,21 +16,35 @@ that keep their process. See docs/design/0063-shards-outlive-the-rank.md.
 from __future__ import annotations
 
 import json
+import logging
+import os
 import random
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import astuple, dataclass, replace
 from functools import partial
 from threading import Thread
 from typing import Any, Protocol
 
 import xxhash
 
+from disttrain_contract import env
+from disttrain_runtime.checkpoint.buffers import ExistingCopy
 from disttrain_runtime.distributed.group import MONITOR_SECONDS, Group
 from disttrain_runtime.distributed.state_transfer import NO_STATE, TransferPlan, recv_state, send_state
 from disttrain_runtime.errors import TaskError
+from disttrain_runtime.recovery.memory_budget import (
+    KEEP_FRACTION,
+    START_FRACTION,
+    RankMemory,
+    describe_shortage,
+    format_size,
+)
 from disttrain_runtime.recovery.shard_buffer import Label, PackedShard, Shard, ShardBuffer
+from disttrain_runtime.system.memory import MemoryLimit, find_memory_cgroup, read_bytes_below_peak, read_memory_limits
 from disttrain_runtime.system.schedule import PeriodicSchedule
+
+logger = logging.getLogger(__name__)
 
 MAX_TIME_FRACTION = 0.03
 """The fraction of the time that copies may take by default, counted as if training waited for the whole transfer."""
@@ -227,6 +242,7 @@ class BuddyCopies:
     Attributes:
         group_id: The ID of the process group that computes the steps.
         obstacle: Why the ranks have stopped making copies, or an empty string. It is equal on all ranks.
+        is_being_saved: Returns whether the checkpoint writer may be reading the result of `replicate`.
     """
 
     def __init__(
@@ -251,6 +267,14 @@ class BuddyCopies:
         self._last_step = NO_STATE
         self._cost = 0.0
         self._ended = 0.0
+        self._outlives_process = bool(paths)
+        self._cgroup = find_memory_cgroup()
+        self._shard_bytes = 0
+        self._recovery_bytes = 0
+        """The host memory that a recovery takes in addition to the live shard and the copies."""
+        self._peak_allocated_bytes = 0
+        self._num_checks = 0
+        self.is_being_saved: Callable[[], bool] = lambda: False
         self.group_id = 0
         self.obstacle = ""
 
@@ -264,6 +288,16 @@ class BuddyCopies:
         """Whether this group makes copies."""
         return self._channel is not None
 
+    @property
+    def last_step(self) -> int:
+        """The step of this group's last copy, or NO_STATE."""
+        return self._last_step
+
+    @property
+    def note(self) -> str:
+        """The sentence about `obstacle` for the job's status, or an empty string."""
+        return self.obstacle and f"buddy copies are off, so a failure returns to the last checkpoint: {self.obstacle}"
+
     def join(self, group: Group, num_shards: int) -> None:
         """Attach to a process group in which rank r holds shard r modulo `num_shards`. Collective."""
         self.cancel()
@@ -271,6 +305,7 @@ class BuddyCopies:
         self._num_shards = num_shards
         self._channel = None
         self._last_step = NO_STATE
+        self._num_checks = 0
         self.obstacle = ""
         if group.world_size == num_shards > 1:
             never = group.all_reduce_max([self._every_steps == 0])[0]  # Pods may have different settings.
@@ -290,42 +325,108 @@ class BuddyCopies:
         """Return the number of steps until the next step-based copy, if there is one."""
         return PeriodicSchedule(every_steps=self._every_steps).steps_until(step) if self._channel is not None else None
 
-    def replicate(self, step: int, get_shard: Callable[[], Shard], on_tensor: Callable[[], None]) -> None:
-        """Copy this rank's shard and start sending it to the buddy, or set `obstacle`. Collective, at a sync point."""
+    def replicate(
+        self, step: int, get_shard: Callable[[], Shard], on_tensor: Callable[[], None]
+    ) -> ExistingCopy | None:
+        """Copy this rank's shard and start sending it to the buddy, or set `obstacle`. Collective, at a sync point.
+
+        No rank may call this while `is_being_saved`.
+
+        Returns:
+            The copy, if one was made. It refers to the live tensors, so use it at once and do not keep it.
+        """
         if self._channel is None:
-            return
+            if self._own.label is None and not self.is_being_saved():
+                self._own.release()  # `discard` may have left it to the writer.
+            return None
+        assert not self.is_being_saved(), "the checkpoint would mix two steps"
         group = self._group
         began = self._clock()
         self.wait()
-        try:
-            packed = PackedShard(get_shard())
-            problem = ""
-        except (TaskError, TypeError, KeyError) as error:
-            packed = PackedShard({})
-            problem = f"the state cannot be copied ({error})"
-        # After this exchange, the previous copy has arrived everywhere.
-        rows = [json.loads(row) for row in group.all_gather_bytes(json.dumps([packed.total_bytes, problem]).encode())]
-        self.obstacle = next((problem for _, problem in rows if problem), "")
+        packed, problem = self._pack(get_shard)
+        largest = self._agree_on_obstacle(problem)  # After this exchange, the previous copy has arrived everywhere.
         if self.obstacle:
-            self.close()
-            return
+            return None
+        if step == self._last_step:  # The state may have changed, and the labels would not tell the copies apart.
+            self._own.label = None
+            self._peer.label = None
+            group.barrier()
         self._write(step, packed, on_tensor)
         group.barrier()
-        # The buddy is in another pod if there is one, because all ranks of a pod can fail together.
-        distance = group.local_world_size if group.world_size > group.local_world_size else 1
+        distance = self._buddy_distance
         send = partial(self._own.send, self._channel, (group.rank + distance) % group.world_size)
         receive = partial(self._peer.receive, self._channel, (group.rank - distance) % group.world_size)
         self._cost = self._clock() - began
         self._exchange = _Exchange((send, receive), self._clock)
-        if max(size for size, _ in rows) <= SYNCHRONOUS_BYTES:
+        if largest <= SYNCHRONOUS_BYTES:
             self.wait()
             group.barrier()
         self._last_step = step
         self._ended = self._clock()
+        return self._own.share(packed)
+
+    def check_memory(self, get_shard: Callable[[], Shard]) -> None:
+        """Set `obstacle` if the copies no longer fit, or if that of `keep` would not. Collective, at a sync point."""
+        if self.has_replicas and self._outlives_process and not self.obstacle:
+            # Listing the tensors takes time, and their size rarely changes after the first steps.
+            self._agree_on_obstacle(self._pack(get_shard)[1] if self._num_checks.bit_count() <= 1 else "")
+        elif self._exchange is not None:
+            self._agree_on_obstacle("")
+
+    @property
+    def _buddy_distance(self) -> int:
+        """The buddy is in another pod if there is one, because all ranks of a pod can fail together."""
+        return self._group.local_world_size if self._group.world_size > self._group.local_world_size else 1
+
+    def _pack(self, get_shard: Callable[[], Shard]) -> tuple[PackedShard, str]:
+        """Record the size of the shard, and return it together with why it cannot be copied, if that is so."""
+        try:
+            packed = PackedShard(get_shard())
+        except (TaskError, TypeError, KeyError) as error:
+            return PackedShard({}), f"the state cannot be copied ({error})"
+        self._shard_bytes = packed.total_bytes
+        if not self._outlives_process:  # A survivor keeps its live shard until it has built the next one.
+            self._recovery_bytes = sum(tensor.nbytes for _, tensor in packed.tensors if tensor.is_cpu)
+        return packed, ""
+
+    def _measure_buffers(self) -> int:
+        allocated = self._own.allocated_bytes + self._peer.allocated_bytes
+        self._peak_allocated_bytes = max(self._peak_allocated_bytes, allocated)
+        return allocated
+
+    def _agree_on_obstacle(self, problem: str) -> int:
+        """Give up the copies if any rank has a problem or too little memory. Return the largest shard. Collective."""
+        allocated = self._measure_buffers()
+        released = self._peak_allocated_bytes - allocated  # The process's peak includes earlier copies.
+        reserve = max(read_bytes_below_peak() - released, self._recovery_bytes)
+        if os.environ.get(env.WAS_OOM_KILLED) == "1":
+            problem = (
+                "a process of this job was killed for lack of memory, and the copies take "
+                f"{format_size(self._shard_bytes * (1 if self.has_replicas else 2))} per rank"
+            )
+        own = [self._shard_bytes, problem, allocated, reserve, list(map(astuple, read_memory_limits(self._cgroup)))]
+        rows = [json.loads(row) for row in self._group.all_gather_bytes(json.dumps(own).encode())]
+        sizes: list[int] = [row[0] for row in rows]
+        ranks = []
+        for rank, (size, _, allocated, reserve, limits) in enumerate(rows):
+            received = 0 if self.has_replicas else sizes[rank - self._buddy_distance]
+            ranks.append(RankMemory(size + received, allocated, reserve, [MemoryLimit(*limit) for limit in limits]))
+        fraction = KEEP_FRACTION if self._num_checks else START_FRACTION
+        self._num_checks += 1
+        self.obstacle = next((row[1] for row in rows if row[1]), "") or describe_shortage(ranks, fraction)
+        if self.obstacle:
+            self.wait()
+            self.close()
+        return max(sizes)
 
     def keep(self, step: int, shard: Shard, on_tensor: Callable[[], None]) -> None:
         """Leave the live shard to the next process, after the group has failed. This does not communicate."""
-        self._write(step, PackedShard(shard), on_tensor)
+        packed = PackedShard(shard)
+        memory = RankMemory(packed.total_bytes, self._own.allocated_bytes, 0, read_memory_limits(self._cgroup))
+        if obstacle := self.obstacle or describe_shortage([memory], KEEP_FRACTION, self._group.rank):
+            logger.warning("this rank cannot pass on step %d, because %s", step, obstacle)
+        else:
+            self._write(step, packed, on_tensor)
 
     def _write(self, step: int, packed: PackedShard, on_tensor: Callable[[], None]) -> None:
         label = Label(
@@ -359,10 +460,13 @@ class BuddyCopies:
 
     def discard(self, keep: tuple[int, int] | None = None) -> None:
         """Drop this call's copies, except those with the step and the group ID in `keep`."""
+        self._measure_buffers()
         for buffer in (self._own, self._peer):
             label = buffer.label
             if label is None or (label.owner == self._owner and (label.step, label.group) != keep):
-                buffer.release()
+                buffer.label = None
+                if buffer is self._peer or not self.is_being_saved():
+                    buffer.release()
 
     def list_copies(self) -> dict[ShardVersion, ShardBuffer]:
         """Return this call's complete copies."""
@@ -436,10 +540,10 @@ class BuddyReplication:
         self._group = group
         self.copies.join(group, self._state.num_shards)
 
-    def replicate(self, step: int, on_tensor: Callable[[], None] = lambda: None) -> None:
+    def replicate(self, step: int, on_tensor: Callable[[], None] = lambda: None) -> ExistingCopy | None:
         """Copy this rank's shard and start sending it to the buddy. Collective, at a sync point."""
         self.copies.group_id = self._get_version(step, 0).group
-        self.copies.replicate(step, self._state.shard_state_dict, on_tensor)
+        return self.copies.replicate(step, self._state.shard_state_dict, on_tensor)
 
     @property
     def _shard_index(self) -> int:

@@ -12,13 +12,15 @@ The train function brackets each step with `begin_step` and `end_step`. At a syn
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping
+import weakref
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
 from disttrain_contract.env import ResumePolicy
-from disttrain_contract.messages import Progress, RecoveryMode
+from disttrain_contract.messages import Instrumentation, Progress, RecoveryMode
 from disttrain_contract.stall import Phase
+from disttrain_runtime.checkpoint.buffers import ExistingCopy
 from disttrain_runtime.checkpoint.checkpointer import Checkpointer
 from disttrain_runtime.checkpoint.lazy import read_tensors
 from disttrain_runtime.checkpoint.state import RECORD_KEY
@@ -103,6 +105,7 @@ class RecoveryEngine:
         """Whether a transfer has ever written into the live tensors, which then no longer hold the initial state."""
         self._coordinator = Coordinator()
         self._verifier = RestoreVerifier(state, self.checks)
+        engine = weakref.proxy(self)  # A reference cycle would keep the model alive after training.
         self.checkpointer = Checkpointer(
             runtime.config,
             state,
@@ -110,15 +113,21 @@ class RecoveryEngine:
             runtime.heartbeat,
             self._verifier.record_state,
             runtime.is_cancelled,
+            lambda: engine._copy_shard(),
         )
         self._buddies: BuddyReplication | None = None
         if state.shards is not None:
-            self._buddies = BuddyReplication(
-                state.shards, BuddyCopies(runtime.config.run.buddy_every_steps, self._clock)
-            )
+            self._buddies = BuddyReplication(state.shards, self._open_copies())
         self._copies = self._buddies.copies if self._buddies is not None else None
         self._restartable: RestartableShards | None = None
         self._on_obstacle: Callable[[str], None] = lambda _: None
+        self._reported_obstacle: str | None = None
+
+    def _open_copies(self, paths: Sequence[str] = (), owner: str = "") -> BuddyCopies:
+        copies = BuddyCopies(self._runtime.config.run.buddy_every_steps, self._clock, paths, owner)
+        checkpointer = self.checkpointer
+        copies.is_being_saved = lambda: checkpointer.is_writing_shard
+        return copies
 
     def enable_memory_restart(self, shards: RestartableShards, on_obstacle: Callable[[str], None]) -> None:
         """Leave the shards to the next processes after a failure. `on_obstacle` is told why, if that is given up."""
@@ -350,7 +359,7 @@ class RecoveryEngine:
         if not all(group.all_gather_int(bool(files))):
             self._on_obstacle("the ranks were not started by the agent or by a shell")
             return False
-        copies = BuddyCopies(config.run.buddy_every_steps, self._clock, files, f"engine {config.run.stage}")
+        copies = self._open_copies(files, f"engine {config.run.stage}")
         self._copies = copies
         found = copies.recover(group, self._signal_transfer, is_rejected=config.identity.rejects_survivors_since > 0)
         if found is not None:  # This is reported first, so that the operator attributes a failed load to the copies.
@@ -381,16 +390,43 @@ class RecoveryEngine:
         if self.last_sync_step > 0 and not self.checks.is_pending and self._roll_back_for_save():
             copies.keep(self.last_sync_step, self._pack_shard(), lambda: self._heartbeat.enter(Phase.SAVING))
 
-    def _copy_shard(self) -> None:
-        """Start copying this rank's shard to its buddy, if the group makes copies. Collective."""
-        if (copies := self._copies) is None or not copies.is_active:
-            return
-        self._signal_transfer()  # The previous copy may still be in flight.
+    def _copy_shard(self) -> ExistingCopy | None:
+        """Start copying this rank's shard to its buddy, if the group makes copies. Collective.
+
+        Each save calls this and is written from the result, so no copy is older than a checkpoint.
+        """
+        if (copies := self._copies) is None:
+            return None
+        if copies.is_active:
+            self._signal_transfer()  # The previous copy may still be in flight.
         if self._buddies is not None:
-            self._buddies.replicate(self.step, self._signal_transfer)
+            existing = self._buddies.replicate(self.step, self._signal_transfer)
         else:
-            copies.replicate(self.step, self._pack_shard, self._signal_transfer)
-        if copies.obstacle:
+            existing = copies.replicate(self.step, self._pack_shard, self._signal_transfer)
+        self._report_obstacle(copies)
+        return existing
+
+    def _maintain_copies(self, flags: ControlFlags) -> None:
+        """Make a copy if one is due, or else check with each report that the copies still fit. Collective."""
+        if (copies := self._copies) is None or copies.last_step == self.step:
+            return
+        if flags.copy:
+            self._copy_shard()
+        elif flags.report:
+            copies.check_memory(self._restartable.export_shard if self._restartable is not None else dict)
+            self._report_obstacle(copies)
+
+    def _report_obstacle(self, copies: BuddyCopies) -> None:
+        if copies.obstacle == self._reported_obstacle:
+            return
+        self._reported_obstacle = copies.obstacle
+        if self._buddies is not None:  # A task tries again in each group, so it also reports that there is none.
+            if copies.obstacle and self.group.is_rank_zero:
+                logger.warning("%s", copies.note)
+            self._runtime.reporter.report_instrumentation(
+                Instrumentation(integration="Task", recovery=RecoveryMode.IN_PROCESS, message=copies.note)
+            )
+        elif copies.obstacle:
             self._on_obstacle(copies.obstacle)
 
     # Steps
@@ -433,7 +469,7 @@ class RecoveryEngine:
                 state.module_snapshot.capture()
             self.last_sync_step = self.step
             self._heartbeat.enter(Phase.COORDINATING, self.step)
-            self.checkpointer.prepare()
+            self.checkpointer.prepare(has_copy=self._copies is not None and self._copies.is_active)
             self._coordinator.step_seconds = self._clock() - self._step_start
             if self.checks.is_pending:
                 self._verifier.report(self.group, has_trained=True)
@@ -475,6 +511,7 @@ class RecoveryEngine:
         if self._coordinator.is_started:
             flags = self._coordinator.finish(step)
             self.checkpointer.commit_shards(flags.writing)
+            flags = replace(flags, copy=flags.copy and not flags.writing)  # A writer is reading the last copy.
         now, is_last = self._clock(), self.is_complete
         if flags.check or flags.save or flags.copy or flags.stop or is_last:  # Nothing is saved unchecked.
             self._consistency.check(step)
@@ -494,8 +531,7 @@ class RecoveryEngine:
             snapshot.exchange()  # A finalized evaluation is not repeated, so its changes must not be undone.
             snapshot.capture()
         self._last_finalized_step = step
-        if flags.copy or flags.save:  # No copy may be older than a checkpoint.
-            self._copy_shard()
+        self._maintain_copies(flags)
 
     def _publish_checks(self) -> None:
         """Compare the replicas, and report what the recovery has verified, if there was one. Collective."""
@@ -528,9 +564,6 @@ class RecoveryEngine:
     def _stop(self, stopping_rank: int) -> None:
         """Save the current step and end the group, because `stopping_rank` received SIGTERM. Never returns."""
         self._report(self._clock(), is_final=True)
-        if self._restartable is not None and self._copies is not None:  # New processes prefer any copy to a checkpoint.
-            self._copy_shard()
-            self._copies.wait()
         self._heartbeat.enter(Phase.SAVING)
         self._hooks.before_save(self)
         stop_group(self._runtime, self, stopping_rank, self._save_before_stop)
@@ -538,6 +571,10 @@ class RecoveryEngine:
     def _save_before_stop(self, is_exiting: bool) -> None:
         save = self.checkpointer.save_before_exit if is_exiting else self.checkpointer.save_before_reconfigure
         save(self.step, self._clock())
+        if (copies := self._copies) is not None:
+            if self._restartable is not None and copies.last_step != self.step:  # The job may have no volume.
+                self._copy_shard()
+            copies.wait()
 
     def _finish(self) -> None:
         """Save the result before anything else can fail, and keep every rank in the group until all are done."""

@@ -418,7 +418,8 @@ class TrainingSession:
         """What this rank would do if a peer failed now."""
         if self._sync_point is not None and self._is_recoverable:
             return RecoveryMode.IN_PROCESS
-        if self._copies is not None and (self._copies.is_active or self._keeps_snapshots):
+        copies = self._copies
+        if copies is not None and not copies.obstacle and (copies.is_active or self._keeps_snapshots):
             return RecoveryMode.MEMORY
         if not self.checkpoints.is_enabled:
             return RecoveryMode.RESTART
@@ -660,7 +661,7 @@ class TrainingSession:
                 self.step, lambda: self._pack_shard(take_snapshot(), {rank: read_local()}), self._signal_transfer
             )
         if copies.obstacle:
-            self.add_note(f"buddy copies are off, so a failure returns to the last checkpoint: {copies.obstacle}")
+            self.add_note(copies.note)
         self.heartbeat.enter(Phase.BETWEEN_STEPS)
 
     def _keep_shard(self, copies: BuddyCopies) -> None:
@@ -797,6 +798,10 @@ class TrainingSession:
                 self._copies.discard()
         if flags.report or flags.stop:  # A new step completes a recovery, so it is reported after the checks.
             self._report(is_final=bool(flags.stop))
+            if self._copies is not None and self.shards is not None:
+                self._copies.check_memory(self.shards.state_dict)
+                if self._copies.obstacle:
+                    self.add_note(self._copies.note)
         self._has_checked_replicas, self._stopping_rank = True, flags.stop - 1
         self.heartbeat.enter(Phase.BETWEEN_STEPS)
         return flags

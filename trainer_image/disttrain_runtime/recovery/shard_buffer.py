@@ -19,6 +19,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from disttrain_runtime.checkpoint.buffers import ExistingCopy
+from disttrain_runtime.checkpoint.snapshot import SharedMemory
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.state_transfer import recv_buffer, send_buffer
 from disttrain_runtime.serialization.structure import flatten_state, unflatten_state
@@ -106,6 +108,11 @@ class ShardBuffer:
             on_tensor()
         os.pwrite(self._fd, packed.index, mmap.PAGESIZE + label.tensor_bytes)
         self.label = label
+
+    def share(self, packed: PackedShard) -> ExistingCopy:
+        """Return the contents for the checkpoint writer, right after `write(packed)`."""
+        memory = SharedMemory.attach(os.dup(self._fd), mmap.PAGESIZE + packed.total_bytes)
+        return ExistingCopy(memory, [(mmap.PAGESIZE + offset, tensor) for offset, tensor in packed.tensors])
 
     def read(self) -> dict[str, Any]:
         """Return the shard. Its tensors are contiguous views, which are valid until the buffer changes."""

@@ -294,6 +294,11 @@ def _describe_command_recovery(job: Job, ranks: int) -> Iterator[str]:
     if config.in_process_recovery and ranks > 1:
         state = f"the other ranks keep running and transfer their state; if that is not possible, {state}"
     yield f"{_name_managed_programs(config)}: {state}"
+    if config.in_process_recovery and ranks > 1 and config.buddy_every_steps != 0:
+        yield (
+            "FSDP2 with Trainer or TrainingContext: all ranks restart from in-memory copies, which take twice a "
+            "rank's shard and are turned off if they do not fit"
+        )
     yield "any other program: all ranks restart, and the command resumes from its own checkpoints"
     if config.instrumentation == InstrumentationLevel.NONE:
         yield "steps, hangs and NaN weights are not observed, because spec.instrumentation is None"
@@ -346,9 +351,12 @@ def _describe_state_source(job: Job, survivors: int) -> str:
         copies = (
             "" if config.buddy_every_steps == 0 else f", else from in-memory copies ({_describe_copy_interval(config)})"
         )
+        memory = (
+            "; copies and checkpoints together take twice a rank's shard, and copies that do not fit are turned off"
+        )
         return (
             f"the other ranks keep running; lost shards come from replicas{copies}, else from {_describe_fallback(job)}"
-            f"{rollback}"
+            f"{rollback}{memory if copies else ''}"
         )
     transfer = "the other ranks keep running and transfer their state"
     return f"{transfer}, so no completed step is lost" if is_all_reduce else f"{transfer}{rollback}"

@@ -94,7 +94,8 @@ def test_job_behind_torchrun_recovers_in_process(tmp_path: Path) -> None:
 
 def test_lost_pod_of_sharded_model_restarts_from_buddy(tmp_path: Path) -> None:
     args = ("fsdp", "--stateful")
-    status, run = run_job(tmp_path, *args, faults="WAIT:0:backward:14", workers=2, recovery={"buddyEverySteps": 4})
+    spec = {"recovery": {"buddyEverySteps": 4}, "checkpoint": {"async": False}}  # A write would delay the next copy.
+    status, run = run_job(tmp_path, *args, faults="WAIT:0:backward:14", workers=2, **spec)
     last = status["recovery"]["last"]
     assert (last["method"], last["source"], last["lostSteps"]) == ("Memory", "buddy", 2)
     assert parse_starts(run.log, 1) == ([0, 12], 2)

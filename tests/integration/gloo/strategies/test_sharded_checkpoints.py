@@ -88,7 +88,7 @@ def test_failure_during_shard_write_loses_only_that_checkpoint(tmp_path: Path) -
         kill_ranks(ranks, gate, 1)
         ranks.reconfigure(incarnation=2)
         assert_succeeds(ranks)
-    assert list_restores(ranks) == [(0, "none"), (6, "buddy")]
+    assert list_restores(ranks) == [(0, "none"), (5, "buddy")]  # The copy of step 6 waits for the writer.
     (problem,) = ranks.reports.of(CheckpointProblem)
     assert (problem.step, problem.reason) == (5, "PartMissing")
     assert [commit.step for commit in ranks.reports.checkpoints] == [10, STEPS]

@@ -318,3 +318,16 @@ def test_failure_between_two_training_calls_loses_nothing() -> None:
     job.plan(12, survivor(0, 2, step=1, restore=Restore(step=0, source="none", call=2)))
     assert (job.recovery.lost_steps, job.recovery.recover_seconds) == (0, 1.0)
     assert [event.reason for event in job.events if event.warning] == ["CodeError"]
+
+
+@pytest.mark.parametrize(
+    ("cause", "expected"), [("out of memory: killed by the kernel", True), ("CUDA is full", False)]
+)
+def test_oom_kill_is_passed_to_later_groups(cause: str, expected: bool) -> None:
+    job = CommandJob()
+    job.plan(10, survivor(0, step=25), survivor(1))
+    job.plan(20, survivor(0, step=25), crashed(1, failure=failed(cause, FailureClass.OOM)))
+    job.plan(100, survivor(0, 2, step=30, restore=FROM_SURVIVOR), survivor(1, 2))
+    job.plan(110, survivor(0, 2, step=30, restore=FROM_SURVIVOR), crashed(1, 2, KILLED))
+    assignments = get_assignments(job.plan(200, survivor(0, 3, AgentState.IDLE), idle(1, 3))).values()
+    assert [a.membership and a.membership.was_oom_killed for a in assignments] == [expected] * 2

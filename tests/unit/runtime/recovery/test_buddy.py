@@ -12,6 +12,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
+from disttrain_runtime.checkpoint.buffers import Constants, SnapshotBuffers
 from disttrain_runtime.distributed.state_transfer import NO_STATE, TransferPlan
 from disttrain_runtime.recovery.buddy import (
     RankInventory,
@@ -194,3 +195,23 @@ def test_interrupted_copy_is_no_copy() -> None:
     with pytest.raises(ZeroDivisionError):
         write_shard(buffer, 2.0, lambda: 1 / 0)
     assert buffer.label is None
+
+
+def test_snapshot_allocates_only_what_the_copy_lacks() -> None:
+    model = {"a": torch.randn(2, 3).t(), "frozen": torch.randn(5), "half": torch.randn(3).half(), "e": torch.ones(0)}
+    packed = PackedShard({"other_key": model})
+    buffer = ShardBuffer()
+    buffer.write(
+        packed, Label(1, 0, 0, 2, tensor_bytes=packed.tensor_bytes, total_bytes=packed.total_bytes), lambda: None
+    )
+    state = {"model": {**model, "b": torch.randn(7)}}
+    constants = Constants({"model": {"frozen": model["frozen"]}}, {})
+    buffers = SnapshotBuffers()
+    contents = []
+    allocated = []
+    for existing in (None, buffer.share(packed), None):
+        files = buffers.capture(state, constants=constants, existing=existing).finish().files
+        contents.append({name: b"".join(file.parts) for name, file in files.items()})
+        allocated.append(sum(len(file.body.map) for file in files.values() if file.body))
+    assert contents[0] == contents[1] == contents[2]
+    assert allocated == [78, 28, 78]

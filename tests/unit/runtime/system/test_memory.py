@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from disttrain_runtime.agent.memory import MemoryCgroup, MemoryMonitor, find_memory_cgroup
+from disttrain_runtime.system.memory import MemoryCgroup, MemoryMonitor, find_memory_cgroup
 
 V1_EVENTS = "oom_kill_disable 0\nunder_oom 0\noom_kill 2\n"
 V2_EVENTS = "low 0\nhigh 0\nmax 7\noom 3\noom_kill 3\noom_group_kill 0\n"

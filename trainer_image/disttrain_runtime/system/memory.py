@@ -1,11 +1,13 @@
 """Reads the container's memory cgroup: its limit, its current use and its OOM kills.
 
 The agent uses the kill count to tell an OOM kill from any other SIGKILL, and the use to decide whether a spare fits.
-Both cgroup v1 and v2 are supported.
+A rank decides in the same way whether its buddy copies fit. Both cgroup v1 and v2 are supported.
 """
 
 from __future__ import annotations
 
+import socket
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -82,6 +84,45 @@ def _v1_candidates(directory: Path | None) -> list[MemoryCgroup]:
 
 def _v2_candidates(directory: Path | None) -> list[MemoryCgroup]:
     return [MemoryCgroup(directory / "memory.events", directory / "memory.max")] if directory else []
+
+
+@dataclass(frozen=True, slots=True)
+class MemoryLimit:
+    """The memory of a container or a machine, in bytes. `key` is equal for the processes that share it."""
+
+    key: str
+    size: int
+    used: int
+    is_container: bool
+
+
+def read_memory_limits(group: MemoryCgroup) -> list[MemoryLimit]:
+    """Return the limit of the cgroup if it has one, and the machine's memory. Unreadable ones are left out."""
+    limits = []
+    machine = socket.gethostname()
+    with suppress(OSError):  # The pods of a node have different host names.
+        machine = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+    if (size := group.limit_bytes()) is not None:
+        key = f"{machine}/{group.limit.stat().st_ino}"
+        limits.append(MemoryLimit(key, size, group.unreclaimable_bytes(), is_container=True))
+    with suppress(OSError, ValueError):
+        total, available = _read_sizes("/proc/meminfo", b"MemTotal:", b"MemAvailable:")
+        limits.append(MemoryLimit(machine, total, total - available, is_container=False))
+    return limits
+
+
+def read_bytes_below_peak() -> int:
+    """Return how far this process's resident memory is below the most that it has had, or 0 if that is unknown."""
+    try:
+        peak, present = _read_sizes("/proc/self/status", b"VmHWM:", b"VmRSS:")
+    except (OSError, ValueError):
+        return 0
+    return peak - present
+
+
+def _read_sizes(path: str, *names: bytes) -> list[int]:
+    fields = Path(path).read_bytes().split()
+    return [int(fields[fields.index(name) + 1]) * 1024 for name in names]
 
 
 class MemoryMonitor:

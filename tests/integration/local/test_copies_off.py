@@ -1,0 +1,43 @@
+"""The status of a job whose buddy copies are off for lack of memory."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from disttrain_contract.env import WAS_OOM_KILLED
+from support.harness.limits import temporary_cgroup
+from support.harness.local_run import SCRIPTS, LocalRun
+
+pytestmark = [pytest.mark.torch, pytest.mark.more]
+
+TASK = {
+    "entrypoint": "support.scenarios.memory_limits:build_after_oom_kill",
+    "strategy": {"parallelism": {"shard": "full"}},
+}
+TRAINER = {"command": ["env", f"{WAS_OOM_KILLED}=1", "python", SCRIPTS / "fsdp_faults.py"]}
+
+
+def assert_copies_are_off(status: dict[str, Any], mode: str) -> None:
+    assert (status["state"], status["instrumentation"]["recovery"]) == ("Succeeded", mode)
+    assert "killed for lack of memory, and the copies take 1Mi per rank" in status["instrumentation"]["message"]
+
+
+def test_copies_stay_off_after_oom_kill(tmp_path: Path) -> None:
+    command = ["python", SCRIPTS.parent / "tasks" / "context_recipes.py", "fsdp", f"--folder={tmp_path}"]
+    spec = {"workers": 1, "processesPerWorker": 2, "checkpoint": {"everySteps": 4, "async": False}}
+    with temporary_cgroup() as cgroup:
+        cgroup.limit_memory(2 * 2**30)
+        with LocalRun(tmp_path, command, env={"FAULTS": "OOM:1:backward:6"}, **spec) as run:
+            cgroup.enter(run.process.pid)
+            status = run.wait()["status"]
+    assert_copies_are_off(status, "Checkpoint")
+    assert status["recovery"]["last"]["restoredStep"] == 4
+
+
+@pytest.mark.parametrize(("spec", "mode"), [(TASK, "InProcess"), (TRAINER, "Checkpoint")], ids=["task", "trainer"])
+def test_status_says_why_copies_are_off(tmp_path: Path, spec: dict[str, Any], mode: str) -> None:
+    with LocalRun(tmp_path, workers=1, processesPerWorker=2, **spec) as run:
+        assert_copies_are_off(run.wait()["status"], mode)
