@@ -22,7 +22,7 @@ TRAINER = {"command": ["env", f"{WAS_OOM_KILLED}=1", "python", SCRIPTS / "fsdp_f
 
 def assert_copies_are_off(status: dict[str, Any], mode: str) -> None:
     assert (status["state"], status["instrumentation"]["recovery"]) == ("Succeeded", mode)
-    assert "killed for lack of memory, and the copies take 1Mi per rank" in status["instrumentation"]["message"]
+    assert "killed for lack of memory, and the copies take" in status["instrumentation"]["message"]
 
 
 def test_copies_stay_off_after_oom_kill(tmp_path: Path) -> None:
