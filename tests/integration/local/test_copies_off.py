@@ -17,7 +17,7 @@ TASK = {
     "entrypoint": "support.scenarios.memory_limits:build_after_oom_kill",
     "strategy": {"parallelism": {"shard": "full"}},
 }
-TRAINER = {"command": ["env", f"{WAS_OOM_KILLED}=1", "python", SCRIPTS / "fsdp_faults.py"]}
+TRAINER = {"command": ["python", "train.py"]}
 
 
 def assert_copies_are_off(status: dict[str, Any], mode: str) -> None:
@@ -38,6 +38,8 @@ def test_copies_stay_off_after_oom_kill(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("spec", "mode"), [(TASK, "InProcess"), (TRAINER, "Checkpoint")], ids=["task", "trainer"])
-def test_status_says_why_copies_are_off(tmp_path: Path, spec: dict[str, Any], mode: str) -> None:
+def test_status_reports_disabled_copies(tmp_path: Path, spec: dict[str, Any], mode: str) -> None:
+    script = (SCRIPTS / "fsdp_faults.py").read_text()
+    (tmp_path / "train.py").write_text(f"import os\nos.environ['{WAS_OOM_KILLED}'] = '1'\n{script}")
     with LocalRun(tmp_path, workers=1, processesPerWorker=2, **spec) as run:
         assert_copies_are_off(run.wait()["status"], mode)

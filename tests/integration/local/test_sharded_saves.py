@@ -158,3 +158,26 @@ def test_kill_in_deepspeed_save_resumes_from_previous_tag(tmp_path: Path, fault:
     assert status["incarnation"] == 2
     assert "global_step15 is incomplete" in run.log
     assert run.digests == reference_digests("zero_loop.py", env=env)
+
+
+TWO_SAVES_PER_STEP = """
+import os, pathlib, torch, torch.distributed.checkpoint as dcp
+out = pathlib.Path(os.environ["DISTTRAIN_JOB_DIR"], "out")
+print("found", sorted(path.name for path in out.glob("step-*")))
+weight = torch.nn.Parameter(torch.ones(4))
+optimizer = torch.optim.SGD([weight])
+for step in (1, 2) if not out.exists() else ():
+    weight.sum().backward()
+    optimizer.step()
+    dcp.save({"weight": weight}, checkpoint_id=out / f"step-{step}/model")
+    if step == 2:
+        dcp.FileSystemWriter.finish = lambda *_, **__: os.kill(os.getpid(), 9)
+    dcp.save({"step": step}, checkpoint_id=out / f"step-{step}/optimizer")
+"""
+
+
+@pytest.mark.more
+def test_whole_folder_of_the_step_is_skipped(tmp_path: Path) -> None:
+    with LocalRun(tmp_path, ["python", "-c", TWO_SAVES_PER_STEP], workers=1) as run:
+        assert run.wait()["status"]["state"] == "Succeeded"
+    assert "found ['step-1']" in run.log

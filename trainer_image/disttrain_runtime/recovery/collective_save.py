@@ -2,7 +2,7 @@
 
 A rank that left such a save alone would wait in another collective than its peers. `TrainingSession` therefore lets it
 go on after a failed write of tensors, and discards the checkpoint afterward. After any other error, training continues
-only if all ranks have left at the same place.
+only if all ranks have left the save.
 """
 
 from __future__ import annotations
@@ -11,7 +11,6 @@ import math
 import os
 import sys
 import time
-import traceback
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -25,6 +24,7 @@ from disttrain_runtime.system.patching import patch_attribute
 AGREEMENT_SECONDS = 10.0
 """How long a rank that has left a save waits for the others to do the same."""
 _POLL_SECONDS = 0.05
+_KEY = "disttrain/ranks-after-save"
 _WRITERS = (("torch", "save", "f"), ("safetensors.torch", "serialize_file", "filename"))
 """The module and the name of each function that writes tensors, and the name of its second argument, the file."""
 
@@ -47,12 +47,15 @@ def catch_collective_errors(draft: Path, world_size: int, record: Callable[[Exce
         cause = unwrap_checkpoint_error(error)
         if not isinstance(cause, Exception) or is_peer_failure(cause) or is_device_failure(cause):
             raise
-        if world_size > 1 and not _is_raised_on_all_ranks(error, world_size):
+        if world_size > 1 and not _leave_save(world_size, AGREEMENT_SECONDS):
             raise StorageError(
                 f"this rank could not write its part of a checkpoint in {draft.parent}, and the others cannot finish "
                 f"that save without it ({type(cause).__name__}: {cause}). Check the volume"
             ) from error
         record(cause)
+    else:
+        if world_size > 1:
+            _leave_save(world_size, 0.0)
 
 
 def _defer_errors(
@@ -71,15 +74,13 @@ def _defer_errors(
     return write_or_record
 
 
-def _is_raised_on_all_ranks(error: BaseException, world_size: int) -> bool:
-    """Count the ranks with the same traceback. This uses the store, because the others may be in any collective."""
-    place = "/".join(f"{frame.f_code.co_name}:{line}" for frame, line in traceback.walk_tb(error.__traceback__))
-    key = f"disttrain/failed-save/{place}"
+def _leave_save(world_size: int, timeout: float) -> bool:
+    """Return whether all ranks leave the save in time. This uses the store, as the others may be in any collective."""
     store = dist.distributed_c10d._get_default_store()
-    target = math.ceil(store.add(key, 1) / world_size) * world_size  # Earlier saves may have failed in the same way.
-    deadline = time.monotonic() + AGREEMENT_SECONDS
-    while store.add(key, 0) < target:
-        if time.monotonic() > deadline:
-            return False
+    count = store.add(_KEY, 1)
+    target = math.ceil(count / world_size) * world_size  # The count includes earlier saves.
+    deadline = time.monotonic() + timeout
+    while count < target and time.monotonic() < deadline:
         time.sleep(_POLL_SECONDS)
-    return True
+        count = store.add(_KEY, 0)
+    return count >= target

@@ -10,16 +10,18 @@ import functools
 import inspect
 import sys
 import threading
+import time
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
 import torch.distributed as dist
+from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from disttrain_contract.exits import ExitCode
 from disttrain_contract.failures import FailureClass
-from disttrain_runtime.instrumentation import observer
+from disttrain_runtime.instrumentation import observer, records
 from disttrain_runtime.instrumentation.file_sets.journal import read_version
 from disttrain_runtime.instrumentation.folders import saves
 from disttrain_runtime.rank.features import guard, guarded
@@ -27,6 +29,8 @@ from disttrain_runtime.system.patching import patch_attribute
 
 _PACKAGE = "torch.distributed.checkpoint"
 _METADATA = ".metadata"
+_CLOCK_TICK_SECONDS = 0.02
+_step_time = float("inf")
 
 
 def install() -> None:
@@ -35,6 +39,23 @@ def install() -> None:
     loader: Any = sys.modules[f"{_PACKAGE}.state_dict_loader"]
     saver._save_state_dict = _wrap_save(saver._save_state_dict)
     loader._load_state_dict = _wrap_load(loader._load_state_dict)
+    register_optimizer_step_post_hook(_record_step_time)
+
+
+def _record_step_time(*_: object) -> None:
+    global _step_time
+    _step_time = time.time() - _CLOCK_TICK_SECONDS  # noqa: TID251 - it is compared with the times of files
+
+
+def _find_step_folder(folder: Path) -> Path | None:
+    """Return the folder or its parent if that is numbered and has only files of this step, as in `step-5/model`."""
+    numbered = next((path for path in (folder, folder.parent) if any(map(str.isdigit, path.name))), None)
+    if numbered is None or (folder / _METADATA).exists() or Path.cwd().is_relative_to(numbered):
+        return None
+    with suppress(OSError):
+        if not records.get_records_directory().is_relative_to(numbered):
+            return numbered if all(path.lstat().st_mtime >= _step_time for path in numbered.rglob("*")) else None
+    return None
 
 
 def _wrap_save(original: Callable[..., Any]) -> Callable[..., Any]:
@@ -66,6 +87,9 @@ def _begin_save(arguments: Mapping[str, Any], stack: ExitStack) -> None:
     names = saves.list_names(folder)
     versions = {name: read_version(folder / name) for name in names if name.startswith((_METADATA, f"__{rank}_"))}
     record = saves.SaveRecord(folder=str(folder), overwrites=bool(names), last_file=_METADATA, versions=versions)
+    if (root := _find_step_folder(folder)) is not None:
+        last_file = str((folder / _METADATA).relative_to(root))
+        record = saves.SaveRecord(folder=str(root), overwrites=False, last_file=last_file)
     stack.enter_context(saves.track_save(record))
 
 

@@ -70,7 +70,7 @@ def is_incomplete(record: SaveRecord, names: list[str]) -> bool:
     """Return whether a new folder with these files lacks a part of the save."""
     if record.side_prefix:
         return all(name.startswith(record.side_prefix) for name in names)  # The main process died before it began.
-    return not record.is_finished and record.last_file not in names
+    return not record.is_finished and not Path(record.folder, record.last_file).is_file()
 
 
 def list_names(folder: Path) -> list[str]:

@@ -20,6 +20,7 @@ from disttrain_contract.export import (
     find_shards,
 )
 from disttrain_runtime.checkpoint.join_shards import join_shards, remove_wrapper_names
+from disttrain_runtime.system.memory import find_memory_cgroup, read_memory_limits
 
 logger = logging.getLogger(__name__)
 
@@ -55,6 +56,10 @@ class ShardedExport:
         try:
             shards = find_shards({p.relative_to(draft).as_posix(): p.stat().st_size for p in draft.rglob("*")})
             has_room = shutil.disk_usage(draft).free > 10 * 4 * count  # The script may yet save its own files.
+            # The converter holds the shards, which may include the optimizer's, beside the result.
+            has_room &= all(
+                limit.size - limit.used > 6 * 4 * count for limit in read_memory_limits(find_memory_cgroup())
+            )
             if shards is not None and count <= MAX_JOINED_PARAMETERS and has_room:
                 join_shards(draft / shards, draft / JOINED_WEIGHTS)
         except Exception as error:  # Without a volume, for example, the shards of other pods are not here.
