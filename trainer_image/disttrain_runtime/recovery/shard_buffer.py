@@ -126,7 +126,7 @@ class ShardBuffer:
             dtype = DTYPES_BY_NAME[dtype_name]
             # Each view has a storage of its own, because `deepcopy` and `torch.save` copy the whole storage.
             region = data.untyped_storage()[offset : offset + math.prod(shape) * dtype.itemsize]
-            tensors.setdefault(key, {})[name] = data.new_empty(0, dtype=dtype).set_(region, 0, shape)
+            tensors.setdefault(key, {})[name] = data.new_empty(0, dtype=dtype).set_(region).view(shape)
         return unflatten_state(structure.encode(), tensors)
 
     def send(self, group: Group, to: int, on_chunk: Callable[[], None] = lambda: None) -> None:

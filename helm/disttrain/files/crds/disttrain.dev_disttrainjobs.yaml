@@ -1597,7 +1597,8 @@ spec:
                     minimum: 1
                     type: integer
                     description: Steps between checkpoints. A save is postponed while the previous one is being written. By
-                      default, a checkpoint is saved every 60 seconds.
+                      default, a checkpoint is saved every 60 seconds. With DeepSpeed, the default follows from the duration
+                      of a save and the job's failure rate.
                   everySeconds:
                     minimum: 1
                     type: integer
@@ -1763,8 +1764,8 @@ spec:
                     description: Steps between in-memory copies of each model shard (strategy.parallelism) to another worker,
                       its buddy. Shards that replicas already hold are not copied. By default, copies are made as often as
                       possible while costing less than 3 % of the training time. 0 disables them, so that all ranks restore
-                      from the volume after a failure. Each rank needs memory for four times its shard. Existing pods keep
-                      their value.
+                      from the volume after a failure. Copies take twice the size of a rank's shard, and are turned off if
+                      they do not fit into memory (see status.instrumentation.message). Existing pods keep their value.
                 x-kubernetes-validations:
                 - rule: has(self.inProcess) == has(oldSelf.inProcess) && (!has(self.inProcess) || self.inProcess == oldSelf.inProcess)
                   message: spec.recovery.inProcess cannot be changed after creation. Delete the job and apply it again; its
