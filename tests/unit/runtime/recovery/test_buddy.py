@@ -164,7 +164,7 @@ def test_inventory_round_trip(inventory: RankInventory) -> None:
     assert len(inventory.to_ints()) == len(NEW.to_ints())
 
 
-def test_replica_that_is_a_step_apart_is_not_mixed() -> None:
+def test_shards_of_different_steps_are_not_mixed() -> None:
     assert (
         plan_shard_transfer([make_inventory(NO_STATE, (4, 0)), make_inventory(NO_STATE, (5, 1)), NEW, NEW], 2) is None
     )
