@@ -19,7 +19,7 @@ parser.add_argument("--output-dir", default=os.environ.get("DISTTRAIN_JOB_DIR", 
 parser.add_argument("--hybrid", action="store_true")
 options = parser.parse_args()
 
-if not torch.cuda.is_available():  # Accelerate uses FSDP only on accelerators.
+if not torch.accelerator.is_available():  # Accelerate uses FSDP only on accelerators.
     os.environ["ACCELERATE_USE_CPU"] = "false"
     PartialState(backend="gloo").distributed_type = DistributedType.MULTI_GPU
 
@@ -62,7 +62,7 @@ arguments = TrainingArguments(
     optim="adamw_torch",
     disable_tqdm=True,
     dataloader_pin_memory=False,
-    accelerator_config={"use_configured_state": not torch.cuda.is_available()},
+    accelerator_config={"use_configured_state": not torch.accelerator.is_available()},
     fsdp=True,
     fsdp_config={"state_dict_type": "SHARDED_STATE_DICT"},
     parallelism_config=ParallelismConfig(dp_replicate_size=2, dp_shard_size=2) if options.hybrid else None,

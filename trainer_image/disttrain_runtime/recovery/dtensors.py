@@ -159,11 +159,11 @@ def _contains_dtensor(state: Any) -> bool:
 
 
 def _compute_bounds(tensor: Any) -> tuple[tuple[int, ...], tuple[int, ...]]:
-    """Return the offsets and the sizes of this rank's part of a `DTensor`."""
+    """Return the offsets and the sizes of this rank's part of a `DTensor`. This needs no process group."""
     mesh, splits = tensor.device_mesh, []
     for dimension, placement in enumerate(tensor.placements):
         if type(placement).__name__ == "Shard":
-            splits.append(DimSplit(placement.dim, mesh.size(dimension), mesh.get_local_rank(dimension)))
+            splits.append(DimSplit(placement.dim, mesh.size(dimension), mesh.get_coordinate()[dimension]))
         elif not placement.is_replicate():
             raise UsageError(
                 f"a tensor has the placement {placement!r}, but TrainingContext can save only Shard and Replicate. To "

@@ -26,8 +26,8 @@ from disttrain_contract.export import (
 
 _CHUNK = 4 * 1024 * 1024
 _TRAINER_STATE = re.compile(
-    r"(optimizer|scheduler|scaler|rng_state|trainer_state|training_args|call\.json|disttrain_state"
-    r"|disttrain_export|global_step|pytorch_model_fsdp|latest$|zero_to_fp32).*"
+    r"(optimizer|scheduler|scaler|rng_state|trainer_state|training_args|call\.json|disttrain_"
+    r"|global_step|pytorch_model_fsdp|latest$|zero_to_).*"
 )
 """What the Trainer, DeepSpeed, FSDP and the runtime save besides the files of `save_pretrained`."""
 
@@ -116,7 +116,10 @@ def _list_copied(folder: Path, checkpoint: StoredCheckpoint, *, with_base: bool)
     elif not any(map(TRAINER_WEIGHTS.fullmatch, copied)):
         raise NoModelError("the Trainer has saved its weights in an unknown format")
     files |= {path: partial(_read_verified, folder, name, checkpoint.files[name][1]) for path, name in copied.items()}
-    warning = "this is a checkpoint of the Trainer. A model that the script saves after training may differ from it"
+    warning = (
+        "this is a checkpoint of the Trainer. A model that the script saves after training may differ from it, as with "
+        "load_best_model_at_end. Use disttrain cp for that one"
+    )
     warnings = [warning, *_check_base(files, with_base)]
     return Contents(
         files=files, needed=frozenset({*needed, *copied.values()}), warnings=warnings, conversion=conversion
