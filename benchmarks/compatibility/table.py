@@ -19,6 +19,20 @@ worker. *Identical* means that the batches and weights of every step, and the fi
 of an undisturbed run on both ranks. Each cell also names the method of the recovery. Your script may keep other state
 than these, so verify it too.
 """
+_SHARDED = """
+## Sharded models
+
+These stacks have [a test](../tests/integration/local/test_sharded_stacks.py) instead of a recipe. It kills one of two
+CPU ranks, asserts the class of the wrapper, and compares the final weights with those under torchrun. See
+[FSDP and DeepSpeed](guides/sharded-models.md).
+
+| Program | DeepSpeed ZeRO-2 and ZeRO-3 | FSDP2 |
+|---|---|---|
+| Trainer | Identical (Checkpoint) | Identical (Memory) |
+| Accelerate | Identical (the script's checkpoint) | Identical (the script's checkpoint) |
+| Own loop | Identical (the script's checkpoint) | Identical (the script's checkpoint) |
+| Lightning | Not tested, because it needs a GPU | Identical (Checkpoint), with `ModelParallelStrategy` |
+"""
 
 
 @dataclass(frozen=True)
@@ -60,7 +74,7 @@ def format_page(results: Mapping[Recipe, Result]) -> str:
             f"{passed} of {len(first)} passed at the first try.\n",
             *_format_table(first),
         ]
-    return "\n".join(lines) + "\n"
+    return "\n".join(lines) + "\n" + _SHARDED
 
 
 def _format_table(rows: Mapping[Recipe, Result]) -> list[str]:

@@ -16,6 +16,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
+import torch
 import torch.distributed as dist
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
@@ -31,6 +32,8 @@ _PACKAGE = "torch.distributed.checkpoint"
 _METADATA = ".metadata"
 _CLOCK_TICK_SECONDS = 0.02
 _step_time = float("inf")
+_first_uses: dict[Path, float] = {}
+"""The step time at which each folder was first used. One that an earlier step has used belongs to the whole run."""
 
 
 def install() -> None:
@@ -39,7 +42,7 @@ def install() -> None:
     loader: Any = sys.modules[f"{_PACKAGE}.state_dict_loader"]
     saver._save_state_dict = _wrap_save(saver._save_state_dict)
     loader._load_state_dict = _wrap_load(loader._load_state_dict)
-    register_optimizer_step_post_hook(_record_step_time)
+    register_optimizer_step_post_hook(torch._disable_dynamo(_record_step_time))
 
 
 def _record_step_time(*_: object) -> None:
@@ -50,7 +53,9 @@ def _record_step_time(*_: object) -> None:
 def _find_step_folder(folder: Path) -> Path | None:
     """Return the folder or its parent if that is numbered and has only files of this step, as in `step-5/model`."""
     numbered = next((path for path in (folder, folder.parent) if any(map(str.isdigit, path.name))), None)
-    if numbered is None or (folder / _METADATA).exists() or Path.cwd().is_relative_to(numbered):
+    if numbered is None or _first_uses.setdefault(numbered, _step_time) != _step_time:
+        return None
+    if (folder / _METADATA).exists() or Path.cwd().is_relative_to(numbered):
         return None
     with suppress(OSError):
         if not records.get_records_directory().is_relative_to(numbered):
@@ -121,6 +126,8 @@ def _wrap_load(original: Callable[..., Any]) -> Callable[..., Any]:
         # The load comes first, because `file_sets` may undo the save, and the script may handle an error.
         result = original(state_dict, storage_reader, *args, **kwargs)
         folder = getattr(storage_reader, "path", None)
+        if isinstance(folder, Path):
+            _first_uses[folder.resolve().parent] = 0.0
         if isinstance(folder, Path) and _is_partly_overwritten(folder):
             observer.exit_rank(FailureClass.INEXACT, ExitCode.USER_ERROR, saves.describe_mixed_folder(folder))
         return result
