@@ -42,7 +42,7 @@ def install() -> None:
     loader: Any = sys.modules[f"{_PACKAGE}.state_dict_loader"]
     saver._save_state_dict = _wrap_save(saver._save_state_dict)
     loader._load_state_dict = _wrap_load(loader._load_state_dict)
-    register_optimizer_step_post_hook(torch._disable_dynamo(_record_step_time))
+    register_optimizer_step_post_hook(torch._disable_dynamo(_record_step_time))  # type: ignore[attr-defined]
 
 
 def _record_step_time(*_: object) -> None:
