@@ -68,6 +68,7 @@ from disttrain_runtime.agent.preflight import PreflightRunner
 from disttrain_runtime.agent.rank_process import RankListener, RankProcess
 from disttrain_runtime.agent.rank_starter import RankStarter, create_fork_server
 from disttrain_runtime.agent.reports import RankReports, apply_opt_out, build_report
+from disttrain_runtime.agent.shard_memory import ShardMemory
 from disttrain_runtime.agent.spares import SparePool
 from disttrain_runtime.agent.supervisor import Supervisor
 from disttrain_runtime.agent.termination import write_termination_message
@@ -153,7 +154,8 @@ class App:
         self._processes = resolve_processes_per_worker(worker.run.processes_per_worker, gpus)
         self._memory = MemoryMonitor(find_memory_cgroup())
         listener = RankListener(self._on_rank_lines, self._on_rank_message, self._redirect_output)
-        self._supervisor = Supervisor(listener, self._on_rank_exit, init=True)
+        self._shard_memory = ShardMemory()
+        self._supervisor = Supervisor(listener, self._on_rank_exit, init=True, shard_memory=self._shard_memory)
         command_callbacks = CommandCallbacks(
             self._is_running, self._use_program, self._start_launched_ranks, self._fail_ranks, self._notify_operator
         )

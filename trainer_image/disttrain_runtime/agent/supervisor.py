@@ -42,6 +42,7 @@ class Supervisor:
         *,
         init: bool,
         fork_server: ForkServerClient | None = None,
+        shard_memory: ShardMemory | None = None,
     ) -> None:
         if fork_server is not None and not init:
             raise ValueError("a fork server requires init=True, because its ranks are adopted as orphans")
@@ -56,7 +57,7 @@ class Supervisor:
         self._daemons: set[int] = set()
         """The orphans that the parked command had left before it was parked."""
         self._retired_fork_servers: list[ForkServerClient] = []
-        self.shard_memory = ShardMemory()
+        self._shard_memory = shard_memory
         self.wait_for_descendants = False
         """Set during an orderly stop: however a signalled rank exits, it has not ended until its descendants have."""
         if init:
@@ -96,7 +97,7 @@ class Supervisor:
 
     def start(self, spec: RankSpec) -> None:
         """Start a rank. Raise OSError or ValueError if its program cannot be executed."""
-        shard_files = self.shard_memory.get_paths(spec.local_rank)
+        shard_files = self._shard_memory.get_paths(spec.local_rank) if self._shard_memory is not None else ""
         rank = RankProcess(
             spec, self._listener, self._loop, self._fork_server.launch if self._fork_server else execute, shard_files
         )

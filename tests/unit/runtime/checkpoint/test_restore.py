@@ -137,7 +137,7 @@ def test_unreadable_checkpoints_prevent_fresh_start(
 ) -> None:
     """They may be intact, and a run from step 0 would eventually delete them."""
 
-    def fetch_step_5(_: object) -> MirrorResponse:
+    def fetch_step_5(*_: object) -> MirrorResponse:
         job.save(5)
         return MirrorResponse(name="a copy", step=5)
 

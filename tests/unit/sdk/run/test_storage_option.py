@@ -72,7 +72,7 @@ def test_each_local_pod_has_its_own_directory(tmp_path: Path) -> None:
     assert job.manifest["spec"]["command"] == ["ls", "$(DISTTRAIN_JOB_DIR)/out"]
     environment = WorkerEnvironment(job=job, output_dir=tmp_path, user={})
     pod = build_pod(parse_job(job.manifest), 0, 1, AgentEndpoint(url=""))
-    first, second = (environment.build(pod | {"metadata": {"uid": uid}})["DISTTRAIN_JOB_DIR"] for uid in "xy")
+    first, second = (environment.build(pod | {"metadata": {"name": name}})["DISTTRAIN_JOB_DIR"] for name in "xy")
     assert first != second
 
 
