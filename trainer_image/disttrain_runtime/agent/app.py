@@ -350,7 +350,7 @@ class App:
         for action in actions:
             self._perform(action)
         if self._agent.is_standby and not before.is_standby:
-            self._supervisor.shard_memory.clear()  # The copies would be out of date when the pod rejoins.
+            self._shard_memory.clear()  # The copies would be out of date when the pod rejoins.
             self._prepare_standby()
         if self._agent != before:
             self._schedule_tick()
@@ -474,7 +474,7 @@ class App:
         if not agent.live:
             self._supervisor.kill_orphans()
             if members.was_oom_killed:  # The script's set-up may not fit beside the copies.
-                self._supervisor.shard_memory.clear()
+                self._shard_memory.clear()
         self._memory.reset()  # Earlier OOM kills have been diagnosed by now.
         live, failure = self._starter.start_missing_ranks(members, group_rank, agent.live)
         self._agent = sm.record_live_ranks(self._config, self._agent, live)

@@ -131,6 +131,11 @@ class SnapshotBuffers:
         while self._buffers:
             self._buffers.popitem()[1].close()
 
+    def record_frozen(self, state: Mapping[str, Any], frozen: FrozenTensors) -> None:
+        """Take the digests by which a later `capture` finds that a tensor only seemed frozen. Nothing is copied."""
+        for key, tensors in flatten_state(state, merge_tied=True)[1].items():
+            self._digest_frozen(key, tensors, frozen.get(key, {}))
+
     def _digest_frozen(self, key: str, tensors: Mapping[str, Tensor], names: Collection[str]) -> dict[str, str]:
         """Return the digests of the named tensors, except for those that have ever changed between two captures.
 

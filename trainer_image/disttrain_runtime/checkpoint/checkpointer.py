@@ -238,7 +238,7 @@ class Checkpointer:
         # Preparing overwrites the buffers, so it must wait while they are being written.
         if saver is not None and not self._prepared and not saver.is_busy:
             self._prepared = True
-            saver.prepare({} if has_copy else self._state.checkpoint_state(), self._get_constants())
+            saver.prepare(self._state.checkpoint_state(), self._get_constants(), has_copy=has_copy)
 
     def poll_save_due(self, step: int, now: float) -> bool:
         """Report finished saves, and return whether rank zero should request one after `step`.

@@ -163,12 +163,15 @@ class Saver:
         """Switch to a new incarnation without claiming the fence. For a saver that only writes shards."""
         self._fence = self._fence.with_holder(holder)
 
-    def prepare(self, state: Mapping[str, Any], constants: Constants = NO_CONSTANTS) -> None:
+    def prepare(self, state: Mapping[str, Any], constants: Constants = NO_CONSTANTS, *, has_copy: bool = False) -> None:
         """Allocate the buffers and start the writer in advance, so that the first save is as fast as later ones."""
         with self.measure_stall():
             with suppress(OSError):  # The first save tries again and reports the error.
                 self._writer.start()
-            self._buffers.capture(state, constants=constants).finish()
+            if has_copy:  # Saves will be written from an `ExistingCopy`.
+                self._buffers.record_frozen(state, constants.frozen)
+            else:
+                self._buffers.capture(state, constants=constants).finish()
 
     def save(
         self,
