@@ -275,10 +275,11 @@ def test_public_names() -> None:
     import disttrain.sdk
 
     assert sorted(disttrain.sdk.__all__) == [
-        "BadInput", "Busy", "CheckpointInfo", "Client", "Conflict", "DigestMismatch", "DisttrainError", "Downloaded",
-        "Event", "EventOccurred", "Exported", "FieldError", "FileInfo", "Invalid", "Job", "JobDeleted", "JobFailed",
-        "JobFiles", "JobOptions", "JobUpdated", "LogLine", "NoCluster", "NoSuchFile", "Node", "NotAllowed", "NotFound",
-        "Refused", "StartedRun", "Submitted", "Tick", "TimedOut", "Unreachable", "Update", "VolumeError", "Worker",
+        "BadInput", "Bucket", "Busy", "CheckpointInfo", "Client", "Conflict", "DigestMismatch", "DisttrainError",
+        "Downloaded", "Event", "EventOccurred", "Exported", "FieldError", "FileInfo", "Invalid", "Job", "JobDeleted",
+        "JobFailed", "JobFiles", "JobOptions", "JobUpdated", "LogLine", "NoCluster", "NoSuchFile", "Node",
+        "NotAllowed", "NotFound", "PickleNotAllowed", "Refused", "StartedRun", "Submitted", "Tick", "TimedOut",
+        "Unreachable", "Update", "VolumeError", "Worker",
     ]  # fmt: skip
     assert until(lambda: all(hasattr(disttrain.sdk, name) for name in disttrain.sdk.__all__))
 
