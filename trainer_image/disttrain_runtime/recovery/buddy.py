@@ -48,6 +48,8 @@ logger = logging.getLogger(__name__)
 
 MAX_TIME_FRACTION = 0.03
 """The fraction of the time that copies may take by default, counted as if training waited for the whole transfer."""
+FIRST_COPY_SLOWDOWN = 2.5
+"""How much longer a process's first copy was measured to take, because it also maps the memory."""
 MAX_ATTEMPTS = 3
 """How many groups may start from the same copies without making a newer one."""
 SYNCHRONOUS_BYTES = 4 * 1024 * 1024
@@ -265,6 +267,7 @@ class BuddyCopies:
         """The connections for copies, or None if this group makes none."""
         self._num_shards = 0
         self._last_step = NO_STATE
+        self._num_copies = 0
         self._cost = 0.0
         self._ended = 0.0
         self._outlives_process = bool(paths)
@@ -319,7 +322,8 @@ class BuddyCopies:
             return True
         if self._every_steps is not None:
             return step // self._every_steps > self._last_step // self._every_steps
-        return self._exchange.is_done and now - self._ended >= (self._cost + self._exchange.seconds) / MAX_TIME_FRACTION
+        next_cost = (self._cost + self._exchange.seconds) / (FIRST_COPY_SLOWDOWN if self._num_copies == 1 else 1)
+        return self._exchange.is_done and now - self._ended >= next_cost / MAX_TIME_FRACTION
 
     def steps_until_due(self, step: int) -> int | None:
         """Return the number of steps until the next step-based copy, if there is one."""
@@ -361,6 +365,7 @@ class BuddyCopies:
         if largest <= SYNCHRONOUS_BYTES:
             self.wait()
             group.barrier()
+        self._num_copies += 1
         self._last_step = step
         self._ended = self._clock()
         return self._own.share(packed)

@@ -635,6 +635,8 @@ class TrainingSession:
         self._connection.is_repeating_call = False
         if group.is_rank_zero:
             self.checkpoints.resume(found.step, found.source, is_restarted=True)
+            if schedule := found.shard["schedule"]:
+                self.checkpoints.continue_schedule(*schedule)
         snapshot = clone_state(found.shard["snapshot"])
         return Start(step=found.step, snapshot=snapshot, is_behind=True, local=to_bytes(own["local"]))
 
@@ -682,7 +684,13 @@ class TrainingSession:
             rank: {"local": from_bytes(local), "record": self._state.pack_record(rank)}
             for rank, local in locals_.items()
         }
-        return {"state": self.shards.state_dict(), "snapshot": snapshot, "ranks": ranks, "call": self._call_name}
+        return {
+            "state": self.shards.state_dict(),
+            "snapshot": snapshot,
+            "ranks": ranks,
+            "call": self._call_name,
+            "schedule": self.checkpoints.export_schedule(),
+        }
 
     def _close_copies(self) -> None:
         if self._copies is not None:

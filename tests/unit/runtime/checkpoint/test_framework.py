@@ -397,3 +397,29 @@ def test_failed_upload_does_not_discard_unsaved_result(tmp_path):
     assert not rank.finish()
     assert rank.events.last(RemoteCopy).reason
     rank.begin_call(CALL)  # This stops the mirror process.
+
+
+def test_restart_from_memory_continues_schedule(tmp_path):
+    old = start(tmp_path, every_steps=10)
+    old.save(10)
+    new = Rank(tmp_path, incarnation=2, every_steps=10)
+    new.resume(25)
+    new.continue_schedule(*old.export_schedule())
+    assert new.is_due(26)
+
+    timed = Rank(tmp_path, incarnation=3, every_seconds=3600)
+    timed.resume(12)
+    timed.wait()
+    assert timed.is_due(13)
+    timed.continue_schedule(*old.export_schedule())
+    assert not timed.is_due(13)
+    timed.continue_schedule(10, 3601)
+    assert timed.is_due(13)
+
+
+def test_unfinished_save_has_no_schedule(tmp_path):
+    rank = start(tmp_path)
+    draft = rank.create_draft(10)
+    assert rank.export_schedule() is None
+    rank.abandon(draft, 10, "the disk has failed")
+    assert rank.export_schedule() is None

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 import math
+import math
 import os
 import sys
 import threading
@@ -268,6 +269,17 @@ class FrameworkCheckpoints:
             self._pending.append(self._executor.submit(_claim, self._store.inherit(step)))
         call = paths.parse_call_number(self._call_name) if is_restarted else 0
         self._reporter.report_restore(Restore(step=step, source=source, call=call, is_restarted=is_restarted))
+
+    def export_schedule(self) -> tuple[int, float] | None:
+        """Return the step and the age in seconds of the last save, or None unless this rank knows that it succeeded."""
+        last = self._store.last_save
+        if self._store.fence is None or self._drafts or self._pending or self._has_failed or math.isinf(last.at):
+            return None
+        return last.step, self._clock() - last.at
+
+    def continue_schedule(self, step: int, age: float) -> None:
+        """Adopt an earlier process's `export_schedule` after `resume`, which would otherwise save at once."""
+        self._store.last_save = StepTime(step, self._clock() - age)
 
     def is_due(self, step: int) -> bool:
         """Report finished saves, and return whether `spec.checkpoint` asks for one after `step`. Rank zero only.
