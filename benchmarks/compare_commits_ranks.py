@@ -30,8 +30,11 @@ from torch.utils.data import TensorDataset, default_collate
 
 from disttrain_runtime.task import Task
 
-STEPS, WARM_UP_STEPS = 80, 20
-WIDTH, BLOCKS, BATCH_SIZE = 128, 4, 64
+STEPS = 80
+WARM_UP_STEPS = 20
+WIDTH = 128
+BLOCKS = 4
+BATCH_SIZE = 64
 TIMEOUT_SECONDS = 120
 PRELOAD = ("torch._dynamo", "torch.distributed.fsdp", "torch.distributed.pipelining", "opacus")
 
@@ -41,8 +44,10 @@ class Block(nn.Module):
 
     def __init__(self) -> None:
         super().__init__()
-        self.norm, self.dropout = nn.LayerNorm(WIDTH), nn.Dropout(0.1)
-        self.up, self.down = nn.Linear(WIDTH, 2 * WIDTH), nn.Linear(2 * WIDTH, WIDTH)
+        self.norm = nn.LayerNorm(WIDTH)
+        self.dropout = nn.Dropout(0.1)
+        self.up = nn.Linear(WIDTH, 2 * WIDTH)
+        self.down = nn.Linear(2 * WIDTH, WIDTH)
 
     def forward(self, x: Tensor) -> Tensor:
         return x + self.dropout(self.down(torch.tanh(self.up(self.norm(x)))))
@@ -122,7 +127,8 @@ def train(strategy: dict[str, Any], world_size: int, folder: Path) -> dict[str, 
     """Train once and return the mean `step_seconds` and the `digest` of the final weights, or an `error`."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
-    log, timestamps = folder / "log", folder / "timestamps"
+    log = folder / "log"
+    timestamps = folder / "timestamps"
     arguments = ["--entrypoint", f"{Path(__file__).stem}:build", "--strategy", json.dumps(strategy)]
     arguments += ["--checkpoints", str(folder / "job"), "--every-steps", "1000", "--", f"--timestamps={timestamps}"]
     shared = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port), "WORLD_SIZE": str(world_size)}

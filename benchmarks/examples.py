@@ -92,7 +92,9 @@ def measure(name: str) -> dict[str, Any]:
         lines = list(read_progress(process))
     if process.returncode:
         raise SystemExit(f"{name} exited with code {process.returncode}")
-    first, last = lines[0], lines[-2]  # The ranks may have exited by the time the last line is read.
+    # The ranks may have exited by the time the last line is read.
+    first = lines[0]
+    last = lines[-2]
     sent = (last["bytes"] - first["bytes"]) / (last["step"] - first["step"])
     return {
         "workers": spec["workers"],

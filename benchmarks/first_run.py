@@ -104,7 +104,8 @@ def main() -> None:
         )
         if options.demo_only:
             return
-        first, second = clone.time_make("test"), clone.time_make("test")
+        first = clone.time_make("test")
+        second = clone.time_make("test")
         record_target(
             "test_minutes",
             second / 60,

@@ -10,7 +10,8 @@ from typing import Any
 
 TARGETS = Path(__file__).parent / "results" / "targets.json"
 PAGE = Path(__file__).parents[1] / "docs" / "benchmarks" / "README.md"
-BEGIN, END = "<!-- targets: generated from benchmarks/results/targets.json -->\n", "<!-- end of targets -->\n"
+BEGIN = "<!-- targets: generated from benchmarks/results/targets.json -->\n"
+END = "<!-- end of targets -->\n"
 _COMPARISONS = {"<=": operator.le, ">=": operator.ge}
 
 

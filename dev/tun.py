@@ -18,7 +18,9 @@ from contextlib import suppress
 from itertools import count
 
 _CLONE_NEWNET = 0x40000000
-_TUNSETIFF, _IFF_TUN, _IFF_NO_PI = 0x400454CA, 0x0001, 0x1000
+_TUNSETIFF = 0x400454CA
+_IFF_TUN = 0x0001
+_IFF_NO_PI = 0x1000
 MAX_PACKET_BYTES = 65_535
 _POLL_SECONDS = 0.05
 """The longest time in seconds between two checks of the stop condition."""
@@ -68,7 +70,8 @@ def read_packets(link: int, num_hosts: int) -> Iterator[tuple[int, bytes]]:
 def forward_packets(links: Sequence[int], route: Route, should_stop: Callable[[], bool]) -> None:
     """Deliver packets between the links as `route` directs, until `should_stop()` is true."""
     waiting: list[tuple[float, int, int, bytes]] = []
-    numbers, poll = count(), select.epoll()
+    numbers = count()
+    poll = select.epoll()
     for link in links:
         poll.register(link, select.EPOLLIN)
     while not should_stop():

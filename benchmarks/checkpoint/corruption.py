@@ -57,7 +57,8 @@ from disttrain_runtime.serialization.structure import TensorSlice
 Files = dict[str, bytes]
 RESULTS = Path(__file__).parents[1] / "results"
 MANIFEST = "manifest.json"
-OLD, NEW = 10, 20
+OLD = 10
+NEW = 20
 SAMPLING = Sampling(seed=0, randomness="r", samples=100, batch_size=10)
 FROZEN_NAMES = ("base", "tied")
 
@@ -86,7 +87,9 @@ class CorruptibleVolume:
     """A volume with two checkpoints. The files of the newer one can be replaced."""
 
     def __init__(self, job_dir: Path, kind: Kind) -> None:
-        self.volume, self._fence, self.kind = Volume(job_dir), Fence(job_dir, FenceHolder("uid", 1)), kind
+        self.volume = Volume(job_dir)
+        self._fence = Fence(job_dir, FenceHolder("uid", 1))
+        self.kind = kind
         self.volume.create()
         self._fence.claim()
         for step in (OLD, NEW):
@@ -111,7 +114,8 @@ class CorruptibleVolume:
 
     def replace_files(self, files: Files) -> None:
         """Replace the files of the newer checkpoint, writing only those that differ. Shared files change in both."""
-        folder, older = self.volume.path(NEW), self.volume.path(OLD)
+        folder = self.volume.path(NEW)
+        older = self.volume.path(OLD)
         for name in self.on_disk.keys() - files.keys():
             (folder / name).unlink()
             if is_shared_file(name):
@@ -240,7 +244,8 @@ def hostile_header(rng: random.Random, files: Files, _: Files) -> None:
     size = rng.choice([0, 7, 8, 63, 65, 256, 257, 2**20, 2**31, 2**32 + 256, 2**53, 2**63 - 1, 2**64 - 1])
     name = rng.choice([name for name in sorted(files) if name.endswith(".safetensors")])
     (end,) = struct.unpack_from("<Q", files[name])
-    tensors, data = json.loads(files[name][8 : 8 + end]), files[name][8 + end :]
+    tensors = json.loads(files[name][8 : 8 + end])
+    data = files[name][8 + end :]
     entry = tensors[rng.choice(sorted(tensors))]
     entry[rng.choice(["dtype", "shape", "data_offsets"])] = rng.choice(
         [
@@ -355,12 +360,14 @@ def _replace_with_valid_digest(files: Files, name: str, data: bytes) -> None:
     manifest, _ = decode(files[MANIFEST])
     entry = FileEntry(name, len(data), hashlib.sha256(data).hexdigest())
     others = tuple(e for e in manifest.files if e.name != name)
-    files[name], files[MANIFEST] = data, encode(replace(manifest, files=(*others, entry)))[0]
+    files[MANIFEST] = encode(replace(manifest, files=(*others, entry)))[0]
+    files[name] = data
 
 
 def classify_restore(job: CorruptibleVolume) -> str:
     """Find and load a checkpoint, and return "rejected", "none usable", "unchanged" or a description of the failure."""
-    kind, value = job.kind, job.kind.own_frozen_value
+    kind = job.kind
+    value = job.kind.own_frozen_value
     own = {} if value is None else {"model": dict.fromkeys(FROZEN_NAMES, torch.full((64,), value))}
     loader: Loader = (
         LazyLoader(job.volume) if kind.is_sharded else BroadcastLoader(SoloGroup(0, 1, torch.device("cpu")), own)
@@ -391,7 +398,9 @@ def _describe(state: Any) -> Any:
 
 def run(job_dir: Path, count: int, seed: int, kind: str = "one piece") -> dict[str, Counter[str]]:
     """Run `count` trials on one of the `KINDS` of checkpoint and count the outcomes by corruption."""
-    rng, job, corruptions = random.Random(seed), CorruptibleVolume(job_dir, KINDS[kind]), KINDS[kind].corruptions
+    rng = random.Random(seed)
+    job = CorruptibleVolume(job_dir, KINDS[kind])
+    corruptions = KINDS[kind].corruptions
     outcomes: dict[str, Counter[str]] = {name: Counter() for name in corruptions}
     for _ in range(count):
         name = rng.choice(list(corruptions))
@@ -415,7 +424,8 @@ def main() -> None:
     start = time.monotonic()
     with tempfile.TemporaryDirectory() as folder:
         candidate = {kind: run(Path(folder) / kind, options.count // len(KINDS), options.seed, kind) for kind in KINDS}
-    elapsed, invalid = time.monotonic() - start, 0
+    elapsed = time.monotonic() - start
+    invalid = 0
     print(f"{'checkpoint':<14}{'damage':<18}   tried  rejected  none usable  unchanged  accepted")
     for kind, outcomes in candidate.items():
         for name, counts in outcomes.items():

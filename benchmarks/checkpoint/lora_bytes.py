@@ -21,8 +21,10 @@ from benchmarks.scripts.results import TargetResult, create_work_directory, publ
 from dev.access import REPOSITORY
 
 Sample = dict[str, Any]
-OURS, BASELINE = "disttrain", "647bbbd"
-STEPS, LAYERS = 4, 6
+OURS = "disttrain"
+BASELINE = "647bbbd"
+STEPS = 4
+LAYERS = 6
 
 
 def measure_added_bytes(checkpoints: Path) -> list[int]:

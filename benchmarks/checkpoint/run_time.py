@@ -33,7 +33,10 @@ ARMS = {
     "disttrain, no saves": "ours",
     "plain, no saves": "none",
 }
-MEGABYTES, CHECKPOINTS, EVERY_STEPS, PAIRS = 400, 20, 8, 3
+MEGABYTES = 400
+CHECKPOINTS = 20
+EVERY_STEPS = 8
+PAIRS = 3
 
 
 def build_command(arm: str, folder: Path, options: argparse.Namespace) -> list[str]:
@@ -75,7 +78,8 @@ def summarize(samples: Sequence[Sample]) -> TargetResult:
     """Compare our runs with those of the faster kind of DCP that was measured."""
     rivals = {sample["arm"] for sample in samples if sample["arm"].startswith("DCP")}
     rival = min(rivals, key=lambda arm: statistics.median(_list_seconds(samples, arm)))
-    ours, baseline = _list_seconds(samples, OURS), _list_seconds(samples, rival)
+    ours = _list_seconds(samples, OURS)
+    baseline = _list_seconds(samples, rival)
     ratio, low, high = estimate_ratio(ours, baseline)
     return TargetResult(
         value=ratio,
@@ -107,7 +111,8 @@ def main() -> None:
     parser.add_argument("--every-steps", type=int, default=EVERY_STEPS)
     parser.add_argument("--also", nargs="+", default=[], choices=list(ARMS)[3:], help="further systems in each pair")
     options = parser.parse_args()
-    arms, samples = [*list(ARMS)[:3], *options.also], []
+    arms = [*list(ARMS)[:3], *options.also]
+    samples = []
     with create_work_directory() as directory:
         for pair in range(options.pairs):
             for arm in arms[::-1] if pair % 2 else arms:

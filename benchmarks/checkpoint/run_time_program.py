@@ -19,9 +19,12 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
-WIDTH, BATCH_SIZE, SAMPLES = 1024, 32, 1024
+WIDTH = 1024
+BATCH_SIZE = 32
+SAMPLES = 1024
 KEEP = 2
-START, CHECKPOINT = "start", "checkpoint"
+START = "start"
+CHECKPOINT = "checkpoint"
 
 
 def make_model(megabytes: int) -> nn.Module:
@@ -51,7 +54,8 @@ def build(folder: str, megabytes: int, every_steps: int, checkpoints: int, wait:
     """Build the task. With `wait`, it waits for each checkpoint before the next, which disttrain would postpone."""
     from disttrain_runtime.task import Task
 
-    directory, steps_taken = Path(folder), 0
+    directory = Path(folder)
+    steps_taken = 0
 
     def after_update(*_: object) -> None:
         nonlocal steps_taken
@@ -83,13 +87,16 @@ class DcpSaver:
         from torch.distributed.checkpoint.staging import DefaultStager, StagingOptions
         from torch.distributed.checkpoint.state_dict_saver import AsyncCheckpointerType
 
-        self._folder, self._type = folder, AsyncCheckpointerType(kind)
+        self._folder = folder
+        self._type = AsyncCheckpointerType(kind)
         options = StagingOptions(
             use_pinned_memory=False, use_shared_memory=kind == "process", use_async_staging=False,
             use_non_blocking_copy=False,
         )  # fmt: skip
-        self._stager, self._planner = DefaultStager(options), DefaultSavePlanner(enable_plan_caching=True)
-        self._cleaner, self._paths = ThreadPoolExecutor(1), list[Path]()
+        self._stager = DefaultStager(options)
+        self._planner = DefaultSavePlanner(enable_plan_caching=True)
+        self._cleaner = ThreadPoolExecutor(1)
+        self._paths = list[Path]()
         self._pending: Future[Any] | None = None
 
     def start_process(self) -> None:
@@ -123,7 +130,8 @@ class DcpSaver:
 def train_with_dcp(folder: Path, megabytes: int, every_steps: int, checkpoints: int, kind: str) -> None:
     """Train in a plain loop. With the kind "none", nothing is saved."""
     torch.distributed.init_process_group("gloo")
-    model, data = make_model(megabytes), make_data()
+    model = make_model(megabytes)
+    data = make_data()
     optimizer = make_optimizer(model.parameters())
     saver = DcpSaver(folder, kind) if kind != "none" else None
     if saver is not None:

@@ -113,7 +113,8 @@ def disttrain_save(state: dict[str, Any], folder: Path, deferred_keys: Collectio
     )
     sampling = Sampling(seed=0, randomness="r", samples=1, batch_size=1)
     fingerprint = Fingerprint(parameters=parameters, optimizer="AdamW")
-    volume, fence = Volume(folder), Fence(folder, FenceHolder("uid", 1))
+    volume = Volume(folder)
+    fence = Fence(folder, FenceHolder("uid", 1))
     volume.create()
     fence.claim()
     saver = Saver(volume, fence, keep=1, asynchronous=True, committed=None, rejected=())
@@ -191,7 +192,8 @@ class SyntheticStep:
     """Stands in for the forward and backward pass with single-threaded work that mostly fits in the cache."""
 
     def __init__(self) -> None:
-        self._left, self._right = torch.randn(256, 256), torch.randn(256, 256)
+        self._left = torch.randn(256, 256)
+        self._right = torch.randn(256, 256)
 
     def step(self) -> float:
         """Run one step and return its duration in seconds."""
@@ -221,7 +223,8 @@ def time_save(method: SaveMethod, number: int, work: SyntheticStep) -> dict[str,
 
 def measure(methods: dict[str, SaveMethod], rounds: int, seed: int) -> dict[str, dict[str, list[float]]]:
     """Return the samples in seconds by method. Round 0 is a warm-up, and a control step is timed before each save."""
-    rng, work = random.Random(seed), SyntheticStep()
+    rng = random.Random(seed)
+    work = SyntheticStep()
     samples: dict[str, dict[str, list[float]]] = {name: {"stall": [], "cost": [], "durable": []} for name in methods}
     for number in range(rounds + 1):
         for name in rng.sample(list(methods), len(methods)):

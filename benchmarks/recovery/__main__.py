@@ -96,7 +96,9 @@ def _parse_args() -> argparse.Namespace:
     parser.add_argument("--scratch", type=Path, help="directory for checkpoints and logs (default: $TMPDIR)")
     args = parser.parse_args()
     if args.quick:
-        args.trials, args.rounds, args.sizes = 3, 1, [4]
+        args.trials = 3
+        args.rounds = 1
+        args.sizes = [4]
     return args
 
 

@@ -60,7 +60,8 @@ def signal_and_time_exit(pid: int, number: int, pool: ThreadPoolExecutor) -> Fut
 
 def inject_hangs(job: RunningJob, run: Run, step_log: StepLog, trials: int) -> list[dict[str, Any]]:
     """Inject `trials` hangs of each kind and return one result per hang."""
-    rng, rows = random.Random(1), []
+    rng = random.Random(1)
+    rows = []
     with ThreadPoolExecutor(1) as pool:
         for kind, number in list(HANG_SIGNALS.items()) * trials:
             wait_for_step(step_log.refresh().latest_step + STEPS_BEFORE, RECOVERY_SECONDS, job, run, step_log)

@@ -21,7 +21,8 @@ def loop() -> None:
 
 def hold_gil() -> None:
     """Deadlock in C while holding the GIL, so that no Python thread can run."""
-    c, mutex = ctypes.PyDLL(None), ctypes.create_string_buffer(64)
+    c = ctypes.PyDLL(None)
+    mutex = ctypes.create_string_buffer(64)
     c.pthread_mutex_lock(mutex)
     c.pthread_mutex_lock(mutex)
 
@@ -39,7 +40,8 @@ class HangingLoss:
     """Wraps a loss function so that its first call after a signal hangs, outside any collective."""
 
     def __init__(self, loss: Callable[..., Any]) -> None:
-        self._loss, self._kind = loss, ""
+        self._loss = loss
+        self._kind = ""
         for kind, number in SIGNALS.items():
             signal.signal(number, partial(self._on_signal, kind))
 

@@ -28,7 +28,9 @@ from benchmarks.targets import record_target
 from dev.cluster.progress import print_line, step
 from disttrain_runtime.agent.spares import SPARE_DELAY_SECONDS
 
-MEGABYTES, KILLED_RANK, TARGET_TRIALS = 40, 1, 20
+MEGABYTES = 40
+KILLED_RANK = 1
+TARGET_TRIALS = 20
 SYSTEMS: dict[str, System] = {
     "disttrain": OwnLoop(),
     "no-spares": OwnLoop(spares=False),
@@ -48,7 +50,8 @@ def main() -> None:
             print_line(f"skipping {system.name}: {reason}")
         else:
             systems.append(system)
-    scratch, samples = Path(tempfile.mkdtemp(prefix="own-loop-")), list[dict[str, Any]]()
+    scratch = Path(tempfile.mkdtemp(prefix="own-loop-"))
+    samples = list[dict[str, Any]]()
     for number in range(min(args.rounds, args.trials)):
         for system in rotate(systems, number):
             samples += _run_round(system, scratch, number, len(range(number, args.trials, args.rounds)))
@@ -76,7 +79,8 @@ def _run_round(system: System, scratch: Path, number: int, trials: int) -> list[
 
 
 def _record(results: dict[str, dict[str, float]], our_samples: list[dict[str, Any]]) -> None:
-    ours, baseline = results["disttrain"], results["torchrun"]
+    ours = results["disttrain"]
+    baseline = results["torchrun"]
     in_process = sum(sample["facts"]["source"] == "survivor" for sample in our_samples)
     repeated = sum(sample["recomputed"] for sample in our_samples)
     notes = [

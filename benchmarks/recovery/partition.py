@@ -36,7 +36,8 @@ from disttrain.sdk import Client
 from disttrain.sdk.job import Job
 from disttrain_contract import labels
 
-NAMESPACE, NAME = "bench-partition", "split"
+NAMESPACE = "bench-partition"
+NAME = "split"
 OPERATOR_NAMESPACE = "disttrain-system"
 TIMEOUT_SECONDS = 240.0
 EVERY_STEPS = 20
@@ -123,7 +124,8 @@ def run_round(
     client: Client, node: str, commits: dict[int, set[tuple[int, str]]], env: dict[str, str]
 ) -> dict[str, Any]:
     """Partition and heal the node once, and return the timings. Commits that appear are added to `commits`."""
-    before, fence = client.get(NAME), _run_in_worker(env, READ_FENCE_SCRIPT)
+    before = client.get(NAME)
+    fence = _run_in_worker(env, READ_FENCE_SCRIPT)
     step_before = _step(before)
     node_network = NodeNet(node_number(node))
     start = time.monotonic()

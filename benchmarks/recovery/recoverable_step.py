@@ -41,7 +41,9 @@ from disttrain_runtime.agent.launch import MALLOC_ENV
 
 REPLICATED, SHARDED = ("able", "bare"), ("every 1", "every 10", "never")
 """Variants to compare. The last of each tuple is the baseline."""
-WORLD_SIZE, BLOCK, BATCH = 2, 25, 32
+WORLD_SIZE = 2
+BLOCK = 25
+BATCH = 32
 POLL_SECONDS = 0.002
 
 
@@ -49,14 +51,17 @@ class TurnTaker:
     """Lets one variant run at a time. A shared file holds the current index into a shared schedule."""
 
     def __init__(self, folder: Path, variant: str) -> None:
-        self._file, self._variant, self._folder = folder / "turn", variant, folder
+        self._file = folder / "turn"
+        self._variant = variant
+        self._folder = folder
         order = json.loads((folder / "order.json").read_text())
         self._slots = [i for i, name in enumerate(order) if name == variant]
         self._calls, self._seconds, self._last = -1, [], 0.0  # type: ignore[var-annotated]
 
     def step(self, rank: int) -> None:
         """Record the start of a step, and wait for this variant's turn if it starts a block. The warm-up is skipped."""
-        number, self._calls = self._calls, self._calls + 1
+        number = self._calls
+        self._calls = self._calls + 1
         if number < 0:
             return
         now = time.perf_counter()
@@ -189,7 +194,8 @@ def block_ratios(seconds: dict[str, list[list[float]]]) -> dict[str, list[float]
 
 def build_report(results: dict[str, Any]) -> report.Report:
     """Tabulate the step time of each variant relative to the baseline."""
-    medians, ratios = block_medians(results["seconds"]), block_ratios(results["seconds"])
+    medians = block_medians(results["seconds"])
+    ratios = block_ratios(results["seconds"])
     base = list(medians)[-1]
     rows: list[tuple[object, ...]] = []
     for variant, steps in medians.items():
@@ -217,16 +223,20 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--split", action="store_true", help="measure a sharded model with buddy copies")
     options = parser.parse_args()
-    load, variants = os.getloadavg()[0], SHARDED if options.split else REPLICATED
+    load = os.getloadavg()[0]
+    variants = SHARDED if options.split else REPLICATED
     results = measure(variants, options.megabytes, options.blocks, options.seed)
-    medians, ratios, base = block_medians(results), block_ratios(results), variants[-1]
+    medians = block_medians(results)
+    ratios = block_ratios(results)
+    base = variants[-1]
     about = vars(options) | {"steps": BLOCK, "world": WORLD_SIZE, "cores": os.cpu_count(), "load": round(load, 1)}
     summary: dict[str, Any] = {
         variant: {"step_median": round(statistics.median(medians[variant]), 5)} for variant in variants
     }
     for variant, variant_ratios in ratios.items():
         low, median, high = statistics.quantiles(variant_ratios, n=4)
-        steps, base_steps = sum(results[variant], []), sum(results[base], [])
+        steps = sum(results[variant], [])
+        base_steps = sum(results[base], [])
         summary[variant] |= {
             "ratio_median": round(median, 4), "ratio_q1": round(low, 4), "ratio_q3": round(high, 4),
             "median_of_all_steps_ratio": round(statistics.median(steps) / statistics.median(base_steps), 4),

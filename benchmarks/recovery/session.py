@@ -13,7 +13,8 @@ from typing import Any, Literal
 from benchmarks.recovery.step_log import Recovery, StepLog, complete_steps, find_recovery
 from benchmarks.recovery.systems.base import RANKS, Run, RunningJob, System
 
-START_SECONDS, RECOVERY_SECONDS = 180.0, 180.0
+START_SECONDS = 180.0
+RECOVERY_SECONDS = 180.0
 FAST_POLL_SECONDS = 0.002
 """Poll interval while waiting for the step at which to inject. Recovery times come from the log, not from polling."""
 POLL_SECONDS = 0.05
@@ -135,7 +136,8 @@ def wait_until(
     condition: Callable[[], bool], seconds: float, job: RunningJob, run: Run, every: float = POLL_SECONDS
 ) -> None:
     """Poll `condition`, and exit if it times out or the job has failed."""
-    end, last_check = time.monotonic() + seconds, time.monotonic()
+    end = time.monotonic() + seconds
+    last_check = time.monotonic()
     while not condition():
         now = time.monotonic()
         if now > end or (now - last_check > 10 and not job.is_alive()):

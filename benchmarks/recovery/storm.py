@@ -325,10 +325,12 @@ def build_report(results: dict[str, Any]) -> report.Report:
 def print_verdict(results: dict[str, Any]) -> int:
     """Print the table and the verdict, and return the exit code."""
     print(report.table(build_report(results)))
-    stormy, files = results["stormy"], results["files"]
+    stormy = results["stormy"]
+    files = results["files"]
     injected = sum(f["made"] for f in results["faults"])
     print_line(f"{injected} faults, {stormy['recovery']['count']} recoveries, goodput {stormy['goodput']['ratio']:.2f}")
-    same, ran_to_end = files["stormy"] == files["quiet"], results["lasted"] >= results["seconds"]
+    same = files["stormy"] == files["quiet"]
+    ran_to_end = results["lasted"] >= results["seconds"]
     print_line("the results have the same digests" if same else f"THE RESULT DIFFERS: {files}")
     if not ran_to_end:
         print_line(f"the faults lasted only {results['lasted']:.0f} s")

@@ -40,7 +40,9 @@ class Kill:
 
 def draw_trace(seed: int, mtbf: float, seconds: float) -> list[Kill]:
     """Draw a trace with a mean time between failures of `mtbf` seconds."""
-    rng, at, results = random.Random(seed), 0.0, []
+    rng = random.Random(seed)
+    at = 0.0
+    results = []
     while (at := at + rng.expovariate(1 / mtbf)) < seconds:
         results.append(Kill(at, rng.randrange(RANKS)))
     return results
@@ -49,7 +51,8 @@ def draw_trace(seed: int, mtbf: float, seconds: float) -> list[Kill]:
 def run_trace(system: System, run: Run, trace: list[Kill], seconds: float) -> dict[str, Any]:
     """Run one system through a trace and return its goodput."""
     run.folder.mkdir(parents=True)
-    step_log, hits = StepLog(run.step_log), 0
+    step_log = StepLog(run.step_log)
+    hits = 0
     with system.train(run) as job:
         wait_for_step(run.every_steps + 1, START_SECONDS, job, run, step_log)
         calibration_start = time.monotonic_ns()

@@ -21,7 +21,8 @@ from benchmarks.recovery.step_log import StepLogWriter
 SAMPLES, BATCH = 960, 24
 """Dataset size and global batch size. An epoch has 40 steps, so every run crosses an epoch boundary."""
 STEPS_PER_EPOCH = SAMPLES // BATCH
-FEATURES, CLASSES = 64, 10
+FEATURES = 64
+CLASSES = 10
 LAYERS = 4
 LEARNING_RATE = 1e-3
 

@@ -77,7 +77,8 @@ async def measure(cluster: Cluster, size: argparse.Namespace) -> dict[str, Any]:
     async with aiohttp.ClientSession() as session:
         client = Client(cluster, session)
         await wait_until_ready(client)
-        connector, empty = Connector(cluster, client), read_memory(cluster)
+        connector = Connector(cluster, client)
+        empty = read_memory(cluster)
         batches = await measure_creation(cluster, client, size)
         without_agents = read_memory(cluster)
         with step(f"connecting {size.jobs * WORKERS} agents"):
@@ -147,7 +148,9 @@ async def wait_for_missing_agent_warnings(client: Client, namespace: str) -> Non
 async def measure_idle(cluster: Cluster, client: Client, size: argparse.Namespace) -> dict[str, Any]:
     """Observe the operator while all jobs run and their agents send only heartbeats."""
     await client.wait_until_quiet()
-    before, cpu, samples = await client.count_operator_writes(), cluster.read_cpu_seconds()["operator"], []
+    before = await client.count_operator_writes()
+    cpu = cluster.read_cpu_seconds()["operator"]
+    samples = []
     with step(f"idle for {size.idle_seconds} s"):
         for _ in range(size.idle_seconds):
             await asyncio.sleep(1)
@@ -192,7 +195,8 @@ def read_memory(cluster: Cluster) -> float:
 
 def summarize(result: dict[str, Any]) -> dict[str, dict[str, Any]]:
     """Return the arguments of `record_target` for each target. A ratio is the median over the rounds."""
-    size, recoveries = result["size"], result["recovery_seconds"]
+    size = result["size"]
+    recoveries = result["recovery_seconds"]
     rates = {arm: [batch["pods_per_second"] for batch in result["batches"][arm]] for arm in ARMS}
 
     def compare(arm: str, target: str, baseline: str) -> dict[str, Any]:

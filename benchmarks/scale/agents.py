@@ -63,7 +63,8 @@ class Agent(asyncio.Protocol):
             elif isinstance(event, Frame) and event.opcode is Opcode.TEXT:
                 membership = json.loads(bytes(event.data))["membership"]
                 if membership is not None and membership["incarnation"] > self.incarnation:
-                    self.incarnation, self.assigned_at = membership["incarnation"], time.monotonic()
+                    self.incarnation = membership["incarnation"]
+                    self.assigned_at = time.monotonic()
 
     def send(self, report: str) -> None:
         """Send an encoded report."""
@@ -96,7 +97,8 @@ class Group:
         step = self._incarnation * STEPS_PER_INCARNATION
         restore = Restore(step=step - STEPS_PER_INCARNATION, source="script" if self._incarnation > 1 else "none")
         running = Report(incarnation=self._incarnation, state=AgentState.RUNNING, restore=restore)
-        first, others = encode(replace(running, progress=Progress(step=step, loss=0.5))), encode(running)
+        first = encode(replace(running, progress=Progress(step=step, loss=0.5)))
+        others = encode(running)
         for index, agent in enumerate(self._agents):
             agent.send(others if index else first)
 
@@ -114,7 +116,8 @@ class Group:
         cause = Failure(rank=index, local_rank=0, exit_code=1, failure_class=FailureClass.CODE, message="ValueError")
         effect = replace(cause, failure_class=FailureClass.NETWORK, message="Connection closed by peer")
         failed = Report(incarnation=self._incarnation, state=AgentState.FAILED)
-        first, others = encode(replace(failed, failure=cause)), encode(replace(failed, failure=effect))
+        first = encode(replace(failed, failure=cause))
+        others = encode(replace(failed, failure=effect))
         self._incarnation += 1
         started = time.monotonic()
         self._agents[index].send(first)

@@ -63,13 +63,15 @@ class Client:
 
     async def wait_until_quiet(self) -> tuple[float, int]:
         """Wait until the controllers have stopped writing. Return the monotonic time of that, and the revision."""
-        since, first = time.monotonic(), await self.read_revision()
+        since = time.monotonic()
+        first = await self.read_revision()
         async with asyncio.timeout(TIMEOUT_SECONDS):
             while time.monotonic() - since < QUIET_SECONDS:
                 await asyncio.sleep(1)
                 revision = await self.read_revision()
                 if revision - first > BACKGROUND_WRITES_PER_SECOND * QUIET_SECONDS:
-                    since, first = time.monotonic(), revision
+                    since = time.monotonic()
+                    first = revision
         return since, await self.read_revision()
 
     async def read_metrics(self) -> dict[str, float]:
@@ -92,7 +94,8 @@ class Client:
 
 async def map_concurrently(function: Callable[[T], Awaitable[R]], items: Iterable[T]) -> list[R]:
     """Apply a function to the items, `CONCURRENCY` at a time, and return the results in order."""
-    remaining, results = enumerate(items), dict[int, R]()
+    remaining = enumerate(items)
+    results = dict[int, R]()
 
     async def work() -> None:
         for position, item in remaining:
@@ -104,7 +107,8 @@ async def map_concurrently(function: Callable[[T], Awaitable[R]], items: Iterabl
 
 async def wait_until(condition: Callable[[], Awaitable[object]], what: str, interval: float = 0.1) -> None:
     """Poll until the condition is true. A failed request counts as false, because a server may still be starting."""
-    deadline, problem = time.monotonic() + TIMEOUT_SECONDS, ""
+    deadline = time.monotonic() + TIMEOUT_SECONDS
+    problem = ""
     while time.monotonic() < deadline:
         try:
             if await condition():

@@ -86,9 +86,11 @@ class Cluster:
 
     def start_jobset(self) -> None:
         """Run JobSet with its CRD and webhooks, as its release installs them, and with its rate limits raised."""
-        program, folder = current_paths().tool(JOBSET.name, JOBSET.version), self.server.folder / "jobset"
+        program = current_paths().tool(JOBSET.name, JOBSET.version)
+        folder = self.server.folder / "jobset"
         folder.mkdir()
-        certificates, (port,) = make_certificates(folder), free_ports(1)
+        certificates = make_certificates(folder)
+        (port,) = free_ports(1)
         for name in ("tls.crt", "tls.key"):
             (folder / name).symlink_to(certificates.chain)
         crds, webhooks = (program.parent / name for name in JOBSET.files)

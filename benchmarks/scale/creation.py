@@ -74,10 +74,13 @@ async def measure_batch(
         return await client.count(PODS.format(namespace)) >= pods
 
     await client.create_namespace(namespace)
-    revision, cpu, started = await client.read_revision(), cluster.read_cpu_seconds(), time.monotonic()
+    revision = await client.read_revision()
+    cpu = cluster.read_cpu_seconds()
+    started = time.monotonic()
     await map_concurrently(lambda body: client.send("POST", collection.format(namespace), body), objects)
     await wait_until(has_all_pods, f"the pods in {namespace}")
-    seconds, used = time.monotonic() - started, cluster.read_cpu_seconds()
+    seconds = time.monotonic() - started
+    used = cluster.read_cpu_seconds()
     settled_at, last_revision = await client.wait_until_quiet()
     return Batch(
         pods_per_second=round(pods / seconds, 1),

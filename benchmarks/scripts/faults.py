@@ -23,8 +23,10 @@ from benchmarks.scripts.throughput import time_steps
 from benchmarks.targets import is_met
 
 Sample = dict[str, Any]
-SECONDS, TURNS = 600, 2
-FAULT_SECONDS, SAVE_SECONDS = 30, 10
+SECONDS = 600
+TURNS = 2
+FAULT_SECONDS = 30
+SAVE_SECONDS = 10
 CALIBRATION_STEPS = 25
 TARGET = ">= 1.2"
 
@@ -33,7 +35,8 @@ def count_steps(records: Sequence[StepRecord], start: int, end: int) -> tuple[in
     """Return the new steps and the repeated steps that were completed between two times, in nanoseconds."""
     completed = complete_steps(records)
     highest = max((step for at, step, _ in completed if at <= start), default=0)
-    first, repeated = highest, 0
+    first = highest
+    repeated = 0
     for step in (step for at, step, _ in completed if start < at <= end):
         repeated += step <= highest
         highest = max(highest, step)
@@ -43,7 +46,8 @@ def count_steps(records: Sequence[StepRecord], start: int, end: int) -> tuple[in
 def run_turn(system: System, run: Run, seconds: int) -> Sample:
     """Train for `seconds` and kill ranks 1, 2 and 0 in rotation, each in the middle of its period."""
     run.folder.mkdir(parents=True)
-    step_log, kills = StepLog(run.step_log), 0
+    step_log = StepLog(run.step_log)
+    kills = 0
     with system.train(run) as job:
         wait_for_step(2, START_SECONDS, job, run, step_log)
         start = time.monotonic_ns()
@@ -68,7 +72,8 @@ def _sleep_until(start: int, seconds: float) -> None:
 
 def measure(seconds: int) -> list[Sample]:
     """Give each system `seconds` in total, and return one sample per turn."""
-    systems, samples = build_systems("trainer"), []
+    systems = build_systems("trainer")
+    samples = []
     turns = TURNS if seconds >= 2 * TURNS * FAULT_SECONDS else 1
     with create_work_directory() as directory:
         calibration = Run(folder=directory / "calibration", megabytes=MEGABYTES, every_steps=10**6)
@@ -106,7 +111,8 @@ def summarize(samples: Sequence[Sample]) -> TargetResult:
 
 def build_report(samples: Sequence[Sample]) -> Report:
     """Present the totals of each system, and plot the steps of each turn."""
-    keys, names = ("seconds", "faults", "steps", "repeated"), (OURS, BASELINE)
+    keys = ("seconds", "faults", "steps", "repeated")
+    names = (OURS, BASELINE)
     return Report(
         columns=("system", "seconds", "faults", "steps completed", "steps lost"),
         rows=[[name, *(_add_up(samples, name, key) for key in keys)] for name in names],

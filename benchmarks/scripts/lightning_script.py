@@ -26,7 +26,8 @@ class LanguageModel(lightning.LightningModule):
         self.head = nn.Linear(width, workload.VOCABULARY)
 
     def training_step(self, batch: list[Tensor], _: int) -> Tensor:
-        inputs, targets = batch[0][:, :-1], batch[0][:, 1:]
+        inputs = batch[0][:, :-1]
+        targets = batch[0][:, 1:]
         mask = nn.Transformer.generate_square_subsequent_mask(inputs.shape[1])
         logits = self.head(self.layers(self.tokens(inputs), mask=mask, is_causal=True))
         return nn.functional.cross_entropy(logits.flatten(0, 1), targets.flatten())

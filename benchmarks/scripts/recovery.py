@@ -56,7 +56,8 @@ FSDP_KILL_DISTANCE = 20
 
 def measure(framework: str, trials: int) -> list[Sample]:
     """Kill ranks 1, 2 and 0 in rotation, `trials` times for each system, and return one sample per kill."""
-    systems, samples = build_systems(framework), []
+    systems = build_systems(framework)
+    samples = []
     faults = draw_faults(0, [(trial + 1) % RANKS for trial in range(trials)], EVERY_STEPS)
     turns = TURNS if trials >= 2 * TURNS else 1
     with create_work_directory() as directory:

@@ -17,7 +17,8 @@ from dev.overlays import ensure_overlay
 from disttrain.local.directory import JOB_FILE, STATE
 from disttrain_contract import labels
 
-OURS, BASELINE = "disttrain", "torchrun"
+OURS = "disttrain"
+BASELINE = "torchrun"
 SCRIPTS = {name: Path(__file__).with_name(f"{name}_script.py") for name in ("trainer", "lightning")}
 SCRIPTS["fallback"] = SCRIPTS["trainer"]
 SCRIPTS["fsdp"] = SCRIPTS["trainer"]
@@ -79,7 +80,8 @@ class LocalDisttrain:
 
 class _RunningJob:
     def __init__(self, child: subprocess.Popen[bytes], job_file: Path) -> None:
-        self._child, self._job_file = child, job_file
+        self._child = child
+        self._job_file = job_file
 
     def last_recovery(self) -> Mapping[str, Any]:
         last = json.loads(self._job_file.read_text()).get("status", {}).get("recovery", {}).get("last", {})

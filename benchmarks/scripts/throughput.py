@@ -34,7 +34,9 @@ from benchmarks.scripts.systems import (
 
 Sample = dict[str, Any]
 PAIRS = 10
-WARM_UP_STEPS, TIMED_STEPS, EVERY_STEPS = 25, 100, 50
+WARM_UP_STEPS = 25
+TIMED_STEPS = 100
+EVERY_STEPS = 50
 MIN_STEP_SECONDS = 0.1
 LIMIT = 0.97
 FSDP_LIMIT = 0.95
@@ -50,7 +52,8 @@ def time_steps(system: System, run: Run, steps: int) -> float:
 def time_intervals(system: System, run: Run, steps: int, count: int) -> list[float]:
     """Start a job and return the seconds of `count` consecutive intervals of `steps` steps after the warm-up."""
     run.folder.mkdir(parents=True)
-    step_log, last = StepLog(run.step_log), WARM_UP_STEPS + count * steps
+    step_log = StepLog(run.step_log)
+    last = WARM_UP_STEPS + count * steps
     with system.train(run) as job:
         wait_until(lambda: step_log.refresh().latest_step > last + 1, START_SECONDS + last, job, run, POLL_SECONDS)
     completed = complete_steps(step_log.records)
@@ -62,7 +65,8 @@ def time_intervals(system: System, run: Run, steps: int, count: int) -> list[flo
 
 def measure(pairs: int, steps: int) -> list[Sample]:
     """Return one sample per pair and system."""
-    systems, samples = build_systems("trainer"), []
+    systems = build_systems("trainer")
+    samples = []
     with create_work_directory() as directory:
         for pair in range(pairs):
             for name in order_pair(pair):
@@ -98,14 +102,16 @@ def estimate_ratio(ours: Sequence[float], baseline: Sequence[float]) -> tuple[fl
     from scipy import stats
 
     logs = [math.log(a / b) for a, b in zip(ours, baseline, strict=True)]
-    mean, count = statistics.mean(logs), len(logs)
+    mean = statistics.mean(logs)
+    count = len(logs)
     margin = float(stats.t.ppf(0.975, count - 1)) * statistics.stdev(logs) / math.sqrt(count) if count > 1 else math.nan
     return math.exp(mean), math.exp(mean - margin), math.exp(mean + margin)
 
 
 def summarize(samples: Sequence[Sample], min_step_seconds: float = MIN_STEP_SECONDS) -> TargetResult:
     """Compare the pairs. The target is met if the median of their ratios meets it."""
-    ours, baseline = _list_speeds(samples, OURS), _list_speeds(samples, BASELINE)
+    ours = _list_speeds(samples, OURS)
+    baseline = _list_speeds(samples, BASELINE)
     mean, low, high = estimate_ratio(ours, baseline)
     ratio = statistics.median(a / b for a, b in zip(ours, baseline, strict=True))
     step_seconds = 1 / statistics.median(baseline)

@@ -11,7 +11,9 @@ import torch.distributed as dist
 
 from benchmarks.recovery.step_log import StepLogWriter
 
-VOCABULARY, LENGTH, LAYERS = 512, 32, 4
+VOCABULARY = 512
+LENGTH = 32
+LAYERS = 4
 BATCH = int(os.environ.get("BENCH_BATCH", "4"))
 """Sequences per rank and step."""
 STEPS_PER_EPOCH = 200
@@ -33,7 +35,8 @@ def get_width() -> int:
 
 def build_sequences() -> torch.Tensor:
     """Return token sequences of shape (samples, LENGTH) that a model can learn."""
-    generator, samples = torch.Generator().manual_seed(1), 3 * BATCH * STEPS_PER_EPOCH
+    generator = torch.Generator().manual_seed(1)
+    samples = 3 * BATCH * STEPS_PER_EPOCH
     starts = torch.randint(0, VOCABULARY, (samples, 1), generator=generator)
     strides = torch.randint(1, 8, (samples, 1), generator=generator)
     return (starts + strides * torch.arange(LENGTH)) % VOCABULARY

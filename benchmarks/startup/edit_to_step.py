@@ -36,10 +36,12 @@ from dev.cluster.paths import current_paths
 from disttrain.sdk.run.options import DEFAULT_VOLUME
 from disttrain_contract import labels
 
-BASELINE, ONE_LAYER = "rebuilt image", "one more layer"
+BASELINE = "rebuilt image"
+ONE_LAYER = "one more layer"
 ROUNDS = 5
 LIMIT = 0.4
-TRAINER_IMAGE, LAYER_IMAGE = image_name("trainer"), image_name("edit-to-step")
+TRAINER_IMAGE = image_name("trainer")
+LAYER_IMAGE = image_name("edit-to-step")
 EXAMPLE = access.REPOSITORY / "examples" / "edit_to_step.py"
 """In 0.1.0, code reached the local cluster through this directory, which the trainer image contains."""
 
@@ -52,9 +54,11 @@ class Workflows:
     """
 
     def __init__(self, directory: Path) -> None:
-        self._directory, self._project = directory, directory / "project"
+        self._directory = directory
+        self._project = directory / "project"
         self._namespace = f"bench-{uuid.uuid4().hex[:6]}"
-        self._environment, self._paths = access.environment(), current_paths()
+        self._environment = access.environment()
+        self._paths = current_paths()
         self._nodes = local.node_names(self._paths)
         if not self._nodes:
             raise SystemExit("this benchmark needs the local cluster: DISTTRAIN_CLUSTER=local make install")
@@ -122,7 +126,8 @@ def measure(rounds: int) -> list[Sample]:
         try:
             for index in range(-1, rounds):
                 for arm, start in arms[index % len(arms) :] + arms[: index % len(arms)]:
-                    edit, began = f"edit-{uuid.uuid4().hex[:6]}", time.time()
+                    edit = f"edit-{uuid.uuid4().hex[:6]}"
+                    began = time.time()
                     seconds = read_first_step(start(edit), edit, ranks=1) - began
                     samples.append({"arm": arm, "round": index, "seconds": seconds})
                     print(f"{'warm-up' if index < 0 else f'round {index}'}, {arm}: {seconds:.2f} s", flush=True)

@@ -24,7 +24,8 @@ from benchmarks.startup.samples import (
 )
 
 BASELINE = "torchrun"
-PAIRS, RANKS = 10, 2
+PAIRS = 10
+RANKS = 2
 LIMIT = 1.1
 
 
@@ -49,7 +50,8 @@ def measure(pairs: int, ranks: int) -> list[Sample]:
 
 def summarize(samples: Sequence[Sample], ranks: int) -> TargetResult:
     """Compare the pairs."""
-    ours, baseline = list_seconds(samples, OURS), list_seconds(samples, BASELINE)
+    ours = list_seconds(samples, OURS)
+    baseline = list_seconds(samples, BASELINE)
     ratio, low, high = estimate_ratio(ours, baseline)
     return TargetResult(
         value=ratio,

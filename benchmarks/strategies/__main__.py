@@ -89,7 +89,11 @@ def _parse_args() -> argparse.Namespace:
     parser.add_argument("--out", type=Path, default=OUT)
     args = parser.parse_args()
     if args.quick:
-        args.blocks, args.patience, args.steps, args.seconds, args.seeds = 3, 0, 100, 10, 1
+        args.blocks = 3
+        args.patience = 0
+        args.steps = 100
+        args.seconds = 10
+        args.seeds = 1
     return args
 
 

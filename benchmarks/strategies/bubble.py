@@ -25,7 +25,9 @@ from disttrain_runtime.task import Task
 
 PASS_SECONDS = 0.150
 """Long compared with the schedule's own computation and communication."""
-STAGES, MICROBATCHES, STEPS = 4, 8, 2
+STAGES = 4
+MICROBATCHES = 8
+STEPS = 2
 CHUNKS = {"gpipe": 1, "1f1b": 1, "interleaved1f1b": 2, "zeroBubble": 2}
 """Virtual stages per rank."""
 _busy = 0.0
@@ -126,7 +128,8 @@ def measure_idle_fraction(schedule: str, steps: int) -> float:
             idle.append(1 - _busy / (time.perf_counter() - step_start))
         if step > steps:
             raise StopTraining
-        step_start, _busy = time.perf_counter(), 0.0
+        step_start = time.perf_counter()
+        _busy = 0.0
 
     loop.run(before_step)
     return statistics.median(idle)

@@ -60,7 +60,8 @@ class RowEmbedding(nn.Module):
 
     def __init__(self) -> None:
         super().__init__()
-        self.projection, self.position = nn.Linear(8, NARROW), nn.Parameter(torch.randn(8, NARROW))
+        self.projection = nn.Linear(8, NARROW)
+        self.position = nn.Parameter(torch.randn(8, NARROW))
 
     @override
     def forward(self, inputs: Tensor) -> Tensor:

@@ -70,7 +70,8 @@ def power_sgd(rank: int, min_rate: int = 2) -> Formula:
     """Return the formula for all-reducing P and Q of compressible matrices, and other tensors in full."""
 
     def sent(shape: Sequence[int]) -> int:
-        rows, columns = shape[0], math.prod(shape[1:])
+        rows = shape[0]
+        columns = math.prod(shape[1:])
         r = min(rank, rows, columns)
         return power_sgd_values(rows, columns, r, min_rate)
 

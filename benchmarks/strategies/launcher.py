@@ -35,7 +35,8 @@ context.set_forkserver_preload(PRELOAD)
 def run_on_ranks(world_size: int, function: RankFunction, *args: Any, per_worker: int | None = None) -> list[Any]:
     """Run `function(*args)` on new ranks and return the results by rank. Exit if any rank fails."""
     result_queue: Any = context.Queue()
-    first, second = str(free_port()), str(free_port())
+    first = str(free_port())
+    second = str(free_port())
     scratch = TemporaryDirectory(prefix="disttrain-")
     shared_env = {
         "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": first, "SECOND_PORT": second, "GLOO_SOCKET_IFNAME": "lo",

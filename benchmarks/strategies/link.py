@@ -146,7 +146,8 @@ class _AccuracyCurve:
 
     def __init__(self, seconds: float) -> None:
         self.points: Points = [{"step": 0, "seconds": 0.0, "accuracy": 0.1}]
-        self._limit, self._elapsed = seconds, 0.0
+        self._limit = seconds
+        self._elapsed = 0.0
 
     def start(self) -> None:
         dist.barrier()

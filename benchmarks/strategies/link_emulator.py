@@ -29,7 +29,8 @@ QUEUE = 1_500_000
 BURST = 32_000
 """Token bucket size in bytes, a few packets."""
 NAME = "far0"
-PORT, PINGS = 7, 20
+PORT = 7
+PINGS = 20
 
 
 def address(rank: int) -> str:

@@ -22,8 +22,10 @@ def _costs(rows: dict[str, Any], file: Path) -> None:
     from matplotlib import pyplot
 
     figure, (sent, times) = pyplot.subplots(1, 2, figsize=(11, 4.5), sharey=True, layout="constrained")
-    names, positions = list(rows), range(len(rows))
-    counts, timings = [row["counts"] for row in rows.values()], [row["race"] for row in rows.values()]
+    names = list(rows)
+    positions = range(len(rows))
+    counts = [row["counts"] for row in rows.values()]
+    timings = [row["race"] for row in rows.values()]
     sent.barh(
         positions, [c["ours_bytes"] / 1e6 for c in counts], color="#4477aa", height=0.6, label="counted in the kernel"
     )

@@ -57,7 +57,8 @@ def verdict(passed: bool) -> str:
 def _traffic_cells(counts: Results | None) -> list[str]:
     if counts is None:
         return [""] * 5
-    measured, formula = counts["ours_bytes"], counts["formula_bytes"]
+    measured = counts["ours_bytes"]
+    formula = counts["formula_bytes"]
     distance = relative_error(measured, formula)
     passed = verdict(abs(distance) <= BYTES_TOLERANCE)
     return [str(counts["ranks"]), f"{measured:,.0f}", f"{formula:,.0f}", f"{distance:+.1%}", passed]
@@ -114,7 +115,8 @@ def link(results: Results) -> str:
     ]
     reference = results["runs"].get(BASELINE_DDP)
     for name, run in results["runs"].items():
-        last, reached = run["points"][-1], first_point_at_target(run["points"], results["target"])
+        last = run["points"][-1]
+        reached = first_point_at_target(run["points"], results["target"])
         lines.append(
             f"| {name} | {run['bytes'] / 1e6:.2f} | {1000 * run['theory_seconds']:.0f} "
             f"| {1000 * seconds_per_step(run):.0f} | "
@@ -139,10 +141,8 @@ def predicted_speedup(run: Results, reference: Results) -> float:
 
 def compare_to_reference(run: Results, reference: Results, target: float) -> tuple[float, float] | None:
     """Return the step ratio and the speedup to the target, or None if either run never reached it."""
-    point, reference_point = (
-        first_point_at_target(run["points"], target),
-        first_point_at_target(reference["points"], target),
-    )
+    point = first_point_at_target(run["points"], target)
+    reference_point = first_point_at_target(reference["points"], target)
     if point is None or reference_point is None:
         return None
     return point["step"] / reference_point["step"], reference_point["seconds"] / point["seconds"]

@@ -37,7 +37,9 @@ OURS = "ours"
 BASELINE = "FSDP2"
 DEFAULTS = "ours with checkpoints and buddy copies"
 OLD_DEFAULTS = f"{OLD_COMMIT} with checkpoints and buddy copies"
-RANKS, BLOCKS, PAIRS = 4, 30, 2
+RANKS = 4
+BLOCKS = 30
+PAIRS = 2
 BLOCK_MEGABYTES = 2 * 2049 * 2048 * 4 / 1e6
 LIMIT = 1.15
 BUDDY_LIMIT = 0.5
@@ -77,9 +79,11 @@ def measure(arm: str, blocks: int, checkout: Path = REPOSITORY) -> Sample:
             "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port), "GLOO_SOCKET_IFNAME": "lo",
             "CUDA_VISIBLE_DEVICES": "", "PYTHONPATH": f"{REPOSITORY}{os.pathsep}{checkout / 'trainer_image'}",
         }  # fmt: skip
-        logs, processes = [directory / f"rank-{rank}.log" for rank in range(RANKS)], []
+        logs = [directory / f"rank-{rank}.log" for rank in range(RANKS)]
+        processes = []
         for rank, path in enumerate(logs):
-            log, variables = stack.enter_context(path.open("w")), {"RANK": str(rank), "LOCAL_RANK": str(rank)}
+            log = stack.enter_context(path.open("w"))
+            variables = {"RANK": str(rank), "LOCAL_RANK": str(rank)}
             processes.append(subprocess.Popen(command, env=environment | variables, stdout=log, stderr=log))
             stack.callback(processes[-1].kill)
         deadline = time.monotonic() + TIMEOUT_SECONDS
@@ -114,7 +118,8 @@ def find_peak(samples: Sequence[Sample], arm: str, blocks: int) -> float:
 
 def summarize(samples: Sequence[Sample], blocks: int) -> TargetResult:
     """Compare the two systems, and describe the additions."""
-    ours, baseline = find_peak(samples, OURS, blocks), find_peak(samples, BASELINE, blocks)
+    ours = find_peak(samples, OURS, blocks)
+    baseline = find_peak(samples, BASELINE, blocks)
     defaults = find_peak(samples, DEFAULTS, blocks)
     return TargetResult(
         value=ours / baseline,

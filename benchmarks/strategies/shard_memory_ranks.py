@@ -20,7 +20,8 @@ from torch.utils.data import TensorDataset
 if TYPE_CHECKING:
     from disttrain_runtime.task import Task
 
-WIDTH, STEPS = 2048, 4
+WIDTH = 2048
+STEPS = 4
 SAMPLE_SECONDS = 0.02
 make_optimizer = partial(torch.optim.AdamW, lr=1e-4)
 

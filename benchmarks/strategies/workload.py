@@ -48,7 +48,8 @@ class Block(nn.Module):
     def __init__(self, width: int) -> None:
         super().__init__()
         self.norm = nn.LayerNorm(NARROW)
-        self.up, self.down = nn.Linear(NARROW, width), nn.Linear(width, NARROW)
+        self.up = nn.Linear(NARROW, width)
+        self.down = nn.Linear(width, NARROW)
 
     @override
     def forward(self, inputs: Tensor) -> Tensor:

@@ -58,14 +58,17 @@ def _build_layer(busybox: bytes) -> bytes:
     with tarfile.open(fileobj=buffer, mode="w") as tar:
         for folder in ("bin", "tmp"):
             entry = tarfile.TarInfo(folder)
-            entry.type, entry.mode = tarfile.DIRTYPE, 0o1777 if folder == "tmp" else 0o755
+            entry.type = tarfile.DIRTYPE
+            entry.mode = 0o1777 if folder == "tmp" else 0o755
             tar.addfile(entry)
         entry = tarfile.TarInfo("bin/busybox")
-        entry.size, entry.mode = len(busybox), 0o755
+        entry.size = len(busybox)
+        entry.mode = 0o755
         tar.addfile(entry, io.BytesIO(busybox))
         for applet in APPLETS:
             entry = tarfile.TarInfo(f"bin/{applet}")
-            entry.type, entry.linkname = tarfile.SYMTYPE, "busybox"
+            entry.type = tarfile.SYMTYPE
+            entry.linkname = "busybox"
             tar.addfile(entry)
     return buffer.getvalue()
 

@@ -134,7 +134,8 @@ def image_build(
     targets: Annotated[list[str] | None, typer.Argument(help="Defaults to operator and trainer.")] = None,
 ) -> None:
     """Build the images whose inputs have changed."""
-    paths, targets = current_paths(), targets or list(build.TARGETS)
+    paths = current_paths()
+    targets = targets or list(build.TARGETS)
     known = (*build.TARGETS, *build.TEST_TARGETS)
     if unknown := [target for target in targets if target not in known]:
         raise ClusterError(f"there is no image {unknown[0]}. Choose from {', '.join(known)}.")

@@ -34,7 +34,8 @@ def push_instructions(builder: Sequence[str], registry: str = "") -> str:
         builder: The command that built the images: `docker`, or buildah with its options.
         registry: The registry, or empty to print a placeholder.
     """
-    tool, destination = " ".join(builder), registry or "REGISTRY"
+    tool = " ".join(builder)
+    destination = registry or "REGISTRY"
     lines = ["The nodes of this cluster pull images from a registry. Push both images to yours:"]
     for target in TARGETS:
         lines.append(f"  {tool} tag {image_name(target)} {get_registry_name(destination, target)}")

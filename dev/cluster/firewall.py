@@ -27,7 +27,10 @@ class Mirror:
     """The parsed objects of one collection by UID, without those for which `parse` returns None."""
 
     def __init__(self, api: Api, path: str, parse: Callable[[Object], Any], changed: threading.Event) -> None:
-        self._api, self._path, self._parse, self._changed = api, path, parse, changed
+        self._api = api
+        self._path = path
+        self._parse = parse
+        self._changed = changed
         self._items: dict[str, Any] = {}
         self.synced = threading.Event()
 
@@ -67,7 +70,8 @@ class Mirror:
 
 def main() -> None:
     """Run until killed."""
-    api, changed = Api(current_paths().pki), threading.Event()
+    api = Api(current_paths().pki)
+    changed = threading.Event()
     pods = Mirror(api, "/api/v1/pods", parse_endpoint, changed)
     namespaces = Mirror(api, "/api/v1/namespaces", lambda obj: obj["metadata"], changed)
     policies = Mirror(api, "/apis/networking.k8s.io/v1/networkpolicies", _strip_policy, changed)
@@ -78,7 +82,9 @@ def main() -> None:
     while True:
         changed.clear()
         labels = {metadata["name"]: metadata.get("labels", {}) for metadata in namespaces.list_items()}
-        previous, loaded, has_failed = loaded, {}, False
+        previous = loaded
+        loaded = {}
+        has_failed = False
         for namespace in set(network.list_namespaces()) - {addresses.CONTROL_PLANE_NAMESPACE}:
             node = namespace.removeprefix(f"{addresses.CONTROL_PLANE_NAMESPACE}-")
             rules = render_rules(node, policies.list_items(), pods.list_items(), labels)

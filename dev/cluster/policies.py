@@ -31,7 +31,9 @@ class Endpoint:
 
 def parse_endpoint(pod: Object) -> Endpoint | None:
     """Return the pod's endpoint, or None if it has ended, uses the host's network or is simulated."""
-    status, spec, metadata = pod.get("status", {}), pod["spec"], pod["metadata"]
+    status = pod.get("status", {})
+    spec = pod["spec"]
+    metadata = pod["metadata"]
     address = status.get("podIP")
     if not address or status.get("phase") in ("Succeeded", "Failed"):
         return None
@@ -49,7 +51,8 @@ def render_rules(
     lines = ["*mangle", *(f":POLICY-{direction} - [0:0]" for direction in _DIRECTIONS), "-F FORWARD"]
     lines.append("-A FORWARD -m conntrack --ctstate ESTABLISHED,RELATED -j ACCEPT")
     for direction in _DIRECTIONS:
-        chain, own_end = f"POLICY-{direction}", "-d" if direction == "Ingress" else "-s"
+        chain = f"POLICY-{direction}"
+        own_end = "-d" if direction == "Ingress" else "-s"
         lines.append(f"-A FORWARD -j {chain}")
         for pod in (pod for pod in pods if pod.node == node):
             specs = [policy["spec"] for policy in policies if _is_isolated_by(policy, pod, direction)]
@@ -110,7 +113,8 @@ def _list_ports(ports: Sequence[Object], destination: Endpoint | None) -> Iterat
     if not ports:
         yield ""
     for entry in ports:
-        protocol, port = entry.get("protocol", "TCP"), entry.get("port")
+        protocol = entry.get("protocol", "TCP")
+        port = entry.get("port")
         if port is None:
             yield f"-p {protocol.lower()}"
         elif isinstance(port, int):
@@ -121,7 +125,8 @@ def _list_ports(ports: Sequence[Object], destination: Endpoint | None) -> Iterat
 
 def _is_selected(selector: Object, labels: Labels) -> bool:
     def is_met(expression: Object) -> bool:
-        key, operator = expression["key"], expression["operator"]
+        key = expression["key"]
+        operator = expression["operator"]
         is_found = labels.get(key) in expression["values"] if operator in ("In", "NotIn") else key in labels
         return is_found == (operator in ("In", "Exists"))
 

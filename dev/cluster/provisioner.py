@@ -48,7 +48,8 @@ def main() -> None:
 def reconcile(api: Api, paths: Paths) -> bool:
     """Run one pass, and return False if an action failed and must be retried."""
     finished = True
-    claims, volumes = api.get(CLAIMS)["items"], api.get(VOLUMES)["items"]
+    claims = api.get(CLAIMS)["items"]
+    volumes = api.get(VOLUMES)["items"]
     for action in plan(claims, volumes, str(paths.volumes)):
         try:
             execute(api, action)

@@ -86,7 +86,8 @@ def _uid(claim: Object) -> str:
 
 
 def _plan_creation(claim: Object, root: str) -> CreateVolume:
-    meta, spec = claim["metadata"], claim["spec"]
+    meta = claim["metadata"]
+    spec = claim["spec"]
     name = f"pvc-{meta['uid']}"
     # The UID distinguishes a recreated claim from an earlier one of the same name.
     folder = f"{root}/{meta['namespace']}_{meta['name']}_{meta['uid'][:8]}"

@@ -83,7 +83,8 @@ class LocalRunSource:
 
     def watch(self, name: str) -> Iterator[Update]:
         """Yield the job and its new events until the run has ended. Raises SystemExit if the job has not finished."""
-        seen, has_ended = 0, False
+        seen = 0
+        has_ended = False
         while not has_ended:
             has_ended = self._process.poll() is not None
             events = read_events(self._directory)

@@ -22,7 +22,8 @@ def print_report(outcome: DemoOutcome, namespace: str | None) -> bool:
 
     `namespace` is None for a run without a cluster.
     """
-    console, job = Console(), outcome.job
+    console = Console()
+    job = outcome.job
     if job is None or not job.succeeded:
         console.print(f"\nThe job did not succeed: {_describe_failure(outcome)}", markup=False)
         return False

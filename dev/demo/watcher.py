@@ -52,7 +52,10 @@ class JobWatcher:
         kill: Callable[[str], None],
         method: str = "kubectl delete pod --grace-period=0 --force",
     ) -> None:
-        self._client, self._name, self._kill, self._method = client, name, kill, method
+        self._client = client
+        self._name = name
+        self._kill = kill
+        self._method = method
         self._console = Console()
         self._bar = Progress(
             TextColumn("{task.description:<34}"),
@@ -91,7 +94,8 @@ class JobWatcher:
         return self._outcome
 
     def _handle_update(self, job: Job) -> None:
-        self._outcome.job, self._outcome.abort_reason = job, _find_abort_reason(job)
+        self._outcome.abort_reason = _find_abort_reason(job)
+        self._outcome.job = job
         progress = job.status.progress
         step, total = (progress.step, progress.total_steps) if progress is not None else (0, None)
         self._show_progress(job, step, total)
@@ -109,7 +113,9 @@ class JobWatcher:
             f"\n  ✂ step {step}: killing worker pod {pod} ({self._method})\n",
             markup=False,
         )
-        self._outcome.killed, self._outcome.killed_at_step, self._killed_at = pod, step, time.monotonic()
+        self._outcome.killed = pod
+        self._outcome.killed_at_step = step
+        self._killed_at = time.monotonic()
         self._kill(pod)
 
     def _show_progress(self, job: Job, step: int, total: int | None) -> None:

@@ -35,7 +35,8 @@ def render_page() -> str:
 
 def _render_command(name: str, command: Any) -> Iterator[str]:
     context = command.context_class(command, info_name=name)
-    usage, rows = f"{name} [OPTIONS]", []
+    usage = f"{name} [OPTIONS]"
+    rows = []
     for parameter in (parameter for parameter in command.params if not parameter.hidden):
         label, text = parameter.get_help_record(context)
         if parameter.param_type_name == "argument":  # typer adds the Python type to its label.

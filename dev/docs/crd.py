@@ -45,9 +45,11 @@ def render_runtime_page(definition: Schema) -> str:
 def _render_object(path: str, schema: Schema) -> Iterator[str]:
     yield f"{'###' if '.' in path else '##'} {path}"
     yield escape_text(schema.get("description", ""))
-    rows, children = [], []
+    rows = []
+    children = []
     for name, field in schema["properties"].items():
-        kind, item = _describe_type(field), field.get("items", field)
+        kind = _describe_type(field)
+        item = field.get("items", field)
         if "properties" in item and name not in STANDARD_OBJECTS:
             child = f"{path}.{name}{'[]' if 'items' in field else ''}"
             kind = f"[{kind}]({make_anchor(child)})"

@@ -46,7 +46,8 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
 
 def on_page_markdown(markdown: str, page: Page, config: MkDocsConfig, files: Files) -> str:
     """Point a page's links at the site's files."""
-    root, site_path = Path(config.docs_dir).parent, page.file.src_uri
+    root = Path(config.docs_dir).parent
+    site_path = page.file.src_uri
     source = site_path.removeprefix(COPIES) if site_path.startswith(COPIES) else DOCS + site_path
 
     def convert(target: str) -> str:

@@ -59,7 +59,8 @@ def main() -> int:
 
 async def serve(settings: Settings) -> None:
     """Run the operator until SIGTERM or SIGINT."""
-    stop, started = asyncio.Event(), asyncio.Event()
+    stop = asyncio.Event()
+    started = asyncio.Event()
     _install_signal_handlers(stop)
     metrics = Metrics()
 

@@ -189,7 +189,8 @@ class Reconciler:
         if (seconds := self._get_reconnect_wait(job, pods)) is not None:
             return seconds
         pods_only = self._burst.may_postpone(job.status, now) and not self._has_agent(pods)
-        children, memory = await self._get_children(key, job, now, pods_only=pods_only), self._get_memory(key, job)
+        children = await self._get_children(key, job, now, pods_only=pods_only)
+        memory = self._get_memory(key, job)
         memory.seen_indices.update(pod.index for pod in pods if not pod.foreign)
         snapshot = self._build_snapshot(job, memory.pod_timers.update(pods, now), children, memory)
         snapshot = replace(snapshot, queue=queue)
@@ -203,7 +204,8 @@ class Reconciler:
             self._require_leadership()
             self.applier.send_assignments(decision.actions)  # They depend only on what is already stored.
         if write_at is not None and write_at <= now:
-            version, write_at = await self._write_status(cached, decision, memory, now), None
+            version = await self._write_status(cached, decision, memory, now)
+            write_at = None
             if version is None:
                 return REQUEUE_NOW
             memory.pending_events += (PendingEvents(decision.events, version, now),)
@@ -450,7 +452,8 @@ class Reconciler:
         others: list[Action] = [a for a in actions if not isinstance(a, CreatePod)]
         if (error := await self._sync_owned(job, memory, now, before_pods=True)) is not None:
             return others, tuple(FailedAction(action, error) for action in creations)
-        kind, pods = POD_GROUPS.get(self.gang.scheduler), self.cache.pods((job.namespace, job.name), job.uid)
+        kind = POD_GROUPS.get(self.gang.scheduler)
+        pods = self.cache.pods((job.namespace, job.name), job.uid)
         if kind is not None and memory.owned.has_object(kind) and may_join_pod_group(pods, self.gang.scheduler):
             return [*others, *(replace(action, gang=self.gang) for action in creations)], ()
         return actions, ()
@@ -482,7 +485,8 @@ class Reconciler:
 
     async def _record_pending_events(self, job: Job, memory: JobMemory) -> None:
         while memory.pending_events:
-            pending, memory.pending_events = memory.pending_events[0], memory.pending_events[1:]
+            pending = memory.pending_events[0]
+            memory.pending_events = memory.pending_events[1:]
             await self.recorder.record_transition(job, pending.events, pending.version, pending.at)
 
     async def _report_errors(

@@ -161,15 +161,18 @@ class WorkQueue(Generic[K]):
     async def _process(self, key: K, added: float) -> None:
         started = self._running[key]
         self._dirty.discard(key)
-        outcome, requeue_after = "success", None
+        outcome = "success"
+        requeue_after = None
         try:
             requeue_after = await self._handle(key)
             self._failures.pop(key, None)
         except ClusterError as error:
-            outcome, requeue_after = "error", self._record_failure(key, error.retry_after)
+            requeue_after = self._record_failure(key, error.retry_after)
+            outcome = "error"
             logger.warning("reconcile failed, retrying in %.1f s: %s", requeue_after, error)
         except Exception:  # A bug that affects one job must not stop the others.
-            outcome, requeue_after = "exception", self._record_failure(key, None)
+            requeue_after = self._record_failure(key, None)
+            outcome = "exception"
             logger.exception("reconcile failed with an unexpected error, retrying in %.1f s", requeue_after)
         finally:
             del self._running[key]

@@ -27,7 +27,10 @@ from typing import Any
 from disttrain_contract.paths import MANIFEST
 
 TENSORS_SUFFIX = ".safetensors"
-FROZEN_PREFIX, DIGESTS_PREFIX, STATIC_PREFIX, STRUCTURE_PREFIX = "frozen-", "digests-", "static-", "structure"
+FROZEN_PREFIX = "frozen-"
+DIGESTS_PREFIX = "digests-"
+STATIC_PREFIX = "static-"
+STRUCTURE_PREFIX = "structure"
 SHARD_KEY_PREFIX = "part_"
 """Prefix of the entry in which a rank saves its shard."""
 MODEL_KEY = "model"
@@ -91,10 +94,12 @@ def read_header(read: Callable[[int, int], bytes], file_size: int) -> dict[str, 
     length = int.from_bytes(read(0, min(8, file_size)), "little")
     if length > min(MAX_HEADER_BYTES, file_size - 8):
         raise ValueError("not a safetensors file (its header is too long)")
-    locations, spans = {}, []
+    locations = {}
+    spans = []
     with _convert_errors("not a safetensors file"):
         for name, fields in json.loads(read(8, length)).items():
-            shape, (begin, end) = _parse_shape(fields["shape"]), _parse_shape(fields["data_offsets"])
+            shape = _parse_shape(fields["shape"])
+            (begin, end) = _parse_shape(fields["data_offsets"])
             if end - begin != prod(shape) * ELEMENT_BYTES[fields["dtype"]]:
                 raise ValueError(f"tensor {name[:100]!r} has invalid offsets")
             locations[name] = TensorLocation(fields["dtype"], shape, 8 + length + begin)
@@ -170,7 +175,8 @@ class StoredCheckpoint:
     """
 
     def __init__(self, folder: Path, manifest: Mapping[str, Any]) -> None:
-        self._folder, self.manifest = folder, manifest
+        self._folder = folder
+        self.manifest = manifest
         self.files: dict[str, tuple[int, str]] = {f["name"]: (f["bytes"], f["sha256"]) for f in manifest["files"]}
         self._verified: set[str] = set()
         self._headers: dict[str, dict[str, TensorLocation]] = {}
@@ -180,7 +186,8 @@ class StoredCheckpoint:
         """Read the manifest of a folder such as `step-00000040`."""
         with _convert_errors("its manifest cannot be read"):
             manifest = json.loads((folder / MANIFEST).read_bytes())
-            digest, checkpoint = manifest.pop("digest"), cls(folder, manifest)
+            digest = manifest.pop("digest")
+            checkpoint = cls(folder, manifest)
         if digest != digest_manifest(manifest):
             raise ValueError("its manifest does not match its own digest")
         return checkpoint
@@ -192,7 +199,8 @@ class StoredCheckpoint:
         slices = self._list_slices()
         with _convert_errors("its structure does not match its manifest"):
             for parameter in self.manifest["fingerprint"]["parameters"]:
-                name, shape = parameter["name"], _parse_shape(parameter["shape"])
+                name = parameter["name"]
+                shape = _parse_shape(parameter["shape"])
                 if "/" in name and name not in slices:  # A TrainingContext may have modules besides the model.
                     continue
                 parts = tuple(slices[name])
@@ -213,7 +221,8 @@ class StoredCheckpoint:
                 regions.setdefault((part.offsets or (0,) * len(location.shape), location.shape), (part.file, location))
         if not is_tiling(regions, tensor.shape):
             raise ValueError(f"the slices of {tensor.slices[0].name} do not tile its shape {list(tensor.shape)}")
-        data, element = bytearray(tensor.nbytes), ELEMENT_BYTES[tensor.dtype]
+        data = bytearray(tensor.nbytes)
+        element = ELEMENT_BYTES[tensor.dtype]
         view = memoryview(data)
         for (offsets, sizes), (name, location) in regions.items():
             with (self._folder / name).open("rb") as file:

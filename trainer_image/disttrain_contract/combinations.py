@@ -59,7 +59,8 @@ class FieldAtLeast:
 
     def matches(self, config: StrategyConfig) -> bool:
         """Return whether the condition holds."""
-        value, bound = get_field(config, self.field), get_field(config, self.bound)
+        value = get_field(config, self.field)
+        bound = get_field(config, self.bound)
         return bool((value or self.defaults[0]) >= (bound or self.defaults[1]))
 
 
@@ -99,7 +100,8 @@ def reject(*clauses: Clause, because: str) -> Conflict:
     return Conflict(clauses, because)
 
 
-METHOD, COMPRESSION = "synchronization.method", "compression.method"
+METHOD = "synchronization.method"
+COMPRESSION = "compression.method"
 SHARDED = given("parallelism.tensor", "parallelism.pipeline.stages", "parallelism.shard")
 UNSHARDED = (
     one_of("parallelism.tensor", 1),
@@ -111,7 +113,8 @@ DDP_OPTIONS = given("synchronization.staticGraph", "synchronization.bucketMegaby
 HALF_PRECISION_CODEC = one_of(COMPRESSION, "fp16", "bf16")
 LOSSY_CODEC = one_of(COMPRESSION, "powerSGD", "topK", "sign")
 PRIVACY = given("privacy.unit")
-SAMPLE_PRIVACY, WORKER_PRIVACY = one_of("privacy.unit", SAMPLE), one_of("privacy.unit", WORKER)
+SAMPLE_PRIVACY = one_of("privacy.unit", SAMPLE)
+WORKER_PRIVACY = one_of("privacy.unit", WORKER)
 
 CONFLICTS = (
     reject(
@@ -322,7 +325,8 @@ def validation_errors(config: StrategyConfig) -> list[str]:
 
 def world_size_errors(config: StrategyConfig, ranks: int) -> list[str]:
     """Return why this strategy cannot run on this many ranks. A single rank may try out a data-parallel strategy."""
-    parallelism, errors = config.parallelism, []
+    parallelism = config.parallelism
+    errors = []
     if (config.synchronization.servers or 0) > ranks:
         errors.append(TOO_MANY_SERVERS)
     needs_replicas = parallelism.shard == "full" or config.compression.method != NONE

@@ -68,7 +68,8 @@ def _field_decoders(kind: Any) -> dict[str, Decoder]:
 
 
 def _make_decoder(hint: Any) -> Decoder:
-    origin, args = get_origin(hint), get_args(hint)
+    origin = get_origin(hint)
+    args = get_args(hint)
     if origin in (Union, UnionType):
         (inner,) = (a for a in args if a is not type(None))
         return _decode_optional_float if inner is float else _make_optional_decoder(_make_decoder(inner))

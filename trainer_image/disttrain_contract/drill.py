@@ -104,7 +104,9 @@ def parse_drill_marker(text: str | None) -> DrillMarker | None:
     """Parse the drill annotation. Return None if it is absent or malformed, since any user can edit it."""
     try:
         raw = json.loads(text or "")
-        fault, incarnation, pod = Fault(raw["fault"]), raw["incarnation"], raw["pod"]
+        fault = Fault(raw["fault"])
+        incarnation = raw["incarnation"]
+        pod = raw["pod"]
     except (ValueError, TypeError, KeyError, RecursionError):
         return None
     is_integer = isinstance(incarnation, int) and not isinstance(incarnation, bool)

@@ -263,7 +263,8 @@ def _non_default_fields(config: Any) -> dict[str, Any]:
     """Return the fields of a dataclass that differ from their defaults, recursively. This keeps pods readable."""
     values = {}
     for config_field in fields(config):
-        value, factory = getattr(config, config_field.name), config_field.default_factory
+        value = getattr(config, config_field.name)
+        factory = config_field.default_factory
         if value != (config_field.default if factory is MISSING else factory()):
             values[config_field.name] = _non_default_fields(value) if is_dataclass(value) else value
     return values

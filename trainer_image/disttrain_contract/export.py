@@ -29,7 +29,8 @@ FSDP_SHARDS = "pytorch_model_fsdp_0"
 TRAINER_WEIGHTS = re.compile(r"(.*/)?(adapter_|pytorch_)?model(-\d+-of-\d+)?\.(safetensors|bin)")
 _SHARD_FILE = re.compile(rf"({FSDP_SHARDS}|global_step\d+)/.+")
 _EMPTY_SAFETENSORS_BYTES = 48
-_INDEX, _FILES = "plan.json", "files/"
+_INDEX = "plan.json"
+_FILES = "files/"
 
 
 @dataclass(kw_only=True)

@@ -174,13 +174,16 @@ class CurveBuilder:
             if record.job not in self._jobs:
                 self._begin_job(record)
             if record.job == self._jobs[-1] and record.incarnation >= self._incarnation:
-                self._incarnation, self._call = record.incarnation, record.call or self._call
+                self._incarnation = record.incarnation
+                self._call = record.call or self._call
                 self.last_calls[record.incarnation] = self._call
                 self._calls.setdefault(self._call, Curves(self._call)).add(record)
 
     def _begin_job(self, first: HistoryRecord) -> None:
         self._jobs.append(first.job)
-        self._incarnation, self._call, self.last_calls = 0, 0, {}
+        self._incarnation = 0
+        self._call = 0
+        self.last_calls = {}
         if first.kind is not RecordKind.RESTORE or first.step == 0:  # It does not continue the earlier job.
             self._calls = {}
 

@@ -7,7 +7,8 @@ KIND = "DistTrainJob"
 PLURAL = "disttrainjobs"
 SINGULAR = "disttrainjob"
 SHORT_NAME = "dtj"
-RUNTIME, CLUSTER_RUNTIME = "TrainRuntime", "ClusterTrainRuntime"
+RUNTIME = "TrainRuntime"
+CLUSTER_RUNTIME = "ClusterTrainRuntime"
 RUNTIME_PLURALS = {RUNTIME: "trainruntimes", CLUSTER_RUNTIME: "clustertrainruntimes"}
 
 JOB = f"{GROUP}/job"

@@ -307,7 +307,8 @@ def _split_commands(text: str) -> Iterator[list[str]]:
             continue
         if token in ";&|()\n":
             yield words
-            words, is_redirected = [], False
+            words = []
+            is_redirected = False
         elif token.lstrip("0123456789").startswith(("<", ">")):
             is_redirected = True
         elif is_redirected:

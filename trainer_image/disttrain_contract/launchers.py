@@ -120,7 +120,8 @@ def parse_launcher(words: Sequence[str], environment: Mapping[str, str] | None =
 
 def _split_program(words: Sequence[str]) -> tuple[str, list[str]]:
     """Return the name of the program or the module that a command runs, and its arguments."""
-    name, arguments = PurePosixPath(words[0]).name if words else "", list(words[1:])
+    name = PurePosixPath(words[0]).name if words else ""
+    arguments = list(words[1:])
     if PYTHON.fullmatch(name) or name.startswith("$"):
         while arguments[:1] == ["-u"]:
             arguments.pop(0)
@@ -258,7 +259,8 @@ def find_size_problem(call: LauncherCall, workers: int, processes: int | None, *
         processes: `spec.processesPerWorker`, or None for `auto`, which lets the line decide.
         elastic: Whether the number of workers may change, so that a line cannot know it.
     """
-    size, fix = call.size, f"Write `{call.corrected}`, which takes its size from the spec"
+    size = call.size
+    fix = f"Write `{call.corrected}`, which takes its size from the spec"
     if size.is_default:
         return None
     if size.max_nodes == 1 and workers > 1:
@@ -266,7 +268,8 @@ def find_size_problem(call: LauncherCall, workers: int, processes: int | None, *
             f"{call.name} is told to use one node, so each of the {workers} workers would train a separate model. "
             f"{fix}. If the workers are meant to be separate, set spec.independentWorkers to true"
         )
-    low, high = size.min_nodes or workers, size.max_nodes or workers
+    low = size.min_nodes or workers
+    high = size.max_nodes or workers
     if not elastic and not low <= workers <= high:
         nodes = str(low) if low == high else f"{low} to {high}"
         return f"{call.name} is told to use {nodes} nodes, but spec.workers is {workers}. {fix}, or change spec.workers"

@@ -566,8 +566,12 @@ def decode_assignment(text: str | bytes) -> Assignment:
 
 def truncate_report(report: Report) -> Report:
     """Truncate every string and list in a report to its limit, so that it fits in a frame and in the status."""
-    progress, restore, failure = report.progress, report.restore, report.failure
-    checkpoint, problem, copy = report.checkpoint, report.checkpoint_problem, report.remote_copy
+    progress = report.progress
+    restore = report.restore
+    failure = report.failure
+    checkpoint = report.checkpoint
+    problem = report.checkpoint_problem
+    copy = report.remote_copy
     if progress is not None:
         metrics = list(progress.metrics.items())[:MAX_METRICS]
         progress = replace(progress, metrics={name[:MAX_METRIC_NAME]: value for name, value in metrics})
@@ -609,7 +613,8 @@ def truncate_report(report: Report) -> Report:
 
 
 def _truncate_agent_errors(report: Report) -> Report:
-    drill, error = report.drill, report.fork_server_error
+    drill = report.drill
+    error = report.fork_server_error
     if (attached := report.instrumentation) is not None:
         texts = {"integration": attached.integration[:MAX_METRIC_NAME], "message": attached.message[:MAX_TEXT]}
         report = replace(report, instrumentation=replace(attached, **texts))  # type: ignore[arg-type]

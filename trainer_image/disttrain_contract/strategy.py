@@ -12,7 +12,10 @@ from types import MappingProxyType
 from typing import Any
 
 NONE = "none"
-ALL_REDUCE, PARAMETER_SERVER, MODEL_AVERAGING, DILOCO = "allReduce", "parameterServer", "modelAveraging", "diLoCo"
+ALL_REDUCE = "allReduce"
+PARAMETER_SERVER = "parameterServer"
+MODEL_AVERAGING = "modelAveraging"
+DILOCO = "diLoCo"
 SAMPLE, WORKER = "sample", "worker"
 """The values of `privacy.unit`."""
 DEFAULT_GLOBAL_SYNC_STEPS = 50

@@ -85,10 +85,13 @@ class WorkerConfig:
 
 def from_env(env: Mapping[str, str]) -> WorkerConfig:
     """Read the configuration that the agent passes to a rank."""
-    job_dir, report_fd = env.get(contract.JOB_DIR), env.get(contract.REPORT_FD)
-    job_uid, run = env.get(contract.PREFIX + "JOB_UID", LOCAL_JOB), run_from_json(env[contract.RUN])
+    job_dir = env.get(contract.JOB_DIR)
+    report_fd = env.get(contract.REPORT_FD)
+    job_uid = env.get(contract.PREFIX + "JOB_UID", LOCAL_JOB)
+    run = run_from_json(env[contract.RUN])
     if job_dir and run.stage:  # It must not resume from the checkpoints of an earlier launcher.
-        job_dir, remote = f"{job_dir}/{run.stage}", run.checkpoint.remote
+        job_dir = f"{job_dir}/{run.stage}"
+        remote = run.checkpoint.remote
         run = replace(run, checkpoint=replace(run.checkpoint, remote=remote and f"{remote}/{run.stage}"))
     return WorkerConfig(
         rank_info=RankInfo.from_env(env),
@@ -128,7 +131,8 @@ def from_script(
             every_seconds=DEFAULT_CHECKPOINT_SECONDS if checkpoint_dir and every_steps is None else None,
             resume=resume or ResumePolicy.IF_UNCHANGED,
         )
-        script, arguments = Path(argv[0]).name, tuple(argv[1:])
+        script = Path(argv[0]).name
+        arguments = tuple(argv[1:])
         return WorkerConfig(
             rank_info=RankInfo.from_env(env),
             identity=_build_local_identity(script, arguments, env),
@@ -149,7 +153,8 @@ def from_command_line(argv: Sequence[str], env: Mapping[str, str]) -> WorkerConf
     """Read the configuration from the arguments of `python -m disttrain_runtime.worker`."""
     options = _build_parser().parse_args(list(argv))
     arguments = tuple(options.arguments[1:] if options.arguments[:1] == ["--"] else options.arguments)
-    rank_info, identity = RankInfo.from_env(env), _build_local_identity(options.entrypoint, arguments, env)
+    rank_info = RankInfo.from_env(env)
+    identity = _build_local_identity(options.entrypoint, arguments, env)
     strategy = _parse_strategy(options.strategy)
     # After a restart, an elastic group may have fewer ranks than were asked for.
     if identity.incarnation == 1 and (errors := world_size_errors(strategy, rank_info.world_size)):
@@ -216,7 +221,8 @@ def _build_parser() -> argparse.ArgumentParser:
 
 
 def _find_errors(config: WorkerConfig) -> Iterable[str]:
-    rank_info, checkpoint = config.rank_info, config.run.checkpoint
+    rank_info = config.rank_info
+    checkpoint = config.run.checkpoint
     if not 0 <= rank_info.rank < rank_info.world_size:
         yield f"RANK={rank_info.rank} does not fit WORLD_SIZE={rank_info.world_size}"
     if config.identity.incarnation < 1:

@@ -106,7 +106,8 @@ def list_differences(old: RunRecord, new: RunRecord) -> Iterator[str]:
     if old.packages_digest != new.packages_digest:
         yield "the requirements of spec.pip have changed"
     for name in sorted(old.env_hashes.keys() | new.env_hashes.keys()):
-        before, after = old.env_hashes.get(name), new.env_hashes.get(name)
+        before = old.env_hashes.get(name)
+        after = new.env_hashes.get(name)
         if before != after:
             yield f"env {name} was {'added' if before is None else 'removed' if after is None else 'changed'}"
 

@@ -77,7 +77,8 @@ def _run(runtime: RankRuntime) -> int:
 
 
 def _build_trainer(runtime: RankRuntime) -> TaskTrainer:
-    run, device = runtime.config.run, select_device(runtime.config.rank_info)
+    run = runtime.config.run
+    device = select_device(runtime.config.rank_info)
     if device.type == "cuda":
         torch.cuda.set_device(device)  # A plain "cuda" in the task's code or kernels then means this device.
 

@@ -13,7 +13,8 @@ from disttrain_runtime import TrainingContext
 def main() -> None:
     """Train until the process is killed."""
     settings = workload.settings()
-    data, model = workload.Samples(), workload.model(int(settings["megabytes"]))
+    data = workload.Samples()
+    model = workload.model(int(settings["megabytes"]))
     # The recorder opens the step log, which is where a spare waits.
     recorder = workload.StepRecorder(settings["step_log"], int(settings["digest_every"]))
     optimizer = workload.RecordingSGD(model.parameters(), recorder)

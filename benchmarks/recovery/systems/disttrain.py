@@ -27,7 +27,8 @@ class Disttrain:
     """disttrain, optionally with standby pods."""
 
     def __init__(self, standby: int = 0, entrypoint: str = "benchmarks.recovery.workload:build") -> None:
-        self._standby, self._entrypoint = standby, entrypoint
+        self._standby = standby
+        self._entrypoint = entrypoint
         self.name = f"disttrain, {standby} standby" if standby else "disttrain"
 
     def find_missing_requirement(self) -> str | None:
@@ -67,7 +68,8 @@ class Disttrain:
 
 class _RunningJob:
     def __init__(self, server: ApiServer, operator: OperatorProcess) -> None:
-        self._server, self._operator = server, operator
+        self._server = server
+        self._operator = operator
 
     @property
     def operator_pid(self) -> int:

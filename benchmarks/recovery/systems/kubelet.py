@@ -56,7 +56,8 @@ class PodClient:
     """The API requests that the simulated kubelet needs."""
 
     def __init__(self, session: aiohttp.ClientSession, namespace: str) -> None:
-        self._session, self._namespace = session, namespace
+        self._session = session
+        self._namespace = namespace
 
     async def send(self, method: str, path: str, body: Raw, kind: str = "application/json") -> Raw:
         """Send a request to a path in the namespace. Raises aiohttp.ClientResponseError if it fails."""
@@ -84,7 +85,8 @@ class Kubelet:
     """Runs every pod of the namespace as a local process."""
 
     def __init__(self, api: PodClient, folder: Path) -> None:
-        self._api, self._folder = api, folder
+        self._api = api
+        self._folder = folder
         self._agents: dict[str, asyncio.subprocess.Process] = {}
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._terminations: dict[str, asyncio.Task[None]] = {}
@@ -104,7 +106,8 @@ class Kubelet:
 
     async def _run_pod(self, pod: Raw) -> None:
         """Bind, start and wait for a pod. A 404 or 409 means that the pod was deleted in the meantime."""
-        name, uid = pod["metadata"]["name"], pod["metadata"]["uid"]
+        name = pod["metadata"]["name"]
+        uid = pod["metadata"]["uid"]
         ip = address(get_pod_index(pod))
         with suppress(aiohttp.ClientResponseError):
             binding = {"metadata": {"name": name, "uid": uid}, "target": {"kind": "Node", "name": NODE}}
@@ -124,7 +127,8 @@ class Kubelet:
             )
 
     async def _start(self, pod: Raw, ip: str) -> asyncio.subprocess.Process:
-        name, uid = pod["metadata"]["name"], pod["metadata"]["uid"]
+        name = pod["metadata"]["name"]
+        uid = pod["metadata"]["uid"]
         container = pod["spec"]["containers"][0]
         folder = self._folder / uid
         (folder / "scratch").mkdir(parents=True)
@@ -154,7 +158,8 @@ class Kubelet:
 
     async def _terminate_pod(self, pod: Raw) -> None:
         """Delete a pod gracefully: send SIGTERM, wait for the grace period, send SIGKILL and remove the object."""
-        name, uid = pod["metadata"]["name"], pod["metadata"]["uid"]
+        name = pod["metadata"]["name"]
+        uid = pod["metadata"]["uid"]
         if agent := self._agents.get(uid):
             with suppress(ProcessLookupError):
                 agent.terminate()

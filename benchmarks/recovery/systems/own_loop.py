@@ -34,7 +34,8 @@ class OwnLoop:
             "recovery": {"budget": {"failures": 1000}, "spares": self._spares},
         }  # fmt: skip
         job = {"apiVersion": "disttrain.dev/v1alpha1", "kind": "DistTrainJob", "metadata": {"name": "bench"}}
-        file, output = run.folder / "job.json", run.folder / "job"
+        file = run.folder / "job.json"
+        output = run.folder / "job"
         file.write_text(json.dumps(job | {"spec": spec}))
         argv = ["-m", "disttrain.cli.main", "run", "--local", "--output-dir", str(output), "-f", str(file)]
         with run_python(argv, run.environment(), run.folder / "disttrain.log") as child:
@@ -43,7 +44,8 @@ class OwnLoop:
 
 class _RunningJob:
     def __init__(self, child: subprocess.Popen[bytes], job_file: Path) -> None:
-        self._child, self._job_file = child, job_file
+        self._child = child
+        self._job_file = job_file
 
     def last_recovery(self) -> Mapping[str, Any]:
         last = json.loads(self._job_file.read_text()).get("status", {}).get("recovery", {}).get("last", {})

@@ -26,8 +26,12 @@ TIMEOUT = timedelta(seconds=30)
 def main() -> None:
     """Train until the process is killed."""
     settings = workload.settings()
-    file, every, rank = Path(settings["folder"]) / "checkpoint.pt", int(settings["every_steps"]), int(settings["rank"])
-    os.environ["RANK"], os.environ["WORLD_SIZE"] = "0", "1"  # within the replica group
+    file = Path(settings["folder"]) / "checkpoint.pt"
+    every = int(settings["every_steps"])
+    rank = int(settings["rank"])
+    # within the replica group
+    os.environ["RANK"] = "0"
+    os.environ["WORLD_SIZE"] = "1"
     store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
     model = workload.model(int(settings["megabytes"]))
     rank_and_size: list[int] = [rank, 1]

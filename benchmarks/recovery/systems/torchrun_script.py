@@ -15,10 +15,13 @@ from benchmarks.recovery import workload
 def main() -> None:
     """Train until the process is killed."""
     settings = workload.settings()
-    file, every = Path(settings["folder"]) / "checkpoint.pt", int(settings["every_steps"])
+    file = Path(settings["folder"]) / "checkpoint.pt"
+    every = int(settings["every_steps"])
     dist.init_process_group("gloo")
-    rank, world_size = dist.get_rank(), dist.get_world_size()
-    data, recorder = workload.Samples(), workload.StepRecorder(settings["step_log"], int(settings["digest_every"]))
+    rank = dist.get_rank()
+    world_size = dist.get_world_size()
+    data = workload.Samples()
+    recorder = workload.StepRecorder(settings["step_log"], int(settings["digest_every"]))
     model = workload.model(int(settings["megabytes"]))
     ddp_model = DistributedDataParallel(model, gradient_as_bucket_view=True)
     optimizer = workload.RecordingSGD(model.parameters(), recorder)

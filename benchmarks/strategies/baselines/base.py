@@ -17,8 +17,10 @@ class Baseline(ABC):
     """One rank of a plain PyTorch training loop. `settings` holds the strategy's non-default settings."""
 
     def __init__(self, task: Task, settings: dict[str, Any]) -> None:
-        self.task, self.settings = task, settings
-        self.rank, self.world_size = dist.get_rank(), dist.get_world_size()
+        self.task = task
+        self.settings = settings
+        self.rank = dist.get_rank()
+        self.world_size = dist.get_world_size()
         self.steps = 0
         self.batches = self._iterate_batches()
         self.setup()

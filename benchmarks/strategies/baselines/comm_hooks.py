@@ -34,12 +34,15 @@ class Codec(Protocol):
 
 def gather(codec: Codec, bucket: GradBucket) -> Future[Tensor]:
     """All-gather every rank's compressed bucket and average the decoded values."""
-    values, index, world_size = bucket.buffer(), bucket.index(), dist.get_world_size()
+    values = bucket.buffer()
+    index = bucket.index()
+    world_size = dist.get_world_size()
     if index in codec.residuals and codec.residuals[index].numel() == values.numel():
         values.add_(codec.residuals[index])
     counts = [g.numel() for g in bucket.gradients()] if codec.by_parameter else [values.numel()]
     parts = [codec.encode(part) for part in values.split(counts)]
-    message, sizes = torch.cat(parts), [part.numel() for part in parts]
+    message = torch.cat(parts)
+    sizes = [part.numel() for part in parts]
 
     def decode(payload: Tensor) -> Tensor:
         return torch.cat([codec.decode(part, n) for part, n in zip(payload.split(sizes), counts, strict=True)])
@@ -68,7 +71,9 @@ class HalfState:
 
 def half_with_feedback(state: HalfState, bucket: GradBucket) -> Future[Tensor]:
     """All-reduce in 16 bits like torch's fp16_compress_hook and bf16_compress_hook, but with error feedback."""
-    values, index, world_size = bucket.buffer(), bucket.index(), dist.get_world_size()
+    values = bucket.buffer()
+    index = bucket.index()
+    world_size = dist.get_world_size()
     if index in state.residuals and state.residuals[index].numel() == values.numel():
         values.add_(state.residuals[index])
     message = values.to(state.dtype).div_(world_size)

@@ -185,7 +185,8 @@ class Gossip(LocalBaseline):
     def exchange(self) -> None:
         flat_params = self.flat_params
         other = torch.empty_like(flat_params)
-        destination, source = (self.rank + 1) % self.world_size, (self.rank - 1) % self.world_size
+        destination = (self.rank + 1) % self.world_size
+        source = (self.rank - 1) % self.world_size
         for work in dist.batch_isend_irecv(
             [dist.P2POp(dist.isend, flat_params, destination), dist.P2POp(dist.irecv, other, source)]
         ):

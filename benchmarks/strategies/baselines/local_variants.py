@@ -27,7 +27,8 @@ class StreamingDiLoCo(LocalBaseline):
 
     @override
     def exchange(self) -> None:
-        every, count = self.settings["every_steps"], len(self.fragment_params)
+        every = self.settings["every_steps"]
+        count = len(self.fragment_params)
         for number, params_in_fragment in enumerate(self.fragment_params):
             if self.steps % every != (number + 1) * every // count % every:
                 continue

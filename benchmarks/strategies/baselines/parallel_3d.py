@@ -22,7 +22,8 @@ class Parallel3D(Baseline):
     @override
     def setup(self) -> None:
         mesh = self.mesh()
-        stage, stages = mesh["stage"].get_local_rank(), self.settings["stages"]
+        stage = mesh["stage"].get_local_rank()
+        stages = self.settings["stages"]
         (split,) = (int(name) for name in self.settings["split"])
         stage_module = nn.Sequential(*(self.layers[split:] if stage else self.layers[:split]))
         parallelize_module(stage_module, mesh["tensor"], {"0": ColwiseParallel(), "2": RowwiseParallel()})
@@ -34,7 +35,8 @@ class Parallel3D(Baseline):
 
     def mesh(self) -> Any:
         """Create the device mesh, with the tensor-parallel ranks adjacent."""
-        stages, shards = self.settings["stages"], self.settings["tensor"]
+        stages = self.settings["stages"]
+        shards = self.settings["tensor"]
         shape = (self.world_size // stages // shards, stages, shards)
         return init_device_mesh("cpu", shape, mesh_dim_names=("data", "stage", "tensor"))
 

@@ -73,7 +73,8 @@ class TensorParallel(Baseline):
 
     def parallelize(self) -> None:
         """Shard the layers."""
-        column, flat_params = ColwiseParallel(), RowwiseParallel()
+        column = ColwiseParallel()
+        flat_params = RowwiseParallel()
         mesh = init_device_mesh("cpu", (self.world_size,))
         parallelize_module(self.task.model, mesh, {"0": column, "2": flat_params, "4": column, "6": flat_params})
 
@@ -128,7 +129,8 @@ class Pipeline(Baseline):
         local = [number for number, owner in enumerate(placement) if owner == self.rank]
         stages = [PipelineStage(virtual_stages[n], n, len(virtual_stages), torch.device("cpu")) for n in local]
         self.schedule: Any = _schedule(self.settings["schedule"], stages, self.settings["microbatches"], self.task.loss)
-        self.first, self.last = 0 in local, len(virtual_stages) - 1 in local
+        self.first = 0 in local
+        self.last = len(virtual_stages) - 1 in local
         self.optimizer = self.task.optimizer(p for n in local for p in virtual_stages[n].parameters())
 
     @override

@@ -80,7 +80,8 @@ def derive(
         if name == "find-links" and is_folder.get(value):
             if not can_mount:
                 continue
-            find_links, value = Path(value), FIND_LINKS
+            find_links = Path(value)
+            value = FIND_LINKS
         variables["PIP_" + name.upper().replace("-", "_")] = value
         if name in UV_NAMES:
             variables[UV_NAMES[name]] = value

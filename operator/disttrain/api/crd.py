@@ -191,7 +191,8 @@ def _suspension_observed_rule() -> Schema:
 
 def crd() -> Schema:
     """Return the CustomResourceDefinition."""
-    spec, status = structural(DistTrainJobSpec, "spec"), structural(DistTrainJobStatus, "status")
+    spec = structural(DistTrainJobSpec, "spec")
+    status = structural(DistTrainJobStatus, "status")
     return {
         "apiVersion": "apiextensions.k8s.io/v1",
         "kind": "CustomResourceDefinition",
@@ -222,7 +223,8 @@ def crd() -> Schema:
 
 def runtime_crd(kind: str) -> Schema:
     """Return the CustomResourceDefinition of TrainRuntime or of ClusterTrainRuntime."""
-    plural, is_namespaced = labels.RUNTIME_PLURALS[kind], kind == labels.RUNTIME
+    plural = labels.RUNTIME_PLURALS[kind]
+    is_namespaced = kind == labels.RUNTIME
     root = {
         "type": "object",
         "description": f"{kind} is a pod template for the DistTrainJobs of "

@@ -161,7 +161,8 @@ class _FiniteSource(Generic[T]):
 
 
 def _show_how_to_attach(job: Job, state: str) -> None:
-    console, where = session.err(), f"{job.name}{session.in_namespace(job)}"
+    console = session.err()
+    where = f"{job.name}{session.in_namespace(job)}"
     console.print(f"\n{state}")
     console.print(f"  → follow it: {session.prog()} follow {where}", soft_wrap=True)
     console.print(f"  → stream the logs: {session.prog()} logs {where} -f", soft_wrap=True)

@@ -43,7 +43,8 @@ def describe(
     """
     client = session.client(kubeconfig, context, namespace)
     job = client.get(name)
-    console, now = session.out(), session.now()
+    console = session.out()
+    now = session.now()
     _print_heading(console, job, now)
     _print_rows(console, _build_overview(job, now, _if_allowed(lambda: client.claim(job))))
     printed: list[str] = []
@@ -69,7 +70,8 @@ def print_local_summary(console: Console, job: Job, output_dir: Path) -> None:
     from disttrain.cli.render import advice
     from disttrain.cli.render.palette import state_style
 
-    now, outcome = session.now(), job.condition("Failed" if job.failed else "Succeeded")
+    now = session.now()
+    outcome = job.condition("Failed" if job.failed else "Succeeded")
     detail = f": {outcome.message}" if job.finished and outcome is not None else ""
     state = "Stopped" if job.suspended and not job.finished else job.state
     console.print()
@@ -175,7 +177,8 @@ def _format_runtime(job: Job) -> str:
 
 
 def _format_source(job: Job) -> str:
-    source, resolved = job.spec.get("source") or {}, job.status.source
+    source = job.spec.get("source") or {}
+    resolved = job.status.source
     if git := source.get("git"):
         commit = f", commit {resolved.commit}" if resolved is not None and resolved.commit else ""
         return f"{git['repository']} at {git.get('revision', 'the default branch')}{commit}"
@@ -305,7 +308,8 @@ def _print_last_failure(console: Console, job: Job, now: datetime, printed: list
         console.print(Text(text, style="yellow" if job.is_recovery_exact is False else style), soft_wrap=True)
     if node_failures := _format_node_failures(job):
         console.print(Text(f"counted against {node_failures}"), soft_wrap=True)
-    traceback, cause = (last.traceback or "").rstrip(), last.cause or ""
+    traceback = (last.traceback or "").rstrip()
+    cause = last.cause or ""
     lines = traceback.splitlines()
     if cause not in traceback:  # The traceback of a hang contains only frames.
         lines += cause.splitlines()
@@ -336,7 +340,8 @@ def _print_drills(console: Console, job: Job) -> None:
 
     from disttrain.cli.drill import show
 
-    results, planned = job.status.drills or [], job.spec.get("drill") or []
+    results = job.status.drills or []
+    planned = job.spec.get("drill") or []
     pending = planned[sum(result.incarnation is not None for result in results) :]
     if results or pending:
         _print_title(console, "Drills")

@@ -98,7 +98,8 @@ def drill(
         operator_namespace=operator_namespace,
     )  # fmt: skip
     _validate(drill_options)
-    client, stderr = session.client(kubeconfig, context, namespace), session.err()
+    client = session.client(kubeconfig, context, namespace)
+    stderr = session.err()
     results: list[DrillResult] = []
     if not yes:
         times = "once" if repeat == 1 else f"{repeat} times"
@@ -162,9 +163,11 @@ def _format_row(result: DrillResult) -> tuple[str, ...]:
     cause = " ".join((result.cause or "").split())
     recovered = format_seconds(result.recover_seconds) if result.recovered else "no"
     if result.injected is False:
-        recovered, cause = NONE, f"not injected: {cause}"
+        recovered = NONE
+        cause = f"not injected: {cause}"
     elif result.incarnation is not None and not (result.injected or result.recovered or result.failure_class):
-        recovered, cause = NONE, f"not confirmed: {cause}" if cause else "pending"
+        recovered = NONE
+        cause = f"not confirmed: {cause}" if cause else "pending"
     return (
         result.fault,
         result.where,

@@ -56,7 +56,8 @@ def _explain_job(filename: str, raw: dict[str, Any], objects: list[dict[str, Any
     if field_errors := check.check(raw):
         raise Invalid(f"{filename} would be rejected", status=422, fields=tuple(field_errors))
     defaulted = _add_runtime(check.with_defaults(raw), objects, client)
-    view, job = Job(defaulted), observe.parse_job(defaulted)
+    view = Job(defaulted)
+    job = observe.parse_job(defaulted)
     if job.invalid is not None:
         raise BadInput(f"{filename} would not be admitted: {job.invalid}")
     checked = _validate(client, raw, job)
@@ -126,7 +127,8 @@ def _validate(client: Client | None, manifest: dict[str, Any], job: Job) -> str:
     from disttrain.sdk.pod_check import build_endpoint, check_pod_offline
     from disttrain_operator.manifests.pod import AgentEndpoint, build_pod
 
-    pod, cause = build_pod(job, 0, 1, AgentEndpoint(url="")), ""
+    pod = build_pod(job, 0, 1, AgentEndpoint(url=""))
+    cause = ""
     if client is not None:
         try:
             client.submit(manifest, dry_run=True, force_conflicts=True)

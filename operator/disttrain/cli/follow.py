@@ -126,7 +126,8 @@ class FollowView:
             or not (due or self.job.finished)
         ):
             return
-        self._last_progress_time, self._last_progress_step = time.monotonic(), progress.step
+        self._last_progress_time = time.monotonic()
+        self._last_progress_step = progress.step
         parts = (
             f"step {formatting.format_steps(self.job)}",
             formatting.format_progress(self.job),

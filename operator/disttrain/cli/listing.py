@@ -64,7 +64,8 @@ def _watch(client: Client, output: Output, all_namespaces: bool) -> int:
     from disttrain.sdk.job import Job
     from disttrain.sdk.watching import Change
 
-    console, jobs = session.out(), {job.uid: job for job in client.list(all_namespaces=all_namespaces)}
+    console = session.out()
+    jobs = {job.uid: job for job in client.list(all_namespaces=all_namespaces)}
     changes = ((s.change is Change.UPDATED, Job(s.raw)) for s in client.watch_all(all_namespaces=all_namespaces))
     try:
         if console.is_interactive and output in (Output.TABLE, Output.WIDE):
@@ -169,7 +170,8 @@ def _cells(job: Job, now: datetime, wide: bool, namespaces: bool, note: str) -> 
     from disttrain.cli.render.palette import state_style
     from disttrain.sdk.escape import escape_control_chars
 
-    progress, recovery = job.status.progress, job.status.recovery
+    progress = job.status.progress
+    recovery = job.status.recovery
     if namespaces:
         yield job.namespace
     yield job.name

@@ -99,7 +99,8 @@ def load_job(options: JobOptions) -> tuple[Manifest, list[Manifest]]:
     if options.filename is not None:
         base, objects = manifest.read_with_objects(options.filename)
     else:
-        base, objects = build_base_job(options), []
+        base = build_base_job(options)
+        objects = []
         base["spec"]["image"] = LOCAL_IMAGE
     base = add_packages(apply_options(base, options), options, lambda name: "source" not in base["spec"])
     job: Manifest = check.without_nulls(manifest.prepare(base, "default"))

@@ -34,7 +34,8 @@ def nodes(
     """
     from disttrain_operator.core import node_health
 
-    client, now = session.client(kubeconfig, context, namespace), session.now()
+    client = session.client(kubeconfig, context, namespace)
+    now = session.now()
     jobs = _list_jobs(client)
     scores = node_health.score_nodes((tuple(read_node_failures(job)) for job in jobs), now)
     if not scores:

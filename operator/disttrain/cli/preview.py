@@ -96,7 +96,8 @@ def _running_snapshot(job: Job, since: datetime = START) -> JobSnapshot:
                 status.conditions, kind, True, "Preview", "", generation=job.generation, now=since
             ),
         )
-    step, restore = Progress(step=10 * incarnation), Restore(step=10 * (incarnation - 1), source="volume")
+    step = Progress(step=10 * incarnation)
+    restore = Restore(step=10 * (incarnation - 1), source="volume")
     training = Report(incarnation=incarnation, state=AgentState.RUNNING, progress=step, restore=restore)
     idle = Report(incarnation=incarnation, state=AgentState.IDLE)
     pods = tuple(

@@ -301,7 +301,8 @@ def _format_file(file: FileInfo) -> Sequence[str]:
 def _format_checkpoint(checkpoint: CheckpointInfo) -> Sequence[str]:
     from disttrain.cli.render.formatting import NONE, format_age
 
-    step, age = NONE if checkpoint.step is None else str(checkpoint.step), format_age(checkpoint.created, session.now())
+    step = NONE if checkpoint.step is None else str(checkpoint.step)
+    age = format_age(checkpoint.created, session.now())
     return step, checkpoint.format or NONE, _format_size(checkpoint.size), age, checkpoint.integrity, checkpoint.path
 
 

@@ -93,7 +93,8 @@ def interrupt_on_signals() -> Iterator[None]:
 
 def show(console: Console, table: Table) -> None:
     """Print a table at its full width, letting a narrow terminal wrap lines rather than truncating cells."""
-    width, console.width = console.width, PIPE_WIDTH
+    width = console.width
+    console.width = PIPE_WIDTH
     console.print(table)
     console.width = width
 

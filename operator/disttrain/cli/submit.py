@@ -115,7 +115,8 @@ def _interrupted(job: Job | None, name: str) -> int:
 
 def _print_result(submitted: Submitted, dry_run: bool) -> None:
     outcome = "created" if submitted.created else "changed" if submitted.changed else "unchanged"
-    job, console = submitted.job, session.err()
+    job = submitted.job
+    console = session.err()
     console.print(f"disttrainjob {job.name} {outcome}" + (" (dry run)" if dry_run else ""))
     if job.finished and not submitted.changed:
         delete = f"{session.prog()} delete {job.name}{session.in_namespace(job)} --wait"

@@ -45,7 +45,8 @@ class VolumeReader:
     """
 
     def __init__(self, open_files: Callable[[], JobFiles], clock: Callable[[], float] = time.monotonic) -> None:
-        self._open_files, self._clock = open_files, clock
+        self._open_files = open_files
+        self._clock = clock
         self._lock = Lock()
         self._files: JobFiles | None = None
         self._is_closed = False
@@ -75,7 +76,8 @@ class VolumeReader:
         self._release()
 
     def _release(self) -> None:
-        files, self._files = self._files, None
+        files = self._files
+        self._files = None
         if files is not None:
             files.close()
 
@@ -97,7 +99,8 @@ class VolumeReader:
                 raise
             finally:
                 self._used_at = self._clock()
-            self._error, self._retry_seconds = None, 0.0
+            self._error = None
+            self._retry_seconds = 0.0
             return result
 
 
@@ -105,7 +108,8 @@ class ClusterSource:
     """The `Source` of a cluster's jobs, whose IDs are `NAMESPACE/NAME`. Call `close` to delete its pods."""
 
     def __init__(self, client: Client, *, all_namespaces: bool) -> None:
-        self._client, self._all_namespaces = client, all_namespaces
+        self._client = client
+        self._all_namespaces = all_namespaces
         self._histories: dict[str, HistoryReader] = defaultdict(HistoryReader)
         self._volumes: dict[str, VolumeReader] = {}
         self._closed = Event()

@@ -38,7 +38,9 @@ class HistoryReader:
         self._reset()
 
     def _reset(self) -> None:
-        self._builder, self._offset, self._last_line = CurveBuilder(), 0, b""
+        self._builder = CurveBuilder()
+        self._offset = 0
+        self._last_line = b""
 
     def read(self, files: FileReader, job_uid: str, version: object = None) -> Json:
         """Return the job's curves.
@@ -56,7 +58,8 @@ class HistoryReader:
             return views.describe_history(self._builder, job_uid)
 
     def _read_new_lines(self, files: FileReader) -> None:
-        path, limit = paths.history_file(_ROOT), 2 * MAX_HISTORY_BYTES
+        path = paths.history_file(_ROOT)
+        limit = 2 * MAX_HISTORY_BYTES
         data = files.read(path, self._offset - len(self._last_line), limit)
         if not data.startswith(self._last_line):  # The file was downsampled.
             data = files.read(path, 0, limit)

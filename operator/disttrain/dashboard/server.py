@@ -114,7 +114,9 @@ class Dashboard:
 
     def __init__(self, sources: Mapping[str, Source], about: Json, now: Callable[[], datetime]) -> None:
         self.token = secrets.token_urlsafe(32)
-        self._sources, self._about, self._now = sources, about, now
+        self._sources = sources
+        self._about = about
+        self._now = now
         self._static = dict(_load_static_files(resources.files("disttrain.dashboard") / "static"))
         self._static["/"] = self._static.pop("/index.html")
 

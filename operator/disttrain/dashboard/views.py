@@ -71,7 +71,8 @@ def is_writing(entry: JobEntry, workers: Sequence[Worker]) -> bool:
 
 def summarize_job(entry: JobEntry, now: datetime) -> Json:
     """Return a row of the job list."""
-    job, status = entry.job, entry.job.raw.get("status") or {}
+    job = entry.job
+    status = entry.job.raw.get("status") or {}
     ledger = switch_bucket(status_manifest.from_wire(status).goodput, None, entry.abandoned_at or now)
     return {
         "id": entry.id,
@@ -91,7 +92,8 @@ def summarize_job(entry: JobEntry, now: datetime) -> Json:
 
 def describe_job(entry: JobEntry, workers: Sequence[Worker], now: datetime) -> Json:
     """Return everything on a job's page except its curves and logs."""
-    job, status = entry.job, entry.job.raw.get("status") or {}
+    job = entry.job
+    status = entry.job.raw.get("status") or {}
     program = [job.spec["entrypoint"]] if job.spec.get("entrypoint") else job.spec.get("command") or ()
     failures = _list_failures(status)
     # The failure that ends a job is not followed by a recovery.

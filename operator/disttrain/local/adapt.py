@@ -130,7 +130,8 @@ def _flatten_template(job: Manifest) -> tuple[Manifest, list[str]]:
     except SpecError as error:
         raise BadInput(str(error)) from error
     merged = template.build_user_template(job["spec"])
-    pod, trainer = merged["spec"], template.get_trainer(merged["spec"])
+    pod = merged["spec"]
+    trainer = template.get_trainer(merged["spec"])
     if trainer.get("command") or trainer.get("args"):
         raise BadInput("the container trainer sets a command or args", hint="move them to spec.command and spec.args")
     dropped = [name for name in pod if name not in (*template.POD_FIELDS, _GRACE, "containers")]
@@ -171,9 +172,11 @@ def _list_source_files(
 ) -> dict[Path, bytes]:
     """Return the files of the ConfigMap or the Secret that `spec.source` names."""
     if "configMap" in source:
-        kind, name = "ConfigMap", source["configMap"]["name"]
+        kind = "ConfigMap"
+        name = source["configMap"]["name"]
     elif "secretName" in source.get("git", {}):
-        kind, name = "Secret", source["git"]["secretName"]
+        kind = "Secret"
+        name = source["git"]["secretName"]
     else:
         return {}
     if not (data := sources.get((kind, name))):
@@ -287,9 +290,11 @@ def _resolve_references(
 ) -> Iterator[tuple[str, str]]:
     """Yield the variables that refer to a key, with values from the job's file or else the user's environment."""
     for variable in spec.get("env") or ():
-        name, source = variable["name"], variable.get("valueFrom") or {}
+        name = variable["name"]
+        source = variable.get("valueFrom") or {}
         for field in source.keys() & _KEY_REFERENCES:
-            kind, reference = _KEY_REFERENCES[field], source[field]
+            kind = _KEY_REFERENCES[field]
+            reference = source[field]
             value = sources.get((kind, reference["name"]), {}).get(reference["key"])
             if value is not None:
                 yield name, value.decode(errors="surrogateescape")

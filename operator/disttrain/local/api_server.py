@@ -57,7 +57,8 @@ class LocalApiServer:
 
     def take_events(self) -> list[Raw]:
         """Return the events that were recorded since the last call, in the format of core/v1."""
-        events, self._events = self._events, []
+        events = self._events
+        self._events = []
         return events
 
     # The Api protocol

@@ -121,7 +121,8 @@ class LocalController:
             self._ports.close()
 
     async def _reconcile(self, key: Key) -> float | None:
-        removable, before = self._api.list_removable_pods(), self._api.job
+        removable = self._api.list_removable_pods()
+        before = self._api.job
         was_idle = self._kubelet.is_idle
         requeue_after = await self._reconciler.reconcile(key)
         self._api.remove_pods(removable)  # Only now, so that the planner has seen their final reports.

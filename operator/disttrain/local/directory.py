@@ -26,7 +26,10 @@ from disttrain.sdk.errors import BadInput
 
 DEFAULT_PARENT = Path("disttrain-runs")
 STATE = ".disttrain"
-JOB_FILE, PODS_FILE, EVENTS_FILE, LOCK_FILE = "job.json", "pods.json", "events.jsonl", "lock"
+JOB_FILE = "job.json"
+PODS_FILE = "pods.json"
+EVENTS_FILE = "events.jsonl"
+LOCK_FILE = "lock"
 LOCK_WAIT_SECONDS = 2.0
 """How long to wait for the lock. The workers of a run that was just killed hold it until they have exited."""
 

@@ -119,7 +119,8 @@ def _read_field(pod: Mapping[str, Any], path: str) -> str:
 
 def list_gpus(environment: Mapping[str, str]) -> list[str]:
     """Return the visible GPUs, as entries of CUDA_VISIBLE_DEVICES."""
-    count, listed = count_visible_gpus(environment), environment.get("CUDA_VISIBLE_DEVICES")
+    count = count_visible_gpus(environment)
+    listed = environment.get("CUDA_VISIBLE_DEVICES")
     return [name.strip() for name in listed.split(",")][:count] if listed else [str(i) for i in range(count)]
 
 

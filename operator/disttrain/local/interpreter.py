@@ -20,7 +20,8 @@ _PORTABLE = ("websockets", "safetensors", "jsonargparse", "docstring_parser", "y
 """Dependencies of the runtime that work in any version of Python."""
 _COMPILED = ("xxhash",)
 """Those that work only in the version for which they were installed."""
-_MIN_PYTHON, _MIN_WEBSOCKETS = (3, 10), 15
+_MIN_PYTHON = (3, 10)
+_MIN_WEBSOCKETS = 15
 _PROBE = f"""
 import importlib.metadata, importlib.util, json, sys
 found = [name for name in sys.argv[1:] if importlib.util.find_spec(name)]
@@ -48,7 +49,8 @@ class Interpreter:
 
 def select_interpreter(environment: Mapping[str, str]) -> Interpreter:
     """Return the `python` on the PATH, unless only the interpreter of this process has torch."""
-    own, found = Path(sys.executable), shutil.which("python", path=environment.get("PATH"))
+    own = Path(sys.executable)
+    found = shutil.which("python", path=environment.get("PATH"))
     if found is None:
         return Interpreter(own, notice=f"there is no python on the PATH, so the workers use {own}")
     # The interpreter of a virtual environment is a link to that of another one, so the directories are compared.

@@ -46,7 +46,8 @@ def adapt_options(options: JobOptions, gpus: Sequence[str], *, detach: bool) -> 
         "--exclude": options.exclude,
         "--max-upload-size": options.max_upload_bytes != MAX_UPLOAD_BYTES,
     }
-    notices, environment = [], {}
+    notices = []
+    environment = {}
     if ignored := [name for name, value in unused.items() if value]:
         notices.append(f"a local run uploads nothing and has no claim, so it ignores {', '.join(ignored)}")
     if detach:

@@ -97,7 +97,8 @@ def _build_launcher(job: LocalJob, directory: OutputDirectory, listener: RunList
     requested = {variable["name"] for variable in spec.get("env") or ()}
     pods = spec.get("workers", 1) + spec.get("standby", 0)
     gpus = [] if "CUDA_VISIBLE_DEVICES" in requested else divide_gpus(list_gpus(os.environ), pods)
-    interpreter, prefixes = select_interpreter(os.environ), {}
+    interpreter = select_interpreter(os.environ)
+    prefixes = {}
     if interpreter.notice:
         listener.show_notice(interpreter.notice)
     if interpreter.notice or "PATH" in requested:

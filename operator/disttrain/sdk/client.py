@@ -147,7 +147,8 @@ class Client:
         if fresh:
             manifest = _make_fresh(manifest)
         _check_launch_line(manifest)
-        namespace, name = manifest["metadata"]["namespace"], manifest["metadata"].get("name")
+        namespace = manifest["metadata"]["namespace"]
+        name = manifest["metadata"].get("name")
         if not name:
             return self._create(manifest, {"dryRun": "All"} if dry_run else {})
         # A dry-run create reports all unknown fields, whereas apply fails on the first one with a server error.
@@ -515,7 +516,8 @@ class Client:
             # The output of a launcher that starts its own ranks is labeled with the pod's first rank.
             if ranks is not None and job.spec.get("instrumentation") == "None" and read_spec_line(job.spec).launchers:
                 ranks = frozenset(rank - rank % job.processes for rank in ranks)
-            selection, prefers_pods = logs.Selection(ranks=ranks, tail=tail), not all_incarnations and claim is None
+            selection = logs.Selection(ranks=ranks, tail=tail)
+            prefers_pods = not all_incarnations and claim is None
             workers = self.workers(job) if prefers_pods and (job.finished or not follow) else None
             if prefers_pods and (workers is None or not logs.is_only_on_volume(job, workers, selection)):
                 if follow:

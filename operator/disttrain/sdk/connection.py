@@ -40,7 +40,8 @@ class HttpTransport:
             reload: Builds a new client from the kubeconfig. It is called after a 401, as the token may have been
                 replaced.
         """
-        self._api, self._reload = api, reload
+        self._api = api
+        self._reload = reload
         self._pool = api.rest_client.pool_manager
         if not api.configuration.verify_ssl:  # The kubeconfig asks for this, so do not warn on every request.
             import urllib3

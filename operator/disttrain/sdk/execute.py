@@ -110,7 +110,8 @@ class ExecPipe:
                 opcode, frame = self._socket.recv_data()
                 if opcode == ABNF.OPCODE_CLOSE:
                     raise errors.Unreachable("the connection to the pod was closed")
-                channel, data = frame[:1], bytes(frame[1:])
+                channel = frame[:1]
+                data = bytes(frame[1:])
                 if not data:  # The server opens each channel with an empty message.
                     continue
                 if channel[0] == STDOUT:

@@ -94,7 +94,8 @@ def _find_node_wait(job: Job, resource: str, list_objects: Lister, list_nodes: N
 
 def _could_run(node: Node, pod: Raw, resource: str) -> bool:
     """Return whether the pod would fit on the node if that were empty. Only the common constraints are checked."""
-    spec, allocatable = raw.obj(pod, "spec"), node.get_allocatable(resource)
+    spec = raw.obj(pod, "spec")
+    allocatable = node.get_allocatable(resource)
     is_allowed = not pod or (node.has_labels(raw.strings(spec, "nodeSelector")) and _tolerates(spec, node))
     return is_allowed and allocatable > 0 and allocatable >= _count_usage(pod, resource)
 
@@ -187,11 +188,14 @@ def _find_queue_wait(job: Job, list_objects: Lister) -> Wait | None:
 
 def _list_queue_holders(own: Raw, others: Sequence[Raw]) -> Iterator[Holder]:
     for workload in sorted(others, key=lambda w: (not _get_admitting_queue(w), _get_queue_order(w))):
-        spec, metadata = raw.obj(workload, "spec"), workload["metadata"]
+        spec = raw.obj(workload, "spec")
+        metadata = workload["metadata"]
         if _get_admitting_queue(workload):
-            state, since = "admitted", (_find_true_condition(workload, "QuotaReserved") or {}).get("lastTransitionTime")
+            state = "admitted"
+            since = (_find_true_condition(workload, "QuotaReserved") or {}).get("lastTransitionTime")
         elif spec.get("active") is not False and _get_queue_order(workload) <= _get_queue_order(own):
-            state, since = "ahead in the queue", metadata.get("creationTimestamp")
+            state = "ahead in the queue"
+            since = metadata.get("creationTimestamp")
         else:
             continue
         pods = format_count(sum(raw.integer(s, "count") or 0 for s in raw.objects(spec, "podSets")), "pod")

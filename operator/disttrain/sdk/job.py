@@ -115,7 +115,8 @@ class Job:
     @property
     def has_managed_checkpoints(self) -> bool:
         """Whether the runtime is known to save and restore the state, and not the program's own code."""
-        attached, checkpoints = self.status.instrumentation, self.status.checkpoint
+        attached = self.status.instrumentation
+        checkpoints = self.status.checkpoint
         has_commit = checkpoints is not None and checkpoints.last_committed is not None
         return (
             bool(self.spec.get("entrypoint"))

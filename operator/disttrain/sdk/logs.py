@@ -45,8 +45,10 @@ class PodLog:
         tail: int | None = None,
     ):
         self._transport = transport
-        self._path, self._pod_path = paths.log(namespace, pod), paths.core(namespace, "pods", pod)
-        self._pod, self._uid = pod, uid
+        self._path = paths.log(namespace, pod)
+        self._pod_path = paths.core(namespace, "pods", pod)
+        self._pod = pod
+        self._uid = uid
         self._follow = follow
         self._query = {"container": names.CONTAINER, "timestamps": "true"}
         self._query |= {"follow": "true"} if follow else {}
@@ -94,7 +96,8 @@ class PodLog:
         return Worker(self._transport.send(Request(method="GET", path=self._pod_path)).body)
 
     def _read(self) -> Iterator[LogLine]:
-        query, since = dict(self._query), self._last
+        query = dict(self._query)
+        since = self._last
         if since:
             query["sinceTime"] = since
         elif self._tail is not None:
@@ -180,7 +183,8 @@ class LogFollower:
         self._merge.add(Watch(self._transport, paths.jobs(self._job.namespace), selector, since), _job_item)
         pods = paths.core(self._job.namespace, "pods")
         self._merge.add(Watch(self._transport, pods, paths.of_job(self._job.name)), _worker_item)
-        last_activity, finished = time.monotonic(), self._job.finished
+        last_activity = time.monotonic()
+        finished = self._job.finished
         for item in self._merge.read(tick=0.25):
             match item:
                 case LogLine():
@@ -193,7 +197,8 @@ class LogFollower:
                     last_activity, finished = (time.monotonic(), True) if item.finished else (last_activity, finished)
                     yield from self._on_job(item)
                 case _JobRemoved():
-                    last_activity, finished = time.monotonic(), True
+                    last_activity = time.monotonic()
+                    finished = True
                 case None:
                     pass
             only_watches_left = self._merge.open_sources == 2
@@ -203,7 +208,8 @@ class LogFollower:
 
     def _on_job(self, job: Job) -> Iterator[LogLine]:
         """Select pods again if the group's members changed, because ranks may have moved."""
-        before, self._members = self._members, job.members
+        before = self._members
+        self._members = job.members
         if self._members != before:
             for worker in self._workers.values():
                 self._late_uids.add(worker.uid)

@@ -109,7 +109,8 @@ def explain_job(job: Job, list_nodes: NodeLister) -> list[str]:
     `list_nodes` is called only if the scheduler has found no node.
     """
     for condition in filter(None, map(job.condition, ("Admitted", "WorkersReady", "StandbyReady"))):
-        reason, message = condition.reason, condition.message
+        reason = condition.reason
+        message = condition.message
         if reason == PODS_RELEASED:  # Its message ends with the cause.
             reason = "PodRefused" if "cannot create worker" in message else "Unschedulable"
         elif condition.type == "Admitted":
@@ -230,7 +231,8 @@ def _explain_unschedulable(message: str, spec: Spec, nodes: Sequence[Node] | Non
 def _explain_resource(resource: str, spec: Spec, nodes: Sequence[Node] | None) -> str:
     resources = spec.get("resources") or {}
     requested = (resources.get("requests") or {}).get(resource) or (resources.get("limits") or {}).get(resource)
-    amount, setting = quantity.parse(requested), _name_setting(resource)
+    amount = quantity.parse(requested)
+    setting = _name_setting(resource)
     need = f"{resource}: {requested}" if requested else resource
     is_device = "/" in resource
     if not nodes:
@@ -320,9 +322,11 @@ def _check_quota_size(job: Job, message: str) -> list[str]:
     """Return advice if a quota has room for one of the job's pods, but never for all that it needs."""
     if "cannot create worker" not in message or (match := _QUOTA.search(message)) is None:
         return []
-    pods, limits = (job.spec.get("elastic") or {}).get("minWorkers") or job.workers, _parse_amounts(match[4])
+    pods = (job.spec.get("elastic") or {}).get("minWorkers") or job.workers
+    limits = _parse_amounts(match[4])
     for resource, text in _parse_amounts(match[2]).items():
-        amount, limit = quantity.parse(text) or 0, quantity.parse(limits.get(resource)) or 0
+        amount = quantity.parse(text) or 0
+        limit = quantity.parse(limits.get(resource)) or 0
         if amount <= limit < amount * pods:
             return [
                 f"ResourceQuota {match[1]} allows {limits[resource]} of {resource} in total, which is enough for only "
@@ -377,7 +381,8 @@ def _get_own_claim(spec: Spec, job_name: str) -> str:
 
 def _explain_unbound_claim(spec: Spec, job_name: str) -> str:
     volume = (spec.get("checkpoint") or {}).get("volume") or {}
-    own, given = _get_own_claim(spec, job_name), volume.get("claimName")
+    own = _get_own_claim(spec, job_name)
+    given = volume.get("claimName")
     mounted = [claim["claimName"] for v in spec.get("volumes") or () if (claim := v.get("persistentVolumeClaim"))]
     claims = [name for name in (own or given, *mounted) if name]
     if len(claims) != 1:

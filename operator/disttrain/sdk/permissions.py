@@ -8,7 +8,9 @@ from typing import NamedTuple
 
 from disttrain_contract import labels
 
-VIEWER, EDITOR, CLUSTER_VIEWER = "disttrain-viewer", "disttrain-editor", "disttrain-cluster-viewer"
+VIEWER = "disttrain-viewer"
+EDITOR = "disttrain-editor"
+CLUSTER_VIEWER = "disttrain-cluster-viewer"
 _RUNTIMES = labels.RUNTIME_PLURALS[labels.RUNTIME]
 _DENIAL = re.compile(r'cannot (\w+) resource "([^"]+)"(?: in API group "([^"]*)")?')
 

@@ -45,7 +45,8 @@ def check_pod_on_server(transport: Transport, pod: Raw) -> str | None:
         Refused: The pod could not be checked, for example because the caller may not create pods.
     """
     metadata = {name: value for name, value in pod["metadata"].items() if name != "ownerReferences"}
-    path, query = paths.core(metadata["namespace"], "pods"), {"dryRun": "All", "fieldValidation": "Strict"}
+    path = paths.core(metadata["namespace"], "pods")
+    query = {"dryRun": "All", "fieldValidation": "Strict"}
     try:
         transport.send(Request(method="POST", path=path, query=query, body={**pod, "metadata": metadata}))
     except errors.Conflict:  # The name is checked last, and belongs to a job that is running.

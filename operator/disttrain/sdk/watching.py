@@ -70,7 +70,8 @@ class Watch:
             self._lines.close()
 
     def __iter__(self) -> Iterator[WatchEvent]:
-        failures, unavailable_since = 0, 0.0
+        failures = 0
+        unavailable_since = 0.0
         while not self._stop.is_set():
             try:
                 version = yield from self._list()
@@ -109,7 +110,8 @@ class Watch:
         try:
             for line in self._lines:
                 event = json.loads(line)
-                kind, item = event["type"], event["object"]
+                kind = event["type"]
+                item = event["object"]
                 if kind == "ERROR":
                     return
                 if kind == "BOOKMARK":

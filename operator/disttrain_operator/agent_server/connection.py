@@ -72,8 +72,10 @@ class Connection:
 
     async def read_request(self) -> Request:
         """Complete the TLS handshake and return the HTTP request. Raises OSError if the client sends anything else."""
-        loop, readable = asyncio.get_running_loop(), asyncio.Event()
-        protocol, size = ServerProtocol(logger=_PROTOCOL_LOGGER), 0
+        loop = asyncio.get_running_loop()
+        readable = asyncio.Event()
+        protocol = ServerProtocol(logger=_PROTOCOL_LOGGER)
+        size = 0
         loop.add_reader(self._socket.fileno(), readable.set)
         try:
             while not (events := protocol.events_received()):
@@ -107,7 +109,8 @@ class Connection:
             on_end: Called once when the stream has ended, with the reason if the agent violated the protocol.
         """
         self._protocol = Protocol(Side.SERVER, max_size=MAX_MESSAGE_BYTES, logger=_PROTOCOL_LOGGER)
-        self._on_frame, self._on_end = on_frame, on_end
+        self._on_frame = on_frame
+        self._on_end = on_end
         asyncio.get_running_loop().add_reader(self._socket.fileno(), self._read_frames)
         self._send(response.serialize())
 
@@ -116,7 +119,9 @@ class Connection:
     def count_frame(self, now: float) -> bool:
         """Count a frame and return whether it is within the rate limit."""
         if now - self._window_start >= 1.0:
-            self._window_start, self._frames, self._reports = now, 0, 0
+            self._window_start = now
+            self._frames = 0
+            self._reports = 0
         self._frames += 1
         return self._frames <= MAX_FRAMES
 
@@ -147,7 +152,8 @@ class Connection:
             self._end_stream(None)
 
     def _read_frames(self) -> None:
-        protocol, data = self._protocol, self._receive()
+        protocol = self._protocol
+        data = self._receive()
         if protocol is None or not data:  # Without a protocol, the connection is lingering.
             return
         protocol.receive_data(data)

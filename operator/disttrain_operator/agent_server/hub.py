@@ -165,7 +165,8 @@ class AgentHub:
 
     def drop_all(self) -> None:
         """Close all streams and drop all records, because leadership was lost or the server is stopping."""
-        records, self._records = self._records, {}
+        records = self._records
+        self._records = {}
         for record in records.values():
             if record.connection is not None:
                 record.connection.abort()
@@ -200,7 +201,9 @@ class AgentHub:
         record = self._records.setdefault(identity.uid, _Record(identity, now, now))
         if record.connection is not None:
             record.connection.abort()  # The older connection is half-open.
-        record.connection, record.last_seen, record.lease_expired = connection, now, False
+        record.connection = connection
+        record.last_seen = now
+        record.lease_expired = False
         connection.open(upgrade, lambda frame: self._on_frame(record, frame), lambda why: self._on_end(record, why))
         self._notify(record, now)
 
@@ -235,7 +238,9 @@ class AgentHub:
         except ValueError as error:
             connection.fail(CloseCode.INVALID_DATA, f"not a report: {error}")
             return
-        old, record.report, record.report_time = record.report, report, now
+        old = record.report
+        record.report = report
+        record.report_time = now
         if old is None or _strip_volatile_fields(old) != _strip_volatile_fields(report):
             self._notify(record, now)
         elif old.progress != report.progress:
@@ -256,7 +261,8 @@ class AgentHub:
             del self._records[uid]
 
     def _notify(self, record: _Record, now: float) -> None:
-        record.notified, record.has_new_progress = now, False
+        record.notified = now
+        record.has_new_progress = False
         try:
             self._on_change(record.identity)
         except Exception:

@@ -73,7 +73,8 @@ class AgentServer:
             connection.abort()
 
     async def _run(self, listener: socket.socket) -> None:
-        loop, acceptable = asyncio.get_running_loop(), asyncio.Event()
+        loop = asyncio.get_running_loop()
+        acceptable = asyncio.Event()
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._hub.run())
             while True:

@@ -30,7 +30,9 @@ class Rejection:
 
 def find_rejection(snapshot: JobSnapshot) -> Rejection | None:
     """Return the first problem that prevents the job from starting, or None."""
-    job, claim, requested = snapshot.job, snapshot.claim, snapshot.job.spec.claim
+    job = snapshot.job
+    claim = snapshot.claim
+    requested = snapshot.job.spec.claim
     if job.invalid is not None:
         return Rejection("InvalidSpec", job.invalid, retryable=False)
     if job.spec.drills and not snapshot.may_drill:
@@ -95,7 +97,8 @@ def describe_placement(job: Job) -> str | None:
 
 def check_claim_size(snapshot: JobSnapshot, checkpoint: Checkpoint | None) -> str | None:
     """Return a warning if the claim is too small for `spec.checkpoint.keep` checkpoints of this size plus a new one."""
-    claim, keep = snapshot.claim, snapshot.job.spec.keep
+    claim = snapshot.claim
+    keep = snapshot.job.spec.keep
     if checkpoint is None or claim is None or claim.capacity_bytes is None or not checkpoint.bytes:
         return None
     required = checkpoint.bytes * (keep + 1)

@@ -41,7 +41,8 @@ def find_due_drill(snapshot: JobSnapshot, status: Status) -> DrillRecord | None:
         return None
     if not _has_current_progress(snapshot):
         return None
-    drill, progress = remaining[0], status.progress
+    drill = remaining[0]
+    progress = status.progress
     lead_steps = snapshot.steps_per_second * LEAD_SECONDS if drill.fault in RANK_FAULTS else 0.0
     if progress is None or progress.step + lead_steps < drill.at_step or progress.step == progress.total_steps:
         return None
@@ -110,7 +111,8 @@ def find_injected_fault(job: Job, status: Status, cause: MemberFailure) -> str |
     The command annotates the job before it injects a fault. That marker cannot be missed, because a status write fails
     if the job has changed since it was read.
     """
-    marker, pending = job.drill_marker, _find_pending(status)
+    marker = job.drill_marker
+    pending = _find_pending(status)
     if pending is not None and pending.injected and pending.pod == cause.pod:
         return pending.fault
     if marker is None or (marker.incarnation, marker.pod) != (status.incarnation, cause.pod):
@@ -211,7 +213,8 @@ def _has_current_progress(snapshot: JobSnapshot) -> bool:
 
 
 def _is_training(status: Status) -> bool:
-    last, conditions = status.last_recovery, status.conditions
+    last = status.last_recovery
+    conditions = status.conditions
     recovered = last is None or last.recover_seconds is not None
     return (
         recovered and is_true(conditions, ConditionType.RUNNING) and not is_true(conditions, ConditionType.RESTARTING)

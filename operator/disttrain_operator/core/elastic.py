@@ -39,7 +39,8 @@ class Resize:
 
 def propose_resize(snapshot: JobSnapshot, status: Status, now: datetime) -> Resize | None:
     """Return the next change of members, or None if none is needed or possible."""
-    job, members = snapshot.job, group.member_indices(snapshot.job)
+    job = snapshot.job
+    members = group.member_indices(snapshot.job)
     if status.finished:
         return None  # The job is about to succeed.
     running = conditions.is_true(status.conditions, ConditionType.RUNNING)
@@ -73,7 +74,8 @@ def start_resize(snapshot: JobSnapshot, status: Status, members: tuple[int, ...]
 
 def _propose_shrink(snapshot: JobSnapshot, status: Status, running: bool, now: datetime) -> Resize | None:
     """Follow a reduced `spec.workers`. Ready members are preferred, because they have the training state."""
-    spec, members = snapshot.job.spec, group.member_indices(snapshot.job)
+    spec = snapshot.job.spec
+    members = group.member_indices(snapshot.job)
     can_save = progress.find_checkpoint_problem(snapshot) is None
     if running and spec.resize_needs_checkpoint and can_save and not _has_just_committed(snapshot, status):
         return None
@@ -86,8 +88,10 @@ def _propose_shrink(snapshot: JobSnapshot, status: Status, running: bool, now: d
 
 def _propose_growth(snapshot: JobSnapshot, status: Status, now: datetime) -> Resize | None:
     """Grow to the desired size or, after `GROW_PARTLY_AFTER`, by the pods that are ready."""
-    spec, members = snapshot.job.spec, group.member_indices(snapshot.job)
-    pods, vacancies = group.member_pods(snapshot).values(), group.count_vacancies(snapshot.job)
+    spec = snapshot.job.spec
+    members = group.member_indices(snapshot.job)
+    pods = group.member_pods(snapshot).values()
+    vacancies = group.count_vacancies(snapshot.job)
     if not vacancies or len(pods) < len(members) or not all(group.is_ready(pod) for pod in pods):
         return None
     if program.reports_steps(spec, status) and progress.find_progress(snapshot) is None:
@@ -112,7 +116,8 @@ def _propose_growth(snapshot: JobSnapshot, status: Status, now: datetime) -> Res
 
 def _propose_partial_start(snapshot: JobSnapshot, status: Status, now: datetime) -> Resize | None:
     """Start without the members that are not ready: smaller if the job is elastic, and otherwise with standbys."""
-    job, pods = snapshot.job, group.member_pods(snapshot).values()
+    job = snapshot.job
+    pods = group.member_pods(snapshot).values()
     if any(_may_be_saving(pod) for pod in snapshot.pods):
         return None
     ready = [pod for pod in pods if group.is_ready(pod)]
@@ -141,13 +146,15 @@ def _propose_partial_start(snapshot: JobSnapshot, status: Status, now: datetime)
 
 def _has_just_synced(snapshot: JobSnapshot, status: Status) -> bool:
     """Return whether the step is newer than the stored status. Such ranks report a step only at sync points."""
-    new, old = status.progress, snapshot.job.status.progress
+    new = status.progress
+    old = snapshot.job.status.progress
     return new is not None and (old is None or new.step != old.step)
 
 
 def _has_just_committed(snapshot: JobSnapshot, status: Status) -> bool:
     """Return whether the checkpoint is newer than the stored status, so that a resize repeats the fewest steps."""
-    new, old = status.checkpoint, snapshot.job.status.checkpoint
+    new = status.checkpoint
+    old = snapshot.job.status.checkpoint
     return new is not None and (old is None or (new.incarnation, new.step) != (old.incarnation, old.step))
 
 

@@ -31,7 +31,8 @@ def find_pod_ahead(snapshot: JobSnapshot) -> Pod | None:
 
 def skip_incarnations(snapshot: JobSnapshot, pod: Pod, now: datetime) -> Plan:
     """Record the incarnation after the highest that `pod` has seen. Like a resize, this is not a failure."""
-    highest, status = _get_highest_incarnation(pod), progress.apply_reports(snapshot, now)
+    highest = _get_highest_incarnation(pod)
+    status = progress.apply_reports(snapshot, now)
     is_agent_ahead = pod.report is not None and pod.report.incarnation == highest
     source = f"pod {pod.name}" if is_agent_ahead else f"the checkpoint volume, according to pod {pod.name},"
     message = (

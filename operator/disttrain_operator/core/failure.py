@@ -94,7 +94,8 @@ class MemberFailure:
 
 def find_failures(snapshot: JobSnapshot) -> tuple[MemberFailure, ...]:
     """Return the failures of members in the current incarnation that the status has not recorded yet."""
-    job, pods = snapshot.job, group.all_member_pods(snapshot)
+    job = snapshot.job
+    pods = group.all_member_pods(snapshot)
     failures = [_detect_pod_failure(pod, job) for pod in pods if pod.uid not in job.status.replacing]
     if _is_group_running(snapshot):
         present = {pod.index for pod in pods} | set(job.status.finished)
@@ -148,7 +149,8 @@ def find_lost_members(snapshot: JobSnapshot, timeout: float = SILENCE_TIMEOUT_SE
     """
     members = group.member_pods(snapshot).values()
     silent = [pod for pod in members if _is_silent(pod, timeout)]
-    uids, nodes = {pod.uid for pod in silent}, {pod.node for pod in silent if pod.node is not None}
+    uids = {pod.uid for pod in silent}
+    nodes = {pod.node for pod in silent if pod.node is not None}
     return tuple(_from_silent_pod(p) for p in members if p.uid in uids or (p.node in nodes and _is_silent(p, 0.0)))
 
 
@@ -216,7 +218,8 @@ def find_replaceable_terminating_members(snapshot: JobSnapshot) -> tuple[MemberF
 
     That is the case if other members have the same state and the group can continue at once, smaller or with a standby.
     """
-    spec, alive = snapshot.job.spec, [pod for pod in group.member_pods(snapshot).values() if pod.exit is None]
+    spec = snapshot.job.spec
+    alive = [pod for pod in group.member_pods(snapshot).values() if pod.exit is None]
     ready = sum(group.is_ready(pod) for pod in alive)
     is_replicated = (
         in_process.has_in_process_ranks(snapshot) and spec.ranks_per_replica == 1 and not spec.resize_needs_checkpoint
@@ -278,7 +281,8 @@ def find_deadlock(snapshot: JobSnapshot) -> MemberFailure | None:
     The failure is attributed to the rank that the flight recorders show to be missing from a collective, or else to the
     rank that is furthest behind. `restart` corrects that if a rank then fails to leave the group.
     """
-    job, members = snapshot.job, group.member_pods(snapshot)
+    job = snapshot.job
+    members = group.member_pods(snapshot)
     stalls = [_get_stall(members.get(rank), job.status.incarnation) for rank in range(len(group.member_indices(job)))]
     if not _is_group_running(snapshot) or not is_deadlocked(stalls):
         return None
@@ -376,7 +380,8 @@ def _classify_exit(exit_code: int, reason: str) -> FailureClass:
 
 
 def _detect_pod_failure(pod: Pod, job: Job) -> MemberFailure | None:
-    incarnation, report = job.status.incarnation, pod.report
+    incarnation = job.status.incarnation
+    report = pod.report
     if pod.exit is None and pod.lost is None:
         if report is None or report.failure is None or not group.has_state(pod, incarnation, AgentState.FAILED):
             return None
@@ -413,7 +418,8 @@ def _from_report(pod: Pod, failure: Failure) -> MemberFailure:
 
 def _from_dead_pod(pod: Pod, job: Job) -> MemberFailure:
     incarnation = job.status.incarnation
-    report, evicted = pod.report, pod.exit is not None and pod.exit.exceeded_disk_limit
+    report = pod.report
+    evicted = pod.exit is not None and pod.exit.exceeded_disk_limit
     if report is not None and report.failure is not None and report.incarnation in (0, incarnation) and not evicted:
         return _from_report(pod, report.failure)
     failure_class, message = classify_dead_pod(pod, is_remote_only=job.spec.is_remote_only)

@@ -36,15 +36,18 @@ def is_finished(status: Status) -> bool:
 
 def succeed(snapshot: JobSnapshot, status: Status, now: datetime) -> Plan:
     """Mark the job as succeeded because all members have exited with code 0."""
-    last, count = status.progress, len(group.member_indices(snapshot.job))
+    last = status.progress
+    count = len(group.member_indices(snapshot.job))
     workers = f"all {count} workers" if count > 1 else "the worker"
     step = f" at step {last.step}" if last is not None else ""
     reason = "WorkersFinished"
     message = f"{workers} finished{step} after {_describe_restarts(snapshot.job.spec, status)}"
     if has_non_finite_weights(status) and (learning := find(status.conditions, ConditionType.LEARNING)) is not None:
-        reason, message = NON_FINITE_WEIGHTS, f"the model's weights are NaN or infinite ({learning.message}); {message}"
+        reason = NON_FINITE_WEIGHTS
+        message = f"the model's weights are NaN or infinite ({learning.message}); {message}"
     elif last is not None and status.inherited_path is not None and last.step == status.inherited_step:
-        reason, message = "NothingToTrain", _describe_nothing_to_train(snapshot, status)
+        reason = "NothingToTrain"
+        message = _describe_nothing_to_train(snapshot, status)
     elif last is not None and last.ended is not None:
         reason = last.ended.reason if _is_valid_reason(last.ended.reason) else reason
         message = f"{message}: {last.ended.message}"
@@ -54,7 +57,8 @@ def succeed(snapshot: JobSnapshot, status: Status, now: datetime) -> Plan:
 
 def _describe_restarts(spec: Spec, status: Status) -> str:
     """Count the restarts, and call them recoveries only if the program is known to have resumed."""
-    last, restarts = status.last_recovery, format_count(status.recoveries, "restart")
+    last = status.last_recovery
+    restarts = format_count(status.recoveries, "restart")
     if has_started_over(status):
         return f"{restarts}; the program started over from step 0 when it was last started"
     has_recovered = last is None or last.source is not None or program.is_managed(spec, status)
@@ -134,7 +138,8 @@ def _record_lost_steps(snapshot: JobSnapshot, status: Status) -> Status:
 
     The result is the same on every call, so it is written once.
     """
-    failed, loss = find(status.conditions, ConditionType.FAILED), _describe_loss(snapshot.job.spec, status)
+    failed = find(status.conditions, ConditionType.FAILED)
+    loss = _describe_loss(snapshot.job.spec, status)
     may_save = any(pod.exit is None and pod.lost is None for pod in group.all_member_pods(snapshot))
     if failed is None or failed.status != "True" or may_save or not loss:
         return status
@@ -144,7 +149,8 @@ def _record_lost_steps(snapshot: JobSnapshot, status: Status) -> Status:
 
 
 def _clean_up_pods(snapshot: JobSnapshot, now: datetime) -> Iterator[Action]:
-    job, members = snapshot.job, group.all_member_pods(snapshot)
+    job = snapshot.job
+    members = group.all_member_pods(snapshot)
     member_uids = {pod.uid for pod in members}
     standbys = [pod for pod in snapshot.pods if not pod.foreign and pod.uid not in member_uids]
     pods = (*members, *standbys)
@@ -213,9 +219,11 @@ def record_stop(snapshot: JobSnapshot, status: Status, stopping: str, stopped: s
     """
     kinds: tuple[ConditionType, ...] = (ConditionType.RUNNING,)
     if count_remaining_pods(snapshot) and not is_true(status.conditions, ConditionType.SUSPENDED):
-        reason, message = stopping, _describe_stop(snapshot)
+        reason = stopping
+        message = _describe_stop(snapshot)
     else:
-        reason, message = stopped, f"{stopped.lower()}{_describe_loss(snapshot.job.spec, status)}"
+        reason = stopped
+        message = f"{stopped.lower()}{_describe_loss(snapshot.job.spec, status)}"
         kinds += (ConditionType.WORKERS_READY, ConditionType.STANDBY_READY)
         status = replace(
             status,
@@ -265,7 +273,8 @@ def resume(snapshot: JobSnapshot, status: Status, now: datetime) -> Plan:
 
 def _describe_loss(spec: Spec, status: Status) -> str:
     """Return text such as " at step 41, 3 steps lost", or nothing if no step is known."""
-    step, lost = _get_last_step(status), _count_lost_steps(spec, status)
+    step = _get_last_step(status)
+    lost = _count_lost_steps(spec, status)
     loss = f", {format_count(lost, 'step')} lost" if lost is not None else ""
     if status.is_uploaded is False:
         loss = ", and its last checkpoint may not have reached the bucket"
@@ -274,7 +283,8 @@ def _describe_loss(spec: Spec, status: Status) -> str:
 
 def _get_last_step(status: Status) -> int | None:
     """Return the last finished step. A rank that failed in this incarnation may have been ahead of its last report."""
-    reported, last = status.progress, status.last_recovery
+    reported = status.progress
+    last = status.last_recovery
     failed_step = last.step if last is not None and last.incarnation == status.incarnation else None
     if reported is None or failed_step is None:
         return reported.step if reported is not None else failed_step

@@ -61,7 +61,9 @@ def update_timeout(snapshot: JobSnapshot, status: Status, now: datetime) -> Stat
     """Start the timeout when the job becomes partial, and cancel it when it no longer is."""
     if is_true(status.conditions, ConditionType.RUNNING):
         return replace(status, gang=GangStatus())
-    job, policy, release_at = snapshot.job, snapshot.gang, status.gang.release_at
+    job = snapshot.job
+    policy = snapshot.gang
+    release_at = status.gang.release_at
     timeout = policy.recovery_timeout if group.is_reforming(status) else policy.timeout
     if not timeout or job.spec.queue is not None or not _is_partial(snapshot):
         release_at = None
@@ -85,7 +87,8 @@ def compute_drain_deadline(status: Status, policy: GangPolicy) -> datetime | Non
 
 def release_pods(snapshot: JobSnapshot, status: Status, now: datetime) -> Plan:
     """Record that the job gives up its pods, and when it tries again."""
-    job, releases = snapshot.job, status.gang.releases + 1
+    job = snapshot.job
+    releases = status.gang.releases + 1
     delay = _compute_backoff(job)
     ready = find(status.conditions, ConditionType.WORKERS_READY)
     cause = snapshot.pod_create_error or (ready.message if ready is not None else "unknown")
@@ -102,7 +105,8 @@ def _is_partial(snapshot: JobSnapshot) -> bool:
 
     Pods that all exist and have no node hold nothing that a job which could start is waiting for.
     """
-    job, desired = snapshot.job, frozenset(group.desired_indices(snapshot))
+    job = snapshot.job
+    desired = frozenset(group.desired_indices(snapshot))
     pods = [p for p in snapshot.pods if _is_alive(p) and p.index in desired and p.uid not in job.status.replacing]
     refused = len(group.missing_indices(snapshot)) if snapshot.pod_create_error is not None else 0
     spare = len(desired) - count_required_pods(job)

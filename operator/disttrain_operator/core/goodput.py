@@ -52,10 +52,8 @@ def _is_queued(status: Status) -> bool:
     admitted = find(status.conditions, ConditionType.ADMITTED)
     if status.incarnation == 0 or (admitted is not None and admitted.status == "False"):
         return True
-    running, ready = (
-        is_true(status.conditions, ConditionType.RUNNING),
-        find(status.conditions, ConditionType.WORKERS_READY),
-    )
+    running = is_true(status.conditions, ConditionType.RUNNING)
+    ready = find(status.conditions, ConditionType.WORKERS_READY)
     return not running and ready is not None and ready.reason in _UNSCHEDULED_REASONS
 
 

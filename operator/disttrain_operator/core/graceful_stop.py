@@ -34,7 +34,8 @@ def request_stops(snapshot: JobSnapshot) -> Iterator[Assign]:
     """Ask the other members to stop their ranks as soon as one member is terminating."""
     if not find_terminating_members(snapshot):
         return
-    job, incarnation = snapshot.job, snapshot.job.status.incarnation
+    job = snapshot.job
+    incarnation = snapshot.job.status.incarnation
     for group_rank, pod in group.member_pods(snapshot).items():
         report = pod.report
         if report is None or report.terminating or not group.is_ready(pod):

@@ -36,7 +36,8 @@ def member_indices(job: Job) -> tuple[int, ...]:
 
 def desired_indices(snapshot: JobSnapshot) -> tuple[int, ...]:
     """Return the worker indices that should have a pod: those of the members, then the lowest free ones."""
-    spec, members = snapshot.job.spec, member_indices(snapshot.job)
+    spec = snapshot.job.spec
+    members = member_indices(snapshot.job)
     extra = spec.workers + spec.standby + _needs_move_target(snapshot) - len(members)
     return (*members, *islice(free_indices(snapshot), max(0, extra)))
 
@@ -208,7 +209,8 @@ def is_failed_start_counted(pod: Pod, status: Status) -> bool:
     Pods that are created together fail together, a moment apart. Counting each of them would let a job with many
     workers spend its whole budget on one attempt, without any back-off.
     """
-    last, report = status.last_recovery, pod.report
+    last = status.last_recovery
+    report = pod.report
     if last is None or pod.incarnation > last.incarnation or is_true(status.conditions, ConditionType.RUNNING):
         return False
     if pod.exit is None or not pod.is_dead or pod.lost is not None or pod.deleting:
@@ -294,7 +296,8 @@ def build_membership(snapshot: JobSnapshot, completed_launches: int = 0) -> Memb
 
     The result depends only on the job and its pods, so a restarted operator computes the same one.
     """
-    job, members = snapshot.job, member_pods(snapshot)
+    job = snapshot.job
+    members = member_pods(snapshot)
     if len(members) < len(member_indices(job)):
         return None
     if not all(is_ready(pod) or is_finished(pod, job.status.incarnation) for pod in members.values()):
@@ -331,7 +334,8 @@ def reconcile_pods(snapshot: JobSnapshot, now: datetime) -> Iterator[CreatePod |
     pod is created, because one that fails at start would be charged at once. Failed pods stay until the back-off ends,
     so that their logs can be read.
     """
-    job, desired = snapshot.job, frozenset(desired_indices(snapshot))
+    job = snapshot.job
+    desired = frozenset(desired_indices(snapshot))
     backing_off = timing.is_backing_off(job.status, now)
     target = desired_indices(snapshot)[-1] if _needs_move_target(snapshot) else None
     for pod in snapshot.pods:
@@ -346,7 +350,8 @@ def reconcile_pods(snapshot: JobSnapshot, now: datetime) -> Iterator[CreatePod |
             yield DeletePod(pod.name, pod.uid, force=is_unreachable(pod) or pod.exit is not None)
     if backing_off or _is_leaving_shared_node(snapshot):
         return
-    members, missing = frozenset(member_indices(job)), missing_indices(snapshot)
+    members = frozenset(member_indices(job))
+    missing = missing_indices(snapshot)
     avoid = node_health.find_nodes_to_avoid(snapshot, now) if missing else ()
     for index in missing:
         if index in members or not timing.is_standby_backing_off(job.status, now):

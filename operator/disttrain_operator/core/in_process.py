@@ -26,7 +26,8 @@ def can_join_survivors(
 
     One such rank is enough, because the agents restart all others.
     """
-    job, attached = snapshot.job, status.instrumentation
+    job = snapshot.job
+    attached = status.instrumentation
     is_resized = len(members) != len(group.member_indices(job))
     if job.spec.runs_task or (is_resized and attached is not None and not attached.can_resize):
         return False

@@ -28,7 +28,8 @@ def count_completed_launches(snapshot: JobSnapshot) -> int:
 
 def release_launchers(snapshot: JobSnapshot) -> Iterator[Assign]:
     """Let launchers return once their ranks have finished in all pods, so that the next command finds their output."""
-    job, members = snapshot.job, group.member_pods(snapshot)
+    job = snapshot.job
+    members = group.member_pods(snapshot)
     incarnation = job.status.incarnation
     running = {rank: pod for rank, pod in members.items() if not group.is_finished(pod, incarnation)}
     if not all(group.is_active(pod, incarnation) for pod in running.values()):

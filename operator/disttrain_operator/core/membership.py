@@ -33,7 +33,8 @@ def choose_members(snapshot: JobSnapshot, pods_to_replace: tuple[str, ...]) -> t
         snapshot: The observed state.
         pods_to_replace: The UIDs of the pods that cannot be reused.
     """
-    job, previous = snapshot.job, group.member_indices(snapshot.job)
+    job = snapshot.job
+    previous = group.member_indices(snapshot.job)
     min_workers = job.spec.min_workers
     usable = {
         pod.index: pod
@@ -63,7 +64,8 @@ def trim_to_replicas(snapshot: JobSnapshot, candidates: tuple[int, ...]) -> tupl
     size = group.workers_per_replica(job, job.spec.processes or max(reported, default=1))
     if not len(candidates) % size:
         return candidates
-    previous, stateless = group.member_indices(job), _find_stateless_workers(snapshot)
+    previous = group.member_indices(job)
+    stateless = _find_stateless_workers(snapshot)
     replicas = [previous[start : start + size] for start in range(0, len(previous), size)]
     intact = {i for replica in replicas if set(replica) <= set(candidates) - stateless for i in replica}
     unassigned = sorted(candidates, key=lambda i: (i in stateless, i not in intact))
@@ -171,7 +173,8 @@ def extend_replacing(
 
 def describe_change(snapshot: JobSnapshot, members: tuple[int, ...]) -> str:
     """Describe how `members` differs from the current group, in clauses that each begin with "; "."""
-    job, previous = snapshot.job, group.member_indices(snapshot.job)
+    job = snapshot.job
+    previous = group.member_indices(snapshot.job)
     removed = [pod_name(job.name, index) for index in previous if index not in members]
     added = [pod_name(job.name, index) for index in members if index not in previous]
     text = "".join(f"; standby {new} takes the place of {old}" for new, old in zip(added, removed, strict=False))

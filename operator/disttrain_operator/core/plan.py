@@ -98,7 +98,8 @@ def plan(snapshot: JobSnapshot, now: datetime) -> Plan:
 
 def _decide(snapshot: JobSnapshot, now: datetime) -> Plan:
     """Handle the first case that applies to the job."""
-    job, status = snapshot.job, snapshot.job.status
+    job = snapshot.job
+    status = snapshot.job.status
     if job.deleting or job.spec.managed_by not in (None, admission.CONTROLLER_NAME):
         return Plan(status=status, reason="the job is being deleted or is managed by another controller")
     if finish.is_finished(status):
@@ -151,11 +152,13 @@ def _recover(snapshot: JobSnapshot, now: datetime) -> Plan | None:
 
 def _admit(snapshot: JobSnapshot, now: datetime) -> Plan:
     """Reject the job or record its first incarnation. Nothing is created yet."""
-    job, status = snapshot.job, replace(snapshot.job.status, observed_generation=snapshot.job.generation)
+    job = snapshot.job
+    status = replace(snapshot.job.status, observed_generation=snapshot.job.generation)
     if finish.was_suspended(status):
         status = set_job_condition(snapshot, status, ConditionType.SUSPENDED, False, "Resumed", "resumed", now)
     if rejection := admission.find_rejection(snapshot):
-        reason, message = rejection.reason, rejection.message
+        reason = rejection.reason
+        message = rejection.message
         status = set_job_condition(snapshot, status, ConditionType.ADMITTED, False, reason, message, now)
         return Plan(status=status, requeue_at=now + timing.CLAIM_RETRY if rejection.retryable else None, reason=message)
     if (decision := queueing.wait_for_admission(snapshot, status, now)) is not None:
@@ -176,7 +179,8 @@ def _reconcile_group(snapshot: JobSnapshot, now: datetime, *, observe_only: bool
 
     With `observe_only`, which is set while a failure is being diagnosed, the only actions are graceful stop requests.
     """
-    job, status = snapshot.job, progress.apply_reports(snapshot, now)
+    job = snapshot.job
+    status = progress.apply_reports(snapshot, now)
     existing = {pod.uid for pod in snapshot.pods}
     status = replace(status, replacing=tuple(uid for uid in status.replacing if uid in existing))
     status = standby.record_failures(snapshot, status, now)
@@ -251,7 +255,8 @@ def _handle_failures(snapshot: JobSnapshot, failures: tuple[MemberFailure, ...],
             lost = failure.find_lost_members(snapshot) or failure.find_replaceable_terminating_members(snapshot)
             if not lost:
                 return _wait_for(snapshot, suspects, cause, now)
-            cause, failures = lost[0], (*failures, *lost)
+            cause = lost[0]
+            failures = (*failures, *lost)
         elif kubelet_may_explain and (stopped := failure.find_stopped_members(snapshot)):
             return _wait_for(snapshot, stopped, cause, now)
         elif cause.seconds_ago < SECONDARY_FAILURE_DELAY_SECONDS and (

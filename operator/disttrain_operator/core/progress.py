@@ -33,7 +33,8 @@ UNKNOWN_SOURCE = "unknown"
 
 def apply_reports(snapshot: JobSnapshot, now: datetime) -> Status:
     """Return the job's status updated from the observed pods and their reports. Conditions are not changed."""
-    job, status = snapshot.job, snapshot.job.status
+    job = snapshot.job
+    status = snapshot.job.status
     reports = _list_current_reports(snapshot)
     restores = tuple(r.restore for r in reports if r.restore is not None and r.restore.source != UNKNOWN_SOURCE)
     restore = restores[0] if restores else None
@@ -67,7 +68,8 @@ def has_run(status: Status) -> bool:
 
 def has_new_checkpoint(snapshot: JobSnapshot, status: Status) -> bool:
     """Return whether `status` has a newer commit than the job's stored status."""
-    old, new = snapshot.job.status.checkpoint, status.checkpoint
+    old = snapshot.job.status.checkpoint
+    new = status.checkpoint
     return new is not None and (old is None or _get_commit_order(new) > _get_commit_order(old))
 
 
@@ -126,7 +128,8 @@ def _list_finished_members(snapshot: JobSnapshot) -> tuple[int, ...]:
 
 
 def _count_workers(snapshot: JobSnapshot, succeeded: int) -> WorkerCounts:
-    job, pods = snapshot.job, group.member_pods(snapshot).values()
+    job = snapshot.job
+    pods = group.member_pods(snapshot).values()
     incarnation = job.status.incarnation
     return WorkerCounts(
         desired=0 if job.spec.suspend else job.spec.workers,
@@ -199,7 +202,8 @@ def _get_inherited_path(status: Status, restores: tuple[Restore, ...]) -> str | 
 
 def _track_startup(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
     """Record how long a command took to reach the first step of the job."""
-    job, running = snapshot.job, find(status.conditions, ConditionType.RUNNING)
+    job = snapshot.job
+    running = find(status.conditions, ConditionType.RUNNING)
     is_first_step = job.status.progress is None and status.progress is not None
     if job.spec.runs_task or not is_first_step or running is None or running.status != "True":
         return status
@@ -228,7 +232,8 @@ def _track_recovery(
     A script that is only observed has resumed with its first step, and any other program when it passes the step of the
     failure. What the program does not report stays unknown.
     """
-    last, spec = status.last_recovery, snapshot.job.spec
+    last = status.last_recovery
+    spec = snapshot.job.spec
     if last is None or last.incarnation >= status.incarnation or last.recover_seconds is not None:
         return last
     if restore is not None and program.is_earlier_call(restore, status):

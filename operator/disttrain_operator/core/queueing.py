@@ -118,7 +118,8 @@ def _describe_wait(queue: QueueState) -> tuple[str, str]:
 
 def limit_to_quota(snapshot: JobSnapshot) -> JobSnapshot:
     """Return the snapshot as if the job asked for no more pods than Kueue has granted. Standbys are left out first."""
-    admitted, spec = find_admitted(snapshot), snapshot.job.spec
+    admitted = find_admitted(snapshot)
+    spec = snapshot.job.spec
     if admitted is None or admitted.granted >= spec.workers + spec.standby:
         return snapshot
     workers = min(spec.workers, admitted.granted)
@@ -128,7 +129,9 @@ def limit_to_quota(snapshot: JobSnapshot) -> JobSnapshot:
 
 def apply_admission(snapshot: JobSnapshot, decision: Plan, now: datetime) -> Plan:
     """Give new pods the placement that Kueue has chosen, and name the admission in the Admitted condition."""
-    queue, admitted, status = snapshot.queue, find_admitted(snapshot), decision.status
+    queue = snapshot.queue
+    admitted = find_admitted(snapshot)
+    status = decision.status
     condition = find(status.conditions, ConditionType.ADMITTED)
     if queue is None or queue.request is None or admitted is None or condition is None or condition.status != "True":
         return decision
@@ -150,7 +153,8 @@ def list_changes(snapshot: JobSnapshot) -> tuple[Change, ...]:
 
     They follow from the stored status, so quota is never given back before the job has recorded that it waits.
     """
-    queue, job = snapshot.queue, snapshot.job
+    queue = snapshot.queue
+    job = snapshot.job
     if queue is None or not queue.is_installed or not queue.is_current:
         return ()
     if finish.is_finished(job.status):

@@ -39,11 +39,14 @@ def fail_if_refused(snapshot: JobSnapshot, now: datetime) -> Plan | None:
 
     A job that has pods or has run is never failed. It waits, because an edit or a change of the rules can be undone.
     """
-    job, error = snapshot.job, snapshot.pod_create_error or (snapshot.queue and snapshot.queue.error) or ""
+    job = snapshot.job
+    error = snapshot.pod_create_error or (snapshot.queue and snapshot.queue.error) or ""
     if job.invalid is not None and job.has_invalid_pod:
-        reason, message = INVALID_POD, job.invalid
+        reason = INVALID_POD
+        message = job.invalid
     elif (found := classify_refusal(error)) is not None:
-        reason, message = found, f"the worker pods cannot be created: {_REQUEST.sub('', error)}"
+        reason = found
+        message = f"the worker pods cannot be created: {_REQUEST.sub('', error)}"
     else:
         return None
     if any(not pod.foreign for pod in snapshot.pods) or progress.has_run(job.status):

@@ -167,8 +167,10 @@ def _describe_origin(cause: MemberFailure) -> str:
 
 
 def _decide(snapshot: JobSnapshot, cause: MemberFailure, pods_to_replace: tuple[str, ...], now: datetime) -> Plan:
-    spec, status = snapshot.job.spec, drill.apply_failure(snapshot, progress.apply_reports(snapshot, now), cause)
-    action, previous = failure.select_action(snapshot.job, cause), status.last_recovery
+    spec = snapshot.job.spec
+    status = drill.apply_failure(snapshot, progress.apply_reports(snapshot, now), cause)
+    action = failure.select_action(snapshot.job, cause)
+    previous = status.last_recovery
     charged = action is RuleAction.RESTART_GROUP
     recovery = _build_recovery(snapshot.job, status, cause, now)
     progressed = budget.has_progressed(spec, status, now, cause.step)
@@ -284,7 +286,8 @@ def _archive_last_recovery(status: Status) -> tuple[Recovery, ...]:
         fallback=last.fallback and last.fallback[:MAX_EARLIER_CAUSE_LENGTH],
         traceback=last.traceback and last.traceback[-MAX_EARLIER_TRACEBACK_LENGTH:],
     )
-    newest_first, length = [], 0
+    newest_first = []
+    length = 0
     for recovery in reversed((*status.earlier_recoveries, last)[-MAX_EARLIER_FAILURES:]):
         length += len(recovery.traceback or "")
         newest_first.append(recovery if length <= MAX_EARLIER_TRACEBACKS_LENGTH else replace(recovery, traceback=None))

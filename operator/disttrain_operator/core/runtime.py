@@ -25,7 +25,8 @@ def is_needed(snapshot: JobSnapshot) -> bool:
 
 def record_copy(snapshot: JobSnapshot, now: datetime) -> Plan | None:
     """Record the observed runtime, or why there is none. Return None if the job's copy needs no change."""
-    observed, status = snapshot.runtime, snapshot.job.status
+    observed = snapshot.runtime
+    status = snapshot.job.status
     if observed is None or observed == status.runtime:
         return None
     if isinstance(observed, RuntimeProblem):

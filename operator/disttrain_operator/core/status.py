@@ -200,8 +200,10 @@ def _needs_event(old: Condition | None, new: Condition) -> bool:
 
 
 def _update_workers_ready(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
-    kind, members = ConditionType.WORKERS_READY, frozenset(group.member_indices(snapshot.job))
-    connected, mismatch = status.workers.ready + status.workers.succeeded, group.describe_process_mismatch(snapshot)
+    kind = ConditionType.WORKERS_READY
+    members = frozenset(group.member_indices(snapshot.job))
+    connected = status.workers.ready + status.workers.succeeded
+    mismatch = group.describe_process_mismatch(snapshot)
     if connected >= len(members) and mismatch is None:
         if group.count_vacancies(snapshot.job):
             message = _describe_shrunk_group(snapshot, status, now)
@@ -225,7 +227,9 @@ def _update_workers_ready(snapshot: JobSnapshot, status: Status, now: datetime) 
 
 
 def _update_standby_ready(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
-    kind, desired, ready = ConditionType.STANDBY_READY, snapshot.job.spec.standby, status.workers.standby
+    kind = ConditionType.STANDBY_READY
+    desired = snapshot.job.spec.standby
+    ready = status.workers.standby
     if ready is None:
         return replace(status, conditions=remove_condition(status.conditions, kind))
     message = f"{ready} of {desired} standbys are connected"
@@ -303,7 +307,8 @@ def _check_volume(snapshot: JobSnapshot, status: Status, members: frozenset[int]
     """
     if snapshot.claim_create_error is not None:
         return "ClaimRefused", snapshot.claim_create_error
-    claim, ready = snapshot.claim, find(status.conditions, ConditionType.WORKERS_READY)
+    claim = snapshot.claim
+    ready = find(status.conditions, ConditionType.WORKERS_READY)
     if claim is None or claim.phase == "Bound" or ready is None or ready.status == "True":
         return None
     is_binding = any(p.index in members and p.node is None and not p.waiting and not p.foreign for p in snapshot.pods)
@@ -463,7 +468,8 @@ def _list_unconnected_pods(snapshot: JobSnapshot, members: frozenset[int]) -> It
 
 def _update_running(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
     """Set Running once every member has started its ranks. It stays True until the incarnation ends."""
-    kind, incarnation = ConditionType.RUNNING, status.incarnation
+    kind = ConditionType.RUNNING
+    incarnation = status.incarnation
     current = find(status.conditions, kind)
     if current is not None and current.status == "True":
         return replace(status, first_run=status.first_run or current.since)  # Older operators did not record it.
@@ -490,7 +496,9 @@ def _update_running(snapshot: JobSnapshot, status: Status, now: datetime) -> Sta
 
 def _update_restart_outcome(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
     """Say whether a restarted program has resumed or has started over, once that is known."""
-    kind, last, restore = ConditionType.RESTARTING, status.last_recovery, progress.find_restore(snapshot)
+    kind = ConditionType.RESTARTING
+    last = status.last_recovery
+    restore = progress.find_restore(snapshot)
     current = find(status.conditions, kind)
     if restore is None or not is_true(status.conditions, ConditionType.RUNNING):
         return status
@@ -546,7 +554,8 @@ def _update_fast_restart(snapshot: JobSnapshot, status: Status, now: datetime) -
 
 
 def _update_checkpointed(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
-    spec, problem = snapshot.job.spec, progress.find_checkpoint_problem(snapshot)
+    spec = snapshot.job.spec
+    problem = progress.find_checkpoint_problem(snapshot)
     has_trained = status.progress is not None or bool(status.finished)  # Before that, an integration may still attach.
     if spec.checkpoint_settings and has_trained and not program.is_managed(spec, status):
         fields = ", ".join(f"spec.checkpoint.{name}" for name in spec.checkpoint_settings)
@@ -588,7 +597,8 @@ def update_committed(snapshot: JobSnapshot, status: Status, now: datetime) -> St
 
 
 def _update_remote_copied(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
-    kind, copy = ConditionType.REMOTE_COPIED, progress.find_remote_copy(snapshot)
+    kind = ConditionType.REMOTE_COPIED
+    copy = progress.find_remote_copy(snapshot)
     current = find(status.conditions, kind)
     is_remote_only = snapshot.job.spec.is_remote_only
     if is_remote_only and current is not None and current.status == "False" and not (copy and copy.reason):
@@ -643,7 +653,8 @@ def _update_stalled(snapshot: JobSnapshot, status: Status, now: datetime) -> Sta
 
 def _update_straggler(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
     """Report the straggler that rank zero has confirmed. The condition is absent until there has been one."""
-    kind, reported = ConditionType.STRAGGLER, progress.find_progress(snapshot)
+    kind = ConditionType.STRAGGLER
+    reported = progress.find_progress(snapshot)
     if reported is None:
         return status
     if (straggler := reported.straggler) is not None:
@@ -661,7 +672,8 @@ def _update_straggler(snapshot: JobSnapshot, status: Status, now: datetime) -> S
 
 def _update_learning(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
     """Report NaN weights in a script, and steps that do not change the parameters. The job keeps running."""
-    kind, reported = ConditionType.LEARNING, progress.find_progress(snapshot)
+    kind = ConditionType.LEARNING
+    reported = progress.find_progress(snapshot)
     if (found := script_health.find_non_finite(snapshot)) is not None:
         pod, finding = found
         message = f"rank {finding.rank} on {pod.name}: {finding.message}"

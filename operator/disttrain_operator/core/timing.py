@@ -65,13 +65,15 @@ def wait_end(since: datetime, duration: timedelta, now: datetime) -> datetime:
 
 def active_deadline(job: Job) -> datetime | None:
     """Return when `spec.activeDeadlineSeconds` expires."""
-    start, limit = job.status.start_time, job.spec.active_deadline
+    start = job.status.start_time
+    limit = job.spec.active_deadline
     return start + limit if start is not None and limit is not None else None
 
 
 def startup_deadline(job: Job) -> datetime | None:
     """Return when `spec.startupDeadlineSeconds` expires. It starts again after a preflight check."""
-    start, limit = job.status.start_time, job.spec.startup_deadline
+    start = job.status.start_time
+    limit = job.spec.startup_deadline
     if start is not None and (checked := find(job.status.conditions, ConditionType.PREFLIGHT_PASSED)) is not None:
         start = max(start, checked.since)
     return start + limit if start is not None and limit is not None else None
@@ -79,7 +81,8 @@ def startup_deadline(job: Job) -> datetime | None:
 
 def ttl_expiry(job: Job) -> datetime | None:
     """Return when `spec.ttlSecondsAfterFinished` expires."""
-    end, ttl = job.status.completion_time, job.spec.ttl
+    end = job.status.completion_time
+    ttl = job.spec.ttl
     return end + ttl if end is not None and ttl is not None else None
 
 

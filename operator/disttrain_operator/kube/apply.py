@@ -122,7 +122,8 @@ class Applier:
         return (*failed, *await self._execute_batch(job, retries[1:], now))
 
     async def _execute_batch(self, job: Job, actions: Sequence[Action], now: datetime) -> list[FailedAction]:
-        remaining, deadline = enumerate(actions), self.clock() + POD_CREATION_SECONDS
+        remaining = enumerate(actions)
+        deadline = self.clock() + POD_CREATION_SECONDS
         errors: dict[int, Exception] = {}
         refusals: list[Exception] = []
 

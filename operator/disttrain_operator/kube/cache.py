@@ -245,7 +245,8 @@ def _drop_large_fields(job: Job) -> Job:
 
 def _measure(root: object) -> int:
     """Return the approximate bytes of an object and everything in it."""
-    size, pending = 0, [root]
+    size = 0
+    pending = [root]
     while pending:
         value = pending.pop()
         if value is None or isinstance(value, bool):

@@ -170,7 +170,8 @@ class KubeClient:
         The iterator ends when the server closes the watch. It has its own connection, so it delays no other request.
         """
         query = urlencode({"watch": "true", "allowWatchBookmarks": "true", "labelSelector": selector})
-        description, rest = f"watch {kind.path(namespace)}", RESTClientObject(self._configuration)
+        description = f"watch {kind.path(namespace)}"
+        rest = RESTClientObject(self._configuration)
         url = f"{self._configuration.host}{kind.path(namespace)}?{query}"
         try:
             token = (await self.credentials()).token

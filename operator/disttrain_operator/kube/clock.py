@@ -32,12 +32,14 @@ class SteadyClock:
     def __init__(self, wall: Callable[[], datetime] = _wall, clock: Callable[[], float] = time.monotonic) -> None:
         self._wall = wall
         self._clock = clock
-        self._now, self._last_tick = wall(), clock()
+        self._now = wall()
+        self._last_tick = clock()
         self._offset = timedelta(0)
 
     def __call__(self) -> datetime:
         tick = self._clock()
-        elapsed, self._last_tick = timedelta(seconds=tick - self._last_tick), tick
+        elapsed = timedelta(seconds=tick - self._last_tick)
+        self._last_tick = tick
         offset = self._wall() - self._now - elapsed
         self._log_step(offset)
         max_correction = elapsed * SLEW_RATE

@@ -22,7 +22,8 @@ class HealthServer:
     """Serves the kubelet's probes and the Prometheus metrics over plain HTTP."""
 
     def __init__(self, metrics: Metrics, live: Mapping[str, Check], ready: Mapping[str, Check]) -> None:
-        self._rendered_at, self._text = -math.inf, b""
+        self._rendered_at = -math.inf
+        self._text = b""
 
         async def healthz(request: web.Request) -> web.Response:
             return _run_checks(live)

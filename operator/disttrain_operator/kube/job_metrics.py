@@ -67,7 +67,8 @@ class JobCollector(Collector):
 
     @override
     def collect(self) -> Iterator[Metric]:
-        jobs, now = sort_by_priority(filter(_is_reconciled, self._list_jobs())), self._now()
+        jobs = sort_by_priority(filter(_is_reconciled, self._list_jobs()))
+        now = self._now()
         families = {
             name: family(JOB_PREFIX + name, text, labels=JOB_LABELS + labels)
             for name, family, text, labels in JOB_METRICS

@@ -53,7 +53,8 @@ class Leader:
         now: Callable[[], datetime] = lambda: datetime.now(UTC),
     ) -> None:
         self._api = api
-        self._namespace, self._name = namespace, name
+        self._namespace = namespace
+        self._name = name
         self.identity = identity
         self._clock = clock
         self._now = now

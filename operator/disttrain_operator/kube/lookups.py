@@ -126,7 +126,8 @@ def _build_children(job: Job, service: Raw | None, claim: Raw | None, now: datet
     if claim is not None and observed is not None and observed.capacity_bytes:
         is_resizing = read_requested_bytes(claim) > observed.capacity_bytes
         observed = replace(observed, is_expandable=is_created_for(job, claim) and not is_resizing)
-    requested, warnings = job.spec.claim, []
+    requested = job.spec.claim
+    warnings = []
     is_from_earlier_job = (
         service is not None and controller_uid(service) != job.uid and observe.get_job_label(service) == job.name
     )

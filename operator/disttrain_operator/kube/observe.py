@@ -82,13 +82,16 @@ def parse_job(obj: Raw, previous: Job | None = None) -> Job:
         obj: The object from the API server.
         previous: The cached version of the job. If the spec is unchanged, its parsed form is reused.
     """
-    meta, spec = raw.obj(obj, "metadata"), raw.obj(obj, "spec")
+    meta = raw.obj(obj, "metadata")
+    spec = raw.obj(obj, "spec")
     name = raw.text(meta, "name") or ""
     annotation = raw.text(raw.obj(meta, "annotations"), labels.DRILL)
-    marker, result = parse_drill_marker(annotation), _parse_drill_result(annotation)
+    marker = parse_drill_marker(annotation)
+    result = _parse_drill_result(annotation)
     kueue_labels = {k: v for k, v in raw.strings(meta, "labels").items() if k in workload.JOB_LABELS and v}
     queue = raw.text(spec, "queueName") or kueue_labels.get(workload.QUEUE_LABEL)
-    own_spec, state = spec, status.from_wire(obj.get("status"))
+    own_spec = spec
+    state = status.from_wire(obj.get("status"))
     if state.runtime is not None and _check_spec_size(spec) is None:
         spec = runtime.apply_runtime(spec, state.runtime)
     is_same_job = previous is not None and previous.uid == meta.get("uid") and previous.status.runtime == state.runtime
@@ -263,13 +266,15 @@ def _get_sync_method(spec: Raw) -> str | None:
 def _parse_drills(spec: Raw) -> Iterator[PlannedDrill]:
     for drill in raw.objects(spec, "drill"):
         if (fault := drill.get("fault")) in set(Fault):
-            rank, step = raw.integer(drill, "rank") or 0, raw.integer(drill, "atStep") or 0
+            rank = raw.integer(drill, "rank") or 0
+            step = raw.integer(drill, "atStep") or 0
             yield PlannedDrill(fault=Fault(fault), rank=rank, at_step=step)
 
 
 def _parse_rules(recovery: Raw) -> Iterator[Rule]:
     for rule in raw.objects(recovery, "rules"):
-        action, reason = rule.get("action"), rule.get("onReason")
+        action = rule.get("action")
+        reason = rule.get("onReason")
         if action in set(RuleAction):
             yield Rule(
                 action=RuleAction(action),
@@ -300,7 +305,8 @@ def _parse_claim_spec(volume: Raw, job_name: str) -> ClaimSpec | None:
 
 def parse_claim(obj: Raw) -> Claim:
     """Parse a PersistentVolumeClaim. Its access modes are the granted ones, or the requested ones until it is bound."""
-    meta, state = raw.obj(obj, "metadata"), raw.obj(obj, "status")
+    meta = raw.obj(obj, "metadata")
+    state = raw.obj(obj, "status")
     modes = raw.items(state, "accessModes") or raw.items(raw.obj(obj, "spec"), "accessModes")
     size = quantity.parse(raw.obj(state, "capacity").get("storage"))
     return Claim(

@@ -37,11 +37,13 @@ _AGENT_LINE = re.compile(r"^\[(?:agent|spare|rank \d+)\] .*", re.MULTILINE)
 
 def parse_pod(obj: Raw) -> Pod:
     """Parse a worker pod. `Cache.pods` also marks it as foreign if the job does not own it."""
-    meta, status = raw.obj(obj, "metadata"), raw.obj(obj, "status")
+    meta = raw.obj(obj, "metadata")
+    status = raw.obj(obj, "status")
     pod_labels = raw.obj(meta, "labels")
     index = _parse_number(pod_labels.get(labels.WORKER_INDEX))
     name = raw.text(meta, "name") or ""
-    terminated, gang = _parse_exit(status), raw.text(pod_labels, labels.GANG)
+    terminated = _parse_exit(status)
+    gang = raw.text(pod_labels, labels.GANG)
     ca = raw.text(raw.obj(meta, "annotations"), labels.OPERATOR_CA)
     has_worker_name = index is not None and name == names.pod_name(raw.text(pod_labels, labels.JOB) or "", index)
     is_orphan = has_worker_name and not meta.get("ownerReferences")
@@ -182,7 +184,8 @@ def _parse_final_report(message: str) -> Report | None:
 
 def _describe_loss(name: str, status: Raw) -> str | None:
     """Return a message if the cluster ended the pod or its node is gone. A terminating pod is not lost yet."""
-    reason, phase = raw.text(status, "reason") or "", status.get("phase")
+    reason = raw.text(status, "reason") or ""
+    phase = status.get("phase")
     if _is_node_unreachable(status):
         return f"pod {name}: its node is unreachable ({reason or 'Unknown'})"
     if phase != "Failed" or _exceeded_disk_limit(status):

@@ -111,7 +111,8 @@ class OwnedObjects:
         return errors
 
     async def _sync_object(self, job: Job, owned: OwnedKind, record: OwnedRecord, now: datetime) -> OwnedState:
-        spec, known = owned.build_spec(job), record.states.get(owned.kind)
+        spec = owned.build_spec(job)
+        known = record.states.get(owned.kind)
         digest = _compute_digest(spec) if spec is not None else None
         if known is not None and known.digest == digest and (known.check_at is None or now < known.check_at):
             return known

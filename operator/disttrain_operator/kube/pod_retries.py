@@ -50,7 +50,8 @@ class PodRetries:
 
     def record_failures(self, indices: Iterable[int], now: datetime, min_seconds: float, max_seconds: float) -> None:
         """Start or double the back-off of these pods, within the limits. The lower limit takes precedence."""
-        mask, jitter = _to_mask(indices), random.random()
+        mask = _to_mask(indices)
+        jitter = random.random()
         new = mask & ~sum(entry.mask for entry in self._entries)
         entries = []
         for entry in (*self._entries, _Entry(new, 0, now)):

@@ -8,7 +8,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from datetime import datetime
 
-BURST, REFILL_SECONDS = 100, 2.0
+BURST = 100
+REFILL_SECONDS = 2.0
 
 
 @dataclass(slots=True)
@@ -21,7 +22,8 @@ class TokenBucket:
     def try_acquire(self, now: datetime) -> bool:
         """Take a token and return whether one was available."""
         elapsed = (now - self.updated_at).total_seconds() if self.updated_at is not None else 0.0
-        self.spent, self.updated_at = max(0.0, self.spent - elapsed / REFILL_SECONDS), now
+        self.spent = max(0.0, self.spent - elapsed / REFILL_SECONDS)
+        self.updated_at = now
         allowed = self.spent < BURST
         self.spent += allowed
         return allowed

@@ -38,8 +38,10 @@ def parse_identity(response: Raw) -> PodIdentity | None:
     """Return the pod from a completed review, or None unless it shows a valid pod-bound token for our audience."""
     status = raw.obj(response, "status")
     user = raw.obj(status, "user")
-    account, extra = raw.text(user, "username") or "", raw.obj(user, "extra")
-    name, uid = _get_single_value(raw.items(extra, POD_NAME)), _get_single_value(raw.items(extra, POD_UID))
+    account = raw.text(user, "username") or ""
+    extra = raw.obj(user, "extra")
+    name = _get_single_value(raw.items(extra, POD_NAME))
+    uid = _get_single_value(raw.items(extra, POD_UID))
     if status.get("authenticated") is not True or names.TOKEN_AUDIENCE not in raw.items(status, "audiences"):
         return None
     if not account.startswith(SERVICE_ACCOUNT_PREFIX) or name is None or uid is None:

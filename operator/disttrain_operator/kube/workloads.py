@@ -87,7 +87,10 @@ class Workloads:
         get_endpoint: Callable[[], pod.AgentEndpoint],
         check_pod: Callable[[Raw], Awaitable[None]],
     ) -> None:
-        self._api, self._discovery, self._add, self._get_endpoint = api, discovery, add, get_endpoint
+        self._api = api
+        self._discovery = discovery
+        self._add = add
+        self._get_endpoint = get_endpoint
         self._check_pod = check_pod
         self._entries: dict[Key, _Entry] = {}
         self._default_queues: dict[str, tuple[bool, datetime]] = {}
@@ -136,14 +139,16 @@ class Workloads:
         Raises:
             ClusterError: The Workloads of a job that has pods cannot be read, and no earlier state is known.
         """
-        key, is_finished = (job.namespace, job.name), finish.is_finished(job.status)
+        key = (job.namespace, job.name)
+        is_finished = finish.is_finished(job.status)
         queue = None if is_finished else job.spec.queue or await self._find_default_queue(job, now)
         if queue is None and key not in self._entries:
             return None
         entry = self._entries.setdefault(key, _Entry())
         source = (job.uid, job.generation, queue, job.status.runtime, *job.kueue_labels.items())
         if source != entry.source or (entry.retry_at is not None and entry.retry_at <= now):
-            entry.is_stale, entry.retry_at = True, None
+            entry.is_stale = True
+            entry.retry_at = None
         if entry.is_stale:
             await self._refresh(entry, job, queue, source, now)
         if queue is None and entry.state.is_current and not entry.is_stale and _are_all_finished(entry.state, job):
@@ -180,14 +185,16 @@ class Workloads:
                 found = [await self._read_workload(job, name) for name in manifest.list_names(job)]
                 state = replace(state, workloads=tuple(workload for workload in found if workload is not None))
             else:
-                state, entry.retry_at = replace(state, is_installed=False), now + RETRY
+                state = replace(state, is_installed=False)
+                entry.retry_at = now + RETRY
         except ClusterError as error:
             if job.status.incarnation > 0 and not waiting.is_waiting(job.status) and not known.workloads:
                 entry.is_stale = True
                 raise
             state = replace(state, workloads=known.workloads, is_current=False, error=str(error))
             entry.retry_at = now + RETRY
-        entry.state, entry.source = state, source
+        entry.state = state
+        entry.source = source
 
     async def _read_workload(self, job: Job, name: str) -> Workload | None:
         try:
@@ -209,7 +216,8 @@ class Workloads:
         entry = self._entries.get((job.namespace, job.name))
         if entry is None or (changes and entry.write_error is not None and entry.retry_at is not None):
             return None
-        previous, entry.write_error = entry.write_error, None
+        previous = entry.write_error
+        entry.write_error = None
         for change in changes:
             entry.is_stale = True
             try:
@@ -217,7 +225,8 @@ class Workloads:
             except Conflict:
                 entry.retry_at = now
             except (ClusterError, SpecError) as error:
-                entry.write_error, entry.retry_at = str(error)[: manifest.MAX_MESSAGE_LENGTH], now + RETRY
+                entry.write_error = str(error)[: manifest.MAX_MESSAGE_LENGTH]
+                entry.retry_at = now + RETRY
         if entry.write_error == previous:
             return None
         self._add((job.namespace, job.name))  # The job's condition shows the error.

@@ -17,7 +17,8 @@ def build_spec(job: Job, policy: GangPolicy, now: datetime) -> Manifest | None:
     A replacement pod is Ready before it has received the training state, so no eviction is allowed during a recovery.
     `maxUnavailable` would not do: it counts from `spec.workers`, which includes no standbys and ignores a shrunk group.
     """
-    spec, status = job.spec, job.status
+    spec = job.spec
+    status = job.status
     is_running = is_true(status.conditions, ConditionType.RUNNING)
     if not is_running and not group.is_reforming(status):
         return None

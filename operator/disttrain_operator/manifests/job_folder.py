@@ -21,8 +21,10 @@ def limit_to_job_folder(job: Job, spec: Manifest) -> Manifest:
     volume = raw.obj(raw.obj(job.raw_spec, "checkpoint"), "volume")
     if not volume.get("claimName") or volume.get("wholeClaim") is True:
         return spec
-    root, folder = str(paths.CHECKPOINT_MOUNT), str(paths.job_dir(paths.CHECKPOINT_MOUNT, job.name))
-    trainer, installer = spec["containers"][0], spec["initContainers"][-1]
+    root = str(paths.CHECKPOINT_MOUNT)
+    folder = str(paths.job_dir(paths.CHECKPOINT_MOUNT, job.name))
+    trainer = spec["containers"][0]
+    installer = spec["initContainers"][-1]
     whole = next(mount for mount in trainer["volumeMounts"] if mount.get("mountPath") == root)
     mounts = [
         *(mount for mount in trainer["volumeMounts"] if mount is not whole),

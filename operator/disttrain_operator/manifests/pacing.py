@@ -120,7 +120,8 @@ def eta_seconds(window: SpeedWindow | None, status: Status, now: datetime) -> in
     progress = status.progress
     if window is None or progress is None or progress.total_steps is None:
         return None
-    remaining, speed = progress.total_steps - progress.step, steps_per_second(window, status, now)
+    remaining = progress.total_steps - progress.step
+    speed = steps_per_second(window, status, now)
     if remaining <= 0:
         return 0
     return round(remaining / speed) if speed else None
@@ -130,5 +131,6 @@ def steps_per_second(window: SpeedWindow | None, status: Status, now: datetime) 
     """Return the recent training speed, or 0 if it is unknown."""
     if window is None or status.progress is None:
         return 0.0
-    stripped, elapsed = status.progress.step - window.base.step, (now - window.base.at).total_seconds()
+    stripped = status.progress.step - window.base.step
+    elapsed = (now - window.base.at).total_seconds()
     return stripped / elapsed if stripped > 0 and elapsed > 0 else 0.0

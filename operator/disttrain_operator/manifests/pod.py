@@ -99,7 +99,8 @@ def build_pod(job: Job, index: int, incarnation: int, endpoint: AgentEndpoint, a
     Raises:
         SpecError: The spec cannot be turned into a valid pod.
     """
-    name, template = names.pod_name(job.name, index), build_template(job, endpoint, index, avoid)
+    name = names.pod_name(job.name, index)
+    template = build_template(job, endpoint, index, avoid)
     metadata = template["metadata"]
     return {
         "apiVersion": "v1",
@@ -146,7 +147,8 @@ def build_template(job: Job, endpoint: AgentEndpoint, index: int = 0, avoid: Seq
 
 def _check_reserved_fields(job: Job, requested: Mapping[str, Any]) -> None:
     """Reject the settings that disttrain would otherwise have to overwrite."""
-    trainer, trainer_path = get_trainer(requested), f"{TEMPLATE_PATH}.containers[{names.CONTAINER}]"
+    trainer = get_trainer(requested)
+    trainer_path = f"{TEMPLATE_PATH}.containers[{names.CONTAINER}]"
     if not raw.text(trainer, "image"):
         raise SpecError("spec.image", f"is missing. Set it, or the image of the container named {names.CONTAINER}")
     if requested.get("restartPolicy", "Never") != "Never":
@@ -214,7 +216,8 @@ def _add_volume_affinity(job: Job, requested: Mapping[str, Any]) -> Mapping[str,
     """
     if not is_kept_on_one_node(job):
         return requested
-    pods, required = raw.obj(requested, "podAffinity"), "requiredDuringSchedulingIgnoredDuringExecution"
+    pods = raw.obj(requested, "podAffinity")
+    required = "requiredDuringSchedulingIgnoredDuringExecution"
     term = {"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": {labels.JOB: job.name}}}
     return {**requested, "podAffinity": {**pods, required: [term]}}
 

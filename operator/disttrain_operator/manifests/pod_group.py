@@ -33,7 +33,8 @@ def build_spec(job: Job, policy: GangPolicy) -> Manifest | None:
     template = build_user_template(job.raw_spec)
     if _has_own_scheduling(template, policy) or COSCHEDULING_GROUP in job.labels:
         return None
-    count, priority = gang.count_required_pods(job), raw.text(raw.obj(template, "spec"), "priorityClassName")
+    count = gang.count_required_pods(job)
+    priority = raw.text(raw.obj(template, "spec"), "priorityClassName")
     if policy.scheduler is GangScheduler.COSCHEDULING:
         return {"minMember": count}
     if policy.scheduler is GangScheduler.VOLCANO:
@@ -63,7 +64,8 @@ def _get_scheduler_name(policy: GangPolicy) -> str:
 
 def _has_own_scheduling(template: Mapping[str, Any], policy: GangPolicy) -> bool:
     """Return whether the job names another scheduler or a group of its own."""
-    metadata, spec = raw.obj(template, "metadata"), raw.obj(template, "spec")
+    metadata = raw.obj(template, "metadata")
+    spec = raw.obj(template, "spec")
     return (
         raw.text(spec, "schedulerName") not in (None, "default-scheduler", _get_scheduler_name(policy))
         or "schedulingGroup" in spec

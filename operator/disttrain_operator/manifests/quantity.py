@@ -18,7 +18,10 @@ def parse(value: object) -> Decimal | None:
     match = _PATTERN.match(str(value).strip()) if isinstance(value, str | int | float) else None
     if match is None or match[1].count(".") > 1 or not any(c.isdigit() for c in match[1]):
         return None
-    number, binary, decimal, exponent = Decimal(match[1]), match[2], match[3], match[4]
+    number = Decimal(match[1])
+    binary = match[2]
+    decimal = match[3]
+    exponent = match[4]
     if binary:
         return number * _BINARY[binary]
     if decimal:

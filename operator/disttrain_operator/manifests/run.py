@@ -103,12 +103,14 @@ def build_source_config(job: Job) -> SourceConfig | None:
 
 
 def _build_pip_config(spec: Mapping[str, Any]) -> PipConfig | None:
-    packages, file = tuple(str(line) for line in raw.items(spec, "packages")), raw.text(spec, "requirementsFile")
+    packages = tuple(str(line) for line in raw.items(spec, "packages"))
+    file = raw.text(spec, "requirementsFile")
     return PipConfig(packages=packages, requirements_file=file or "") if packages or file else None
 
 
 def _build_checkpoint_config(job: Job, spec: Mapping[str, Any]) -> CheckpointConfig:
-    steps, seconds = raw.integer(spec, "everySteps"), raw.number(spec, "everySeconds")
+    steps = raw.integer(spec, "everySteps")
+    seconds = raw.number(spec, "everySeconds")
     is_default = bool(spec) and steps is None and seconds is None  # A job without spec.checkpoint saves nothing.
     if is_default:
         seconds = DEFAULT_EVERY_SECONDS
@@ -203,7 +205,8 @@ def _count_threads(job: Job, trainer: Mapping[str, Any]) -> int:
     Without either it is 1. The pod then shares its cores, and one thread per core of the node would only contend.
     """
     resources = raw.obj(trainer, "resources")
-    limits, requests = raw.obj(resources, "limits"), raw.obj(resources, "requests")
+    limits = raw.obj(resources, "limits")
+    requests = raw.obj(resources, "requests")
     gpus = quantity.parse(limits.get("nvidia.com/gpu"))  # `auto` starts one rank per GPU.
     cpus = quantity.parse(limits.get("cpu")) or quantity.parse(requests.get("cpu")) or 1
     return max(1, int(cpus) // (job.spec.processes or int(gpus or 1) or 1))

@@ -47,14 +47,17 @@ def parse_ref(spec: Raw) -> RuntimeRef | None:
 
 
 def _read_ref(data: Raw) -> RuntimeRef | None:
-    kind, name = raw.text(data, "kind") or labels.CLUSTER_RUNTIME, raw.text(data, "name")
+    kind = raw.text(data, "kind") or labels.CLUSTER_RUNTIME
+    name = raw.text(data, "name")
     return RuntimeRef(kind, name) if name is not None and kind in labels.RUNTIME_PLURALS else None
 
 
 def parse_runtime(obj: Raw) -> Runtime | RuntimeProblem:
     """Parse a TrainRuntime or a ClusterTrainRuntime, or return why no job can use it."""
-    meta, spec = raw.obj(obj, "metadata"), raw.obj(obj, "spec")
-    ref, template = RuntimeRef(raw.text(obj, "kind") or "", raw.text(meta, "name") or ""), raw.obj(spec, "template")
+    meta = raw.obj(obj, "metadata")
+    spec = raw.obj(obj, "spec")
+    ref = RuntimeRef(raw.text(obj, "kind") or "", raw.text(meta, "name") or "")
+    template = raw.obj(spec, "template")
     if raw.is_deeper_than(template, MAX_TEMPLATE_DEPTH):
         return RuntimeProblem(f"{ref.describe()} has a template that is nested too deeply to describe a pod")
     text = json.dumps(template, separators=(",", ":"), sort_keys=True)
@@ -88,7 +91,8 @@ def to_wire(runtime: Runtime) -> dict[str, Any]:
 
 def from_wire(data: Raw) -> Runtime | None:
     """Parse `status.runtime`, or return None if it is absent or incomplete. Jobs share equal templates in memory."""
-    ref, template = _read_ref(data), raw.text(data, "template")
+    ref = _read_ref(data)
+    template = raw.text(data, "template")
     if ref is None or template is None:
         return None
     generation = raw.integer(data, "generation") or 0

@@ -47,7 +47,8 @@ def build_container_security_context(requested: Raw | None = None, pod_context: 
     """
     requested = requested or {}
     effective = {**(pod_context or {}), **requested}
-    user, capabilities = effective.get("runAsUser"), raw.obj(requested, "capabilities")
+    user = effective.get("runAsUser")
+    capabilities = raw.obj(requested, "capabilities")
     is_root = user == 0 or (user is None and effective.get("runAsNonRoot") is False)
     is_privileged = requested.get("privileged") is True
     context: Manifest = {"runAsNonRoot": not is_root}

@@ -178,7 +178,8 @@ def _write_condition(condition: Condition) -> Wire:
 def _read_conditions(wire: Mapping[str, Any]) -> Iterator[Condition]:
     seen: set[ConditionType] = set()
     for data in raw.objects(wire, "conditions"):
-        since, kind = parse_time(data.get("lastTransitionTime")), _TYPES.get(str(data.get("type")))
+        since = parse_time(data.get("lastTransitionTime"))
+        kind = _TYPES.get(str(data.get("type")))
         if kind is None or data.get("status") not in ("True", "False", "Unknown") or since is None:
             continue
         if kind not in seen:
@@ -207,7 +208,8 @@ def _write_standby(recent: StandbyFailures | None) -> Wire | None:
 
 
 def _read_standby(wire: Mapping[str, Any]) -> StandbyFailures | None:
-    failures, failed_at = raw.integer(wire, "failures"), parse_time(wire.get("failedAt"))
+    failures = raw.integer(wire, "failures")
+    failed_at = parse_time(wire.get("failedAt"))
     if failures is None or failed_at is None:
         return None
     return StandbyFailures(failures=failures, failed_at=failed_at, cause=raw.text(wire, "cause") or "")
@@ -262,7 +264,9 @@ def _write_best(best: BestMetric | None) -> Wire | None:
 
 
 def _read_best(wire: Mapping[str, Any]) -> BestMetric | None:
-    metric, value, step = raw.text(wire, "metric"), raw.number(wire, "value"), raw.integer(wire, "step")
+    metric = raw.text(wire, "metric")
+    value = raw.number(wire, "value")
+    step = raw.integer(wire, "step")
     return (
         BestMetric(metric=metric, value=value, step=step) if metric and value is not None and step is not None else None
     )
@@ -273,7 +277,8 @@ def _write_ended(ending: EarlyTermination | None) -> Wire | None:
 
 
 def _read_ended(wire: Mapping[str, Any]) -> EarlyTermination | None:
-    reason, message = raw.text(wire, "reason"), raw.text(wire, "message")
+    reason = raw.text(wire, "reason")
+    message = raw.text(wire, "message")
     return EarlyTermination(reason=reason, message=message or "") if reason else None
 
 
@@ -318,7 +323,8 @@ def _write_instrumentation(attached: Instrumentation | None) -> Wire | None:
 
 
 def _read_instrumentation(wire: Mapping[str, Any]) -> Instrumentation | None:
-    integration, mode = raw.text(wire, "integration"), raw.text(wire, "recovery")
+    integration = raw.text(wire, "integration")
+    mode = raw.text(wire, "recovery")
     if integration is None or mode not in set(RecoveryMode):
         return None
     return Instrumentation(
@@ -344,7 +350,8 @@ def _write_checkpoint(checkpoint: Checkpoint) -> Wire:
 
 
 def _read_checkpoint(wire: Mapping[str, Any]) -> Checkpoint | None:
-    step, digest = raw.integer(wire, "step"), raw.text(wire, "digest")
+    step = raw.integer(wire, "step")
+    digest = raw.text(wire, "digest")
     if step is None or digest is None:
         return None
     return Checkpoint(
@@ -373,7 +380,8 @@ def _write_goodput(ledger: GoodputLedger, *, has_steps: bool) -> Wire | None:
 
 def _read_goodput(wire: Mapping[str, Any]) -> GoodputLedger:
     seconds = {b: s for b in TimeBucket if (s := raw.number(wire, f"{b}Seconds")) is not None}
-    current, since = wire.get("current"), parse_time(wire.get("since"))
+    current = wire.get("current")
+    since = parse_time(wire.get("since"))
     running = TimeBucket(current) if current in set(TimeBucket) and since is not None else None
     timeline = tuple(_read_timeline(wire))
     return GoodputLedger(running, since if running is not None else None, MappingProxyType(seconds), timeline)
@@ -381,7 +389,8 @@ def _read_goodput(wire: Mapping[str, Any]) -> GoodputLedger:
 
 def _read_timeline(goodput: Mapping[str, Any]) -> Iterator[tuple[TimeBucket, datetime]]:
     for data in raw.objects(goodput, "timeline"):
-        bucket, start = _BUCKETS.get(str(data.get("category"))), parse_time(data.get("start"))
+        bucket = _BUCKETS.get(str(data.get("category")))
+        start = parse_time(data.get("start"))
         if bucket is not None and start is not None:
             yield bucket, start
 
@@ -413,7 +422,8 @@ def _write_recovery(recovery: Recovery | None) -> Wire | None:
 
 def _read_recovery(wire: Mapping[str, Any]) -> Recovery | None:
     """Parse the last recovery. Return None instead of guessing if a required field is missing or unknown."""
-    incarnation, failed_at = raw.integer(wire, "incarnation"), parse_time(wire.get("failedAt"))
+    incarnation = raw.integer(wire, "incarnation")
+    failed_at = parse_time(wire.get("failedAt"))
     if incarnation is None or failed_at is None or wire.get("class") not in set(FailureClass):
         return None
     return Recovery(
@@ -469,6 +479,7 @@ def _write_node_failure(failure: NodeFailure) -> Wire:
 
 def _read_node_failures(recovery: Mapping[str, Any]) -> Iterator[NodeFailure]:
     for data in raw.objects(recovery, "nodeFailures"):
-        node, at = raw.text(data, "node"), parse_time(data.get("at"))
+        node = raw.text(data, "node")
+        at = parse_time(data.get("at"))
         if node is not None and at is not None and data.get("class") in set(FailureClass):
             yield NodeFailure(node, FailureClass(data["class"]), at)

@@ -29,7 +29,8 @@ JOB_LABELS = (QUEUE_LABEL, PRIORITY_LABEL, MAX_SECONDS_LABEL)
 MAX_MESSAGE_LENGTH = 1000
 _REQUEST = f"{labels.GROUP}/request"
 _SLICE_NAME = f"{GROUP}/workload-slice-name"
-_ELASTIC, _REPLACES = f"{GROUP}/elastic-job", f"{GROUP}/workload-slice-replacement-for"
+_ELASTIC = f"{GROUP}/elastic-job"
+_REPLACES = f"{GROUP}/workload-slice-replacement-for"
 _UNCONSTRAINED = f"{GROUP}/podset-unconstrained-topology"
 _TOPOLOGY_FIELDS = {
     f"{GROUP}/podset-required-topology": "required",
@@ -64,7 +65,8 @@ def build_request(job: Job, queue: str, template: Raw) -> Request:
         queue: The name of the LocalQueue.
         template: The pod template without the operator's additions, so that an upgrade does not requeue the job.
     """
-    spec, count = job.spec, job.spec.workers + job.spec.standby
+    spec = job.spec
+    count = job.spec.workers + job.spec.standby
     # Kueue could grant a number of workers that does not form complete replicas.
     is_divisible = spec.ranks_per_replica == 1 and spec.min_workers is not None and spec.min_workers < count
     text = json.dumps(_reduce_template(template), sort_keys=True)
@@ -162,7 +164,8 @@ def _parse_count(text: str, path: str) -> int:
 
 def shrink(obj: Raw, request: Request) -> Manifest:
     """Return the Workload with the lower count of `request`."""
-    meta, spec = obj["metadata"], obj["spec"]
+    meta = obj["metadata"]
+    spec = obj["spec"]
     annotations = raw.strings(meta, "annotations") | {_REQUEST: json.dumps(asdict(request))}
     pod_sets = [pod_set | {"count": request.count} for pod_set in spec["podSets"]]
     return {**obj, "metadata": meta | {"annotations": annotations}, "spec": spec | {"podSets": pod_sets}}
@@ -177,8 +180,10 @@ def set_pods_ready(obj: Raw, reason: str, now: datetime) -> Manifest:
 
 def release_quota(obj: Raw, now: datetime) -> Manifest:
     """Return an evicted Workload without its admission, as Kueue's own integrations write it."""
-    status, conditions = dict(obj["status"]), _index_conditions(obj)
-    reason, message = conditions["Evicted"]["reason"], conditions["Evicted"].get("message", "")
+    status = dict(obj["status"])
+    conditions = _index_conditions(obj)
+    reason = conditions["Evicted"]["reason"]
+    message = conditions["Evicted"].get("message", "")
     status.pop("admission", None)
     if (since := parse_time(_get_true(conditions, "Admitted").get("lastTransitionTime"))) is not None:
         key = "accumulatedPastExecutionTimeSeconds"
@@ -192,7 +197,8 @@ def release_quota(obj: Raw, now: datetime) -> Manifest:
 
 def set_condition(obj: Raw, kind: str, value: bool, reason: str, message: str, now: datetime) -> Manifest:
     """Return the Workload with one condition added or replaced."""
-    conditions, status = _index_conditions(obj), str(value)
+    conditions = _index_conditions(obj)
+    status = str(value)
     old = conditions.get(kind, {})
     conditions[kind] = {
         "type": kind,
@@ -215,7 +221,9 @@ def list_flavors(obj: Raw) -> list[str]:
 
 def parse_workload(obj: Raw, flavors: Sequence[Raw]) -> Workload:
     """Parse a Workload, given the objects that `list_flavors` names."""
-    meta, conditions, assignment = raw.obj(obj, "metadata"), _index_conditions(obj), _get_assignment(obj)
+    meta = raw.obj(obj, "metadata")
+    conditions = _index_conditions(obj)
+    assignment = _get_assignment(obj)
     count = raw.integer(_get_pod_set(obj), "count") or 0
     has_quota = bool(_get_true(conditions, "QuotaReserved"))
     evicted = _get_true(conditions, "Evicted")
@@ -323,7 +331,8 @@ def _get_true(conditions: Mapping[str, Raw], kind: str) -> Raw:
 
 def place_pod(pod: Raw, placement: Placement) -> Manifest:
     """Return a pod with the additions of Kueue's admission."""
-    meta, spec = pod["metadata"], dict(pod["spec"])
+    meta = pod["metadata"]
+    spec = dict(pod["spec"])
     if placement.node_selector:
         spec["nodeSelector"] = {**raw.obj(spec, "nodeSelector"), **placement.node_selector}
     if added := [t for t in placement.tolerations if t not in raw.items(spec, "tolerations")]:

@@ -123,7 +123,8 @@ class App:
         if self._port_lock is not None:
             environment = {**build_interface_env(worker.pod_ip), **environment}
         self._environment = environment
-        digest, commit = environment.get(SOURCE_DIGEST), environment.get(SOURCE_COMMIT, "")
+        digest = environment.get(SOURCE_DIGEST)
+        commit = environment.get(SOURCE_COMMIT, "")
         self._source = SourceVersion(digest=digest, commit=commit) if digest else None
         self._loop = asyncio.get_running_loop()
         self._config = sm.AgentConfig(
@@ -175,7 +176,8 @@ class App:
     @property
     def report(self) -> Report:
         """The pod's complete current state."""
-        stall, waiting = self._watchdog.stall, self._watchdog.waiting
+        stall = self._watchdog.stall
+        waiting = self._watchdog.waiting
         report = build_report(self._agent, self._rank_reports, self._processes, self._loop.time(), stall, waiting)
         fork_server_error = self._fork_server.error if self._fork_server is not None else None
         port_block = self._port_lock.getsockname()[1] if self._port_lock is not None else None
@@ -449,7 +451,8 @@ class App:
         self._supervisor.kill(live)
 
     def _protect_previous_logs(self, members: Membership) -> None:
-        worker, directory = self._worker, get_job_directory(self._worker)
+        worker = self._worker
+        directory = get_job_directory(self._worker)
         if directory is not None and self._file_sync is None:
             run = self._describe_run(members)
             self._output.is_refused = partial(is_run_refused, Path(directory), run, worker.run.checkpoint.resume)
@@ -550,7 +553,8 @@ class App:
     def _on_rank_message(self, spec: RankSpec, event: RankEvent, body: RankBody) -> None:
         if spec.rank == SPARE:
             return  # A spare is not part of the job yet.
-        reports, is_kept = self._rank_reports, spec.local_rank in self._agent.kept
+        reports = self._rank_reports
+        is_kept = spec.local_rank in self._agent.kept
         if isinstance(body, Progress | LoggedMetrics) and is_kept and reports.restore is None and spec.rank == 0:
             return  # It belongs to the previous group, because a new group first reports what it has restored.
         if isinstance(body, Instrumentation):

@@ -59,9 +59,11 @@ def check_task(strategy: StrategyConfig, torch: str | None, is_installed: Callab
     if too_old := describe_old_torch(torch, "spec.entrypoint"):
         return too_old
     if strategy.privacy is not None:
-        field, needed = "privacy", ["numpy", "opacus", "cryptography"]
+        field = "privacy"
+        needed = ["numpy", "opacus", "cryptography"]
     else:
-        field, needed = "compression", ["numpy"] if strategy.compression.method == "sign" else []
+        field = "compression"
+        needed = ["numpy"] if strategy.compression.method == "sign" else []
     missing = [name for name in needed if not is_installed(name)]
     return f"spec.strategy.{field} needs packages that are not installed: {', '.join(missing)}" if missing else None
 

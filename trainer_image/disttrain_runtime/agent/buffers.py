@@ -31,7 +31,8 @@ class LineBuffer:
 
     def flush(self) -> list[bytes]:
         """Return the last line if it has no newline."""
-        rest, self._rest = bytes(self._rest), bytearray()
+        rest = bytes(self._rest)
+        self._rest = bytearray()
         return [rest] if rest else []
 
     def _split(self, line: bytes) -> list[bytes]:
@@ -75,7 +76,8 @@ class MessageBuffer:
                 messages += self._parse(line)
         if len(rest) > MAX_MESSAGE_BYTES:
             self.invalid_lines += not self._skipping
-            self._skipping, rest = True, b""
+            self._skipping = True
+            rest = b""
         self._rest = rest
         return messages
 

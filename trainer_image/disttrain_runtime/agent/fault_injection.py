@@ -114,7 +114,8 @@ def _is_pod_command(environment: Mapping[str, str]) -> bool:
 
 def find_ranks(agent: int) -> Iterator[RunningRank]:
     """Yield the ranks under the agent with this PID. A command that starts its own ranks stands for the first one."""
-    commands, has_ranks = [], False
+    commands = []
+    has_ranks = False
     for folder in Path("/proc").iterdir():
         if not folder.name.isdecimal():
             continue
@@ -185,7 +186,8 @@ def _wait_for_step(
 
     The wait fails if the rank's group ends first, because the drill does not apply to the next group.
     """
-    page, deadline = _open_heartbeat_page(rank.pid), time.monotonic() + timeout
+    page = _open_heartbeat_page(rank.pid)
+    deadline = time.monotonic() + timeout
     if page is None:
         return 0
     with os.fdopen(page, "rb", buffering=0) as file:

@@ -30,11 +30,14 @@ def build_history_record(body: RankBody, job_uid: str, incarnation: int, now: fl
                 history.SAMPLES_PER_SECOND: body.samples_per_second,
                 history.STEPS_PER_SECOND: body.steps_per_second,
             }
-            kind, values = RecordKind.PROGRESS, {**body.metrics, history.LOSS: body.loss, **speeds}
+            kind = RecordKind.PROGRESS
+            values = {**body.metrics, history.LOSS: body.loss, **speeds}
         case LoggedMetrics():
-            kind, values = RecordKind.METRICS, body.values
+            kind = RecordKind.METRICS
+            values = body.values
         case Checkpoint():
-            kind, values = RecordKind.CHECKPOINT, {"bytes": body.bytes, "seconds": body.seconds}
+            kind = RecordKind.CHECKPOINT
+            values = {"bytes": body.bytes, "seconds": body.seconds}
         case Restore():
             kind = RecordKind.RESTORE
         case _:

@@ -165,7 +165,8 @@ def build_rank_specs(
     """
     if worker.run.launch == LaunchMode.PER_POD:
         return [_build_pod_spec(worker, members, group_rank, base)]
-    argv, position = build_rank_command(worker.run), torchrun_env(members, group_rank)
+    argv = build_rank_command(worker.run)
+    position = torchrun_env(members, group_rank)
     launcher_env = {} if worker.run.launched_command or _is_training_script(argv) else position
     specs = []
     for local_rank in range(members.processes_per_worker):
@@ -193,7 +194,8 @@ def _build_pod_spec(worker: WorkerEnv, members: Membership, group_rank: int, bas
         if worker.run.independent_workers:
             position = {"PET_NPROC_PER_NODE": position["PET_NPROC_PER_NODE"]}
         if (call := parse_launcher(argv)) is not None and call.name == "torchrun":
-            argv, position = add_torchrun_options(argv, position), {}
+            argv = add_torchrun_options(argv, position)
+            position = {}
     return RankSpec(
         rank_of(group_rank, 0, members.processes_per_worker), 0, argv, environment | position, is_forkable=False
     )

@@ -125,9 +125,11 @@ class OperatorClient:
     async def run(self) -> None:
         """Connect and reconnect until the task is cancelled."""
         clock = asyncio.get_running_loop().time
-        failures, self._quiet_until = 0, clock() + QUIET_START_SECONDS
+        failures = 0
+        self._quiet_until = clock() + QUIET_START_SECONDS
         while True:
-            start_time, wrong_replica = clock(), False
+            start_time = clock()
+            wrong_replica = False
             try:
                 await self._run_connection()
             except InvalidStatus as error:
@@ -181,10 +183,12 @@ class OperatorClient:
         clock = asyncio.get_running_loop().time
         sent: Report | None = None
         while True:
-            flush, report = self._flush, truncate_report(self._report())
+            flush = self._flush
+            report = truncate_report(self._report())
             if sent is None or flush is not None or _without_age(report) != _without_age(sent):
                 await connection.send(encode_within(report, MAX_MESSAGE_BYTES))
-                sent, sent_at = report, clock()
+                sent = report
+                sent_at = clock()
             if flush is not None:
                 await (await connection.ping())  # Frames are handled in order, so the pong confirms the report.
                 flush.set()
@@ -237,7 +241,8 @@ async def open_socket(url: str) -> socket.socket:
     Raises:
         OSError: If no address accepts. It is a `NoAnswerError` if the last attempt timed out.
     """
-    loop, parts = asyncio.get_running_loop(), urlsplit(url)
+    loop = asyncio.get_running_loop()
+    parts = urlsplit(url)
     last_error: OSError = NoAnswerError(f"{parts.netloc} has no address")
     for family, kind, protocol, _, address in await loop.getaddrinfo(
         parts.hostname, parts.port, type=socket.SOCK_STREAM

@@ -181,9 +181,11 @@ class PodOutput:
     def __init__(self, job_directory: PurePosixPath | None, worker: int, on_drained: Callable[[], None]) -> None:
         self.incarnation = 0
         """The incarnation in whose directory the logs are written."""
-        self._directory, self._worker = job_directory, worker
+        self._directory = job_directory
+        self._worker = worker
         self._stdout = QueuedWriter("stdout", write_stdout, on_drained)
-        self._files, self._agent_files = VolumeLogFiles(), VolumeLogFiles()
+        self._files = VolumeLogFiles()
+        self._agent_files = VolumeLogFiles()
         self._agent_path = str(agent_log_file(job_directory, worker)) if job_directory else ""
         self._volume = QueuedWriter("volume-log", self._write_to_volume) if job_directory else None
         self.is_refused: Callable[[], bool] | None = None
@@ -210,7 +212,8 @@ class PodOutput:
         Returns:
             A function that ends this.
         """
-        package_logger, handler = logging.getLogger("disttrain_runtime"), _LogHandler(self._write_record)
+        package_logger = logging.getLogger("disttrain_runtime")
+        handler = _LogHandler(self._write_record)
         package_logger.addHandler(handler)
         package_logger.setLevel(logging.INFO)
         package_logger.propagate = False

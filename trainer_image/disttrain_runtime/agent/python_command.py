@@ -49,5 +49,6 @@ def can_fork(argv: Sequence[str], path: str | None, interpreter: str = sys.execu
     if executable is None or parse_python_command(argv) is None:
         return False
     # Compare the directories too: the interpreter of a virtual environment is a link to that of another environment.
-    requested, current = Path(executable), Path(interpreter)
+    requested = Path(executable)
+    current = Path(interpreter)
     return requested.parent.samefile(current.parent) and requested.samefile(current)

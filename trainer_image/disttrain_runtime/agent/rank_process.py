@@ -71,7 +71,8 @@ class RankProcess:
         self._listener = listener
         self._loop = loop
         self._stderr = TailBuffer(STDERR_TAIL_BYTES)
-        self._messages, self._piped_messages = MessageBuffer(), MessageBuffer()
+        self._messages = MessageBuffer()
+        self._piped_messages = MessageBuffer()
         self.heartbeat_page = HeartbeatPage()
         self._heartbeat_at_reconfigure: HeartbeatRecord | None = None
         self._watching_for_kill = False
@@ -199,7 +200,8 @@ class RankProcess:
     def _spawn(self, launch: Launcher) -> int:
         with ExitStack() as agent_ends, ExitStack() as rank_ends:  # On an error, close everything that was opened.
             agent_ends.callback(self.heartbeat_page.close)
-            out, err = _open_pipe(agent_ends, rank_ends), _open_pipe(agent_ends, rank_ends)
+            out = _open_pipe(agent_ends, rank_ends)
+            err = _open_pipe(agent_ends, rank_ends)
             self._socket, rank_socket = socket.socketpair()
             agent_ends.callback(self._socket.close)
             rank_ends.callback(rank_socket.close)

@@ -89,9 +89,12 @@ class RankReports:
         step, since = self.speed_base or (progress.step, now)
         speed = previous.steps_per_second if previous is not None else None
         if self.speed_base is None or progress.step < step:  # Each `train()` call of a script counts from 0.
-            step, since = progress.step, now
+            step = progress.step
+            since = now
         elif progress.step > step and now - since >= (SPEED_SECONDS if speed is not None else MIN_SPEED_SECONDS):
-            speed, step, since = (progress.step - step) / (now - since), progress.step, now
+            speed = (progress.step - step) / (now - since)
+            step = progress.step
+            since = now
         return replace(self, progress=replace(progress, steps_per_second=speed), speed_base=(step, since))
 
     def without_failure(self, local_rank: int) -> RankReports:
@@ -151,7 +154,8 @@ def build_report(
         stall: See `Watchdog.stall`.
         waiting: See `Watchdog.waiting`.
     """
-    failure, state = agent.failure, agent.reported_state
+    failure = agent.failure
+    state = agent.reported_state
     if state is not agent.state:
         failure = None
     if failure is not None:

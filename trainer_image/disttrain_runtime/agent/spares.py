@@ -44,7 +44,8 @@ class SparePool:
     """
 
     def __init__(self, supervisor: Supervisor, memory: MemoryMonitor, is_stopping: Callable[[], bool]) -> None:
-        self._supervisor, self._memory = supervisor, memory
+        self._supervisor = supervisor
+        self._memory = memory
         self._is_stopping = is_stopping
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
@@ -75,7 +76,8 @@ class SparePool:
                 missing.remove(match)
         if self._is_stopping() or self._disabled or not missing:
             return
-        limit, is_script = self._memory.limit_bytes(), is_script_spare(missing[0])
+        limit = self._memory.limit_bytes()
+        is_script = is_script_spare(missing[0])
         if limit is not None or is_script:
             ranks = self._supervisor.ranks
             if not all(map(_has_stepped if is_script else _has_trained, ranks)):
@@ -99,7 +101,8 @@ class SparePool:
         self._monitoring = self._supervisor.spare_count > 0
         if self._monitoring and self._supervisor.ranks and self._memory.unreclaimable_bytes() > KILL_THRESHOLD * limit:
             logger.warning("killing the spare rank and starting no other: the container is close to its memory limit")
-            self._disabled, self._monitoring = True, False
+            self._disabled = True
+            self._monitoring = False
             self._supervisor.kill_spares()
         elif self._monitoring:
             self._loop.call_later(POLL_SECONDS, self._check_memory, limit)

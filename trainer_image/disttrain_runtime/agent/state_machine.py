@@ -274,7 +274,8 @@ def transition(config: AgentConfig, agent: AgentSnapshot, event: AgentEvent, now
         agent, stop = _shut_down(config, agent, now)
         actions += stop
     agent = _shorten_deadline(agent, now)
-    report_at, give_up_at = _compute_report_time(agent, now), _compute_give_up_time(config, agent, now)
+    report_at = _compute_report_time(agent, now)
+    give_up_at = _compute_give_up_time(config, agent, now)
     return replace(agent, report_failure_at=report_at, give_up_at=give_up_at), actions
 
 
@@ -408,7 +409,8 @@ def _reconcile(config: AgentConfig, agent: AgentSnapshot, now: float) -> Transit
     assignment = agent.assignment
     if assignment is None or agent.stop_reason is StopReason.STOP:
         return agent, ()
-    members, group_rank = assignment.membership, _get_group_rank(config, assignment)
+    members = assignment.membership
+    group_rank = _get_group_rank(config, assignment)
     abort: tuple[AgentAction, ...] = ()
     if assignment.incarnation > agent.incarnation:
         # A pod that becomes a standby stops its ranks too, because their state would be stale when it rejoins.
@@ -489,7 +491,8 @@ def _on_rank_failed(
         # A rank that fails after the SIGKILL to others gets a new deadline and its own SIGKILL.
         is_late = agent.killed and local_rank not in agent.failing
         kill_at = now + ABANDON_SECONDS if is_late or agent.kill_at is None else agent.kill_at
-        failing, killed = agent.failing | {local_rank}, agent.killed and not is_late
+        failing = agent.failing | {local_rank}
+        killed = agent.killed and not is_late
         agent = replace(agent, failing=failing, kill_at=kill_at, killed=killed)
     return agent, actions
 
@@ -571,5 +574,6 @@ def _exit(agent: AgentSnapshot) -> Transition:
     elif agent.failure is not None:
         code = agent.failure.exit_code
     else:
-        agent, code = replace(agent, state=AgentState.STOPPED), int(ExitCode.STOPPED)
+        agent = replace(agent, state=AgentState.STOPPED)
+        code = int(ExitCode.STOPPED)
     return replace(agent, exit_code=code, kill_at=None), (ExitAgent(code),)

@@ -27,9 +27,11 @@ class _BundleFinder:
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
         if path is not None or self._name not in (None, name):
             return None
-        frame, is_dynamic = sys._getframe(1), False
+        frame = sys._getframe(1)
+        is_dynamic = False
         while frame.f_back is not None and "importlib" in (module := frame.f_globals.get("__name__", "")):
-            frame, is_dynamic = frame.f_back, is_dynamic or module in ("importlib", "importlib.util")
+            frame = frame.f_back
+            is_dynamic = is_dynamic or module in ("importlib", "importlib.util")
         # When the runtime imports a module by name, it does so for the user's program, as in the fork server.
         is_ours = frame.f_code.co_filename.startswith(os.path.join(ROOT, "packages" if is_dynamic else "", ""))
         return PathFinder.find_spec(name, [os.path.join(ROOT, "packages")]) if is_ours else None

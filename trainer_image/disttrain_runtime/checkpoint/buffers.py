@@ -153,7 +153,8 @@ class SnapshotBuffers:
         name = name_frozen_file(key)
         file, layout = _plan_file(tensors, existing)
         index = json.dumps(digests).encode()
-        version, memory = xxhash.xxh3_128_hexdigest(index), None
+        version = xxhash.xxh3_128_hexdigest(index)
+        memory = None
         if layout.bytes:
             buffer = self._get_buffer(name, layout.bytes, pinned=False)
             if buffer.version != version or file.borrowed is not None:
@@ -186,7 +187,8 @@ class Capture:
     """A snapshot whose deferred tensors may still be being copied."""
 
     def __init__(self, snapshot: Snapshot, deferred: Sequence[TensorCopy] = ()) -> None:
-        self._snapshot, self._deferred = snapshot, deferred
+        self._snapshot = snapshot
+        self._deferred = deferred
         self._initial_versions = self._read_versions()
         self._error: BaseException | None = None
         self._thread = Thread(target=self._copy, name="checkpoint-copy", daemon=True) if deferred else None

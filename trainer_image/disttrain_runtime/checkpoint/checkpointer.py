@@ -76,14 +76,18 @@ class Checkpointer:
         """That entry of the checkpoint that `restore` has loaded, or None if it has found no checkpoint."""
         self.loaded_world_size: int | None = None
         """The size of the group that wrote that checkpoint. Only rank zero knows it."""
-        self._config, self._state, self._reporter, self._heartbeat = config, state, reporter, heartbeat
+        self._config = config
+        self._state = state
+        self._reporter = reporter
+        self._heartbeat = heartbeat
         self._store = CheckpointStore(config, reporter, is_cancelled)
         self._loaded_digest = ""
         """The digest of the checkpoint that the current group has loaded, if it has loaded one."""
         self._saved_step = 0
         self._restored_step: int | None = None
         self._num_commits = 0
-        self._sampling, self._fingerprint = state.sampling(), state.fingerprint()
+        self._sampling = state.sampling()
+        self._fingerprint = state.fingerprint()
         self._saver: Saver | None = None
         self._next_long_wait = 0.0
         """Before this time, the best evaluation gets only the short wait."""
@@ -209,10 +213,8 @@ class Checkpointer:
 
         Long waits are rate-limited, because early in training every evaluation is the best so far.
         """
-        began, timeout = (
-            time.monotonic(),
-            BEST_LONG_WAIT_SECONDS if now >= self._next_long_wait else BEST_SHORT_WAIT_SECONDS,
-        )
+        began = time.monotonic()
+        timeout = BEST_LONG_WAIT_SECONDS if now >= self._next_long_wait else BEST_SHORT_WAIT_SECONDS
         self.wait_for_copy()
         if self.is_collective:
             is_writing_shard = self._shard_saver is not None and not self._shard_saver.wait_until_idle(
@@ -357,7 +359,8 @@ class Checkpointer:
             if self._saver is not None:
                 self._report_events([*self._sharded_save.check_timeout(self._saver.slow_save_seconds)])
             return
-        sharded_save, self._sharded_save = self._sharded_save, None
+        sharded_save = self._sharded_save
+        self._sharded_save = None
         if not self._gather_shards(sharded_save):
             return
         if self._saver is not None:

@@ -54,7 +54,8 @@ def save(
     Returns:
         The outcome, or None if a newer group continues or the step is already saved.
     """
-    volume, fence = Volume(job_dir), Fence(job_dir, holder)
+    volume = Volume(job_dir)
+    fence = Fence(job_dir, holder)
     try:
         deadline = time.monotonic() + TAKEOVER_SECONDS
         while not is_awaited and time.monotonic() < deadline:

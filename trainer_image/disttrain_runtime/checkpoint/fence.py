@@ -93,8 +93,11 @@ class Fence:
             lazy_claim: Take over from an older incarnation of the same job on the first write that succeeds. This lets
                 a new rank 0 keep training while the volume is full or read-only.
         """
-        self._path, self._lock, self.holder = job_dir / FENCE, job_dir / LOCK, holder
-        self.claimant, self.lazy_claim = claimant or uuid.uuid4().hex, lazy_claim
+        self._path = job_dir / FENCE
+        self._lock = job_dir / LOCK
+        self.holder = holder
+        self.claimant = claimant or uuid.uuid4().hex
+        self.lazy_claim = lazy_claim
 
     def with_holder(self, holder: FenceHolder) -> Fence:
         """Return a fence with the same claimant for a later incarnation."""

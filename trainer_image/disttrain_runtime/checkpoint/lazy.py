@@ -35,7 +35,8 @@ _DIGEST_BYTES = 8
 
 def digest_blocks(reader: CheckpointReader, entry: FileEntry) -> bytes:
     """Compare a file with its manifest entry, and return the digests of its blocks. Raises RejectedError."""
-    digest, blocks = hashlib.sha256(), bytearray()
+    digest = hashlib.sha256()
+    blocks = bytearray()
     for block in reader.stream(entry.name, entry.bytes, BLOCK_BYTES):
         digest.update(block)
         blocks += xxhash.xxh3_64_digest(block)
@@ -75,7 +76,9 @@ class VerifiedFile:
                         raise UnreadableError("it differs from what rank 0 has just verified")
                     part = memoryview(block)[skip : skip + len(target)]
                     target[: len(part)] = part
-                    target, index, skip = target[len(part) :], index + 1, 0
+                    target = target[len(part) :]
+                    index = index + 1
+                    skip = 0
         except (OSError, RejectedError) as error:
             raise StorageError(
                 f"training was not started, because this rank cannot read {self.path} ({error}). Check {name_storage()}"

@@ -181,7 +181,8 @@ def check(manifest: Manifest, expected: ExpectedCheckpoint, step: int) -> None:
         raise ForeignError(f"it belongs to job {manifest.job!r}")
     if difference := _describe_difference(manifest.fingerprint, expected.fingerprint):
         raise ForeignError(f"it was written by another task: {difference}")
-    saved, current = asdict(manifest.sampling), asdict(expected.sampling)
+    saved = asdict(manifest.sampling)
+    current = asdict(expected.sampling)
     changed = [
         f"{name} was {saved[name]!r} and is {current[name]!r}" for name in current if saved[name] != current[name]
     ]
@@ -198,7 +199,8 @@ def _describe_difference(saved: Fingerprint, current: Fingerprint) -> str:
         if old != current_tensors[name]:
             return f"parameter {name} was {_format_tensor(old)} and is {_format_tensor(current_tensors[name])}"
     for field in ("optimizer", "schedule"):
-        before, now = getattr(saved, field), getattr(current, field)
+        before = getattr(saved, field)
+        now = getattr(current, field)
         if before != now:
             return f"the {field} was {before or 'none'} and is {now or 'none'}"
     return ""

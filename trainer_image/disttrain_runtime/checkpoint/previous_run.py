@@ -48,7 +48,8 @@ def check_previous_run(job_dir: Path, run: RunRecord, policy: str) -> Action:
         RunChangedError: The policy forbids resuming from them.
         OSError: The volume cannot be read.
     """
-    volume, recorded = Volume(job_dir), read_record(job_dir)
+    volume = Volume(job_dir)
+    recorded = read_record(job_dir)
     if _has_started(volume, recorded, run, policy):
         return Action.USE
     action = choose_action(policy, recorded, run, has_checkpoints=_has_checkpoints(volume))

@@ -77,7 +77,8 @@ class ReadBackVerifier:
         return is_complete
 
     def _verify_file(self, file: BinaryIO, entry: FileEntry, is_large: bool) -> bool:
-        digest, size = hashlib.sha256(), 0
+        digest = hashlib.sha256()
+        size = 0
         try:
             _drop_page_cache(file)  # Otherwise the read would be served from memory.
             while chunk := file.read(CHUNK):

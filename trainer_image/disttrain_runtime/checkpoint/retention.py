@@ -29,7 +29,8 @@ def select_expired(
     """
     candidates = sorted((s for s in steps if s <= latest), reverse=True)
     valid = [s for s in candidates if s == latest or s not in rejected]
-    newest, best_step = valid[: max(1, keep)], [step for step in best if step in valid][:1]
+    newest = valid[: max(1, keep)]
+    best_step = [step for step in best if step in valid][:1]
     retained = {*newest, *best_step}
     if keep > 1 and retained.isdisjoint(verified):
         last_verified = [step for step in valid if step in verified][:1]

@@ -84,7 +84,9 @@ def _receive_exactly(connection: socket.socket, length: int) -> bytes:
 
 
 def _encode(request: SaveRequest) -> dict[str, Any]:
-    metadata, sampling, fingerprint = request.metadata, request.metadata.sampling, request.metadata.fingerprint
+    metadata = request.metadata
+    sampling = request.metadata.sampling
+    fingerprint = request.metadata.fingerprint
     return {
         "job_dir": str(request.job_dir),
         "holder": [request.holder.job_uid, request.holder.incarnation],
@@ -109,7 +111,8 @@ def _encode(request: SaveRequest) -> dict[str, Any]:
 
 def _decode(fields: Mapping[str, Any], headers: bytes, fds: list[int]) -> SaveRequest:
     files: dict[str, SnapshotFile] = {}
-    offset, descriptors = 0, iter(fds)
+    offset = 0
+    descriptors = iter(fds)
     for name, header, sizes, version, regions in fields["files"]:
         body, borrowed = (SharedMemory.attach(next(descriptors), size) if size else None for size in sizes)
         files[name] = SnapshotFile(headers[offset : offset + header], body, version, borrowed, regions)

@@ -81,15 +81,22 @@ class Saver:
             committed: The step of the newest valid checkpoint on the volume.
             rejected: Steps whose checkpoints failed verification.
         """
-        self._volume, self._fence, self._keep, self._rejected = volume, fence, keep, tuple(rejected)
+        self._volume = volume
+        self._fence = fence
+        self._keep = keep
+        self._rejected = tuple(rejected)
         self._asynchronous = asynchronous
         self._may_defer = asynchronous
         self._pending: _PendingSave | None = None
-        self._buffers, self._writer, self._claims = SnapshotBuffers(), WriterProcess(), BackgroundWriter()
+        self._buffers = SnapshotBuffers()
+        self._writer = WriterProcess()
+        self._claims = BackgroundWriter()
         self._writing_step: int | None = None
         """The step that the writer process is working on."""
         self._is_expedited = False
-        self._progressed_at, self._timeout_reported, self._last_save_seconds = 0.0, False, 0.0
+        self._progressed_at = 0.0
+        self._timeout_reported = False
+        self._last_save_seconds = 0.0
         self.best_steps: tuple[int, ...] | None = ()
         """Steps with the best evaluations, best first. None means unknown, and no valid checkpoint is deleted."""
         self.committed_step = committed
@@ -198,7 +205,8 @@ class Saver:
         Returns:
             The results of saves that finished during this call.
         """
-        events, deferred_keys = self.finish(), deferred_keys if self._may_defer else ()
+        events = self.finish()
+        deferred_keys = deferred_keys if self._may_defer else ()
         with self.measure_stall():
             began = time.monotonic()
             capture = self._buffers.capture(state, deferred_keys, eager_tensors, constants, existing)
@@ -215,7 +223,8 @@ class Saver:
         """Wait for the background copy and pass it to the writer. Call this before the state changes."""
         if self._pending is None:
             return []
-        pending, self._pending = self._pending, None
+        pending = self._pending
+        self._pending = None
         with self.measure_stall():
             try:
                 snapshot = pending.capture.finish()
@@ -250,8 +259,10 @@ class Saver:
             self._writer.submit(request)
         except (HelperDiedError, OSError) as error:
             return [_make_writer_problem(metadata.step, error)]
-        self._writing_step, self._is_expedited = metadata.step, False
-        self._progressed_at, self._timeout_reported = time.monotonic(), False
+        self._writing_step = metadata.step
+        self._is_expedited = False
+        self._progressed_at = time.monotonic()
+        self._timeout_reported = False
         return []
 
     def poll(self) -> list[SaveEvent]:
@@ -291,7 +302,8 @@ class Saver:
             event = self._receive_result(self._writing_step)
         self._writing_step = None
         if isinstance(event, Checkpoint):
-            self.committed_step, self._last_save_seconds = event.step, event.seconds
+            self.committed_step = event.step
+            self._last_save_seconds = event.seconds
             self._rejected = tuple(step for step in self._rejected if step != event.step)
             return [replace(event, stalled_seconds=round(self.stalled_seconds, 3))]
         if event.reason == FENCED:

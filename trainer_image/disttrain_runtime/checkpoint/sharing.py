@@ -48,7 +48,8 @@ class FileWriter:
         target = draft / name
         if not is_shared_file(name):
             return FileEntry(name, *write_file(target, file.parts))
-        entry, suspects = None, []
+        entry = None
+        suspects = []
         different: set[_Signature] = set()
         for checkpoint in sorted(draft.parent.glob("step-*"), reverse=True):
             try:
@@ -75,7 +76,8 @@ class FileWriter:
         known = self._known.get(path.name)
         if known is not None and known.signature == signature:
             return known.entry if known.version == file.version else None
-        size, digest = sum(len(part) for part in file.parts), hashlib.sha256()
+        size = sum(len(part) for part in file.parts)
+        digest = hashlib.sha256()
         if signature[1] != size:
             return None
         try:

@@ -30,7 +30,8 @@ class DimSplit:
 
 def compute_slice_bounds(shape: Sequence[int], splits: Sequence[DimSplit]) -> tuple[tuple[int, ...], tuple[int, ...]]:
     """Return the offsets and sizes of the slice that remains after applying `splits` in order, each within the last."""
-    offsets, sizes = [0] * len(shape), list(shape)
+    offsets = [0] * len(shape)
+    sizes = list(shape)
     for split in splits:
         size = sizes[split.dimension]
         chunk = -(-size // split.ranks)

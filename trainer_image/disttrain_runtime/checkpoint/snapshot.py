@@ -22,7 +22,8 @@ class SharedMemory:
     """A memory-mapped memfd whose descriptor can be passed to another process."""
 
     def __init__(self, fd: int, memory: mmap.mmap) -> None:
-        self.fd, self.map = fd, memory
+        self.fd = fd
+        self.map = memory
         self._close_fd = weakref.finalize(self, os.close, fd)
 
     @classmethod

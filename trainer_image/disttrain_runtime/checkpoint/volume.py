@@ -35,7 +35,9 @@ class Volume:
 
     def __init__(self, job_dir: Path, call: str = "") -> None:
         """`call` names the subdirectory for one `train()` or `fit()` call of a framework."""
-        self.job_dir, self.call, self.checkpoints = job_dir, call, job_dir / CHECKPOINTS / call
+        self.job_dir = job_dir
+        self.call = call
+        self.checkpoints = job_dir / CHECKPOINTS / call
 
     def create(self) -> None:
         """Create the directory and its parents."""

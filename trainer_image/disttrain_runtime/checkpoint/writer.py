@@ -75,7 +75,8 @@ def write_checkpoint(
         FencedError: A newer incarnation has claimed the directory.
         RejectedError: The checkpoint would replace one of the same step, but did not read back correctly.
     """
-    draft, writer = volume.create_draft(metadata.step), writer or FileWriter()
+    draft = volume.create_draft(metadata.step)
+    writer = writer or FileWriter()
     with _discard_on_error(volume, draft):
         entries = [writer.write(draft, name, file) for name, file in snapshot.files.items()]
         return commit_draft(volume, fence, draft, _build_manifest(metadata, fence, entries))

@@ -61,7 +61,8 @@ def main(fd: int, rank_pid: int) -> None:
     signal.pthread_sigmask(signal.SIG_BLOCK, [EXPEDITE_SIGNAL])
     verifier = ReadBackVerifier(is_urgent=lambda: EXPEDITE_SIGNAL in signal.sigpending())
     connection = socket.socket(fileno=fd)
-    swept, writer = False, FileWriter()
+    swept = False
+    writer = FileWriter()
     while (request := receive(connection)) is not None:
         with _hold_writer_lock(request):
             event = attempt(request, sweep=not swept, verifier=verifier, writer=writer)
@@ -111,7 +112,9 @@ def attempt(
 def _execute(
     request: SaveRequest, sweep: bool, verifier: ReadBackVerifier, writer: FileWriter
 ) -> Checkpoint | CheckpointProblem:
-    volume, fence, step = Volume(request.job_dir), request.fence, request.metadata.step
+    volume = Volume(request.job_dir)
+    fence = request.fence
+    step = request.metadata.step
     try:
         if request.sharded is not None and request.sharded.shard is not None:
             return _save_shard(request, volume, request.sharded.name, request.sharded.shard, writer)

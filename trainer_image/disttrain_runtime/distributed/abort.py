@@ -52,7 +52,8 @@ class GroupSockets:
         An abort then interrupts no collective that could still have completed.
         """
         group = self._list_group_sockets()
-        before, self._last_traffic = self._last_traffic, [_read_traffic(fd, name) for fd, name in group]
+        before = self._last_traffic
+        self._last_traffic = [_read_traffic(fd, name) for fd, name in group]
         self._idle_checks += 1
         return self._idle_checks > _MAX_IDLE_CHECKS or (
             self._last_traffic == before and not any(_count_unread(fd, name) for fd, name in group)

@@ -35,11 +35,13 @@ def authenticate_peers(group: dist.ProcessGroup | None = None) -> None:
     Raises:
         UnknownPeerError: A rank has given a wrong response. The group must not be used.
     """
-    secret, group = os.environ.get(env.JOB_SECRET), group or dist.group.WORLD
+    secret = os.environ.get(env.JOB_SECRET)
+    group = group or dist.group.WORLD
     assert group is not None
     if not secret or group.size() == 1 or group in _authenticated:
         return
-    rank, peers = group.rank(), range(group.size())
+    rank = group.rank()
+    peers = range(group.size())
     challenge = os.urandom(_MESSAGE_BYTES)  # torch's generators are seeded, and their state belongs to the script.
     challenges = _exchange([challenge for _ in peers], group)
     responses = _exchange([compute_response(secret, challenges[peer], rank, peer) for peer in peers], group)
@@ -59,7 +61,8 @@ def compute_response(secret: str, challenge: bytes, prover: int, verifier: int) 
 
 def _exchange(messages: Sequence[bytes], group: dist.ProcessGroup) -> list[bytes]:
     """Send one message to each rank, and return the message from each. gloo's all-to-all forwards nothing."""
-    sent, received = bytearray(b"".join(messages)), bytearray(_MESSAGE_BYTES * len(messages))
+    sent = bytearray(b"".join(messages))
+    received = bytearray(_MESSAGE_BYTES * len(messages))
     output, source = (torch.frombuffer(buffer, dtype=torch.uint8) for buffer in (received, sent))
     dist.all_to_all_single(output, source, group=group)
     return [bytes(received[start : start + _MESSAGE_BYTES]) for start in range(0, len(received), _MESSAGE_BYTES)]

@@ -68,7 +68,9 @@ class WeightedSum:
         cast: Cast | None = None,
         group: dist.ProcessGroup | None = None,
     ) -> None:
-        self._tensors, self._cast, self.group = tensors, cast, group
+        self._tensors = tensors
+        self._cast = cast
+        self.group = group
         self._messages: dict[int, Tensor] = {}
         self._buckets = pack(tensors, pool, minus)
         for bucket in self._buckets:
@@ -202,7 +204,8 @@ def assign_buckets(tensors: Sequence[Tensor]) -> Iterator[list[int]]:
             tensor_bytes = tensors[index].numel() * dtype.itemsize
             if bucket and bucket_bytes + tensor_bytes > BUCKET_BYTES:
                 yield bucket
-                bucket, bucket_bytes = [], 0
+                bucket = []
+                bucket_bytes = 0
             bucket.append(index)
             bucket_bytes += tensor_bytes
         yield bucket

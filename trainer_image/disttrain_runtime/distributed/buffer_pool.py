@@ -18,7 +18,9 @@ class Message:
     __slots__ = ("_pool", "_users", "values")
 
     def __init__(self, pool: MessagePool, values: Tensor, users: int) -> None:
-        self.values, self._pool, self._users = values, pool, users
+        self.values = values
+        self._pool = pool
+        self._users = users
 
     def release(self) -> None:
         """Give up one reference. The last one returns the buffer to the pool."""

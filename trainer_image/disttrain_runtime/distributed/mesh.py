@@ -17,7 +17,9 @@ from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import EntrypointError
 from disttrain_runtime.system.gloo_threads import batch_scheduled_threads
 
-DATA, STAGE, TENSOR = "data", "stage", "tensor"
+DATA = "data"
+STAGE = "stage"
+TENSOR = "tensor"
 DP_SHARD, DP_REPLICATE = "dp_shard", "dp_replicate"
 """The data-parallel axes over which FSDP shards and replicates parameters."""
 
@@ -72,7 +74,8 @@ def bind_to_rank(mesh: DeviceMesh) -> DeviceMesh:
     or whose layout has changed would therefore use process groups that it has left. Torch includes `_thread_id` in the
     comparison.
     """
-    mesh._thread_id, mesh._hash = hash((dist.get_rank(), *mesh._dim_group_names)), None
+    mesh._thread_id = hash((dist.get_rank(), *mesh._dim_group_names))
+    mesh._hash = None
     return mesh
 
 

@@ -60,7 +60,8 @@ def init_default_group(
     # Only a backend's constructor may be abandoned in a thread. If all of init_process_group ran there, a peer that
     # connects late would let it register the old group in place of the next one.
     namespace = vars(distributed_c10d)
-    constructor, excepthook = namespace["ProcessGroupGloo"], sys.excepthook
+    constructor = namespace["ProcessGroupGloo"]
+    excepthook = sys.excepthook
     namespace["ProcessGroupGloo"] = lambda *args, **kwargs: _connect(
         partial(constructor, *args, **kwargs), connect_timeout, cancelled
     )

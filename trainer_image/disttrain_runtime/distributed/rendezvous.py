@@ -123,7 +123,8 @@ def _rendezvous(rank_info: RankInfo, is_cancelled: Callable[[], bool]) -> Store:
     """Wait until all ranks have checked in, and return the store."""
     if rank_info.world_size == 1:
         return HashStore()  # A single rank needs no address.
-    address, port = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
+    address = os.environ["MASTER_ADDR"]
+    port = int(os.environ["MASTER_PORT"])
     uses_torchrun_store = os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"  # torchrun already serves a store.
     is_server = rank_info.rank == 0 and not uses_torchrun_store
     store = (
@@ -133,7 +134,8 @@ def _rendezvous(rank_info: RankInfo, is_cancelled: Callable[[], bool]) -> Store:
     )
     store.set_timeout(TIMEOUT)
     # The prefix keeps out callers from another job, whose pod may have had this address before.
-    job, attempt = os.environ.get("TORCHELASTIC_RUN_ID", ""), os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")
+    job = os.environ.get("TORCHELASTIC_RUN_ID", "")
+    attempt = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")
     job_store = PrefixStore(f"disttrain/{job}/{attempt}", store)
     job_store.add("here", 1)
     _poll_until(

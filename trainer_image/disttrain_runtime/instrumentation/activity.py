@@ -67,7 +67,8 @@ class ActivitySampler:
 
 
 def _read_stack(thread_id: int) -> Stack:
-    frame, frames = sys._current_frames().get(thread_id), []
+    frame = sys._current_frames().get(thread_id)
+    frames = []
     while frame is not None:
         frames.append((frame.f_code.co_filename, frame.f_lineno or 0))
         frame = frame.f_back

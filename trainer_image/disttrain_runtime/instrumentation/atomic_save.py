@@ -101,13 +101,16 @@ class _StagedFile:
     """
 
     def __init__(self, name: str, target: Path, previous: os.stat_result | None, cleanup: ExitStack) -> None:
-        self._target, self._previous = target, previous
+        self._target = target
+        self._previous = previous
         job = re.sub(r"\W", "", records.get_job_uid())
         self._temporary = target.with_name(f".disttrain-{job}-{records.get_incarnation()}-{uuid.uuid4().hex}.tmp")
         try:
-            self._fd, self._is_named = os.open(target.parent, os.O_TMPFILE | os.O_WRONLY, 0o666), False
+            self._fd = os.open(target.parent, os.O_TMPFILE | os.O_WRONLY, 0o666)
+            self._is_named = False
         except (OSError, AttributeError):  # NFS does not support it, and some builds of Python lack the flag.
-            self._fd, self._is_named = os.open(self._temporary, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o666), True
+            self._fd = os.open(self._temporary, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o666)
+            self._is_named = True
             _remove_leftovers(target.parent, job)
         cleanup.callback(self._discard)
         self._device = os.fstat(self._fd).st_dev
@@ -141,7 +144,8 @@ class _StagedFile:
         return True
 
     def _close(self) -> None:
-        fd, self._fd = self._fd, -1
+        fd = self._fd
+        self._fd = -1
         if fd >= 0:
             os.close(fd)
 

@@ -38,7 +38,9 @@ from disttrain_runtime.instrumentation.steps import PartialUpdates, StepCounter
 from disttrain_runtime.rank.connection import AgentConnection, connect, get_connection
 from disttrain_runtime.rank.features import guarded
 
-STEPS, WEIGHTS, ACTIVITY = "step counting", "NaN detection", "stack sampling"
+STEPS = "step counting"
+WEIGHTS = "NaN detection"
+ACTIVITY = "stack sampling"
 CHECK_SECONDS, MAX_CHECK_FRACTION = 1.0, 0.002
 """The shortest interval between two periodic checks of the weights, and the fraction of the time that they may take."""
 MAX_DISCARDED_OPTIMIZERS = 100
@@ -62,7 +64,8 @@ class WeightMonitor:
     """Reports NaN and infinite weights, and ends the rank if the job has a rule for them."""
 
     def __init__(self, connection: AgentConnection, *, is_fatal: bool) -> None:
-        self._connection, self._is_fatal = connection, is_fatal
+        self._connection = connection
+        self._is_fatal = is_fatal
         self._broken: weakref.ref[Tensor] | None = None
         """The parameter that was reported."""
 
@@ -88,7 +91,9 @@ class WeightMonitor:
         return values is not None and bool(values.isfinite().all())
 
     def _report(self, broken: list[Tensor], kind: str) -> None:
-        rank, step, reporter = records.get_rank(), self._connection.heartbeat.step, self._connection.reporter
+        rank = records.get_rank()
+        step = self._connection.heartbeat.step
+        reporter = self._connection.reporter
         count = "a parameter" if len(broken) == 1 else f"{len(broken)} parameters, the first"
         message = f"the weights are {kind} after step {step}: {count} of shape {list(broken[0].shape)}"
         reporter.report_observation(NonFinite(rank=rank, step=step, message=message))
@@ -128,7 +133,8 @@ class ScriptObserver:
         self.saves = SaveRecorder(
             journal.get_directory(), lambda: get_connection() is connection and not connection.is_taken_over
         )
-        self._monitor, self._records = monitor, step_records
+        self._monitor = monitor
+        self._records = step_records
         self._heartbeat = connection.heartbeat
         self._counter = StepCounter()
         self._entries: dict[int, _OptimizerEntry] = {}
@@ -154,7 +160,8 @@ class ScriptObserver:
         entry = self._entries.get(id(optimizer))
         if entry is None or not entry.is_stepping:  # A subclass that calls `super().step()` runs the hooks twice.
             return
-        entry.is_stepping, self._has_unsaved_update = False, True
+        entry.is_stepping = False
+        self._has_unsaved_update = True
         self._thread_id = threading.get_ident()
         self.update_count += 1
         first = next((parameter for group in optimizer.param_groups for parameter in group["params"]), None)

@@ -46,7 +46,8 @@ class StepRecords:
     """
 
     def __init__(self, directory: Path, rank: int) -> None:
-        self._directory, self._path = directory, directory / f"steps-{rank}.txt"
+        self._directory = directory
+        self._path = directory / f"steps-{rank}.txt"
 
     def add(self, fingerprints: Iterable[str], step: int) -> None:
         """Record that the optimizers had weights with these fingerprints after `step`."""

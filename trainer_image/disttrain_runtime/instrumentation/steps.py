@@ -51,7 +51,9 @@ class StepCounter:
         # If an earlier optimizer is still in use, the newcomer has joined it and was not the start of a second phase.
         # The step that was counted for the newcomer is then this one.
         is_counted = bool(self._newcomers) and optimizer not in self._newcomers
-        self._called, self._newcomers, self._has_repeated = {optimizer}, set(), True
+        self._called = {optimizer}
+        self._newcomers = set()
+        self._has_repeated = True
         return not is_counted
 
     def forget(self, optimizer: int) -> None:

@@ -41,7 +41,8 @@ _Contents = tuple[object, Sequence[Any]]
 
 def fingerprint_data(source: object) -> int:
     """Return a 56-bit hash of a dataset, a loader or a container of them. What cannot be read is left out."""
-    digest, size = hashlib.sha256(), 0
+    digest = hashlib.sha256()
+    size = 0
     queue = deque([source])  # Breadth first, so that a subset's indices are read before the limits are reached.
     visited: dict[int, object] = {}  # It keeps the objects alive, so that no ID is used twice.
     for _ in range(_MAX_OBJECTS):
@@ -94,7 +95,8 @@ def _read_other(value: Any) -> _Contents:
         rows = value.iloc[_spread(len(value), _MAX_ITEMS)]
         return value.shape, [rows.index.tolist(), rows.to_numpy()]
     if ("datasets", "Dataset") in bases:  # Its own fingerprint is random if a transform cannot be pickled.
-        table, indices = value.data.table, value._indices
+        table = value.data.table
+        indices = value._indices
         samples = [table.slice(row, 1).to_pylist() for row in _spread(len(table), _ROWS)]
         return len(table), [indices.column(0).to_numpy() if indices is not None else None, samples]
     is_data = hasattr(kind, "__getitem__") or hasattr(kind, "__iter__")

@@ -44,7 +44,9 @@ class AgentConnection:
     """
 
     def __init__(self, report_fd: int, heartbeat: Heartbeat, *, has_control_socket: bool) -> None:
-        self.report_fd, self.heartbeat, self.has_control_socket = report_fd, heartbeat, has_control_socket
+        self.report_fd = report_fd
+        self.heartbeat = heartbeat
+        self.has_control_socket = has_control_socket
         self.reporter = Reporter(report_fd, time.monotonic)
         self.is_taken_over = False
         self.is_repeating_call = False
@@ -165,7 +167,8 @@ def _find_inherited_socket(environment: Mapping[str, str]) -> int | None:
 def _disconnect_forked_child() -> None:
     global _connection, _is_child_of_rank, _lock
     _is_child_of_rank = _is_child_of_rank or _connection is not None
-    _connection, _lock = None, threading.RLock()
+    _lock = threading.RLock()
+    _connection = None
 
 
 os.register_at_fork(after_in_child=_disconnect_forked_child)

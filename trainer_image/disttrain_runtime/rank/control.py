@@ -36,7 +36,8 @@ class ControlChannel:
             abort_if_idle: Called periodically on the thread after the first message.
             abort_if_peer_lost: Called rapidly on the thread right after each message, until it returns True.
         """
-        self._abort_if_idle, self._abort_if_peer_lost = abort_if_idle, abort_if_peer_lost
+        self._abort_if_idle = abort_if_idle
+        self._abort_if_peer_lost = abort_if_peer_lost
         self._changed = threading.Condition()
         self._latest: Reconfigure | None = None
         self._is_closed = False

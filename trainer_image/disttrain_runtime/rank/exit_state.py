@@ -21,7 +21,8 @@ def record_exit_state(heartbeat: Heartbeat) -> None:
     """Record this process's end if its parent is a shell. Other parents, such as a pool, may kill it on purpose."""
     if not _is_child_of_shell():
         return
-    pid, exit_now = os.getpid(), os._exit
+    pid = os.getpid()
+    exit_now = os._exit
 
     def record(*, has_failed: bool) -> None:
         if os.getpid() == pid:  # A forked child shares the page.

@@ -45,7 +45,8 @@ RING_SIZE = 500
 _POSITION = struct.Struct("=qqd")
 """The number of completed steps, the phase, and the time at which the phase began."""
 _pack_position = _POSITION.pack_into
-_LOADING, _FORWARD = Phase.LOADING, Phase.FORWARD
+_LOADING = Phase.LOADING
+_FORWARD = Phase.FORWARD
 _COUNTERS = struct.Struct("=qq")
 """The number of timed steps, and the PID of the process that dumps its stack on `STACK_SIGNAL`, or 0."""
 _DURATION = struct.Struct("=d")
@@ -138,7 +139,8 @@ class Heartbeat:
         armed: bool = False,
     ) -> None:
         self._page = page if page is not None else bytearray(PAGE)
-        self._clock, self._pid = clock, os.getpid() if armed else 0
+        self._clock = clock
+        self._pid = os.getpid() if armed else 0
         self._timed = 0
         self.begin()
 
@@ -195,11 +197,16 @@ class Heartbeat:
 
         The group's first step is not timed, because it compiles, allocates memory and opens connections.
         """
-        self.step, self._phase, self._since = 0, Phase.STARTING, self._clock()
-        self._steps_begun, self._step_seconds = 0, 0.0
+        self.step = 0
+        self._phase = Phase.STARTING
+        self._since = self._clock()
+        self._steps_begun = 0
+        self._step_seconds = 0.0
         self._began_ns = time.time_ns()
         self._page[_NEW_GROUP_OFFSET] = True
-        self._local_seconds, self._local_steps, self._had_local_forward = 0.0, 0, False
+        self._local_seconds = 0.0
+        self._local_steps = 0
+        self._had_local_forward = False
         _COUNTERS.pack_into(self._page, _POSITION.size, self._timed, self._pid)
         _POSITION.pack_into(self._page, 0, 0, Phase.STARTING, self._since)
 
@@ -215,7 +222,8 @@ class Heartbeat:
             self.step = step
         if phase is _LOADING:
             self._next_step()
-        self._phase, self._since = phase, now
+        self._phase = phase
+        self._since = now
         _pack_position(self._page, 0, self.step, phase, now)
 
     def announce_step(self, step: int) -> None:
@@ -241,7 +249,9 @@ class Heartbeat:
         The result is 0 if the forward pass also communicates, because the rest of a step cannot identify a straggler.
         """
         mean = self._local_seconds / self._local_steps if self._local_steps and self._had_local_forward else 0.0
-        self._local_seconds, self._local_steps, self._had_local_forward = 0.0, 0, False
+        self._local_seconds = 0.0
+        self._local_steps = 0
+        self._had_local_forward = False
         return mean
 
     def _next_step(self) -> None:

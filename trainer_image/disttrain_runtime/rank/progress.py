@@ -32,15 +32,20 @@ class ProgressTracker:
     """Accumulates one rank's measurements. Values on a GPU count from the next wait for it, so they add none."""
 
     def __init__(self, group: Group, heartbeat: Heartbeat, clock: Callable[[], float]) -> None:
-        self._group, self._heartbeat, self._clock = group, heartbeat, clock
+        self._group = group
+        self._heartbeat = heartbeat
+        self._clock = clock
         self._interval_start = clock()
         self._loss_sum = 0.0
         self._unread: deque[tuple[HostCopy, Callable[[], None]]] = deque()
         self._has_reported = False
-        self._loss_weight, self._samples = 0.0, 0
-        self._last_report, self._report_seconds = StepTime(0, -math.inf), 0.0
+        self._loss_weight = 0.0
+        self._samples = 0
+        self._last_report = StepTime(0, -math.inf)
+        self._report_seconds = 0.0
         self._stragglers = StragglerState()
-        self._traffic_step, self._bytes_sent = 0, 0
+        self._traffic_step = 0
+        self._bytes_sent = 0
         self._traffic: dict[str, float] = {}
 
     def add_loss(self, loss: Tensor | float, weight: float) -> None:
@@ -94,7 +99,8 @@ class ProgressTracker:
         """Schedule the next report from how long the block takes to assemble this one."""
         start = self._clock()
         yield
-        self._last_report, self._report_seconds = StepTime(step, now), self._clock() - start
+        self._last_report = StepTime(step, now)
+        self._report_seconds = self._clock() - start
 
     def collect(self, step: int, *, waits: bool = True) -> Progress:
         """Return the group's mean loss, throughput and straggler since the last call. Collective.
@@ -109,7 +115,9 @@ class ProgressTracker:
         now = self._clock()
         speed = self._samples / max(now - self._interval_start, 1e-9)
         self._loss_sum = 0.0
-        self._loss_weight, self._samples, self._interval_start = 0.0, 0, now
+        self._loss_weight = 0.0
+        self._samples = 0
+        self._interval_start = now
         self._stragglers = update_straggler_state(self._stragglers, rows[:, 2].tolist())
         return Progress(
             step=step,
@@ -129,5 +137,6 @@ class ProgressTracker:
             total = sockets.sent()
             sent = total - self._bytes_sent  # This is negative if the program has closed a connection of its own.
             self._traffic = {SENT_BYTES_METRIC: round(sent / steps)} if self._traffic_step and sent >= 0 else {}
-            self._traffic_step, self._bytes_sent = step, total
+            self._traffic_step = step
+            self._bytes_sent = total
         return self._traffic

@@ -45,7 +45,8 @@ class Reporter:
     """Reports the events of one rank. Training continues if the agent is gone."""
 
     def __init__(self, fd: int | None, clock: Callable[[], float]) -> None:
-        self._fd, self._clock = fd, clock
+        self._fd = fd
+        self._clock = clock
         self._logged_at = -math.inf
 
     def report_progress(self, progress: Progress, *, is_final: bool = False) -> None:

@@ -72,7 +72,9 @@ class RankRuntime:
             clock: Returns monotonic seconds.
             prints_failures: Whether `report_failure` prints the traceback, for callers that exit without raising.
         """
-        self.config, self.heartbeat, self.clock = config, heartbeat, clock
+        self.config = config
+        self.heartbeat = heartbeat
+        self.clock = clock
         self.reporter = Reporter(config.report_fd, clock)
         self.checks = RecoveryChecks(self.reporter, require_exact=config.run.require_exact)
         self.sockets: GroupSockets | None = None
@@ -249,7 +251,8 @@ class RankRuntime:
         return failure.exit_code
 
     def _build_failure(self, error: BaseException, step: int | None) -> Failure:
-        rank_info, classified = self.config.rank_info, classify_failure(error)
+        rank_info = self.config.rank_info
+        classified = classify_failure(error)
         return Failure(
             rank=rank_info.rank,
             local_rank=rank_info.local_rank,
@@ -330,7 +333,8 @@ class RankRuntime:
         """Abort a superseded group once this rank makes no more progress in it. Control thread."""
         with self._abort_lock:
             # The heartbeat is compared too, because NCCL's traffic does not show on the TCP sockets.
-            previous, self._last_position = self._last_position, self.heartbeat.at
+            previous = self._last_position
+            self._last_position = self.heartbeat.at
             if not self.is_superseded():
                 return
             if self.must_restart:

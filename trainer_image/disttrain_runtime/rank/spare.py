@@ -62,7 +62,9 @@ def install() -> None:
     global _is_waiting
     if os.environ.pop(env.SPARE, None) is None:  # Removing it later could break a loop over the variables.
         return
-    temporary_root, private = Path(tempfile.gettempdir()), list[Path]()  # The first call writes a test file.
+    # The first call writes a test file.
+    temporary_root = Path(tempfile.gettempdir())
+    private = list[Path]()
 
     def audit(event: str, arguments: tuple[Any, ...]) -> None:
         if not _is_waiting:  # An audit hook cannot be removed.
@@ -138,7 +140,8 @@ def wait_for_promotion(action: str = "training") -> None:
 
 def _receive_environment(fd: int) -> Mapping[str, str]:
     """Return the environment in the agent's first message. Later messages stay in the socket."""
-    connection, line = socket.socket(fileno=fd), b""
+    connection = socket.socket(fileno=fd)
+    line = b""
     try:
         connection.setblocking(True)  # The script may have set a default timeout.
         while not line.endswith(b"\n"):

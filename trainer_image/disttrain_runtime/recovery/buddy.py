@@ -604,7 +604,8 @@ class BuddyReplication:
             self._state.load_shard_state_dict(
                 self._transfer_shards(plan, inventories[self._group.rank].live_version, on_chunk)
             )
-        self._group_id, self._committed_step = inventories[0].nonce, None
+        self._group_id = inventories[0].nonce
+        self._committed_step = None
         if plan is None:
             self._origin = NO_STATE, 0
             return None

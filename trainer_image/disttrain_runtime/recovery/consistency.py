@@ -44,7 +44,10 @@ class ConsistencyCheck:
             rank_local: Returns the tensors that must only be finite.
             check_at_once: Whether the state has never been checked.
         """
-        self._group, self._replicated, self._rank_local, self._clock = group, replicated, rank_local, clock
+        self._group = group
+        self._replicated = replicated
+        self._rank_local = rank_local
+        self._clock = clock
         self._not_before = -math.inf if check_at_once else clock() + FIRST_CHECK_DELAY_SECONDS
         self.parameters_changed = False
         """Whether the parameters differed between any two checks."""
@@ -80,7 +83,8 @@ class ConsistencyCheck:
         if largest != -negative_smallest:
             self._raise_if_in_minority(step, digest)
         self.parameters_changed = self.parameters_changed or bool(any_changed and self._last_checked_step)
-        self._last_changed_step, self._last_checked_step = step if any_changed else self._last_changed_step, step
+        self._last_changed_step = step if any_changed else self._last_changed_step
+        self._last_checked_step = step
         ended = self._clock()
         self._not_before = ended + (ended - began) / MAX_TIME_FRACTION
 
@@ -95,7 +99,8 @@ class ConsistencyCheck:
 
     def _raise_if_in_minority(self, step: int, digest: int) -> None:
         """Find the ranks that differ. All ranks get here, because all saw the same minimum and maximum."""
-        rank, size = self._group.rank, self._group.world_size
+        rank = self._group.rank
+        size = self._group.world_size
         digests = self._group.all_gather_int(digest)
         outliers = find_minority(digests)
         if outliers is None:

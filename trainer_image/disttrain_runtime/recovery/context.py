@@ -318,7 +318,8 @@ class TrainingContext:
 
     def _choose_mode(self, group_obstacle: str) -> Instrumentation:
         """Decide whether this rank survives the failure of a peer, and return the message for the agent."""
-        objects, run = self._objects, self._runtime.config.run
+        objects = self._objects
+        run = self._runtime.config.run
         can_resize = objects is None or not objects.keeps_position
         obstacle = describe_old_torch(torch.__version__, "it") or ""
         if not obstacle and objects is not None and objects.is_sharded:
@@ -405,7 +406,8 @@ class TrainingContext:
                 self._objects.after_epoch,
                 self._objects.data_loaders,
             )
-        self._is_training, is_new_run = True, self.engine.step == 0
+        self._is_training = True
+        is_new_run = self.engine.step == 0
         try:
             train(self)
             self._step_scope.raise_if_interrupted()
@@ -532,7 +534,9 @@ class _ScriptHooks(TrainingHooks):
     needs_latest_loss = False
 
     def __init__(self, objects: ObjectState | None, position: DataPosition, metrics: Mapping[str, Any]) -> None:
-        self._objects, self._position, self._metrics = objects, position, metrics
+        self._objects = objects
+        self._position = position
+        self._metrics = metrics
         self._loss: float | None = None
 
     @override

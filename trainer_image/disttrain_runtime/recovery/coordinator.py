@@ -113,9 +113,11 @@ class Coordinator:
     def finish(self, step: int) -> ControlFlags:
         """Return the agreed flags for the sync point after `step`, and schedule the next exchange."""
         assert self._pending is not None, "no exchange was started"
-        pending, self._pending = self._pending, None
+        pending = self._pending
+        self._pending = None
         flags = ControlFlags.from_ints(pending())
-        self.overlaps_step, self._next_step = flags.overlap, step + 1 + flags.skip
+        self.overlaps_step = flags.overlap
+        self._next_step = step + 1 + flags.skip
         return flags
 
 

@@ -189,9 +189,13 @@ class DataIterator:
         after_epoch: Callable[[], None],
         registered_loaders: Sequence[object] = (),
     ) -> None:
-        self._position, self._engine, self._registered = position, engine, registered_loaders
-        self._before_fetch, self._after_epoch = before_fetch, after_epoch
-        self._rank, self._world_size = engine.group.rank, engine.group.world_size
+        self._position = position
+        self._engine = engine
+        self._registered = registered_loaders
+        self._before_fetch = before_fetch
+        self._after_epoch = after_epoch
+        self._rank = engine.group.rank
+        self._world_size = engine.group.world_size
         self._records = records
         position.awaits_batches = False
         self._resumable: _ResumableLoader | None = None
@@ -215,7 +219,8 @@ class DataIterator:
             yield position.epoch
             self._position.awaits_batches = False
             if not self._engine.is_complete:
-                position.epoch, position.batches = position.epoch + 1, 0
+                position.epoch = position.epoch + 1
+                position.batches = 0
 
     def iterate_batches(self, loader: Iterable[T]) -> Iterator[T]:
         """Return an iterator over the remaining batches of the current epoch."""
@@ -234,7 +239,8 @@ class DataIterator:
                 "random_split() was called inside the train function, where it gives another split on each rank and "
                 "after each recovery. Pass it generator=torch.Generator().manual_seed(0)"
             )
-        self._position.awaits_batches, self._position.is_observed = False, True
+        self._position.awaits_batches = False
+        self._position.is_observed = True
         sampler = _find_sampler(loader)
         self._adapt_to_group(loader, sampler)
         return self._generate_batches(loader, sampler, self._resumes_itself(loader, sampler))
@@ -407,7 +413,8 @@ class DataIterator:
             position.records = []
             if repeated and self._rank == 0:
                 logger.info("the global batch size changed, so up to %d samples of this epoch are repeated", repeated)
-        position.batch_size, position.world_size = batch_size, self._world_size
+        position.batch_size = batch_size
+        position.world_size = self._world_size
 
 
 def _seed_batches(iterator: Iterator[T], seed: int, first: int, rank: int) -> Iterator[T]:
@@ -432,7 +439,8 @@ def _is_split_with_seed(dataset: object, seed: int) -> bool:
     """Return whether `random_split` made `dataset` with the first draw after torch's generator got `seed`."""
     if not isinstance(dataset, Subset) or not isinstance(dataset.dataset, Sized):
         return False
-    generator, indices = torch.Generator().manual_seed(seed), dataset.indices
+    generator = torch.Generator().manual_seed(seed)
+    indices = dataset.indices
     is_generator_unused = torch.equal(generator.get_state(), torch.get_rng_state())
     if is_generator_unused or not isinstance(indices, list) or len(indices) < _MIN_RECOGNIZABLE_SPLIT:
         return False
@@ -464,7 +472,8 @@ class _ResumableLoader:
     """A copy of a DataLoader that starts at any batch. It serves as that copy's sampler."""
 
     def __init__(self, original: DataLoader[Any]) -> None:
-        self.original, self.loader = original, copy.copy(original)
+        self.original = original
+        self.loader = copy.copy(original)
         self._is_batched = original.batch_sampler is not None
         sampler_name = "batch_sampler" if self._is_batched else "sampler"
         vars(self.loader).update({"dataset": _SeededDataset(original.dataset), "_iterator": None, sampler_name: self})
@@ -473,7 +482,9 @@ class _ResumableLoader:
 
     def start_epoch(self, seed: int, rank: int, first_batch: int) -> None:
         self._indices = list(self.original._index_sampler)
-        self._seed, self._rank, self._first = seed, rank, first_batch
+        self._seed = seed
+        self._rank = rank
+        self._first = first_batch
 
     def __getattr__(self, name: str) -> Any:
         """Answer for the original sampler, whose batch size Accelerate asks for."""
@@ -514,7 +525,8 @@ class _SeededDataset:
         return self._dataset[self._seed(request)]
 
     def __getitems__(self, request: tuple[int, int, int, Any]) -> Any:
-        indices, get_items = self._seed(request), getattr(self._dataset, "__getitems__", None)
+        indices = self._seed(request)
+        get_items = getattr(self._dataset, "__getitems__", None)
         return get_items(indices) if get_items else [self._dataset[index] for index in indices]
 
     @staticmethod

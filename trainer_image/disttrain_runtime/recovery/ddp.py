@@ -35,7 +35,8 @@ class ReproducibleDDP(DistributedDataParallel):
         if options.get("static_graph"):
             raise UsageError("ctx.ddp() does not support static_graph, which changes the buckets. Remove the option")
         super().__init__(module, **{"init_sync": False, **options})
-        self._enter_phase, self._is_released = enter_phase, False
+        self._enter_phase = enter_phase
+        self._is_released = False
         rebuild_buckets(self, in_parameter_order=True)
 
     @classmethod
@@ -43,7 +44,8 @@ class ReproducibleDDP(DistributedDataParallel):
         """Convert a wrapper for which `find_obstacle` found nothing, and release it. `attach` must follow."""
         wrapper.__class__ = cls
         assert isinstance(wrapper, cls)
-        wrapper._enter_phase, wrapper._is_released = enter_phase, False
+        wrapper._enter_phase = enter_phase
+        wrapper._is_released = False
         wrapper.release()
         return wrapper
 

@@ -160,7 +160,8 @@ def _contains_dtensor(state: Any) -> bool:
 
 def _compute_bounds(tensor: Any) -> tuple[tuple[int, ...], tuple[int, ...]]:
     """Return the offsets and the sizes of this rank's part of a `DTensor`. This needs no process group."""
-    mesh, splits = tensor.device_mesh, []
+    mesh = tensor.device_mesh
+    splits = []
     for dimension, placement in enumerate(tensor.placements):
         if type(placement).__name__ == "Shard":
             splits.append(DimSplit(placement.dim, mesh.size(dimension), mesh.get_coordinate()[dimension]))

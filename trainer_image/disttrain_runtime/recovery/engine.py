@@ -91,8 +91,11 @@ class RecoveryEngine:
     def __init__(
         self, runtime: RankRuntime, state: TrainingState, hooks: TrainingHooks, total_steps: int | None
     ) -> None:
-        self._runtime, self._state, self._hooks = runtime, state, hooks
-        self._heartbeat, self._clock = runtime.heartbeat, runtime.clock
+        self._runtime = runtime
+        self._state = state
+        self._hooks = hooks
+        self._heartbeat = runtime.heartbeat
+        self._clock = runtime.clock
         self.checks = runtime.checks
         self.total_steps = total_steps
         self.step = self.last_sync_step = NO_STATE
@@ -439,7 +442,8 @@ class RecoveryEngine:
         """
         if self._runtime.is_superseded():
             raise PeerGoneError("the process group was replaced by a newer incarnation")
-        state, step = self._state, self.step + 1
+        state = self._state
+        step = self.step + 1
         state.begin_step(self.step)
         self._coordinator.discard()
         overlaps = self._coordinator.overlaps_step and not state.lockstep
@@ -487,7 +491,9 @@ class RecoveryEngine:
 
     def _start_exchange(self, step: int) -> None:
         """Start agreeing on what happens after `step`. Whatever depends on a clock is decided by rank zero."""
-        group, copies, checkpointer = self.group, self._copies, self.checkpointer
+        group = self.group
+        copies = self._copies
+        checkpointer = self.checkpointer
         stop = group.rank + 1 if self._runtime.stop_requested else 0
         flags = ControlFlags(stop=stop, writing=checkpointer.is_writing_shard)
         if group.is_rank_zero:
@@ -505,14 +511,16 @@ class RecoveryEngine:
         self._coordinator.start(group, flags)
 
     def _run_sync_point(self) -> None:
-        step, flags = self.step, ControlFlags()
+        step = self.step
+        flags = ControlFlags()
         if not self._coordinator.is_started and self._is_exchange_due(step):
             self._start_exchange(step)
         if self._coordinator.is_started:
             flags = self._coordinator.finish(step)
             self.checkpointer.commit_shards(flags.writing)
             flags = replace(flags, copy=flags.copy and not flags.writing)  # A writer is reading the last copy.
-        now, is_last = self._clock(), self.is_complete
+        now = self._clock()
+        is_last = self.is_complete
         if flags.check or flags.save or flags.copy or flags.stop or is_last:  # Nothing is saved unchecked.
             self._consistency.check(step)
         self._hooks.on_sync_point(self)

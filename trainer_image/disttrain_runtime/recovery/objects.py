@@ -133,7 +133,8 @@ class ObjectState(TrainingState):
         self._parameters: list[Tensor] = []
         self._training_modes: list[tuple[nn.Module, bool]] = []
         self._is_trainable: list[bool] = []
-        self._is_initial, self._shares_rank_local = True, False
+        self._is_initial = True
+        self._shares_rank_local = False
 
         # What is known about the last sync point.
         self._snapshot: dict[str, Any] = {}
@@ -262,7 +263,8 @@ class ObjectState(TrainingState):
         if self._have_parameters_changed():
             changed.append("the model's parameters")
         self._refuse_changes(changed)
-        self._parameter_versions, self._parameter_digest = self._get_parameter_versions(), None
+        self._parameter_versions = self._get_parameter_versions()
+        self._parameter_digest = None
 
     def _read_comparisons(self) -> None:
         """Complete `_check_unchanged`, before the state becomes a sync point or the result."""
@@ -373,7 +375,8 @@ class ObjectState(TrainingState):
         self._read_comparisons()
         # The code after the last step may have changed the state. But if this call started from a final checkpoint
         # and took no step, that code has now run twice, and the checkpoint already holds the result.
-        was_final, self._position.final_step = self._position.final_step == step, step
+        was_final = self._position.final_step == step
+        self._position.final_step = step
         return not was_final
 
     @override
@@ -383,7 +386,9 @@ class ObjectState(TrainingState):
         if not self._has_fetched:
             heartbeat.enter(Phase.LOADING)  # The heartbeat times steps from one LOADING phase to the next.
         heartbeat.enter(Phase.SYNCHRONIZING)
-        self._is_in_step, self._has_fetched, self._is_at_sync_point = True, False, False
+        self._is_in_step = True
+        self._has_fetched = False
+        self._is_at_sync_point = False
         reseed(self._position.seed, RngStream.MODEL, step, self._group.rank)
 
     @override
@@ -402,9 +407,11 @@ class ObjectState(TrainingState):
                 self.module_snapshot.exchange()
             if not self._exchanges_before_update:
                 self._exchange_rank_local_state()
-            self._rank_local_table, self._pending_table = self._pending_table, None
+            self._rank_local_table = self._pending_table
+            self._pending_table = None
             self._take_snapshot(with_digest=self._is_first_sync_point)
-            self._needs_replica_check, self._is_first_sync_point = self._is_first_sync_point, False
+            self._needs_replica_check = self._is_first_sync_point
+            self._is_first_sync_point = False
             self._is_at_sync_point = self._needs_change_check = True
         reseed(self._position.seed, RngStream.BETWEEN_STEPS, completed_steps, self._group.rank)
 
@@ -745,7 +752,8 @@ def _copy_value(value: Any, reusable: Any) -> Any:
         fits = isinstance(reusable, Tensor) and (reusable.shape, reusable.dtype) == (value.shape, value.dtype)
         return reusable.copy_(value.detach()) if fits else value.detach().clone()
     if isinstance(value, dict):
-        previous, result = reusable if isinstance(reusable, dict) else {}, copy.copy(value)
+        previous = reusable if isinstance(reusable, dict) else {}
+        result = copy.copy(value)
         for key, item in value.items():
             result[key] = _copy_value(item, previous.get(key))
         return result

@@ -46,7 +46,8 @@ def join_parts(*parts: bytes) -> bytes:
 
 def split_parts(data: bytes) -> list[bytes]:
     """Invert `join_parts`."""
-    parts, offset = [], 0
+    parts = []
+    offset = 0
     while offset < len(data):
         start = offset + _LENGTH.size
         offset = start + _LENGTH.unpack_from(data, offset)[0]

@@ -82,7 +82,8 @@ def permutation_slice(seed: int, epoch: int, samples: int, first: int, end: int)
     indices = torch.arange(first, end, device="cpu")
     outside = torch.ones_like(indices, dtype=torch.bool)
     while outside.any():
-        left, right = indices[outside] >> half, indices[outside] & low
+        left = indices[outside] >> half
+        right = indices[outside] & low
         for round_key in keys:
             left, right = right, left ^ (_mix(right ^ round_key) & low)
         indices[outside] = (left << half) | right
@@ -132,7 +133,8 @@ def capture_rng_state() -> Callable[[], None]:
 
     torch's generator must not have been used since it was seeded.
     """
-    seed, state = torch.initial_seed(), random.getstate()
+    seed = torch.initial_seed()
+    state = random.getstate()
     numpy_state = numpy_random.get_state() if numpy_random is not None else None
 
     def restore() -> None:

@@ -86,7 +86,8 @@ class CollectiveLog:
             function = getattr(ddp_module, name)
             self._patches.append((ddp_module, name, function, self._wrap_initial_sync(function)))
             setattr(ddp_module, name, self._patches[-1][-1])
-        self._is_recording, self._sequence_number = True, _count_collectives()
+        self._sequence_number = _count_collectives()
+        self._is_recording = True
 
     def stop(self) -> None:
         """Stop recording."""
@@ -162,7 +163,8 @@ class CollectiveLog:
             return {}
 
     def _give_up(self, obstacle: str) -> None:
-        self.obstacle, self._is_recording = self.obstacle or obstacle, False
+        self.obstacle = self.obstacle or obstacle
+        self._is_recording = False
         self._collectives.clear()
         self.stop()
 
@@ -171,7 +173,8 @@ class ScriptGroup:
     """The default process group of a script, as created with the given options of `init_process_group`."""
 
     def __init__(self, runtime: RankRuntime, options: Mapping[str, Any]) -> None:
-        self._runtime, self._options = runtime, {"backend": None, "timeout": None, **options}
+        self._runtime = runtime
+        self._options = {"backend": None, "timeout": None, **options}
         self._rank_info = runtime.config.rank_info
         self._log = CollectiveLog()
         self._world: Callable[[], object] = lambda: None
@@ -201,7 +204,8 @@ class ScriptGroup:
         Raises:
             RecoveryError: This process has a new rank, or a collective gave another result.
         """
-        old, new = self._rank_info, self._runtime.config.rank_info
+        old = self._rank_info
+        new = self._runtime.config.rank_info
         if (old.rank, old.world_size) != (new.rank, new.world_size):
             raise RecoveryError(
                 f"the script was started as rank {old.rank} of {old.world_size}, and cannot continue as rank "
@@ -241,7 +245,8 @@ def attach_group(device: torch.device) -> Group:
     """
     if not dist.is_initialized():
         return SoloGroup(0, 1, device)
-    world, cpu_group = dist.group.WORLD, None
+    world = dist.group.WORLD
+    cpu_group = None
     assert world is not None
     if "cpu:gloo" not in dist.get_backend_config():
         if world not in _cpu_groups:

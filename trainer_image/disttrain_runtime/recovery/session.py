@@ -205,14 +205,18 @@ class TrainingSession:
         """
         connection = connect()
         assert connection is not None, "there is no agent"
-        self._integration, self._identity, self._connection = integration, identity, connection
-        self._runtime, self.heartbeat = connection.runtime, connection.heartbeat
+        self._integration = integration
+        self._identity = identity
+        self._connection = connection
+        self._runtime = connection.runtime
+        self.heartbeat = connection.heartbeat
         self.checks = connection.runtime.checks
         self.checkpoints = _get_checkpoints(connection)
         has_gpu = torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
         self._device = device or (torch.device("cuda", torch.cuda.current_device()) if has_gpu else torch.device("cpu"))
         self._script_group = get_script_group()
-        self._limitation, self._notes = limitation, list[str]()
+        self._limitation = limitation
+        self._notes = list[str]()
         self._announced: Instrumentation | None = None
         self._is_recoverable = self._is_updating = self._has_checked_replicas = self._has_finished_steps = False
         self._keeps_snapshots = False
@@ -287,7 +291,8 @@ class TrainingSession:
         Raises:
             TrainingStopped: This rank or a peer received SIGTERM. The state has been saved if that was possible.
         """
-        self._client, runtime = client, self._runtime
+        self._client = client
+        runtime = self._runtime
         self._decide_mode()
         self.checkpoints.begin_call(self._identity)
         with ExitStack() as cleanup:
@@ -326,7 +331,8 @@ class TrainingSession:
             self.checkpoints.wait()
 
     def _decide_mode(self) -> None:
-        config, script_group = self._runtime.config, self._script_group
+        config = self._runtime.config
+        script_group = self._script_group
         if script_group is not None:
             script_group.stop_recording()
         if config.rank_info.world_size == 1 or not config.run.in_process_recovery:
@@ -734,7 +740,8 @@ class TrainingSession:
         Returns:
             The result of `read_local`.
         """
-        group, step = self.group, self.step + 1
+        group = self.group
+        step = self.step + 1
         carried = self._state.carried
         row = b""
         if self._keeps_snapshots:
@@ -771,7 +778,8 @@ class TrainingSession:
             snapshot: Copies of the small state that is equal on all ranks: tensors, numbers, strings, lists and dicts.
         """
         self.group.confirm_collectives()  # An optimizer or a hook may have communicated.
-        self.step, self._is_updating = step, False
+        self.step = step
+        self._is_updating = False
         if self._keeps_snapshots or self._captures_each_step:
             self._state.carried.set_rows(self._rows)
             self._state.carried.capture()
@@ -795,7 +803,8 @@ class TrainingSession:
 
     def run_sync_point(self) -> ControlFlags:
         """Report progress if that is due, and return whether the client must now `save` or `stop`. Collective."""
-        flags, self._flags = self._flags, ControlFlags()
+        flags = self._flags
+        self._flags = ControlFlags()
         if not self._has_checked_replicas:
             if self._copies is not None:
                 self._copies.discard_other_calls()
@@ -810,7 +819,8 @@ class TrainingSession:
                 self._copies.check_memory(self.shards.state_dict)
                 if self._copies.obstacle:
                     self.add_note(self._copies.note)
-        self._has_checked_replicas, self._stopping_rank = True, flags.stop - 1
+        self._has_checked_replicas = True
+        self._stopping_rank = flags.stop - 1
         self.heartbeat.enter(Phase.BETWEEN_STEPS)
         return flags
 
@@ -889,7 +899,9 @@ class TrainingSession:
             is_finished: Whether this is the result of the call.
             at_sync_point: Whether the client resumes from the last `end_step`, and not from the present moment.
         """
-        group, checkpoints, phase = self.group, self.checkpoints, self.heartbeat.phase
+        group = self.group
+        checkpoints = self.checkpoints
+        phase = self.heartbeat.phase
         group.confirm_collectives()
         if not checkpoints.is_enabled:
             yield None

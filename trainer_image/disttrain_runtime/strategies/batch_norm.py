@@ -24,7 +24,8 @@ class BatchNormCheck:
 
     def __init__(self, model: nn.Module) -> None:
         self._layers = [m for m in model.modules() if isinstance(m, _BatchNorm) and m.training]
-        self._observed, self._has_scalar_channels = False, False
+        self._observed = False
+        self._has_scalar_channels = False
         self.has_local_statistics = any(not isinstance(layer, nn.SyncBatchNorm) for layer in self._layers)
         self._hooks = [m.register_forward_pre_hook(self._observe) for m in self._layers]
 

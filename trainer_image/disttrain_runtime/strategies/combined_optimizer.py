@@ -42,7 +42,9 @@ class CombinedOptimizer(Optimizer):
 
     @override
     def state_dict(self) -> dict[str, Any]:
-        state, groups, offset = {}, [], 0
+        state = {}
+        groups = []
+        offset = 0
         for optimizer in self.optimizers:
             own = _shift_indices(optimizer.state_dict(), offset)
             state.update(own["state"])
@@ -52,11 +54,13 @@ class CombinedOptimizer(Optimizer):
 
     @override
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        remaining, offset = list(state_dict["param_groups"]), 0
+        remaining = list(state_dict["param_groups"])
+        offset = 0
         if len(remaining) != len(self.param_groups):
             raise ValueError("loaded state dict has a different number of parameter groups")
         for optimizer in self.optimizers:
-            groups, remaining = remaining[: len(optimizer.param_groups)], remaining[len(optimizer.param_groups) :]
+            groups = remaining[: len(optimizer.param_groups)]
+            remaining = remaining[len(optimizer.param_groups) :]
             indices = {index for group in groups for index in group["params"]}
             state = {index: entry for index, entry in state_dict["state"].items() if index in indices}
             optimizer.load_state_dict(_shift_indices({"state": state, "param_groups": groups}, -offset))

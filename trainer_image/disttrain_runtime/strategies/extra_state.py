@@ -50,7 +50,9 @@ class ExtraState:
     """
 
     def __init__(self, shard: ModelShard, device: torch.device) -> None:
-        self._model, self._is_sharded, self._device = unwrap_compiled(shard.model), shard.is_sharded, device
+        self._model = unwrap_compiled(shard.model)
+        self._is_sharded = shard.is_sharded
+        self._device = device
         self._objects: dict[str, Stateful] = {}
         self._copies: list[nn.Module] = []
         self._initial: dict[str, Any] = {}
@@ -259,7 +261,8 @@ def _get_tensors(module: nn.Module) -> dict[str, Tensor]:
 
 def _is_copy(module: nn.Module, model: nn.Module) -> bool:
     """Return whether a module has the model's tensors, with the same values as far as both have any."""
-    ours, theirs = _get_tensors(module), _get_tensors(model)
+    ours = _get_tensors(module)
+    theirs = _get_tensors(model)
     return ours.keys() == theirs.keys() and all(
         a.shape == b.shape and (a.is_meta or b.is_meta or torch.equal(a, b.to(a)))
         for a, b in ((tensor, theirs[name]) for name, tensor in ours.items())

@@ -92,7 +92,8 @@ def gather_whole_matrices() -> Iterator[None]:
     def orthogonalize_whole(update: Tensor, *args: Any, **kwargs: Any) -> Tensor:
         if not isinstance(update, DTensor):
             return orthogonalize(update, *args, **kwargs)
-        whole, mesh = orthogonalize(update.full_tensor(), *args, **kwargs), update.device_mesh
+        whole = orthogonalize(update.full_tensor(), *args, **kwargs)
+        mesh = update.device_mesh
         local = select_local(whole, update).contiguous()
         return DTensor.from_local(local, mesh, update.placements, shape=update.shape, stride=update.stride())
 
@@ -147,14 +148,13 @@ def reapply_hyperparameters(
     new_optimizer, new_schedule = build_optimizer(task, parameters)
     if schedule is None or new_schedule is None:
         return _copy_learning_rates(optimizer, new_optimizer)
-    initial, initial_groups = (
-        _flatten_values(new_schedule.state_dict()),
-        [dict(group) for group in new_optimizer.param_groups],
-    )
+    initial = _flatten_values(new_schedule.state_dict())
+    initial_groups = [dict(group) for group in new_optimizer.param_groups]
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # PyTorch warns about a scheduler step without an optimizer step.
         new_schedule.step()
-        stored, after_one_step = _flatten_values(schedule.state_dict()), _flatten_values(new_schedule.state_dict())
+        stored = _flatten_values(schedule.state_dict())
+        after_one_step = _flatten_values(new_schedule.state_dict())
         constants = {
             key: value
             for key, value in initial.items()
@@ -186,7 +186,8 @@ def _copy_learning_rates(optimizer: Optimizer, source: Optimizer) -> bool:
     changed = False
     for group, new_group in zip(optimizer.param_groups, source.param_groups, strict=True):
         if "lr" in new_group and float(group["lr"]) != float(new_group["lr"]):
-            group["lr"], changed = new_group["lr"], True
+            group["lr"] = new_group["lr"]
+            changed = True
     return changed
 
 

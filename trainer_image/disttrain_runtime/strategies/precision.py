@@ -29,7 +29,8 @@ class Precision:
     """
 
     def __init__(self, name: str, device: torch.device) -> None:
-        self.dtype, self.device = DTYPES[name], device
+        self.dtype = DTYPES[name]
+        self.device = device
         self._scaler = torch.amp.GradScaler(device.type) if self.dtype is torch.float16 else None
 
     def autocast(self) -> AbstractContextManager[Any]:
@@ -70,7 +71,8 @@ class Precision:
         if self._scaler is None:
             return True
         # The flag stays on the device, so the CPU waits for a GPU only once.
-        is_finite, scale = torch.ones((), dtype=torch.bool, device=self.device), self.scale
+        is_finite = torch.ones((), dtype=torch.bool, device=self.device)
+        scale = self.scale
         for gradient in gradients:
             gradient.div_(scale)
             is_finite &= gradient.isfinite().all()

@@ -46,7 +46,9 @@ class StateSnapshot:
         """
         if self._state is None:
             flatten_state(state)  # Fail at the start of training rather than during a recovery.
-        targets, sources, borrowed = [], [], set()
+        targets = []
+        sources = []
+        borrowed = set()
         tied: dict[Hashable, Tensor] = {}  # Tied tensors share a copy, so that a checkpoint stores them once.
         reused: set[int] = set()
 
@@ -74,7 +76,8 @@ class StateSnapshot:
         saved = _map_leaves(state, self._state, copy_leaf)
         if targets:
             torch._foreach_copy_(targets, sources)
-        self._state, self._borrowed = saved, borrowed
+        self._state = saved
+        self._borrowed = borrowed
 
     def view(self) -> dict[str, Any]:
         """Return the snapshot without copying its tensors. They are read-only and valid until the next `save`."""

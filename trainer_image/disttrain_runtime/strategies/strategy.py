@@ -90,8 +90,13 @@ class Strategy:
         self, plan: ParallelPlan, synchronizer: type[Synchronizer], privacy: PrivacyMechanism | None = None
     ) -> None:
         """Compose a strategy. The synchronizer is given as a class because each new shard needs its own instance."""
-        self.plan, self.privacy, self._synchronizer_class = plan, privacy, synchronizer
-        self.task, self.config, self.device, self.hooks = plan.task, plan.config, plan.device, plan.hooks
+        self.plan = plan
+        self.privacy = privacy
+        self._synchronizer_class = synchronizer
+        self.task = plan.task
+        self.config = plan.config
+        self.device = plan.device
+        self.hooks = plan.hooks
         self.precision = plan.precision
         self.is_sharded = self.lockstep = plan.shard.is_sharded
         self.has_pending_update = self.is_update_interrupted = False
@@ -103,7 +108,8 @@ class Strategy:
         self._overflowed = False
         self._initial_loss_scale = self.precision.state_dict()
         self._state_names = list(unwrap_compiled(plan.model).state_dict())
-        self._snapshot, self._rank_local_snapshot = StateSnapshot(), StateSnapshot()
+        self._snapshot = StateSnapshot()
+        self._rank_local_snapshot = StateSnapshot()
         self._stashed_params: list[Tensor] = []
         """This replica's parameters while the model holds the global ones for an evaluation."""
         self._activate(self._make_synchronizer(plan.shard))
@@ -275,9 +281,12 @@ class Strategy:
 
     def _activate(self, sync: Synchronizer) -> None:
         """Train with this synchronizer and its shard from now on."""
-        self.sync, self.state = sync, sync.state
-        self.has_pending_update, self._stashed_params = False, []
-        self.is_update_interrupted, self._detached = False, None
+        self.sync = sync
+        self.state = sync.state
+        self.has_pending_update = False
+        self._stashed_params = []
+        self.is_update_interrupted = False
+        self._detached = None
         self.precision.load_state_dict(self._initial_loss_scale)
         self.extra_state.follow_model()
         if (hook := sync.grad_hook()) is not None:
@@ -309,7 +318,8 @@ class Strategy:
 
     def step(self, batch: Batch) -> Tensor:
         """Train on this rank's slice of a global batch, and return its mean loss, detached. Collective."""
-        index, privacy = batch.share.step, self.privacy
+        index = batch.share.step
+        privacy = self.privacy
         if privacy is not None:
             privacy.before_step(index)
         if self._stashed_params:
@@ -389,7 +399,8 @@ class Strategy:
 
     def _count_loss_terms(self, batch: Batch) -> tuple[StepInfo, float]:
         """Describe the step, and return what the summed loss is divided by under the synchronizer's `LossScope`."""
-        share, num_replicas = batch.share, self.state.shard.num_replicas
+        share = batch.share
+        num_replicas = self.state.shard.num_replicas
         if self.sync.loss_scope is LossScope.REPLICA:
             loss_terms, samples = self.plan.count_replica_batch(batch)
             global_terms = share.global_batch_size if batch.weights is None else None
@@ -607,7 +618,8 @@ class Strategy:
 
     def fingerprint(self) -> Fingerprint:
         """Return what a checkpoint must match to be loaded."""
-        fingerprint, method = self.state.fingerprint(), self.config.synchronization.method
+        fingerprint = self.state.fingerprint()
+        method = self.config.synchronization.method
         if _privacy_unit(self.config) == WORKER:
             method = f"private {method}"
         elif self.sync.shares_optimizer_state:
@@ -716,7 +728,8 @@ class Strategy:
         if not self.sync.shares_optimizer_state:
             moments = self.state.optimizer_state_dict()["state"]
             state = {**state, OPTIMIZER: {**state[OPTIMIZER], "state": moments}}
-        self.plan.saved_buffers, self._stashed_params = {}, []
+        self.plan.saved_buffers = {}
+        self._stashed_params = []
         self.is_update_interrupted = False
         self._finished = state.get(_STEPS, 0)
         compare = self.load_check.compare

@@ -34,14 +34,17 @@ from disttrain_runtime.strategies.parallel.shard import ModelShard, unwrap_compi
 from disttrain_runtime.strategies.precision import Precision
 from disttrain_runtime.task import Task
 
-MODEL, OPTIMIZER, SCHEDULE = "model", "optimizer", "schedule"
+MODEL = "model"
+OPTIMIZER = "optimizer"
+SCHEDULE = "schedule"
 
 
 class TrainState:
     """Everything that an optimizer step changes on one rank. It is created with a new optimizer and schedule."""
 
     def __init__(self, task: Task, shard: ModelShard, precision: Precision) -> None:
-        self.shard, self.precision = shard, precision
+        self.shard = shard
+        self.precision = precision
         self.optimizer, self.schedule = build_optimizer(task, list(shard.model.parameters()))
         self.metric_schedules = [schedule for schedule in list_schedules(self.schedule) if takes_metric(schedule)]
         self.step_schedules = [schedule for schedule in list_schedules(self.schedule) if not takes_metric(schedule)]
@@ -134,7 +137,8 @@ class TrainState:
             state: The local form.
             param_keys: The keys other than "model" under which tensors are stored by parameter name.
         """
-        tensors, params = unwrap_compiled(self.shard.model).state_dict(keep_vars=True), self._optimizer_params()
+        tensors = unwrap_compiled(self.shard.model).state_dict(keep_vars=True)
+        params = self._optimizer_params()
 
         def convert(values: Mapping[str, Any], owners: Mapping[str, Tensor]) -> dict[str, Any]:
             converted = {}
@@ -162,7 +166,8 @@ class TrainState:
         Raises:
             TaskError: The optimizer state of a sharded parameter does not have that parameter's shape.
         """
-        tensors, params = unwrap_compiled(self.shard.model).state_dict(), self._optimizer_params()
+        tensors = unwrap_compiled(self.shard.model).state_dict()
+        params = self._optimizer_params()
         sliced = {
             key: {
                 name: _slice_like(value, tensors[name], name)

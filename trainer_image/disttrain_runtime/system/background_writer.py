@@ -58,7 +58,8 @@ class BackgroundWriter:
     def raise_pending_error(self) -> None:
         """Raise the exception of a failed write, if there is one. Each exception is raised only once."""
         with self._changed:
-            error, self._error = self._error, None
+            error = self._error
+            self._error = None
         if error is not None:
             raise error
 

@@ -33,7 +33,8 @@ def write_file(path: Path, parts: Iterable[bytes | memoryview], mode: int = 0o64
     Returns:
         The size and the SHA-256 hex digest of the data that was passed to the kernel.
     """
-    digest, size = hashlib.sha256(), 0
+    digest = hashlib.sha256()
+    size = 0
     fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, mode)
     try:
         for part in parts:
@@ -95,7 +96,9 @@ def _write_direct(fd: int, view: memoryview) -> int:
     Filling the cache would cost another copy of data that is rarely read again. Network file
     systems, which have no block device, keep it because it hides their latency.
     """
-    flags, written, end = fcntl.fcntl(fd, fcntl.F_GETFL), 0, len(view) - len(view) % PAGE_BYTES
+    flags = fcntl.fcntl(fd, fcntl.F_GETFL)
+    written = 0
+    end = len(view) - len(view) % PAGE_BYTES
     if not os.major(os.fstat(fd).st_dev):
         return 0
     try:

@@ -62,7 +62,8 @@ def set_command_line(argv: Sequence[str]) -> None:
         fields = read_stat_fields(Path("/proc/self/stat"))
     except OSError:
         return
-    start, end = int(fields[_ARG_START]), int(fields[_ARG_START + 1])
+    start = int(fields[_ARG_START])
+    end = int(fields[_ARG_START + 1])
     line = b"".join(os.fsencode(word) + b"\0" for word in argv)[: end - start - 1] if end > start else b""
     if line:  # Both addresses are zero if the kernel hides them.
         ctypes.memmove(start, line.ljust(end - start, b"\0"), end - start)

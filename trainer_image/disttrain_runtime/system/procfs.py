@@ -15,7 +15,12 @@ from pathlib import Path
 
 _TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 # Indexes in the result of `read_stat_fields`.
-_STATE, _PARENT, _FLAGS, _USER_TIME, _SYSTEM_TIME, _EXIT_CODE = 0, 1, 6, 11, 12, 49
+_STATE = 0
+_PARENT = 1
+_FLAGS = 6
+_USER_TIME = 11
+_SYSTEM_TIME = 12
+_EXIT_CODE = 49
 _TIMES_WITH_REAPED_CHILDREN = slice(11, 15)
 _PF_EXITING = 0x4
 _IO_FIELDS = ("rchar:", "wchar:", "read_bytes:")

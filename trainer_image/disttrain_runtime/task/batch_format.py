@@ -56,7 +56,8 @@ class BatchFormat:
                 "Task: a collated batch must be a dict or a pair (inputs, targets), got "
                 f"{type(batch).__name__}. Add the targets, or omit loss if the model computes it"
             )
-        inputs, targets = items[0], items[-1]
+        inputs = items[0]
+        targets = items[-1]
         if len(items) == 2 and isinstance(inputs, Mapping):
             return inputs, targets
         if len(items) == 2 and self._is_argument_list(inputs, samples):

@@ -69,7 +69,8 @@ def training_batches(
 def load_example_batch(task: Task, count: int, device: torch.device) -> Batch:
     """Return a batch of at most `count` training samples, from the first to the last. It is the same on all ranks."""
     # With a batch size of 1, the samples need not fit into one batch.
-    count, last = min(count if task.batch_size > 1 else 1, len(task.train_data)), len(task.train_data) - 1
+    count = min(count if task.batch_size > 1 else 1, len(task.train_data))
+    last = len(task.train_data) - 1
     indices = tuple(last * index // max(1, count - 1) for index in range(count))
     dataset = BatchDataset(task.train_data, task, 0)
     return next(
@@ -158,8 +159,10 @@ class BatchDataset(Dataset[Any]):
     """A dataset whose index is a `BatchSlice` and whose item is a collated batch."""
 
     def __init__(self, data: Any, task: Task, seed: int) -> None:
-        self.data, self.seed = data, seed
-        self.collate, self.weight = task.collate or default_collate, task.weight
+        self.data = data
+        self.seed = seed
+        self.collate = task.collate or default_collate
+        self.weight = task.weight
         self.format = BatchFormat(task)
 
     @override

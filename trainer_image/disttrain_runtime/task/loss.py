@@ -33,7 +33,9 @@ _PROBE_SAMPLES, _SURVEY_SAMPLES = 4, 32
 """On how many samples `derive_weight` runs the model, and in how many it looks for padding."""
 _MAX_PROBED_PARAMETERS = 100_000_000
 """A larger model is not run if the convention of transformers applies to it."""
-_SHIFTED, _WHOLE, _TRUNCATED = (1, None), (0, None), (0, -1)
+_SHIFTED = (1, None)
+_WHOLE = (0, None)
+_TRUNCATED = (0, -1)
 
 Pair = tuple[Any, Any]
 """The inputs and the targets of a batch."""

@@ -58,7 +58,8 @@ class SampleOrder:
 
     def global_batch(self, step: int) -> tuple[int, ...]:
         """Return the sample indices of a step for all ranks."""
-        first, epoch = self.position(step), self.epoch(step)
+        first = self.position(step)
+        epoch = self.epoch(step)
         if self.samples > MAX_SORTED_SAMPLES:
             end = min(first + self.batch_size, self.samples)
             return tuple(permutation_slice(self.seed, epoch, self.samples, first, end).tolist())

@@ -45,7 +45,8 @@ class TaskCallbacks:
     def __init__(
         self, task: Task, strategy: Strategy, evaluation: EvaluationConfig, steps_per_epoch: int | None
     ) -> None:
-        self._task, self._strategy = task, strategy
+        self._task = task
+        self._strategy = strategy
         schedules = strategy.state.metric_schedules
         self.interval = evaluation.every_steps or (steps_per_epoch if schedules else 0) or 0
         self._follows_training_loss = bool(schedules) and task.eval_data is None
@@ -77,7 +78,8 @@ class TaskCallbacks:
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Load the result of `state_dict`."""
-        self._evaluated_step, self._interval_loss = state["evaluated_step"], list(state["interval_loss"])
+        self._evaluated_step = state["evaluated_step"]
+        self._interval_loss = list(state["interval_loss"])
 
     def needs_evaluation(self, step: int) -> bool:
         """Return whether the state depends on evaluations, and has not seen that of this step."""
@@ -100,7 +102,8 @@ class TaskCallbacks:
                 self._step_schedules({LOSS: total / weight} if weight else {})
                 self._interval_loss = [0.0, 0.0]
         if self._task.on_step is not None:
-            (total, weight), rate = self._step_loss, self._strategy.learning_rate
+            (total, weight) = self._step_loss
+            rate = self._strategy.learning_rate
             metrics = ({TRAINING_LOSS: total / weight} if weight else {}) | (
                 {} if rate is None else {LEARNING_RATE: rate}
             )

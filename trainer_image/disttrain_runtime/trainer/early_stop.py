@@ -35,7 +35,8 @@ def find_best(
 
 def check_early_stop(records: Sequence[MetricsRecord], config: EvaluationConfig) -> EarlyTermination | None:
     """Return why training should stop, if `patience` evaluations in a row did not improve by more than `min_delta`."""
-    patience, metric = config.patience, config.metric
+    patience = config.patience
+    metric = config.metric
     if patience is None or metric is None:
         return None
     sign = -1.0 if config.mode == MIN else 1.0
@@ -46,7 +47,8 @@ def check_early_stop(records: Sequence[MetricsRecord], config: EvaluationConfig)
             continue
         value = sign * record.evaluation[metric]
         if math.isfinite(value) and (best_value is None or value > best_value + config.min_delta):
-            best_value, bad_evaluations = value, 0
+            best_value = value
+            bad_evaluations = 0
         else:
             bad_evaluations += 1
     if bad_evaluations < patience:

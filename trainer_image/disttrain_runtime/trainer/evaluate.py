@@ -98,8 +98,10 @@ def dry_run_evaluation(task: Task, strategy: Strategy, config: WorkerConfig) -> 
     if task.eval_data is None or strategy.is_sharded or config.spare:
         return
     subset = Subset(task.eval_data, range(min(2, len(task.eval_data))))
-    dp_info, group = DataParallelInfo(dp_rank=0, dp_size=1, rng_rank=0), Group(0, 1, strategy.device)
-    microbatches, autocast = config.rank_info.world_size * strategy.microbatches, strategy.autocast
+    dp_info = DataParallelInfo(dp_rank=0, dp_size=1, rng_rank=0)
+    group = Group(0, 1, strategy.device)
+    microbatches = config.rank_info.world_size * strategy.microbatches
+    autocast = strategy.autocast
     try:
         evaluate(replace(task, eval_data=subset), task.model, group, dp_info, lambda _: None, microbatches, autocast)
     except TaskError:

@@ -27,7 +27,8 @@ from disttrain_runtime.task import Task
 logger = logging.getLogger(__name__)
 
 _MODELING = "transformers.modeling_utils"
-_GENERATION_CONFIG, _ADAPTER_CONFIG = "generation_config.json", "adapter_config.json"
+_GENERATION_CONFIG = "generation_config.json"
+_ADAPTER_CONFIG = "adapter_config.json"
 _PEFT_PREFIX = "base_model.model."
 _WRAPPED_LAYERS = ("base_layer", "original_module", "token_adapter")
 """The children under which peft's layers keep the module that they replace."""

@@ -109,7 +109,9 @@ class History:
         if encoded != data:
             replace_file(self._path, encoded)
         if self._tensorboard is not None:
-            old, self._tensorboard = self._tensorboard, None  # If the new writer fails, no closed one remains.
+            # If the new writer fails, no closed one remains.
+            old = self._tensorboard
+            self._tensorboard = None
             old.close()
         self._tensorboard = TensorBoardWriter(job_dir / TENSORBOARD, self.records)
 

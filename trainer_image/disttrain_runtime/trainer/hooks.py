@@ -43,7 +43,10 @@ class TaskHooks(TrainingHooks):
         callbacks: TaskCallbacks,
     ) -> None:
         config = runtime.config
-        self._task, self._strategy, self._order, self._runtime = task, strategy, order, runtime
+        self._task = task
+        self._strategy = strategy
+        self._order = order
+        self._runtime = runtime
         self._callbacks = callbacks
         self._evaluate_every = callbacks.interval if task.eval_data is not None else 0
         self._record_every = max(1, task.total_steps // HISTORY_POINTS) if config.job_dir is not None else 0
@@ -62,7 +65,9 @@ class TaskHooks(TrainingHooks):
 
     @override
     def on_restore(self, engine: RecoveryEngine) -> None:
-        config, recorder, step = self._runtime.config, self._recorder, engine.step
+        config = self._runtime.config
+        recorder = self._recorder
+        step = engine.step
         if isinstance(self._order, Stream):
             self._order.resume(engine.group, step)
         limit = self._strategy.begin(config, step)
@@ -86,7 +91,8 @@ class TaskHooks(TrainingHooks):
         is_missing, should_stop = map(bool, engine.group.all_reduce_max([is_missing, should_stop]))
         if should_stop:
             self._stop_early(engine)
-        self._is_evaluation_missing, self._last_evaluated_step = is_missing, None
+        self._is_evaluation_missing = is_missing
+        self._last_evaluated_step = None
 
     @override
     def on_resume(self, engine: RecoveryEngine) -> None:
@@ -136,7 +142,10 @@ class TaskHooks(TrainingHooks):
 
     def _evaluate(self, engine: RecoveryEngine) -> None:
         """Evaluate, record the result, save it if it is the best, and stop early if it has stopped improving."""
-        step, strategy, recorder, checkpointer = engine.step, self._strategy, self._recorder, engine.checkpointer
+        step = engine.step
+        strategy = self._strategy
+        recorder = self._recorder
+        checkpointer = engine.checkpointer
         if self._task.eval_data is None or self._last_evaluated_step == step:
             return
         self._last_evaluated_step = step

@@ -52,7 +52,8 @@ class TaskTrainer:
     ) -> None:
         """Build the strategy and warm it up. This needs no other rank, so a spare can do it ahead of time."""
         run = runtime.config.run
-        self._runtime, self._is_warm = runtime, False
+        self._runtime = runtime
+        self._is_warm = False
         self._order: SampleOrder | Stream
         if task.is_streaming:
             self._order = Stream(task, run, self._enter_phase, runtime.is_aborted)
@@ -86,7 +87,8 @@ class TaskTrainer:
 
     def train(self, ctx: TrainingContext) -> None:
         """Take the remaining steps in the current process group."""
-        strategy, engine = self.strategy, ctx.engine
+        strategy = self.strategy
+        engine = ctx.engine
         owns_loss = strategy.dp_info.owns_loss
         for batch in self.iterate_batches(ctx.completed_steps, engine.total_steps or 0):
             if engine.is_complete:  # Early stopping has lowered the number of steps.
@@ -111,14 +113,17 @@ class TaskTrainer:
 
     def iterate_batches(self, first_step: int, end_step: int) -> Iterator[Batch]:
         """Yield this rank's batch for each step in the range."""
-        strategy, order = self.strategy, self._order
+        strategy = self.strategy
+        order = self._order
         if isinstance(order, Stream):
             return order.iterate_batches(self._task, strategy, range(first_step, end_step))
         slices = (strategy.select_samples(order, step) for step in range(first_step, end_step))
         return training_batches(self._task, replace(order, seed=strategy.rng_seed(order.seed)), slices, strategy.device)
 
     def _warm_up(self) -> None:
-        task, strategy, order = self._task, self.strategy, self._order
+        task = self._task
+        strategy = self.strategy
+        order = self._order
         count = min(task.batch_size, strategy.warm_up_batch_size(task.batch_size))
         if isinstance(order, Stream):
             task = replace(task, train_data=order.read_examples(count))

@@ -42,8 +42,10 @@ class MetricsRecorder:
     """One rank's view of the metrics history."""
 
     def __init__(self, evaluation: EvaluationConfig, wall_clock: Callable[[], float] = _wall_clock) -> None:
-        self._evaluation, self._wall_clock = evaluation, wall_clock
-        self._history, self._writer = History(), BackgroundWriter()
+        self._evaluation = evaluation
+        self._wall_clock = wall_clock
+        self._history = History()
+        self._writer = BackgroundWriter()
         self._fence: Fence | None = None
         self.is_writer = False
         self._unopened: tuple[Path, int] | None = None
@@ -62,20 +64,23 @@ class MetricsRecorder:
 
     def resume_as_follower(self, step: int) -> None:
         """Resume at `step` on a rank that does not write."""
-        self.is_writer, self._fence = False, None
+        self.is_writer = False
+        self._fence = None
         with suppress(FencedError):  # This is expected, because another rank has taken over.
             self._writer.raise_pending_error()
         self._history.rewind(step)
 
     def resume_as_writer(self, job_dir: Path | None, fence: Fence | None, step: int) -> None:
         """Resume at `step` on rank zero, and write the records that this rank has and the volume lacks."""
-        self._fence, self.is_writer = fence, True
+        self._fence = fence
+        self.is_writer = True
         with suppress(FencedError):  # Our own new claim caused it. A foreign one also fails the next write.
             self._writer.raise_pending_error()
         if fence is not None:  # A claim on a hanging disk keeps the lock, so the background thread tries it first.
             self._writer.submit(partial(_probe_fence, fence))
         self._history.rewind(step)
-        self._unopened, self._history.is_unread = (job_dir, step) if job_dir is not None else None, job_dir is not None
+        self._unopened = (job_dir, step) if job_dir is not None else None
+        self._history.is_unread = job_dir is not None
         self.flush()
 
     def merge(self, records: Iterable[MetricsRecord], step: int) -> None:

@@ -43,8 +43,11 @@ class StrategyState(TrainingState):
         static_files: Mapping[str, bytes] | None = None,
     ) -> None:
         self._has_lost_state = False
-        self._strategy, self._order, self._is_elastic = strategy, order, is_elastic
-        self._seed, self._rng_rank = order.seed, 0
+        self._strategy = strategy
+        self._order = order
+        self._is_elastic = is_elastic
+        self._seed = order.seed
+        self._rng_rank = 0
         self.load_check = strategy.load_check
         self._static_files = static_files or {}
 
@@ -79,7 +82,8 @@ class StrategyState(TrainingState):
 
     @override
     def begin_training(self, step: int) -> None:
-        self._seed, self._rng_rank = self._strategy.rng_seed(self._order.seed), self._strategy.dp_info.rng_rank
+        self._seed = self._strategy.rng_seed(self._order.seed)
+        self._rng_rank = self._strategy.dp_info.rng_rank
 
     @override
     def begin_step(self, step: int) -> None:

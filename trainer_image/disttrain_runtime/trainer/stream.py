@@ -92,8 +92,10 @@ class Stream:
     def __init__(
         self, task: Task, run: RunConfig, enter: Callable[[Phase], None], is_aborted: Callable[[], bool]
     ) -> None:
-        self.seed, self.batch_size = run.seed, task.batch_size
-        self._enter, self._is_aborted = enter, is_aborted
+        self.seed = run.seed
+        self.batch_size = task.batch_size
+        self._enter = enter
+        self._is_aborted = is_aborted
         self._source = StreamSource(task.train_data, run.seed)
         self._positions: list[StreamPosition] = []
         self._epoch = self._epoch_start = 0
@@ -133,7 +135,8 @@ class Stream:
             json.loads(group.broadcast_bytes(json.dumps(self.state_dict()).encode(), latest.index(max(latest))))
         )
         last = self._positions[-1] if self._positions else _START
-        self._epoch, self._epoch_start = last.epoch, last.step - last.batch
+        self._epoch = last.epoch
+        self._epoch_start = last.step - last.batch
 
     def iterate_batches(self, task: Task, strategy: Strategy, steps: range) -> Iterator[Batch]:
         """Yield this rank's batch for each step. Collective. Call `resume` first.
@@ -214,7 +217,8 @@ class Stream:
         """
         is_split = self._source.is_split
         while True:
-            self._epoch, self._epoch_start = start.epoch, start.step - start.batch
+            self._epoch = start.epoch
+            self._epoch_start = start.step - start.batch
             dataset = _StreamDataset(self._source, task, strategy, self.seed, start, steps.start, marked)
             remaining = range(start.step, steps.stop)
             readings = load_items(dataset, remaining, min(1, task.num_loader_workers), strategy.device)
@@ -291,8 +295,12 @@ class _StreamDataset(Dataset[Any]):
         first_step: int,
         marked: set[int],
     ) -> None:
-        self._source, self._start, self._first_step, self._marked = source, start, first_step, marked
-        self._rank, self._replicas = strategy.dp_info.dp_rank, strategy.dp_info.dp_size
+        self._source = source
+        self._start = start
+        self._first_step = first_step
+        self._marked = marked
+        self._rank = strategy.dp_info.dp_rank
+        self._replicas = strategy.dp_info.dp_size
         self._part, self._parts = (self._rank, self._replicas) if source.is_split else (0, 1)
         first, end = split_range(task.batch_size, self._part, self._parts)
         # A part that has ended stays so until all have. Its state may already be that of the next pass.
@@ -330,7 +338,8 @@ class _StreamDataset(Dataset[Any]):
 
 def thin_positions(positions: Sequence[StreamPosition]) -> list[StreamPosition]:
     """Keep the first and the last position, and few between them: a rollback by n steps skips at most n more."""
-    kept, now = list(positions), positions[-1].step
+    kept = list(positions)
+    now = positions[-1].step
     for index in range(len(kept) - 2, 0, -1):
         if now - kept[index - 1].step <= 2 * (now - kept[index + 1].step):
             del kept[index]
@@ -339,7 +348,8 @@ def thin_positions(positions: Sequence[StreamPosition]) -> list[StreamPosition]:
 
 def _gather_states(strategy: Strategy, state: str) -> list[str]:
     """Return the state of each part, given this rank's. Collective."""
-    group, data = strategy.group, state.encode()
+    group = strategy.group
+    data = state.encode()
     rows = group.all_gather_ints([strategy.dp_info.dp_rank, len(data)])
     padded = bytearray(data.ljust(1 + max(length for _, length in rows)))
     gathered = group.all_gather(torch.frombuffer(padded, dtype=torch.uint8))

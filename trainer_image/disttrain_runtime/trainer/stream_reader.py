@@ -37,7 +37,8 @@ class StreamSource:
     """
 
     def __init__(self, data: Any, seed: int) -> None:
-        self._data, self._seed = data, seed
+        self._data = data
+        self._seed = seed
         self.is_split = is_split_stream(data)
         self._initial_state = None if self.is_split else deepcopy(_get_state(data))
 
@@ -47,7 +48,8 @@ class StreamSource:
         Raises:
             TaskError: The task's function does not return a stream.
         """
-        seed, stream = derive_key(self._seed, epoch), self._data
+        seed = derive_key(self._seed, epoch)
+        stream = self._data
         if self.is_split:
             reseed(self._seed, RngStream.BUILD, 0, 0)  # All replicas must agree on a random division of the data.
             stream = self._data(part, parts)
@@ -66,7 +68,11 @@ class StreamReader:
     """One pass over one stream."""
 
     def __init__(self, stream: Any, seed: int, part: int, batch: int, state: str) -> None:
-        self._stream, self._seed, self._part, self._batch, self._initial_state = stream, seed, part, batch, state
+        self._stream = stream
+        self._seed = seed
+        self._part = part
+        self._batch = batch
+        self._initial_state = state
         self._iterator: Iterator[Any] | None = None
         self._has_ended = False
 
@@ -83,7 +89,8 @@ class StreamReader:
             samples += islice(self._iterator, min(1, count))
         reseed(self._seed, RngStream.STREAM, self._batch, self._part)
         samples += islice(self._iterator, count - len(samples))
-        self._batch, self._has_ended = self._batch + 1, len(samples) < count
+        self._batch = self._batch + 1
+        self._has_ended = len(samples) < count
         return samples
 
     def encode_state(self) -> str:

@@ -40,7 +40,8 @@ def for_job(
 
 def _failed_run_suggestions(job: Job, command: Callable[[str], str]) -> Iterator[str]:
     """Yield suggestions for a job of `disttrain run`, which has no file that could be submitted again."""
-    failed, resume = job.condition("Failed"), f"--resume {job.name}"
+    failed = job.condition("Failed")
+    resume = f"--resume {job.name}"
     if failed is not None and failed.reason == FailureClass.RUN_CHANGED:
         yield f"to continue from the checkpoints anyway: repeat the command with {resume} --checkpoint-resume Always"
         yield "to start a new run: repeat the command without --resume and --name"
@@ -86,7 +87,8 @@ def for_local_run(job: Job, output_dir: Path) -> list[str]:
 
 
 def _local_suggestions(job: Job, output_dir: Path) -> list[str]:
-    directory, failed = shlex.quote(str(output_dir)), job.condition("Failed")
+    directory = shlex.quote(str(output_dir))
+    failed = job.condition("Failed")
     if not job.spec.get("checkpoint"):
         return []
     logs = f"the logs are in {job.storage_url or directory + '/logs'}"
@@ -132,7 +134,8 @@ def _suggestions(job: Job, command: Callable[[str], str], blocked: Sequence[str]
 
 def _model_locations(job: Job) -> Iterator[str]:
     """Yield the location of the final checkpoint, and that of the best one if it differs."""
-    last, progress = checkpoint_location(job), job.status.progress
+    last = checkpoint_location(job)
+    progress = job.status.progress
     best = progress.best if progress is not None else None
     folder = step_dir_name(best.step) if best is not None else ""
     if last and best is not None and not last.endswith(folder):

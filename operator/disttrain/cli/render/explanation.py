@@ -66,7 +66,8 @@ def describe_objects(job: Job) -> Iterator[str]:
 
 
 def _describe_pods(job: Job, indices: list[int]) -> str:
-    first, last = f"{job.name}-{indices[0]}", f"{job.name}-{indices[-1]}"
+    first = f"{job.name}-{indices[0]}"
+    last = f"{job.name}-{indices[-1]}"
     names = first if first == last else f"{first} … {last}"
     spec = pod.build_pod(job, 0, 1, pod.AgentEndpoint(url=""))["spec"]
     container = spec["containers"][0]
@@ -105,7 +106,8 @@ def describe_runtime(job: Job) -> Iterator[str]:
 
 def describe_preparation(job: Job) -> Iterator[str]:
     """Describe how the source and the packages get into the pods."""
-    config, job_dir = run.build_run_config(job), paths.job_dir(paths.CHECKPOINT_MOUNT, job.name)
+    config = run.build_run_config(job)
+    job_dir = paths.job_dir(paths.CHECKPOINT_MOUNT, job.name)
     if (source := config.source) is not None:
         if source.archive:
             yield f"the uploaded archive {paths.source_archive(job_dir, source.archive)}, verified by its digest"
@@ -128,7 +130,8 @@ def describe_preparation(job: Job) -> Iterator[str]:
 
 def describe_program(job: Job, program: str, processes: int) -> Iterator[str]:
     """Describe the program, the number of ranks and the strategy."""
-    workers, auto = job.spec.workers, job.spec.processes is None
+    workers = job.spec.workers
+    auto = job.spec.processes is None
     counted = " (auto: one per GPU, or one without GPU)" if auto else ""
     each = formatting.pluralize(processes, "process", "processes")
     yield f"{program}"
@@ -207,7 +210,8 @@ def describe_checkpoints(job: Job) -> Iterator[str]:
         yield _describe_no_volume(job)
         return
     config = run.build_run_config(job)
-    checkpoint, job_dir = config.checkpoint, paths.job_dir(paths.CHECKPOINT_MOUNT, job.name)
+    checkpoint = config.checkpoint
+    job_dir = paths.job_dir(paths.CHECKPOINT_MOUNT, job.name)
     every = (
         formatting.pluralize(checkpoint.every_steps, "step")
         if checkpoint.every_steps

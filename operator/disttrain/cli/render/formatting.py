@@ -21,7 +21,9 @@ RECOVERY_TEXT = {
 def format_duration(seconds: float) -> str:
     """Format a duration with at most two units, as kubectl does: `4s`, `2m13s`, `3h5m`, `2d4h`."""
     total = max(0, int(seconds))
-    days, hours, minutes = total // 86400, total // 3600 % 24, total // 60 % 60
+    days = total // 86400
+    hours = total // 3600 % 24
+    minutes = total // 60 % 60
     if days:
         return f"{days}d{hours}h" if hours else f"{days}d"
     if hours:

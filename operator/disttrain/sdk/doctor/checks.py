@@ -209,8 +209,10 @@ def _is_watching(deployment: Raw, namespace: str) -> bool:
 
 
 def _check_replicas(deployment: Raw) -> Finding:
-    name, namespace = deployment["metadata"]["name"], deployment["metadata"]["namespace"]
-    desired, ready = deployment["spec"].get("replicas", 1), (deployment.get("status") or {}).get("readyReplicas", 0)
+    name = deployment["metadata"]["name"]
+    namespace = deployment["metadata"]["namespace"]
+    desired = deployment["spec"].get("replicas", 1)
+    ready = (deployment.get("status") or {}).get("readyReplicas", 0)
     version = (deployment["metadata"].get("labels") or {}).get("app.kubernetes.io/version", "unknown")
     message = f"{namespace}/{name} (version {version}) has {ready} of {format_count(desired, 'replica')} ready"
     if not desired:
@@ -236,7 +238,8 @@ def check_storage(state: ClusterState, now: datetime) -> Iterator[Finding]:
     # A claim of a suspended or an unschedulable job can be Pending only because no pod uses it yet.
     waiting = {job.name for job in jobs if job.state == "WaitingForVolume"}
     for claim in claims:
-        name, job_name = claim["metadata"]["name"], (claim["metadata"].get("labels") or {}).get(labels.JOB)
+        name = claim["metadata"]["name"]
+        job_name = (claim["metadata"].get("labels") or {}).get(labels.JOB)
         if job_name in waiting and (claim.get("status") or {}).get("phase") != "Bound" and _is_overdue(claim, now):
             fix = f"its events give the cause: kubectl describe pvc {name} -n {state.namespace}"
             yield Finding("storage", Severity.WARNING, f"claim {name} has no volume", fix)
@@ -351,7 +354,8 @@ def check_quotas(state: ClusterState, gpus: int) -> Iterator[Finding]:
 
 
 def _check_usage(quota: Raw, namespace: str, gpus: int) -> Iterator[Finding]:
-    name, status = quota["metadata"]["name"], quota.get("status") or {}
+    name = quota["metadata"]["name"]
+    status = quota.get("status") or {}
     is_scoped = bool(quota["spec"].get("scopes") or quota["spec"].get("scopeSelector"))
     gpu_quota = f"requests.{NVIDIA_GPU}"
     needed = {"requests.storage": quantity.parse(DEFAULT_VOLUME["size"]), gpu_quota: gpus}

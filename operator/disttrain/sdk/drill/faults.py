@@ -180,7 +180,8 @@ class FaultInjector:
         for worker in pods:
             self._set_marker(options, job, worker)
             with closing(self._execute(worker, job, options.fault, *rank, *when)) as execution:
-                line, at = execution.line(RESPONSE_SECONDS + (AT_STEP_SECONDS if when else 0)), self._clock()
+                line = execution.line(RESPONSE_SECONDS + (AT_STEP_SECONDS if when else 0))
+                at = self._clock()
                 if line is None:
                     hint = _describe_missing_rank(execution, worker)
                     continue
@@ -210,7 +211,8 @@ class FaultInjector:
     def _start_fault(self, worker: Worker, job: Job, *args: str) -> tuple[Execution, str, float]:
         """Start a long-running fault. Return its execution, its first output line and the time of that line."""
         execution = self._execute(worker, job, *args)
-        line, at = execution.line(RESPONSE_SECONDS), self._clock()
+        line = execution.line(RESPONSE_SECONDS)
+        at = self._clock()
         if line is None:
             raise _injection_error(worker, execution.end(RESPONSE_SECONDS).stderr)
         return execution, line, at

@@ -47,7 +47,8 @@ class DrillRunner:
                     return
 
     def _wait_until_ready(self, updates: Generator[Update], previous_step: int) -> None:
-        options, reported = self._options, False
+        options = self._options
+        reported = False
         for update in updates:
             job = self._track_job(update)
             if problem := find_obstacle(options, job):
@@ -61,7 +62,8 @@ class DrillRunner:
                 reported = True
 
     def _run_once(self, updates: Generator[Update], name: str) -> tuple[DrillResult, int]:
-        options, client = self._options, self._client
+        options = self._options
+        client = self._client
         job = client.get(name)
         claim = client.claim(job) if options.fault is Fault.FILL_DISK else None
         try:

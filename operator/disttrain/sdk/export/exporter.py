@@ -95,7 +95,8 @@ def _export_checkpoint(
     source: CheckpointSource, checkpoint: Candidate, destination: Destination, with_base: bool, allow_pickle: bool
 ) -> Exported:
     # It survives an interruption, so that the download continues. No exported file can have this name.
-    scratch, name = destination.get_partial_path("/checkpoint"), source.describe(checkpoint.path)
+    scratch = destination.get_partial_path("/checkpoint")
+    name = source.describe(checkpoint.path)
     try:
         folder = source.fetch(
             checkpoint,

@@ -78,7 +78,9 @@ class VolumeSource:
     """The checkpoints on the volume of a job."""
 
     def __init__(self, name: str, files: JobFiles, on_progress: Progress = lambda done, total: None) -> None:
-        self._name, self._files, self._on_progress = name, files, on_progress
+        self._name = name
+        self._files = files
+        self._on_progress = on_progress
 
     def list_checkpoints(self) -> Sequence[Candidate]:
         return [Candidate(c.path, c.step or 0) for c in self._files.checkpoints() if c.integrity != "NoManifest"]

@@ -26,7 +26,8 @@ def collect_modules(script: str) -> dict[str, bytes]:
         BadInput: The script imports a module that would submit a job in a worker.
     """
     files: dict[str, bytes] = {}
-    pending, seen = _list_imports(script), set[str]()
+    pending = _list_imports(script)
+    seen = set[str]()
     while pending:
         if (module := pending.pop()) in seen:
             continue

@@ -120,7 +120,8 @@ class ScriptBuilder:
 
     def build(self, func: Callable[..., object], arguments: Mapping[str, Any]) -> str:
         """Return the script. It depends only on the code and the values, so its digest identifies the run."""
-        namespace, needs = inspect.unwrap(func).__globals__, set[str]()
+        namespace = inspect.unwrap(func).__globals__
+        needs = set[str]()
         name = self._format(func, Use(f"func is {func.__name__}", namespace), needs)
         formatted = {
             key: self._format(value, Use(f"func_args has {key!r}", namespace), needs)
@@ -163,7 +164,8 @@ class ScriptBuilder:
             self._add_definition(block, definition, value, use)
         elif definition is not None:
             self._bind(definition.node.name, value, use)
-            block.text, block.needs = f"{name} = {definition.node.name}", {definition.node.name}
+            block.text = f"{name} = {definition.node.name}"
+            block.needs = {definition.node.name}
         else:
             block.text = f"{name} = {self._format(value, use, block.needs)}"
 
@@ -209,7 +211,8 @@ class ScriptBuilder:
         return found
 
     def _add_definition(self, block: Block, definition: Definition, value: Any, use: Use) -> None:
-        owner, namespace = definition.node.name, _get_globals(value, use)
+        owner = definition.node.name
+        namespace = _get_globals(value, use)
         functions = sources.list_methods(value) if isinstance(value, type) else [inspect.unwrap(value)]
         enclosed = {name: content for function in functions for name, content in _read_closure(function)}
         try:
@@ -329,7 +332,8 @@ def _derive_import(name: str, value: Any) -> str:
         return f"import {value.__name__} as {name}" if modules.can_import(value.__name__) else ""
     if not _is_definition(value) and not isinstance(value, types.BuiltinFunctionType):
         return ""
-    module, attribute = getattr(value, "__module__", None) or "", getattr(value, "__name__", "")
+    module = getattr(value, "__module__", None) or ""
+    attribute = getattr(value, "__name__", "")
     if not modules.can_import(module) or getattr(sys.modules[module], attribute, None) is not value:
         return ""
     return f"from {module} import {attribute}" + (f" as {name}" if name != attribute else "")

@@ -51,7 +51,8 @@ def check_settings(function: FunctionType, script: str, paths: Collection[str], 
         own_names = set(_list_imported_names(source.imports, packages))
         statements = _list_statements([s for tree in source.trees for s in tree.body], function.__name__)
         for statement, target in ((s, t) for s in statements for t in _list_targets(s) if t not in sent):
-            root, is_call = re.split(r"\W", target)[0], isinstance(statement, ast.Expr)
+            root = re.split(r"\W", target)[0]
+            is_call = isinstance(statement, ast.Expr)
             is_global = "." not in target or isinstance(namespace.get(root), ModuleType)
             is_seeding = is_call and is_global and bool(_SEEDING.fullmatch(target))
             changes_module = root in own_names and (not is_call or target.endswith(".update"))
@@ -105,7 +106,8 @@ def _list_targets(node: ast.AST) -> list[str]:
     """Return the function that a statement calls, or the attributes and items that it assigns."""
     targets: list[ast.expr] = []
     if isinstance(node, ast.Expr) and isinstance(node.value, ast.Call):
-        callee, arguments = ast.unparse(node.value.func), node.value.args
+        callee = ast.unparse(node.value.func)
+        arguments = node.value.args
         if callee.endswith("environ.setdefault") and arguments:
             return [f"{callee.removesuffix('.setdefault')}[{ast.unparse(arguments[0])}]"]
         return [callee]

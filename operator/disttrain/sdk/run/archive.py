@@ -66,7 +66,9 @@ def pack_files(selection: FileSelection, path: Path) -> Archive:
 
 def _add_entry(tar: tarfile.TarFile, entry: Entry) -> None:
     info = tarfile.TarInfo(entry.name)
-    info.mtime, info.size, info.linkname = _MODIFICATION_TIME, entry.size, entry.target
+    info.mtime = _MODIFICATION_TIME
+    info.size = entry.size
+    info.linkname = entry.target
     info.mode = 0o644 if entry.kind is EntryKind.FILE and not entry.is_executable else 0o755
     if entry.kind is not EntryKind.FILE:
         info.type = tarfile.DIRTYPE if entry.kind is EntryKind.DIRECTORY else tarfile.SYMTYPE
@@ -118,7 +120,8 @@ def check_program(spec: Mapping[str, Any], selection: FileSelection, directory: 
     """Raise `BadInput` if the job's program is a local file that the workers would not find."""
     if directory is None or spec.get("workingDir"):
         return
-    root, command = directory.resolve(), _list_words(spec)
+    root = directory.resolve()
+    command = _list_words(spec)
     for name in _list_program_files(spec):
         if (relative := _make_relative(name, root)) is None:
             continue

@@ -150,7 +150,8 @@ class _Walker:
     """Walks a directory once. It does not enter a directory that is left out, unless a rule names something in it."""
 
     def __init__(self, root: Path, include: Sequence[str], exclude: Sequence[str]) -> None:
-        self._root, base = root, root.as_posix()
+        self._root = root
+        base = root.as_posix()
         self._include = parse_rules(map(_anchor_pattern, include), base, "in --include")
         self._exclude = parse_rules(map(_anchor_pattern, exclude), base, "in --exclude")
         self._credentials = parse_rules(CREDENTIAL_PATTERNS, base, "")
@@ -158,7 +159,8 @@ class _Walker:
         self.left_out: dict[str, str] = {}
 
     def walk(self) -> Iterator[Entry]:
-        parents, scope = _list_project_parents(self._root), _Scope()
+        parents = _list_project_parents(self._root)
+        scope = _Scope()
         top = parents[0] if parents else self._root
         scope = replace(scope, git=self._read_rules(top / ".git/info/exclude", top))
         for parent in parents:
@@ -171,7 +173,8 @@ class _Walker:
             yield from self._visit(path, scope)
 
     def _visit(self, path: Path, scope: _Scope) -> Iterator[Entry]:
-        name, text = path.relative_to(self._root).as_posix(), path.as_posix()
+        name = path.relative_to(self._root).as_posix()
+        text = path.as_posix()
         # os.path does not raise for a link whose target is unreadable or a loop.
         is_link, is_directory = path.is_symlink(), os.path.isdir(path)  # noqa: PTH112
         if rule := find_last_match(self._exclude, text, is_directory=is_directory):
@@ -185,7 +188,8 @@ class _Walker:
         is_searched = is_directory and self._is_searched(text, scope)
         default = self._find_default(path, is_directory) if reason is None or is_searched else None
         if default and not (override and (override.can_name_credentials if default == CREDENTIALS else is_named)):
-            reason, is_searched = default, is_directory and self._is_on_named_path(text, scope)
+            reason = default
+            is_searched = is_directory and self._is_on_named_path(text, scope)
         elif reason and not scope.reason and self._has_credential_name(text, is_directory):
             reason = CREDENTIALS  # It gets a notice although an ignore file lists it, because the script may need it.
         if is_link and not (is_named or included or scope.follows_links or self._is_inside(path)):
@@ -221,7 +225,8 @@ class _Walker:
         """Return the entries that a rule keeps in a directory that is left out."""
         if directory.resolve() in scope.real_parents:
             return []
-        outer, self.left_out = self.left_out, {}
+        outer = self.left_out
+        self.left_out = {}
         found = list(self._walk_directory(directory, scope))
         self.left_out = outer | self.left_out if found else outer
         return found
@@ -238,7 +243,8 @@ class _Walker:
 
     def _find_default(self, path: Path, is_directory: bool) -> str | None:
         """Return why an entry is left out by default, or None."""
-        text, markers = path.as_posix(), _DIRECTORY_MARKERS if is_directory else {}
+        text = path.as_posix()
+        markers = _DIRECTORY_MARKERS if is_directory else {}
         if reason := next((why for marker, why in markers.items() if os.path.lexists(path / marker)), None):
             return reason
         if self._has_credential_name(text, is_directory):

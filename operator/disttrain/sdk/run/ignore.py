@@ -71,7 +71,8 @@ class Rule:
 
     def leads_through(self, directory: str) -> bool:
         """Return whether the pattern is a path that continues below the directory at this absolute path."""
-        names, globs = directory.removeprefix(self.base).split("/"), self.glob.split("/")
+        names = directory.removeprefix(self.base).split("/")
+        globs = self.glob.split("/")
         for name, glob in zip(names, globs, strict=False):
             if glob == "**" or not fnmatchcase(name, glob):
                 return glob == "**"
@@ -102,7 +103,8 @@ def _parse_rule(line: str, base: str, origin: str) -> Rule | None:
         return None
     if glob.startswith("**/") and glob.count("/") == 1:
         glob = glob.removeprefix("**/")
-    is_anchored, glob = "/" in glob, glob.removeprefix("/")
+    is_anchored = "/" in glob
+    glob = glob.removeprefix("/")
     try:
         # The leading slash also keeps pathspec from reading a further `!` or `#`.
         regex = next(iter(GitIgnoreSpec.from_lines([f"/{glob}"], backend="simple").patterns)).regex

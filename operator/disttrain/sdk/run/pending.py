@@ -73,6 +73,7 @@ class PendingUpload:
         return self._file is not None
 
     def _release(self) -> None:
-        file, self._file = self._file, None
+        file = self._file
+        self._file = None
         if file is not None:
             file.close()

@@ -91,7 +91,8 @@ def build_pod(secret: str, installation: Installation, job_spec: Raw) -> dict[st
 
 def _run_pod(transport: Transport, namespace: str, pod: dict[str, Any], spec: Raw) -> list[str] | None:
     """Return the words that a pod prints, or None if it does not succeed."""
-    name, deadline = pod["metadata"]["name"], time.monotonic() + POD_SECONDS
+    name = pod["metadata"]["name"]
+    deadline = time.monotonic() + POD_SECONDS
     path = paths.core(namespace, "pods", name)
     try:
         create_helper_pod(transport, namespace, pod, spec)

@@ -74,7 +74,10 @@ class RunStarter:
     def __init__(
         self, client: Client, transport: Transport, options: JobOptions, report: Callable[[str], None]
     ) -> None:
-        self._client, self._transport, self._options, self._report = client, transport, options, report
+        self._client = client
+        self._transport = transport
+        self._options = options
+        self._report = report
         self._claims = Claims(transport, client.namespace)
         self._runtime: Raw | None = None
 
@@ -178,7 +181,8 @@ class RunStarter:
         options = self._options
         if options.resume_job is None:
             return None
-        job, where = self._find_job(options.resume_job), f"{options.resume_job} -n {self._client.namespace}"
+        job = self._find_job(options.resume_job)
+        where = f"{options.resume_job} -n {self._client.namespace}"
         if job is None and not (options.command or options.entrypoint or options.filename):
             raise errors.BadInput(
                 f"there is no job {options.resume_job!r} in {self._client.location}, so its command is unknown",
@@ -260,7 +264,8 @@ class RunStarter:
 
     def _find_claim(self, job: Manifest, previous: Job | None, *, has_files: bool, is_own: bool) -> Raw | None:
         """Return the job's claim, or None if it has to be created."""
-        name, claim_name = job["metadata"]["name"], _get_claim_name(job)
+        name = job["metadata"]["name"]
+        claim_name = _get_claim_name(job)
         if previous is not None and (old := self._client.claim(previous)) and old["metadata"]["name"] != claim_name:
             raise errors.BadInput(
                 f"job {name} has its files on claim {old['metadata']['name']}, but this run would use {claim_name}",
@@ -268,7 +273,8 @@ class RunStarter:
             )
         if "claimName" in job["spec"]["checkpoint"]["volume"]:
             return self._get_claim(claim_name)
-        claim, is_resumed = self._claims.find(claim_name), self._options.resume_job is not None
+        claim = self._claims.find(claim_name)
+        is_resumed = self._options.resume_job is not None
         if claim is not None and not (is_resumed or is_own):
             raise errors.BadInput(
                 f"claim {claim_name} has the files of an earlier job named {name}",
@@ -333,7 +339,8 @@ class RunStarter:
         self, job: Manifest, claim: Raw | None, choice: StorageChoice, upload: _Upload, *, is_folder_expected: bool
     ) -> Manifest:
         """Create the claim if needed, upload the files, and return the job with its storage and digest."""
-        name, claim_name = job["metadata"]["name"], _get_claim_name(job)
+        name = job["metadata"]["name"]
+        claim_name = _get_claim_name(job)
         must_find_folder = is_folder_expected and claim is not None and self._options.resume_job is not None
         if claim is None:
             claim = self._create_claim(name, choice.volume)
@@ -416,7 +423,8 @@ class _Upload:
 
     def __init__(self, files: FileSelection | None, path: Path, report: Callable[[str], None]) -> None:
         self.files = files
-        self._path, self._report = path, report
+        self._path = path
+        self._report = report
         self._reported = 0.0
 
     @cached_property
@@ -429,7 +437,8 @@ class _Upload:
     def send(self, volume: Volume, job: str) -> None:
         if self.files is None or self._archive is None:
             return
-        digest, count = self._archive.sha256, len(self.files.files)
+        digest = self._archive.sha256
+        count = len(self.files.files)
         files = f"{count} file{'' if count == 1 else 's'} ({format_size(self.files.size)})"
         self._report(f"uploading {files} as source {digest[:12]}")
         self._reported = time.monotonic()

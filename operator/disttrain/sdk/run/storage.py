@@ -21,7 +21,8 @@ from disttrain_contract import labels, names
 
 Raw = Mapping[str, Any]
 
-SHARED, ONE_NODE = "ReadWriteMany", "ReadWriteOnce"
+SHARED = "ReadWriteMany"
+ONE_NODE = "ReadWriteOnce"
 PROBE_SECONDS = 60.0
 """How long to wait for the provisioner's answer. After that, the upload waits and reports what it waits for."""
 DELETE_SECONDS = 60.0
@@ -158,7 +159,8 @@ class Claims:
     """Reads, creates and deletes the claims of one namespace."""
 
     def __init__(self, transport: Transport, namespace: str) -> None:
-        self._transport, self._namespace = transport, namespace
+        self._transport = transport
+        self._namespace = namespace
 
     def find(self, name: str) -> Raw | None:
         """Return a claim, or None if it does not exist."""

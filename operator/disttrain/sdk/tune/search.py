@@ -132,7 +132,8 @@ class Search(ApiModel):
 
     def manifest(self, number: int, parameters: Mapping[str, Value], study_id: str) -> dict[str, Any]:
         """Return the job manifest of one trial."""
-        spec, metadata = dict(self.job.get("spec") or {}), dict(self.job.get("metadata") or {})
+        spec = dict(self.job.get("spec") or {})
+        metadata = dict(self.job.get("metadata") or {})
         arguments = [f"--{name}={_format_argument(value)}" for name, value in parameters.items()]
         metadata["name"] = self.job_name(number)
         metadata["labels"] = {**(metadata.get("labels") or {}), STUDY: self.name, TRIAL: str(number)}

@@ -62,7 +62,8 @@ class Trials:
 
     def __init__(self, path: Path, search: Search) -> None:
         optuna.logging.set_verbosity(optuna.logging.WARNING)
-        self._search, self._lock = search, _lock(path)
+        self._search = search
+        self._lock = _lock(path)
         with warnings.catch_warnings():
             warnings.simplefilter("ignore", optuna.exceptions.ExperimentalWarning)
             storage = JournalStorage(JournalFileBackend(str(path.absolute())))
@@ -147,8 +148,10 @@ class Trials:
         every = self._search.every_steps
         if every is None or step < every:
             return False
-        trial, seen = self._trial(number), self._frozen(number).intermediate_values
-        newest, last = max(seen, default=0), step // every * every
+        trial = self._trial(number)
+        seen = self._frozen(number).intermediate_values
+        newest = max(seen, default=0)
+        last = step // every * every
         if last <= newest:
             return False
         for passed in range(newest + every, last, every) if seen else ():

@@ -37,7 +37,10 @@ class Tuner:
                 f"the job is for namespace {namespace}, but the tuner uses namespace {client.namespace}",
                 hint="specify the namespace only once",
             )
-        self._client, self._search, self._trials, self._sleep = client, search, trials, sleep
+        self._client = client
+        self._search = search
+        self._trials = trials
+        self._sleep = sleep
         self._reported_problems: set[tuple[int, str]] = set()
         """The (trial number, reason) pairs of the startup problems that were already reported."""
 
@@ -105,7 +108,8 @@ class Tuner:
         return f"trial {trial.number}: {_format_parameters(trial)}, job {name}"
 
     def _monitor(self, trial: TrialRecord, job: Job) -> Iterator[str]:
-        progress, ready = job.status.progress, job.condition("WorkersReady")
+        progress = job.status.progress
+        ready = job.condition("WorkersReady")
         if (admitted := job.condition("Admitted")) is not None and admitted.status == "False":
             ready = admitted
         is_blocked = (
@@ -153,7 +157,8 @@ class Tuner:
         A changed location is accepted if the jobs are found there, because an API server's address can change.
         """
         running = [t.number for t in self._trials.all() if t.running and t.submitted]
-        here, before = self._client.location, self._trials.location
+        here = self._client.location
+        before = self._trials.location
         if before not in (None, here) and running and not any(number in jobs for number in running):
             raise errors.BadInput(
                 f"this search has running trials in {before}, but the tuner is using {here}",

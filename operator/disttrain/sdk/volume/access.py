@@ -125,7 +125,8 @@ class Volume:
     def switch_user(self, uid: int, gid: int) -> None:
         """Continue in a pod that runs as another user and group."""
         with self._lock:
-            request, user = self._pod.request, {"runAsUser": uid, "runAsGroup": gid}
+            request = self._pod.request
+            user = {"runAsUser": uid, "runAsGroup": gid}
             layer = {
                 "spec": {"securityContext": user, "containers": [{"name": names.CONTAINER, "securityContext": user}]}
             }
@@ -145,7 +146,8 @@ class Volume:
                 attempt += 1
                 if self._is_closed:
                     raise errors.VolumeError(f"the connection to {self.description} was closed")
-                session, before = None, 0
+                session = None
+                before = 0
                 try:
                     session = self._session = self._session or self._pod.connect()
                     before = session.transferred
@@ -162,7 +164,8 @@ class Volume:
                 failures += 1
 
     def _disconnect(self) -> None:
-        session, self._session = self._session, None
+        session = self._session
+        self._session = None
         try:
             if session is not None:
                 session.close()

@@ -113,7 +113,8 @@ def to_datetime(mtime_ns: int) -> datetime:
 
 
 def _inspect(volume: Volume, folder: str, entry: Entry, sizes: Mapping[str, int], *, verify: bool) -> CheckpointInfo:
-    match, directory = re.fullmatch(STEP_DIRECTORY, entry.name), f"{folder}/{entry.name}"
+    match = re.fullmatch(STEP_DIRECTORY, entry.name)
+    directory = f"{folder}/{entry.name}"
     assert match is not None
     found = CheckpointInfo(
         path=f"/{entry.name}", step=int(match[2]), format=None, call=int(match[1]) if match[1] else None,
@@ -143,9 +144,12 @@ def _list_script_checkpoints(entries: Sequence[Entry]) -> list[CheckpointInfo]:
     for entry in entries:
         directory, _, file = entry.name.rpartition("/")
         if file == _TRAINER_STATE and (match := re.search(f"{_TRAINER_DIRECTORY}$", directory)):
-            name, kind = directory, "Trainer"
+            name = directory
+            kind = "Trainer"
         elif file.endswith(".ckpt"):  # Sharded strategies write a directory of this name.
-            name, kind, match = entry.name, "Lightning", re.search(r"step[=_-](\d+)", file)
+            name = entry.name
+            kind = "Lightning"
+            match = re.search(r"step[=_-](\d+)", file)
         else:
             continue
         is_file = name == entry.name and entry.kind == "file"

@@ -51,7 +51,8 @@ class Destination:
     """The target of a download, with the partial files of this attempt and of earlier ones. Methods raise OSError."""
 
     def __init__(self, target: Path, *, is_directory: bool) -> None:
-        self.target, self._is_directory = target, is_directory
+        self.target = target
+        self._is_directory = is_directory
         self._staging = target / STAGING if is_directory else target.with_name(f"{STAGING}-{_hash_name(target.name)}")
 
     @contextmanager

@@ -97,10 +97,13 @@ class Download:
         select: Callable[[str], bool],
         on_progress: Progress,
     ) -> None:
-        self._source, self._destination = source or ".", destination
+        self._source = source or "."
+        self._destination = destination
         archive = rf"(?:{paths.PREVIOUS_RUNS}/[^/]+/)?"
         self._checkpoint = re.compile(rf"{re.escape(folder)}/{archive}{STEP_DIRECTORY}(?=/|$)")
-        self._is_live, self._select, self._on_progress = is_live, select, on_progress
+        self._is_live = is_live
+        self._select = select
+        self._on_progress = on_progress
         self._complete: dict[Entry, bool] = {}
         """The verified files, and whether each is a partial file that must still be moved into place."""
         self._done = self._total = self._transferred = 0
@@ -208,9 +211,11 @@ class Download:
 
     def _hash_local_prefix(self, file: Entry, keep_alive: Callable[[], None]) -> _LocalPrefix:
         """Hash the partial file of an earlier attempt, or else a file of the right size that is already in place."""
-        partial, final = self._destination.get_partial_path(file.name), self._destination.get_final_path(file.name)
+        partial = self._destination.get_partial_path(file.name)
+        final = self._destination.get_final_path(file.name)
         is_final = not partial.is_file() and final.is_file() and final.stat().st_size == file.size
-        digest, size = hashlib.sha256(), 0
+        digest = hashlib.sha256()
+        size = 0
         if is_final or partial.is_file():
             with (final if is_final else partial).open("rb") as local:
                 while chunk := local.read(min(4 * 1024 * 1024, file.size - size)):

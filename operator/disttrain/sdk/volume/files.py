@@ -65,9 +65,12 @@ class JobFiles:
     """
 
     def __init__(self, name: str, job: Job | None, volume: Volume, make_volume: Callable[[str], Volume]) -> None:
-        self._name, self._job, self._make_volume = name, job, make_volume
+        self._name = name
+        self._job = job
+        self._make_volume = make_volume
         self._spec = job.spec if job is not None else {}
-        self._volume, self._volumes = volume, {volume.claim: volume}
+        self._volume = volume
+        self._volumes = {volume.claim: volume}
         self._lock = threading.Lock()
 
     def __enter__(self) -> Self:
@@ -88,7 +91,8 @@ class JobFiles:
         """
         if path:
             return self._list(path, *self._resolve(path), recursive=recursive)
-        working, folder = self._resolve("."), self._resolve("/")
+        working = self._resolve(".")
+        folder = self._resolve("/")
         found = self._list("", *working, recursive=recursive)
         if working[1].name == folder[1].name and working[0] is folder[0]:
             return found
@@ -219,9 +223,11 @@ class JobFiles:
 
     def _explain_missing(self, path: str) -> errors.NoSuchFile:
         where = f"{'on' if self._volume.claim else 'in'} {self._volume.description}"
-        message, hint = f"job {self._name} has no {path} {where}", f"list its files: disttrain ls {self._name}"
+        message = f"job {self._name} has no {path} {where}"
+        hint = f"list its files: disttrain ls {self._name}"
         if path in ("", ".", "/"):
-            message, hint = f"job {self._name} has written nothing {where} yet", ""
+            message = f"job {self._name} has written nothing {where} yet"
+            hint = ""
         elif self._job is not None and not (self._spec.get("source") or self._spec.get("workingDir")):
             hint += (
                 ". Its working directory is in the container, so files saved to relative paths end with the pod. "
@@ -238,7 +244,9 @@ class JobFilesFinder:
     """Finds the claim or bucket of one job, which may have been deleted, and opens its files."""
 
     def __init__(self, transport: Transport, namespace: str, on_status: Callable[[str], None]) -> None:
-        self._transport, self._namespace, self._on_status = transport, namespace, on_status
+        self._transport = transport
+        self._namespace = namespace
+        self._on_status = on_status
 
     def open(self, name: str, claim: str | None, storage: Bucket | None = None) -> JobFiles:
         """Return the files of a job. See `Client.open_files`."""
@@ -337,7 +345,8 @@ class JobFilesFinder:
     def _check_claim(self, name: str, claim: str) -> Volume | None:
         if not self._has_volume(claim):
             raise errors.BadInput(f"claim {claim} does not exist in namespace {self._namespace}, or has no volume")
-        volume, has_folder = self._make_volume(claim), False
+        volume = self._make_volume(claim)
+        has_folder = False
         try:
             has_folder = locate.has_folder(volume, name)
         finally:

@@ -44,7 +44,8 @@ def check_job_name(name: str) -> None:
 def list_working_directories(name: str, spec: Raw) -> list[str]:
     """Return the paths in the job's pods that may be its working directory, the most likely one first."""
     job_dir = f"{_MOUNT}/{name}"
-    copy, requested = f"{job_dir}/{paths.WORK}", str(spec.get("workingDir") or "")
+    copy = f"{job_dir}/{paths.WORK}"
+    requested = str(spec.get("workingDir") or "")
     variables = {
         str(v.get("name")): str(v["value"]) for v in raw.objects(fill_short_fields(spec), "env") if "value" in v
     }
@@ -89,7 +90,8 @@ def choose_claims_to_search(claims: Sequence[Raw], jobs: Sequence[Job], pods: Se
     foreign = [p for p in pods if not str(_get_labels(p).get(labels.MANAGED_BY, "")).startswith("disttrain")]
 
     def is_candidate(claim: Raw) -> bool:
-        name, modes = claim["metadata"]["name"], manifest.get_access_modes(claim)
+        name = claim["metadata"]["name"]
+        modes = manifest.get_access_modes(claim)
         if not manifest.is_bound(claim) or "deletionTimestamp" in claim["metadata"]:
             return False
         if claim["spec"].get("volumeMode") == "Block" or modes == ["ReadOnlyMany"]:
@@ -109,7 +111,8 @@ def search_claims(name: str, claims: Sequence[str], make_volume: Callable[[str],
     Raises:
         BadInput: Several claims have such a folder.
     """
-    found, notes = [], [f"{claim} (not searched)" for claim in claims[MAX_SEARCHED_CLAIMS:]]
+    found = []
+    notes = [f"{claim} (not searched)" for claim in claims[MAX_SEARCHED_CLAIMS:]]
     with ExitStack() as pods:
         started = []
         for claim in claims[:MAX_SEARCHED_CLAIMS]:  # The pods start at the same time.

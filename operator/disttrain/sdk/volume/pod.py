@@ -53,8 +53,10 @@ class AccessPod:
         start_seconds: float = START_SECONDS,
     ) -> None:
         self.request = request
-        self._transport, self._namespace = transport, namespace
-        self._on_status, self._start_seconds = on_status, start_seconds
+        self._transport = transport
+        self._namespace = namespace
+        self._on_status = on_status
+        self._start_seconds = start_seconds
         self._pod: Raw | None = None
         self._worker: str | None = None
         self._has_devices = False
@@ -102,9 +104,11 @@ class AccessPod:
         """
         if self._pod is None:
             self.start()
-        began, reported = time.monotonic(), ""
+        began = time.monotonic()
+        reported = ""
         while (created := self._pod) is not None:
-            pod, waited = self._get_pod(created["metadata"]["name"]), time.monotonic() - began
+            pod = self._get_pod(created["metadata"]["name"])
+            waited = time.monotonic() - began
             if (session := self._try_session(pod, is_early=waited < EAGER_SECONDS)) is not None:
                 return session
             is_unschedulable = bool(_describe_scheduling(pod))
@@ -126,12 +130,14 @@ class AccessPod:
 
     def close(self) -> None:
         """Delete the pod, without waiting. If that fails, the pod ends by itself and a later client deletes it."""
-        pod, self._pod = self._pod, None
+        pod = self._pod
+        self._pod = None
         if pod is not None:
             self._delete(pod)
 
     def _try_session(self, pod: Raw, *, is_early: bool) -> Session | None:
-        name, is_running = pod["metadata"]["name"], (pod.get("status") or {}).get("phase") == "Running"
+        name = pod["metadata"]["name"]
+        is_running = (pod.get("status") or {}).get("phase") == "Running"
         if not (is_running or (is_early and pod["spec"].get("nodeName"))):
             return None
         url = self.request.url
@@ -266,7 +272,8 @@ def is_abandoned(pod: Raw, created_before: float) -> bool:
     """Return whether a pod was left by a client that was killed. `created_before` is in seconds since the epoch."""
     if (pod["metadata"].get("labels") or {}).get(labels.COMPONENT) != manifest.COMPONENT:
         return False
-    phase, created = (pod.get("status") or {}).get("phase"), parse_time(pod["metadata"].get("creationTimestamp"))
+    phase = (pod.get("status") or {}).get("phase")
+    created = parse_time(pod["metadata"].get("creationTimestamp"))
     is_old = created is not None and created.timestamp() < created_before
     return phase in ("Succeeded", "Failed") or (phase != "Running" and is_old)
 

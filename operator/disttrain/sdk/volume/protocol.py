@@ -85,7 +85,8 @@ class Session:
 
     def __init__(self, pipe: Pipe, seconds: float = IDLE_SECONDS, *, is_bucket: bool = False) -> None:
         """Send the server to a command from `build_command`, and wait at most `seconds` for it to start."""
-        self._pipe, self._seconds = pipe, seconds
+        self._pipe = pipe
+        self._seconds = seconds
         self._buffer = bytearray()
         self.is_idle = False
         """Whether the last request has been answered completely, so that another one can follow."""
@@ -124,7 +125,8 @@ class Session:
             pass  # The server is working.
         self.is_idle = "result" in reply or "errno" in reply
         if "errno" in reply:
-            code, path = _LINUX_ERRNOS.get(reply["errno"], errno.EIO), str(reply["path"])
+            code = _LINUX_ERRNOS.get(reply["errno"], errno.EIO)
+            path = str(reply["path"])
             if code == errno.EREMOTE:  # The message names the bucket, the cause and the fix.
                 raise errors.VolumeError(reply["message"])
             kind = {errno.ENOENT: errors.NoSuchFile, errno.EBADMSG: errors.DigestMismatch}.get(code, errors.VolumeError)

@@ -40,7 +40,8 @@ class Lifetime:
     """Ends this program, and the pod, once the client has been silent for too long."""
 
     def __init__(self, idle_seconds: int, deadline_file: Path | None) -> None:
-        self._idle_seconds, self._file = idle_seconds, deadline_file
+        self._idle_seconds = idle_seconds
+        self._file = deadline_file
         self._renewed = -float("inf")
 
     def renew(self) -> bool:
@@ -64,8 +65,10 @@ class Server:
     """Answers requests. Paths are relative to the root of the volume, and links that leave it are not followed."""
 
     def __init__(self, root: Path, lifetime: Lifetime, requests: BinaryIO, replies: BinaryIO) -> None:
-        self._root, self._lifetime = root.resolve(), lifetime
-        self._requests, self._replies = requests, replies
+        self._root = root.resolve()
+        self._lifetime = lifetime
+        self._requests = requests
+        self._replies = replies
         self._open_files: dict[str, int] = {}
 
     def serve(self) -> None:
@@ -182,7 +185,8 @@ class Server:
         with self._open(path, self._open_files.pop(path, None)) as fd:
             digest = self._hash_range(fd, offset)
             if digest.hexdigest() != prefix:
-                digest, offset = hashlib.sha256(), 0
+                digest = hashlib.sha256()
+                offset = 0
             self._reply(offset=offset)
             for chunk in self._read_range(fd, offset, size):
                 digest.update(chunk)
@@ -201,7 +205,8 @@ class Server:
             chunk = read_range(start, end)
             if (count := chunk.count(b"\n")) >= lines:
                 return start + len(chunk.rsplit(b"\n", lines)[0]) + 1
-            lines, end = lines - count, start
+            lines = lines - count
+            end = start
         return 0 if lines else end + 1
 
     def _receive_range(self, fd: int, offset: int, size: int) -> None:
@@ -237,14 +242,16 @@ class Server:
             if skip and re.search(skip, name):
                 continue
             self._show_progress()
-            real, status = child, None
+            real = child
+            status = None
             with suppress(FileNotFoundError):  # The job has deleted it, or it is a broken link.
                 status = child.lstat()
                 if stat.S_ISLNK(status.st_mode):
                     with suppress(OSError):
                         target = self._resolve(str(child))
                         if not any(ancestor.is_relative_to(target) for ancestor in ancestors or ()):
-                            real, status = target, target.stat()
+                            status = target.stat()
+                            real = target
             if status is None:
                 continue
             yield _make_entry(name, status)

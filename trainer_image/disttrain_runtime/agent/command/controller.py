@@ -90,7 +90,8 @@ class CommandController:
         supervisor: Supervisor,
         callbacks: CommandCallbacks,
     ) -> None:
-        self._supervisor, self._callbacks = supervisor, callbacks
+        self._supervisor = supervisor
+        self._callbacks = callbacks
         self._loop = asyncio.get_running_loop()
         self._server: CommandServer | None = None
         self._directory: Path | None = None
@@ -139,14 +140,16 @@ class CommandController:
 
     def begin_incarnation(self, members: Membership, group_rank: int, *, keeps_ranks: bool) -> Membership:
         """Choose between the active launcher's ranks and a new start of the command, and return the group to start."""
-        self._group, self._has_absent_rank = (members, group_rank), False
+        self._group = (members, group_rank)
+        self._has_absent_rank = False
         is_elsewhere = members.completed_launches != len(self._completed)
         if self._launch and not keeps_ranks and (is_elsewhere or (self._must_rerun and not members.joins_survivors)):
             logger.info("the command starts again from the top")
             self._end_launch()
         if self._launch is None and not keeps_ranks:
             self._release_launcher(ExitCode.STOPPED)
-            self._completed, self._skipped = [], members.completed_launches
+            self._completed = []
+            self._skipped = members.completed_launches
             self._use_command()
         self._begin_check(has_trained=keeps_ranks)
         return self._resize(members)
@@ -173,7 +176,8 @@ class CommandController:
 
     def resume_command(self) -> bool:
         """Make the parked command a rank again, because its ranks have finished. Return False if there is none."""
-        launch, self._launch = self._launch, None
+        launch = self._launch
+        self._launch = None
         if launch is None or self._group is None:
             return False
         self._supervisor.unpark(launch.command)
@@ -198,7 +202,8 @@ class CommandController:
 
     async def close(self, code: int, deadline: float) -> None:
         """Stop a parked command with SIGTERM, and let it run its traps and flush its output until `deadline`."""
-        launch, self._launch = self._launch, None
+        launch = self._launch
+        self._launch = None
         if launch is not None:
             self._supervisor.unpark(launch.command)
             self._supervisor.wait_for_descendants = True
@@ -291,7 +296,8 @@ class CommandController:
             message = f"the ranks cannot get the directory and the limits of {request.call.name}: {error}"
             self._callbacks.fail(self._build_failure(message))
             return
-        (members, group_rank), command = self._group, self._supervisor.ranks[0]
+        (members, group_rank) = self._group
+        command = self._supervisor.ranks[0]
         redirected = {fd for fd, inode in enumerate(request.outputs, start=1) if inode not in command.output_inodes}
         launch = self._launch = _Launch(connection, command, request.call.name, frozenset(redirected))
         connection.on_end = lambda: self._interrupt(launch, "it received a signal from outside the agent")
@@ -322,13 +328,15 @@ class CommandController:
             self._callbacks.fail(replace(self._build_failure(message), exit_code=1, failure_class=FailureClass.CODE))
 
     def _end_launch(self) -> None:
-        launch, self._launch = self._launch, None
+        launch = self._launch
+        self._launch = None
         if launch is not None:
             self._supervisor.kill_parked(launch.command)
             launch.connection.close()
 
     def _release_launcher(self, code: int = ExitCode.DONE) -> None:
-        waiting, self._waiting = self._waiting, None
+        waiting = self._waiting
+        self._waiting = None
         if waiting is not None:
             waiting[0].close(Exit(code))
             waiting[1].cancel()
@@ -341,7 +349,8 @@ class CommandController:
         run = self._command.worker.run
         if self._group is None or self._server is None or run.independent_workers:
             return
-        program, has_joined = self.program, keeps_group and self._check is not None and self._check.has_joined
+        program = self.program
+        has_joined = keeps_group and self._check is not None and self._check.has_joined
         expected = ExpectedGroup(
             workers=self._group[0].workers,
             processes=self._resize(self._group[0]).processes_per_worker,

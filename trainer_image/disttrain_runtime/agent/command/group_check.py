@@ -98,7 +98,8 @@ class GroupCheck:
         if event.kind == GroupEventKind.JOINING:
             self._joining.add(event.pid)
         else:
-            self.has_joined, self._suspicion = True, None
+            self.has_joined = True
+            self._suspicion = None
             self.has_trained = self.has_trained or event.kind != GroupEventKind.JOINED
 
     def find_problem(self, now: float, is_running: Callable[[int], bool]) -> str | None:
@@ -170,7 +171,8 @@ class GroupCheck:
         """Return a message if this pod holds more than its share of a group, so that there must be several groups."""
         positions = self._positions.setdefault(event.size, set())
         positions.add((0 if self._expected.runs_per_pod else event.session, event.rank))
-        share, ranks = event.size // self._expected.workers, [rank for _, rank in positions]
+        share = event.size // self._expected.workers
+        ranks = [rank for _, rank in positions]
         if len(ranks) <= share and len(set(ranks)) == len(ranks):
             return None
         return (

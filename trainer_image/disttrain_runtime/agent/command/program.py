@@ -75,7 +75,8 @@ def plan_program(worker: WorkerEnv, environment: Mapping[str, str], processes: i
 
 def _skip_torchrun(program: Program, call: LauncherCall | None) -> Program | None:
     """Return the training script of a command that is torchrun itself, or None if the launcher has to run."""
-    worker, run = program.worker, program.worker.run
+    worker = program.worker
+    run = program.worker.run
     written = parse_launcher(build_rank_command(run), program.environment)  # Its variables differ between ranks.
     if call is None or written is None or not written.program or run.instrumentation == InstrumentationLevel.NONE:
         return None
@@ -140,7 +141,8 @@ def decide_launch(
     Returns:
         The program whose ranks the agent starts, or `RunAlone`, or the reason for a refusal.
     """
-    run, call = command.worker.run, request.call
+    run = command.worker.run
+    call = request.call
     nodes = None if call.size.is_default else call.size.max_nodes
     if not command.runs_per_pod and (command.processes > 1 or not command.is_guessed):
         if nodes in (None, 1):
@@ -158,7 +160,8 @@ def decide_launch(
     processes = count_processes(call.size, workers, configured) or resolve_processes_per_worker(
         run.processes_per_worker, count_visible_gpus(request.environment)
     )
-    worker, name = command.worker, name_script(request.argv)
+    worker = command.worker
+    name = name_script(request.argv)
     # A command that reads state may skip a finished launcher, so the first one that it reaches is not always the same.
     if completed or (command.reads_state and command.has_several_launchers):
         can_join = run.in_process_recovery and not (completed and command.reads_state)

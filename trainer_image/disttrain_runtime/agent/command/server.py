@@ -30,9 +30,11 @@ class Connection:
         self.on_drained: Callable[[], None] = lambda: None
         """Called when everything has been sent."""
         self.is_reading = True
-        self._socket, self._on_message = sock, on_message
+        self._socket = sock
+        self._on_message = on_message
         self._loop = asyncio.get_running_loop()
-        self._received, self._unsent = b"", bytearray()
+        self._received = b""
+        self._unsent = bytearray()
         self._is_closing = False
         sock.setblocking(False)
         self._loop.add_reader(sock, self.read)
@@ -76,7 +78,8 @@ class Connection:
         if self._is_closing:
             return
         self._unsent += protocol.encode(last) if last is not None else b""
-        self._is_closing, self.is_reading = True, False
+        self._is_closing = True
+        self.is_reading = False
         self._loop.remove_reader(self._socket)
         self._write()
 

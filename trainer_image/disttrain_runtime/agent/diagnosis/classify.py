@@ -44,7 +44,8 @@ _SILENT_STATUSES = (-signal.SIGKILL, -signal.SIGTERM, -LAST_STACK_SIGNAL)
 """A process prints nothing when these signals end it, so its stderr is unrelated to the exit."""
 _RESOURCE_ERRNOS = frozenset({errno.EAGAIN, errno.EMFILE, errno.ENFILE, errno.ENOMEM})
 """Resource limits that may be temporary, so they must not fail the job for good."""
-_SHELL_NOT_EXECUTABLE, _SHELL_NOT_FOUND = 126, 127
+_SHELL_NOT_EXECUTABLE = 126
+_SHELL_NOT_FOUND = 127
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -96,11 +97,13 @@ def classify_start_error(rank: int, local_rank: int, program: str, error: OSErro
     """Return the failure of a rank whose program could not be executed."""
     reason = error.strerror if isinstance(error, OSError) and error.strerror else str(error)
     if isinstance(error, OSError) and error.errno in _RESOURCE_ERRNOS:
-        code, kind = FAILED, FailureClass.CODE
+        code = FAILED
+        kind = FailureClass.CODE
         subject = choose_wording(cluster="the pod", local="your account")
         advice = f"{subject} has reached its limit of processes, file descriptors or memory"
     else:
-        code, kind = int(ExitCode.USER_ERROR), FailureClass.ENTRYPOINT
+        code = int(ExitCode.USER_ERROR)
+        kind = FailureClass.ENTRYPOINT
         advice = choose_wording(cluster="check spec.command and the image", local="check the command and your PATH")
     return Failure(
         rank=rank,

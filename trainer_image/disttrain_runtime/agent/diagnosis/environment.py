@@ -82,7 +82,8 @@ def _explain_write_error(message: str) -> str:
     match = next(filter(None, (pattern.search(message) for pattern in _WRITE_ERRORS)), None)
     if match is None:
         return ""
-    path, job_dir = Path(match.groupdict().get("path") or "."), os.environ.get(env.JOB_DIR)
+    path = Path(match.groupdict().get("path") or ".")
+    job_dir = os.environ.get(env.JOB_DIR)
     if path.is_absolute() and path.is_relative_to(paths.CHECKPOINT_MOUNT):
         is_hidden = job_dir and os.path.ismount(job_dir) and not path.is_relative_to(job_dir)
         return _SHARED_CLAIM_ADVICE if is_hidden else ""

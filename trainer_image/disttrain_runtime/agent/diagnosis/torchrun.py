@@ -52,7 +52,8 @@ def find_first_failure(stderr: str) -> FirstFailure | None:
     cause = _ROOT_CAUSE.search(summary)
     if cause is None or parse_tracebacks(summary[cause.end() :].partition("\n=====")[2]):
         return None  # There is no root cause, or the program survived it and failed later for another reason.
-    rank, status = int(cause["rank"]), int(cause["status"])
+    rank = int(cause["rank"])
+    status = int(cause["status"])
     lines = [line for line in printed[: max(0, printed.rfind(HEADER))].splitlines() if not _TORCHRUN_LOG.match(line)]
     if status not in _SECONDARY_STATUSES:
         return FirstFailure(status, "\n".join(line for line in lines if not _RANK_PREFIX.match(line)), rank)

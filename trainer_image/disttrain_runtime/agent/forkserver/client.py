@@ -146,7 +146,8 @@ class ForkServerClient:
 
     def handle_exit(self, status: int) -> None:
         """Clean up after the reaped server, and start a new one, at once or after a back-off."""
-        server, self._server = self._server, None
+        server = self._server
+        self._server = None
         if server is None:
             return
         self._read_output(server)

@@ -161,7 +161,8 @@ class _Scanner:
         if not top_level.submodule_search_locations:
             self._scan_file(Path(top_level.origin or ""), "")
             return
-        root, parts = Path(next(iter(top_level.submodule_search_locations))), step.module.split(".")
+        root = Path(next(iter(top_level.submodule_search_locations)))
+        parts = step.module.split(".")
         prefixes = [parts[: count + 1] for count in range(len(parts))]
         for names in (*prefixes, *([*parts, name] for name in step.names)):
             path = root.joinpath(*names[1:])

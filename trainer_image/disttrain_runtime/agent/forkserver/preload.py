@@ -134,7 +134,9 @@ def _record_import(package: str, result: Preloaded) -> Iterator[dict[str, str]]:
     """Add what the block reads and writes to `result`. Yield the modules that read a variable of the rank."""
     reads: dict[str, str | None] = {}
     rank_readers: dict[str, str] = {}
-    before, loaded, original = dict(os.environ), set(sys.modules), type(os.environ)
+    before = dict(os.environ)
+    loaded = set(sys.modules)
+    original = type(os.environ)
 
     class RecordingEnvironment(original):  # type: ignore[misc,valid-type]
         def __getitem__(self, name: str) -> Any:
@@ -217,7 +219,9 @@ def find_conflict(
 
 def watch_imports(preloaded: Preloaded, on_conflict: Callable[[str], None]) -> None:
     """Check each preloaded package when the script first imports it, until the script begins to train. In a rank."""
-    pending, original, pid = set(preloaded.reads), builtins.__import__, os.getpid()
+    pending = set(preloaded.reads)
+    original = builtins.__import__
+    pid = os.getpid()
 
     def check_and_import(name: str, globals: Any = None, locals: Any = None, fromlist: Any = (), level: int = 0) -> Any:
         if _has_started_training() or os.getpid() != pid:

@@ -163,7 +163,8 @@ def _run_as_main(program: PythonCommand) -> None:
     main_module.__builtins__ = builtins  # type: ignore[attr-defined]
     sys.modules["__main__"] = main_module  # Never restored: threads may still pickle after the main code ends.
     if program.code is not None:
-        sys.path[0], sys.argv = "", ["-c", *program.arguments]
+        sys.path[0] = ""
+        sys.argv = ["-c", *program.arguments]
         exec(compile(program.code, "<string>", "exec", dont_inherit=True), main_module.__dict__)  # noqa: S102
         return
     if program.module is not None:

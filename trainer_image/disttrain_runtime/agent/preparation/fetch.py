@@ -72,7 +72,9 @@ class SourceFetcher:
             return FetchedSource(root, unpack_archive(archive, root), f"sha256:{digest}")
 
     def _fetch_repository(self, root: Path) -> FetchedSource:
-        source, revision, credentials = self.source, self.source.revision or "HEAD", ""
+        source = self.source
+        revision = self.source.revision or "HEAD"
+        credentials = ""
         if source.secret:
             keys = self._wait_for_keys(f"Secret {source.secret}")
             if keys.keys().isdisjoint({"password", "ca.crt"}):
@@ -93,7 +95,8 @@ class SourceFetcher:
             return FetchedSource(root, files, _hash_listing(files), Path(output, git_main.COMMIT).read_text())
 
     def _fetch_config_map(self, root: Path) -> FetchedSource:
-        keys, writer = self._wait_for_keys(f"ConfigMap {self.source.config_map}"), TreeWriter(root)
+        keys = self._wait_for_keys(f"ConfigMap {self.source.config_map}")
+        writer = TreeWriter(root)
         self.report(Preparation(activity=f"copying ConfigMap {self.source.config_map}"))
         for name, content in keys.items():
             writer.add_file(name, io.BytesIO(content), is_executable=content.startswith(b"#!"))

@@ -44,7 +44,8 @@ class TreeWriter:
             raise _describe_conflict(name) from None
 
     def add_file(self, name: str, content: IO[bytes], *, is_executable: bool) -> None:
-        name, digest = self._reserve(name), hashlib.sha256()
+        name = self._reserve(name)
+        digest = hashlib.sha256()
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
         with os.fdopen(os.open(self._root / name, flags, 0o777 if is_executable else 0o666), "wb") as file:
             while chunk := content.read(CHUNK):

@@ -22,7 +22,8 @@ from typing import Any
 
 from disttrain_runtime.bundle.packages import prefer_bundled_git
 
-ARCHIVE, COMMIT = "source.tar", "commit"
+ARCHIVE = "source.tar"
+COMMIT = "commit"
 _DEFAULT_USER = "x-access-token"
 """GitHub requires this name for the tokens of apps. For personal tokens, the common servers accept any name."""
 _TIMEOUT_SECONDS = b"60"
@@ -79,7 +80,8 @@ def _connect(repository: str, credentials: Path | None) -> tuple[Any, str]:
     from dulwich.client import get_transport_and_path
     from dulwich.config import ConfigDict
 
-    config, login = ConfigDict(), {}
+    config = ConfigDict()
+    login = {}
     config.set((b"http",), b"timeout", _TIMEOUT_SECONDS)
     if credentials is not None and (credentials / "ca.crt").exists():
         config.set((b"http",), b"sslCAInfo", os.fsencode(credentials / "ca.crt"))
@@ -134,7 +136,8 @@ def _write_archive(clone: Any, commit: Any, path: Path) -> None:
 
     with tarfile.open(path, "w") as tar:
         for entry in iter_tree_contents(clone.object_store, commit.tree):
-            member, data = tarfile.TarInfo(os.fsdecode(entry.path)), b""
+            member = tarfile.TarInfo(os.fsdecode(entry.path))
+            data = b""
             if S_ISGITLINK(entry.mode):
                 print(f"warning: {member.name} is empty, because submodules are not fetched")
                 member.type = tarfile.DIRTYPE

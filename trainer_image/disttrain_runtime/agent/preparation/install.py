@@ -84,7 +84,8 @@ class PackageInstaller:
 
     def install_once(self) -> PackageRecord:
         """Return the job's installation, and create it if there is none. Raises `PackageError` or OSError."""
-        path, parent = self.job_dir / paths.PREPARATION / "packages.json", self.job_dir / paths.PACKAGES
+        path = self.job_dir / paths.PREPARATION / "packages.json"
+        parent = self.job_dir / paths.PACKAGES
         old = read_record(path, PackageRecord)
         if old is not None and old.job_uid == self.job_uid:
             self._check_installation(old)
@@ -190,7 +191,8 @@ def describe_pip_failure(code: int, lines: Sequence[str]) -> str:
     """Return one line with pip's error and the likely fix."""
     errors = [line.removeprefix("ERROR: ") for line in lines if line.lower().startswith("error: ")]
     cause = next((e for e in reversed(errors) if "for help visit" not in e), f"pip ended with exit code {code}")
-    output, fix = "\n".join(lines), "Correct the requirements"
+    output = "\n".join(lines)
+    fix = "Correct the requirements"
     if "No space left" in output or "Disk quota" in output:
         fix = choose_wording(
             cluster="Use a larger volume, or an image that has the large packages", local="Free some disk space"

@@ -22,7 +22,8 @@ class PreparationReporter:
     """Logs each activity and, while it is used as a context manager, reports it on a connection of its own."""
 
     def __init__(self, worker: WorkerEnv, token_file: PurePosixPath) -> None:
-        self._worker, self._token_file = worker, token_file
+        self._worker = worker
+        self._token_file = token_file
         self._preparation = Preparation()
         self._is_done = Event()
         self._thread = Thread(target=self._run, name="preparation-reporter", daemon=True)

@@ -58,7 +58,8 @@ class WorkCopy:
     """The writable copy in a job's directory. The caller holds the preparation lock. Methods raise OSError."""
 
     def __init__(self, job_dir: Path, job_uid: str) -> None:
-        self._job_dir, self._job_uid = job_dir, job_uid
+        self._job_dir = job_dir
+        self._job_uid = job_uid
         self._root = job_dir / paths.WORK
         self._record_path = job_dir / paths.PREPARATION / "source.json"
         self._previous = job_dir / paths.PREVIOUS_RUNS / f"files-before-{job_uid}"
@@ -160,7 +161,8 @@ class WorkCopy:
         changed = {name for name in (*old.files, *new) if old.files.get(name) != new.get(name)}
         existing = [name for name in sorted(changed) if self._has_entry(name)]
         for name in existing:
-            path, known = self._root / name, [files[name] for files in (old.files, new) if name in files]
+            path = self._root / name
+            known = [files[name] for files in (old.files, new) if name in files]
             is_directory = path.is_dir() and not path.is_symlink()
             if not is_directory and _BEING_REPLACED not in known and not has_content(path, *known):
                 self._set_aside(path)

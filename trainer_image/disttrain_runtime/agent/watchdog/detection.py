@@ -244,7 +244,8 @@ def _get_heartbeat(timer: StallTimer) -> HeartbeatRecord:
 
 def _build_stall(policy: HangPolicy, timer: StallTimer) -> Stall:
     busy = not policy.spinning and timer.sample.cpu_seconds - timer.cpu_before > timer.stalled_seconds / 2
-    heartbeat, stopped = _get_heartbeat(timer), timer.sample.state == "T"
+    heartbeat = _get_heartbeat(timer)
+    stopped = timer.sample.state == "T"
     return Stall(
         step=heartbeat.step,
         phase=heartbeat.phase,
@@ -304,7 +305,8 @@ def compute_step_limit(heartbeat: HeartbeatRecord) -> float:
 
 def _has_progressed(before: StallTimer, sample: RankSample) -> bool:
     """Return whether to reset the timers. Being stopped or continued resets them too."""
-    last, stopped = before.sample, sample.state == "T"
+    last = before.sample
+    stopped = sample.state == "T"
     return (
         last.heartbeat != sample.heartbeat
         or (last.state == "T") != stopped

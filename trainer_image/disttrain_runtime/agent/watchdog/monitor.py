@@ -47,7 +47,9 @@ class Watchdog:
     def __init__(
         self, policy: HangPolicy, ranks: Callable[[], Iterable[RankProcess]], callbacks: WatchdogCallbacks
     ) -> None:
-        self._policy, self._ranks, self._callbacks = policy, ranks, callbacks
+        self._policy = policy
+        self._ranks = ranks
+        self._callbacks = callbacks
         self._loop = asyncio.get_running_loop()
         self._timers: dict[int, StallTimer] = {}
         self._script_timers: dict[int, scripts.ScriptTimer] = {}
@@ -97,14 +99,17 @@ class Watchdog:
         if self.stall is not None and self.stall.is_waiting and not self.stall.busy:
             self._stalled_heartbeats = {pid: timer.sample.heartbeat for pid, timer in self._timers.items()}
         self.transfer_seconds = 0.0
-        self._timers, self.stall, self._dump_stored = {}, None, False
+        self._timers = {}
+        self.stall = None
+        self._dump_stored = False
         self._script_timers = {}
         self.is_idle = False
         self.waiting = None if self.waiting is None else False
 
     def _poll(self) -> None:
         now = self._loop.time()
-        elapsed, self._sampled_at = now - self._sampled_at, now
+        elapsed = now - self._sampled_at
+        self._sampled_at = now
         self._poll_timer = self._loop.call_later(POLL_SECONDS, self._poll)
         ranks = {rank.pid: rank for rank in self._ranks()}
         for rank in ranks.values():
@@ -132,7 +137,8 @@ class Watchdog:
         work = {}
         is_due = self._sampled_at - self._measured_at >= TREE_CPU_SECONDS
         if is_due and any(self._needs_tree_cpu(timer) for timer in self._script_timers.values()):
-            work, self._measured_at = procfs.read_tree_cpu_seconds(ranks), self._sampled_at
+            work = procfs.read_tree_cpu_seconds(ranks)
+            self._measured_at = self._sampled_at
         samples = {
             pid: _read_sample(rank, work.get(pid), self._stalled_heartbeats.get(pid)) for pid, rank in ranks.items()
         }
@@ -215,7 +221,8 @@ class Watchdog:
         is_idle = bool(self._timers) and all(map(detection.is_idle, self._timers.values()))
         if (_get_verdict(stall), waiting, is_idle) != (_get_verdict(self.stall), self.waiting, self.is_idle):
             self.is_idle = is_idle
-            self.stall, self.waiting = stall, waiting
+            self.stall = stall
+            self.waiting = waiting
             self._callbacks.on_stall()
 
     async def _kill_hung_rank(self, rank: RankProcess, stall: Stall, ranks: list[RankProcess]) -> None:
@@ -282,7 +289,8 @@ def _select_stall(stalls: Mapping[int, Stall]) -> tuple[int, Stall]:
 
 
 def _read_sample(rank: RankProcess, tree_cpu_seconds: float | None, stalled: HeartbeatRecord | None) -> RankSample:
-    page, pid = rank.heartbeat_page, stacks.find_program(rank)
+    page = rank.heartbeat_page
+    pid = stacks.find_program(rank)
     thread = procfs.read_main_thread(pid)
     # A shell may go on to other programs after the one that trained has exited.
     heartbeat = page.read() if page.pid in (None, pid) else None

@@ -109,7 +109,8 @@ async def _read_dump(heartbeat_page: HeartbeatPage) -> str:
     text = ""
     for _ in range(round(DUMP_TIMEOUT_SECONDS / _POLL_SECONDS)):
         await asyncio.sleep(_POLL_SECONDS)
-        before, text = text, heartbeat_page.read_stacks()
+        before = text
+        text = heartbeat_page.read_stacks()
         if text and text == before:
             break
     return text

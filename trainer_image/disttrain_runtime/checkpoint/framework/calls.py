@@ -128,7 +128,8 @@ def rate_match(record: CallRecord, call: CallRecord, *, allow_changes: bool) -> 
         call: The call that begins.
         allow_changes: Whether a call of an earlier job is continued with other settings (`resume: Always`).
     """
-    old, new = record.identity, call.identity
+    old = record.identity
+    new = call.identity
     if (old, record.program) == (new, call.program):
         return 4
     if (old.framework, old.model, record.position) != (new.framework, new.model, call.position):

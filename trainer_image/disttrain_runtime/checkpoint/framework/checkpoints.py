@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import logging
 import math
-import math
 import os
 import sys
 import threading
@@ -117,7 +116,9 @@ class FrameworkCheckpoints:
         clock: Callable[[], float] = time.monotonic,
         is_cancelled: Callable[[], bool] = lambda: False,
     ) -> None:
-        self._config, self._reporter, self._clock = config, reporter, clock
+        self._config = config
+        self._reporter = reporter
+        self._clock = clock
         self._store = CheckpointStore(config, reporter, is_cancelled)
         self._executor = ThreadPoolExecutor(1, "disttrain-checkpoint", _lower_thread_priority)
         self._verifier = ReadBackVerifier(is_urgent=lambda: self._is_waiting)
@@ -176,7 +177,8 @@ class FrameworkCheckpoints:
 
     def join(self, config: WorkerConfig) -> None:
         """Attach to a new process group. Drafts that were not committed are given up."""
-        self._config, self._stalled_seconds = config, 0.0
+        self._config = config
+        self._stalled_seconds = 0.0
         self._calls[-1] = replace(self._calls[-1], incarnation=config.identity.incarnation)
         if not self._pending:
             self._drafts.clear()
@@ -614,7 +616,8 @@ def _choose_first_start(
     named = named.absolute() if named is not None else None
     if recorded is None:
         return named
-    first, is_same_job = Path(recorded.start) if recorded.start is not None else None, recorded.job_uid == job_uid
+    first = Path(recorded.start) if recorded.start is not None else None
+    is_same_job = recorded.job_uid == job_uid
     if first is None or first.exists():
         return first if is_same_job else named
     return first if named is None and (is_same_job or not allow_changes) else named

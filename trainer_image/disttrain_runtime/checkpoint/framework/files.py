@@ -140,7 +140,8 @@ def read_call_records(job_dir: Path) -> dict[str, CallRecord]:
 
 
 def _hash_file(file: BinaryIO) -> tuple[int, str]:
-    digest, size = hashlib.sha256(), 0
+    digest = hashlib.sha256()
+    size = 0
     for chunk in _read_chunks(file):
         digest.update(chunk)
         size += len(chunk)

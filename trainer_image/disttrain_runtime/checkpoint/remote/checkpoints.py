@@ -94,7 +94,10 @@ class RemoteCheckpoints:
         `verified` collects the shared files that were read back, which later uploads of this process need not repeat.
         """
         self._verified = set() if verified is None else verified
-        self._store, self._fence, self._run, self._resume = store, fence, run, resume
+        self._store = store
+        self._fence = fence
+        self._run = run
+        self._resume = resume
         self._directory = CHECKPOINTS
         self.retention_problem = ""
         """Why `copy` could not delete an old checkpoint, or empty."""
@@ -112,7 +115,8 @@ class RemoteCheckpoints:
             FencedError: A newer incarnation has claimed them.
         """
         current = self._read_claim()
-        holder, claimant = self._fence.holder, self._fence.claimant
+        holder = self._fence.holder
+        claimant = self._fence.claimant
         if current is not None and (current.holder, current.claimant) == (holder, claimant):
             return current
         if current is not None and not may_claim(current.holder, holder):
@@ -387,7 +391,8 @@ class _StreamDigest:
     """Computes the size and SHA-256 digest of a stream as it passes through."""
 
     def __init__(self) -> None:
-        self._digest, self._size = hashlib.sha256(), 0
+        self._digest = hashlib.sha256()
+        self._size = 0
 
     def track(self, chunks: Iterable[bytes]) -> Iterator[bytes]:
         for chunk in chunks:

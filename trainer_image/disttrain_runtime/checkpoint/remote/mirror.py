@@ -70,8 +70,13 @@ class Mirror:
         resume: str = ResumePolicy.IF_UNCHANGED,
         call: str = "",
     ) -> None:
-        self._run, self._resume, self._call = run, resume, call
-        self._url, self._job_dir, self._keep, self._clock = url, job_dir, keep, clock
+        self._run = run
+        self._resume = resume
+        self._call = call
+        self._url = url
+        self._job_dir = job_dir
+        self._keep = keep
+        self._clock = clock
         self._process = MirrorProcess()
         self._fence: Fence | None = None
         self._uploading_step: int | None = None
@@ -135,7 +140,9 @@ class Mirror:
         `is_new` means that the step was just committed, so an upload of it that is in progress has older contents.
         """
         self._is_upload_outdated |= is_new and self._uploading_step == step
-        self._fence, self._target_step, self._not_before = fence, step, 0.0
+        self._fence = fence
+        self._target_step = step
+        self._not_before = 0.0
         return self.poll()
 
     def poll(self) -> list[RemoteCopy]:

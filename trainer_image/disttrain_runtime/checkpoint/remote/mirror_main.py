@@ -44,7 +44,8 @@ def main(fd: int, rank_pid: int) -> None:
 
 def attempt(request: MirrorRequest, verified: set[str] | None = None) -> MirrorResponse:
     """Execute an upload or download request. Failures are returned in the response, not raised."""
-    step, volume = request.step or 0, Volume(Path(request.job_dir), request.call)
+    step = request.step or 0
+    volume = Volume(Path(request.job_dir), request.call)
     fence = Fence(volume.job_dir, request.holder, request.claimant)
     try:
         remote = RemoteCheckpoints(connect(request.url), fence, request.run, request.resume, verified)

@@ -96,8 +96,12 @@ class FitCall:
         ckpt_path: Any,
         options: dict[str, Any],
     ) -> None:
-        self._package, self._trainer, self._session = package, trainer, session
-        self._run, self._ckpt_path, self._options = run, ckpt_path, options
+        self._package = package
+        self._trainer = trainer
+        self._session = session
+        self._run = run
+        self._ckpt_path = ckpt_path
+        self._options = options
         self._model = trainer.lightning_module
         self._data = DataTracker(package, trainer, session)
         self._attempt: FitAttempt | None = None
@@ -144,7 +148,8 @@ class FitCall:
     def _find_resume_point(self, start: Start) -> ResumePoint | None:
         group = self._session.group
         if start.checkpoint is not None:
-            path, world_size = start.checkpoint.path, start.checkpoint.world_size
+            path = start.checkpoint.path
+            world_size = start.checkpoint.world_size
             return resume.read_resume_point(path, group.rank, world_size) if path and world_size else None
         if not start.local:
             raise RecoveryError("the state of a rank's callbacks and data loaders could not be copied to the others")
@@ -255,8 +260,12 @@ class FitAttempt:
         *,
         is_finished: bool,
     ) -> None:
-        self._package, self._trainer, self._session, self._options = package, trainer, session, options
-        self._model, self._is_finished = trainer.lightning_module, is_finished
+        self._package = package
+        self._trainer = trainer
+        self._session = session
+        self._options = options
+        self._model = trainer.lightning_module
+        self._is_finished = is_finished
         self._point = point
         """Where to resume, until that is done."""
         self._data = data
@@ -272,7 +281,8 @@ class FitAttempt:
         self._last_step: tuple[SharedSnapshot, bytes] | None = None
         self._rank_bytes: bytes | None = None
         self._torch_rng = torch.empty(0)
-        self._capture_error, self._is_updating = "", False
+        self._capture_error = ""
+        self._is_updating = False
         self._files: frozenset[str] = frozenset()
         self._saved_step = session.step
         self._is_training = self._is_first_step_of_epoch = self._is_after_step = self._is_save_due = False
@@ -300,7 +310,9 @@ class FitAttempt:
 
     def _run_stage(self, run_stage: Callable[[], Any]) -> Any:
         """Train. The hooks into the loops start only here, because `on_fit_start` may run a learning rate finder."""
-        trainer, loop, point = self._trainer, self._trainer.fit_loop.epoch_loop, self._point
+        trainer = self._trainer
+        loop = self._trainer.fit_loop.epoch_loop
+        point = self._point
         if obstacle := support.find_snapshot_obstacle(self._package, trainer):
             self._session.disable_snapshots(obstacle)
         if point is not None and not point.is_end:
@@ -329,7 +341,9 @@ class FitAttempt:
             return run_stage()
 
     def _run_fit_loop(self, run: Callable[[], None]) -> None:
-        trainer, session, point = self._trainer, self._session, self._point
+        trainer = self._trainer
+        session = self._session
+        point = self._point
         if point is None:
             callbacks = snapshot.list_model_checkpoints(self._package, trainer) if trainer.is_global_zero else []
             paths = [path for callback in callbacks for path in files.list_checkpoints(callback.dirpath)]
@@ -347,7 +361,9 @@ class FitAttempt:
             trainer.fit_loop.on_run_start()
         if not self._has_started:
             self._start_training(point, _skip)
-        session.step, self._is_training, self._is_after_step = trainer.global_step, False, False
+        session.step = trainer.global_step
+        self._is_training = False
+        self._is_after_step = False
         self._update_status()
         if not self._is_finished:
             self._data.check_step_count()
@@ -395,7 +411,8 @@ class FitAttempt:
     # Steps
 
     def _start_epoch(self, on_run_start: Callable[[Any], None], fetcher: Any) -> None:
-        trainer, session = self._trainer, self._session
+        trainer = self._trainer
+        session = self._session
         self._is_first_step_of_epoch = self._is_training = True
         if self._model.automatic_optimization or trainer.max_steps > 0:  # Otherwise a batch may have any number.
             total = trainer.estimated_stepping_batches if self._model.automatic_optimization else trainer.max_steps
@@ -412,7 +429,8 @@ class FitAttempt:
             ready=index, started=index, processed=index, completed=index
         )
         if fetcher.length is not None:
-            fetcher.fetched, fetcher.done = index, False
+            fetcher.fetched = index
+            fetcher.done = False
 
     def _adapt_to_epoch(self, point: ResumePoint) -> ResumePoint:
         trainer = self._trainer
@@ -443,7 +461,8 @@ class FitAttempt:
     def _run_batch(self, run: Callable[..., Any], *args: Any) -> Any:
         if self._point is not None:
             return self._repeat_batch(partial(run, *args), self._point)
-        trainer, session = self._trainer, self._session
+        trainer = self._trainer
+        session = self._session
         previous_step = trainer.global_step
         self._rank_bytes = None
         self._is_updating = False
@@ -511,7 +530,8 @@ class FitAttempt:
             if not min(sizes) or max(sizes) > _MAX_RANK_BYTES:
                 cause = self._capture_error or "it is too large, or fails on another rank"
                 session.disable_snapshots(f"the state of a rank cannot be copied in each step ({cause})")
-        self._torch_rng, self._is_first_step_of_epoch = torch.get_rng_state(), False
+        self._torch_rng = torch.get_rng_state()
+        self._is_first_step_of_epoch = False
         return rank_bytes
 
     def _keep_snapshot(self) -> None:
@@ -541,12 +561,16 @@ class FitAttempt:
             return None
 
     def _record_batch(self, outputs: Mapping[str, Any], batch: Any) -> None:
-        trainer, progress = self._trainer, self._session.progress
+        trainer = self._trainer
+        progress = self._session.progress
         with guard("reporting Lightning's loss"):
-            loss, scale = outputs.get("loss"), trainer.accumulate_grad_batches  # Lightning has divided by this.
+            # Lightning has divided by this.
+            loss = outputs.get("loss")
+            scale = trainer.accumulate_grad_batches
             if loss is None:
                 logged = trainer._logger_connector._callback_metrics
-                loss, scale = next((logged[name] for name in _LOSS_NAMES if name in logged), None), 1
+                loss = next((logged[name] for name in _LOSS_NAMES if name in logged), None)
+                scale = 1
             if isinstance(loss, Tensor) and loss.numel() == 1:
                 progress.add_loss(loss.detach().reshape(()) * scale, 1)
             leaves = tree_leaves(dict(batch) if isinstance(batch, Mapping) else batch)
@@ -554,7 +578,8 @@ class FitAttempt:
             progress.add_samples(size * trainer.world_size)
 
     def _update_status(self) -> None:
-        trainer, session = self._trainer, self._session
+        trainer = self._trainer
+        session = self._session
         if trainer.is_global_zero:
             session.epoch = trainer.current_epoch if self._is_training else max(trainer.current_epoch - 1, 0)
             logged = trainer._logger_connector._callback_metrics.items()
@@ -613,7 +638,8 @@ class FitAttempt:
 
     def _repeat_batch(self, run: Callable[[], Any], point: ResumePoint) -> Any:
         """Compute the last batch of the restored step without an update, and put the state of that step in place."""
-        trainer, outputs = self._trainer, {}
+        trainer = self._trainer
+        outputs = {}
         if not trainer.strategy.handles_gradient_accumulation:  # DeepSpeed counts the batches itself.
             # A loss that the script prints here would not be that of any step.
             with patch_attribute(trainer.strategy, "optimizer_step", _run_closure), redirect_stdout(io.StringIO()):
@@ -667,7 +693,9 @@ class FitAttempt:
 
     def _save(self, *, is_finished: bool = False) -> None:
         """Save the step that has just ended, or the result. Collective."""
-        trainer, self._is_save_due, self._saved_step = self._trainer, False, self._session.step
+        trainer = self._trainer
+        self._is_save_due = False
+        self._saved_step = self._session.step
         with self._session.save(is_finished=is_finished) as directory:
             if directory is None:
                 return
@@ -688,7 +716,8 @@ class FitAttempt:
         self, save: Callable[..., None], filepath: Any, weights_only: bool | None = None, *args: Any, **kwargs: Any
     ) -> None:
         """Save for the script, and let its file become a verified checkpoint of the last step. Collective."""
-        session, path = self._session, files.to_local_path(filepath)
+        session = self._session
+        path = files.to_local_path(filepath)
         is_new = session.checkpoints.is_enabled and not weights_only and session.step != self._saved_step
         is_plain = type(self._trainer.strategy.checkpoint_io) is self._package.plugins.io.TorchCheckpointIO
         can_adopt = is_new and self._adopts_saves and self._is_after_step and not session.find_lost_state()

@@ -18,7 +18,8 @@ from disttrain_runtime.recovery.rank_state import from_bytes, to_bytes
 
 CHECKPOINT_FILE = "model.ckpt"
 """The name of Lightning's file in a checkpoint, unless the script saved it under a name of its own."""
-_SHARED_FILE, _RANK_FILE = "disttrain-shared.pt", "disttrain-rank-{}.pt"
+_SHARED_FILE = "disttrain-shared.pt"
+_RANK_FILE = "disttrain-rank-{}.pt"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -99,7 +100,8 @@ def read_resume_point(directory: Path, rank: int, world_size: int) -> ResumePoin
 
 def convert_batch_index(point: ResumePoint, world_size: int, num_batches: float, accumulate: int) -> int:
     """Return the last batch of the step that ends at or just before the same sample, in an epoch of another length."""
-    consumed, old_length = point.shared.batch_index + 1, point.shared.num_batches
+    consumed = point.shared.batch_index + 1
+    old_length = point.shared.num_batches
     if math.isfinite(old_length) and math.isfinite(num_batches):
         if consumed >= old_length:
             return int(num_batches) - 1
@@ -113,7 +115,8 @@ def move_to_batch(point: ResumePoint, index: int) -> ResumePoint:
     """Return the point for another division of the data, to which the random state and the loaders' do not apply."""
     assert point.own.data is not None
     data = BatchPosition(start=EpochStart(datamodule=point.own.data.start.datamodule), index=index)
-    counters, (total, _) = list(point.shared.counters), point.shared.counters[1]
+    counters = list(point.shared.counters)
+    (total, _) = point.shared.counters[1]
     counters[1] = total, {"ready": index + 1, "started": index + 1, "processed": index, "completed": index}
     shared = replace(point.shared, counters=counters, batch_index=index)
     return replace(point, shared=shared, own=replace(point.own, data=data, rng=b""))

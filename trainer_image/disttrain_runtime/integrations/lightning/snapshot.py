@@ -221,7 +221,8 @@ def rewind_counters(trainer: Any) -> None:
     """Move the counters from the end of an optimizer step to the start of its epoch, with that step still to come."""
     epoch, batch, step, manual_step, *_ = _list_trackers(trainer)
     for counter in (epoch.total, epoch.current, batch.total):
-        counter.ready, counter.started = counter.ready - 1, counter.started - 1
+        counter.ready = counter.ready - 1
+        counter.started = counter.started - 1
     for counter in (step.total, manual_step.total):
         counter.ready = counter.completed = max(counter.completed - 1, 0)
 

@@ -53,7 +53,8 @@ class BestModelCopies:
         """Copy a `checkpoint-N` directory without its optimizer. A failure is logged."""
         if self._directory is None:
             return
-        draft, target = self._directory / ".writing", self._directory / checkpoint.name
+        draft = self._directory / ".writing"
+        target = self._directory / checkpoint.name
         try:
             shutil.rmtree(draft, ignore_errors=True)
             shutil.copytree(checkpoint, draft, ignore=shutil.ignore_patterns("optimizer.*"))

@@ -93,7 +93,10 @@ class TrainerCall:
 
     def __init__(self, trainer: Any, session: TrainingSession, train: Method, arguments: Mapping[str, Any]) -> None:
         """Prepare the call `train(trainer, **arguments)`, where `train` is the method without the integration."""
-        self._trainer, self._session, self._train, self._arguments = trainer, session, train, dict(arguments)
+        self._trainer = trainer
+        self._session = session
+        self._train = train
+        self._arguments = dict(arguments)
         self._is_sharded = is_sharded(trainer)
         self._export = ShardedExport(trainer)
         self._best_copy: Path | None = None
@@ -121,7 +124,8 @@ class TrainerCall:
 
     def _list_hooks(self) -> list[tuple[Any, str, Method]]:
         """Return the methods to intercept. Each hook receives the original method first."""
-        trainer, handler = self._trainer, self._trainer.callback_handler
+        trainer = self._trainer
+        handler = self._trainer.callback_handler
         return [
             (handler, "on_train_begin", self._on_train_begin),
             (trainer, "get_batch_samples", self._load_batches),
@@ -143,7 +147,8 @@ class TrainerCall:
         ]
 
     def _find_named_checkpoint(self) -> Path | None:
-        named, output_dir = self._arguments.get("resume_from_checkpoint"), self._trainer.args.output_dir
+        named = self._arguments.get("resume_from_checkpoint")
+        output_dir = self._trainer.args.output_dir
         if named is True:
             named = get_last_checkpoint(output_dir) if Path(output_dir).is_dir() else None
         return Path(named) if named else None
@@ -270,7 +275,8 @@ class TrainerCall:
             original(*args, **kwargs)
 
     def _check_world_size(self, path: Path) -> None:
-        checkpoint, world_size = self._start.checkpoint, self._trainer.args.world_size
+        checkpoint = self._start.checkpoint
+        world_size = self._trainer.args.world_size
         assert checkpoint is not None
         saved = checkpoint.world_size or len(list(path.glob("rng_state*.pth"))) or world_size
         if saved != world_size and not checkpoint.is_finished:
@@ -360,8 +366,10 @@ class TrainerCall:
 
     def _run_sync_point(self) -> None:
         """Report, save and stop. This precedes the trainer's evaluation, which may outlast the grace period."""
-        trainer, session = self._trainer, self._session
-        args, control = trainer.args, trainer.control
+        trainer = self._trainer
+        session = self._session
+        args = trainer.args
+        control = trainer.control
         if self._step_loss is not None:
             session.progress.add_loss(self._step_loss, 1)
             session.progress.add_samples(args.train_batch_size * args.gradient_accumulation_steps * args.world_size)
@@ -431,7 +439,8 @@ class TrainerCall:
         """Look up the copy of the best checkpoint, and use it if the original is gone. Collective."""
         if not self._trainer.args.load_best_model_at_end:
             return
-        state, group = self._trainer.state, self._session.group
+        state = self._trainer.state
+        group = self._session.group
         step = getattr(state, "best_global_step", None)
         copy = self._open_best_copies().find(step) if step and group.is_rank_zero else None
         name = group.broadcast_bytes(str(copy or "").encode()).decode()
@@ -485,7 +494,8 @@ class TrainerCall:
         return job_dir is not None and path.resolve().is_relative_to(job_dir.resolve())
 
     def _save_for_script(self, original: Method, *args: Any, **kwargs: Any) -> None:
-        trainer, session = self._trainer, self._session
+        trainer = self._trainer
+        session = self._session
         source = Path(trainer._get_output_dir(trial=None), f"checkpoint-{trainer.state.global_step}")
 
         def is_best() -> bool:

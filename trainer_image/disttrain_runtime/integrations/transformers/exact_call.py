@@ -97,7 +97,8 @@ class ExactTrainerCall(TrainerCall):
             )
 
     def _get_state(self) -> Mapping[str, Any]:
-        trainer, scaler = self._trainer, self._trainer.accelerator.scaler
+        trainer = self._trainer
+        scaler = self._trainer.accelerator.scaler
         return {
             "weights": export_weights(trainer.model),
             "optimizer": trainer.optimizer.state_dict(),
@@ -106,7 +107,8 @@ class ExactTrainerCall(TrainerCall):
 
     @override
     def release_group(self) -> None:
-        trainer, self._is_survivor = self._trainer, True
+        trainer = self._trainer
+        self._is_survivor = True
         if (ddp := find_ddp(trainer.model_wrapped)) is not None:
             release_ddp(ddp)
         trainer.model.zero_grad()

@@ -60,7 +60,8 @@ class Compressor:
         buckets: Sequence[Sequence[str]] | None = None,
         error_feedback: bool = True,
     ) -> None:
-        self.codec, self.group = codec, group
+        self.codec = codec
+        self.group = group
         self.loss_scale = 1.0
         self._shapes = {name: param.shape for name, param in params.items()}
         self._names = {param: name for name, param in params.items()}

@@ -92,7 +92,8 @@ class ErrorFeedback:
 
     def rollback(self) -> None:
         """Discard the staged residuals."""
-        self._staged, self._staged_buffers = {}, {}
+        self._staged = {}
+        self._staged_buffers = {}
 
     def load(self, saved: Sequence[Mapping[str, Tensor]], rank: int, world_size: int) -> None:
         """Restore the residuals from those of all ranks that saved a checkpoint.

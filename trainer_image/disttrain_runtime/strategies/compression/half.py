@@ -61,7 +61,8 @@ class HalfCodec(Codec):
         *,
         is_loss_scaled: bool,
     ) -> Future[Tensor]:
-        ranks, key = dist.get_world_size(group), get_bucket_key(segments)
+        ranks = dist.get_world_size(group)
+        key = get_bucket_key(segments)
         message = self._send_buffers[key] = cast_to_half(
             flat, ranks, self._dtype, is_loss_scaled=is_loss_scaled, divisor=ranks, out=self._send_buffers.get(key)
         )

@@ -150,7 +150,8 @@ class PowerSGDCodec(Codec):
     @override
     def decode_add(self, flat: Tensor, segments: Sequence[Segment], payload: Tensor, alpha: float) -> None:
         batches, dense = self._group_by_shape(segments)
-        message, dense_numel = payload.view(flat.dtype), _count_values(dense)
+        message = payload.view(flat.dtype)
+        dense_numel = _count_values(dense)
         for segment, values in zip(dense, _split_dense(message, dense), strict=True):
             flat[segment.start : segment.end].add_(values, alpha=alpha)
         factors = _view_factors(message[dense_numel:], _list_factor_shapes(batches))
@@ -268,7 +269,8 @@ def _orthogonalize(matrices: Tensor) -> Tensor:
     initial_norms = torch.linalg.vector_norm(matrices, dim=1, keepdim=True)
     tolerance = math.sqrt(torch.finfo(matrices.dtype).eps)
     for i in range(matrices.shape[2]):
-        column, remaining = matrices[:, :, i : i + 1], matrices[:, :, i + 1 :]
+        column = matrices[:, :, i : i + 1]
+        remaining = matrices[:, :, i + 1 :]
         norm = torch.linalg.vector_norm(column, dim=1, keepdim=True)
         column *= torch.where(norm > tolerance * initial_norms[:, :, i : i + 1], 1 / norm, 0.0)
         remaining -= (column * remaining).sum(1, keepdim=True) * column

@@ -24,9 +24,11 @@ class Segment:
 
 def make_segments(shapes: Iterable[tuple[str, torch.Size]]) -> list[Segment]:
     """Place parameters, given as (name, shape), one after the other."""
-    segments, end = [], 0
+    segments = []
+    end = 0
     for name, shape in shapes:
-        start, end = end, end + shape.numel()
+        start = end
+        end = end + shape.numel()
         segments.append(Segment(name, start, end, shape))
     return segments
 

@@ -53,7 +53,8 @@ class SignCodec(VectorCodec):
             return
         import numpy as np  # Other methods work in an image without NumPy.
 
-        table_array, packed_array = table.numpy(), packed.numpy()
+        table_array = table.numpy()
+        packed_array = packed.numpy()
         for start in range(0, len(packed_array), _DECODE_CHUNK_BYTES):
             end = start + _DECODE_CHUNK_BYTES
             decoded = torch.from_numpy(np.take(table_array, packed_array[start:end], axis=0, mode="clip")).view(-1)

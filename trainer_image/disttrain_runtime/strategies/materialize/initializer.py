@@ -92,7 +92,8 @@ class _FullTensors:
 
     def run(self, initializer: Initializer, module: nn.Module) -> None:
         """Call an initializer on a module, and store this rank's part of what it has written."""
-        tensors, self._kept = self._list_tensors(module), self._list_tensors(module, recurse=False)
+        tensors = self._list_tensors(module)
+        self._kept = self._list_tensors(module, recurse=False)
         initializer(module)
         for tensor in tensors:
             self._adopt_assignment(tensor)

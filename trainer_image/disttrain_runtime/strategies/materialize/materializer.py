@@ -57,7 +57,9 @@ class Materializer:
         Raises:
             TaskError: A buffer gets no values, or the pretrained files do not fit the model.
         """
-        self._model, self._initializer, self._rebuild_model = task.model, task.initializer, rebuild_model
+        self._model = task.model
+        self._initializer = task.initializer
+        self._rebuild_model = rebuild_model
         self.task = replace(task, optimizer=partial(self._build_optimizer, task.optimizer))
         self._tensors = list_model_tensors(task.model)
         self._rng_state = torch.get_rng_state()

@@ -25,7 +25,8 @@ from disttrain_runtime.strategies.materialize.tensors import ModelTensor
 
 logger = logging.getLogger(__name__)
 
-_INDEX, _SINGLE_FILE = "model.safetensors.index.json", "model.safetensors"
+_INDEX = "model.safetensors.index.json"
+_SINGLE_FILE = "model.safetensors"
 _WRAPPER_NAMES = re.compile(r"(?<![^.])(_orig_mod|base_layer|original_module|modules_to_save\.[^.]+)\.")
 """What `torch.compile` and peft insert into the names of the tensors that they wrap."""
 

@@ -80,7 +80,8 @@ def allocate_like(tensor: Tensor, device: torch.device) -> Tensor:
     local = torch.empty_like(to_local(tensor.detach()), device=device)
     if not isinstance(tensor, DTensor):
         return local
-    mesh, placements = tensor.device_mesh, tensor.placements
+    mesh = tensor.device_mesh
+    placements = tensor.placements
     return DTensor.from_local(local, mesh, placements, run_check=False, shape=tensor.shape, stride=tensor.stride())
 
 
@@ -109,7 +110,8 @@ def _get_coordinate(tensor: DTensor) -> Sequence[int]:
 
 def _get_bounds(tensor: DTensor) -> tuple[tuple[int, ...], tuple[int, ...]]:
     """Return the offsets and sizes of this rank's shard."""
-    mesh, coordinate = tensor.device_mesh, _get_coordinate(tensor)
+    mesh = tensor.device_mesh
+    coordinate = _get_coordinate(tensor)
     # FSDP shards the result of tensor parallelism although its mesh axis comes first, so strided shards apply last.
     placements = sorted(enumerate(tensor.placements), key=lambda item: hasattr(item[1], "split_factor"))
     splits = [

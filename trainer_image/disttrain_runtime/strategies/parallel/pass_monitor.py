@@ -34,7 +34,8 @@ class PassMonitor:
 
     def begin_step(self) -> None:
         """Forget the previous step and any evaluation."""
-        self._order, self._is_unused = [], list(self._observed)
+        self._order = []
+        self._is_unused = list(self._observed)
 
     def finish_step(self, reduce_max: Callable[[Sequence[int]], list[int]]) -> None:
         """Remove the gradients of the parameters that no rank has used. Collective.

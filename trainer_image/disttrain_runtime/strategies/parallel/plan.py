@@ -113,7 +113,10 @@ class ParallelPlan(metaclass=ABCMeta):
 
     def __init__(self, ctx: PlanContext) -> None:
         self.ctx = ctx
-        self.task, self.config, self.device, self.hooks = ctx.task, ctx.config, ctx.device, ctx.hooks
+        self.task = ctx.task
+        self.config = ctx.config
+        self.device = ctx.device
+        self.hooks = ctx.hooks
         self.precision = Precision(ctx.config.precision, ctx.device)
         self.group = Group(0, 1, ctx.device)
         self.saved_buffers: dict[str, Tensor] = {}
@@ -306,7 +309,8 @@ class ShardedPlan(ParallelPlan):
         self._trial_batch: Batch | None = None
         self.shard = ModelShard(model=ctx.task.model.train(), group=self.group, is_sharded=True, is_placeholder=True)
         assert ctx.materializer is not None, "make_strategy provides one"
-        self.materializer, self._guard = ctx.materializer, PartitionGuard(ctx.task.model)
+        self.materializer = ctx.materializer
+        self._guard = PartitionGuard(ctx.task.model)
         self.task = self._guard.wrap_functions(ctx.task)
         self._is_large = sum(param.nbytes for param in ctx.task.model.parameters()) >= _LARGE_MODEL_BYTES
         if self._is_large and ctx.device.type == "cpu":

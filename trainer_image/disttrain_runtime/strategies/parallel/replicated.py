@@ -179,7 +179,8 @@ class Replicated(ParallelPlan):
         self.model.zero_grad(set_to_none=True)
 
     def _enable_find_unused_parameters(self) -> None:
-        self._finds_unused_parameters, self._ddp = True, None
+        self._finds_unused_parameters = True
+        self._ddp = None
         gc.collect()  # This removes the old wrapper's hooks from the parameters.
         self._wrap_in_ddp()
 

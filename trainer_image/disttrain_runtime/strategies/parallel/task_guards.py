@@ -61,7 +61,8 @@ class PartitionGuard:
                     "on the whole gradient. Change the gradients in an optimizer pre-hook through "
                     "optimizer.param_groups, or remove strategy.parallelism"
                 )
-        self._model, self.is_active = model, False
+        self._model = model
+        self.is_active = False
         self._checked: set[int] = set()
 
     def wrap_functions(self, task: Task) -> Task:
@@ -85,7 +86,8 @@ class PartitionGuard:
     @contextmanager
     def watch_task_code(self) -> Iterator[None]:
         """Run hooks or functions of the task, but not the model, inside this block."""
-        was_active, self.is_active = self.is_active, True
+        was_active = self.is_active
+        self.is_active = True
         try:
             with explain_missing_values():
                 yield
@@ -178,7 +180,8 @@ class _TensorGuard(TorchFunctionMode):
 
     def __init__(self, tensors: Iterable[tuple[str, Tensor]], refuse: Callable[[str], NoReturn]) -> None:
         super().__init__()
-        self._tensors, self._refuse = {id(tensor): (name, tensor) for name, tensor in tensors}, refuse
+        self._tensors = {id(tensor): (name, tensor) for name, tensor in tensors}
+        self._refuse = refuse
 
     @override
     def __torch_function__(

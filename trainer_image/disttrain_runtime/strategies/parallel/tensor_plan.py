@@ -106,7 +106,8 @@ def resolve_tensor_plan(
     Raises:
         TaskError: The plan does not fit the model, or no layer would be sharded.
     """
-    is_guessed, needs_check = False, True
+    is_guessed = False
+    needs_check = True
     if patterns:
         styles = _match_task_plan(model, patterns)
     else:
@@ -146,7 +147,8 @@ def find_stage_starts(plan: TensorPlan, chain: Sequence[str]) -> list[int]:
 
     A stage may not begin between a column layer and its row layer, because the activations there are sharded.
     """
-    starts, is_inside_pair = [], False
+    starts = []
+    is_inside_pair = False
     for position, module in enumerate(chain):
         if not is_inside_pair:
             starts.append(position)
@@ -186,7 +188,8 @@ def _match_task_plan(model: nn.Module, patterns: Mapping[str, object]) -> dict[s
 
 def _match_model_plan(model: nn.Module) -> tuple[dict[str, str], bool]:
     """Return the styles that transformers models define for themselves, and whether any is not supported."""
-    layers, is_incomplete = _list_layers(model), False
+    layers = _list_layers(model)
+    is_incomplete = False
     styles: dict[str, str] = {}
     owners: list[str] = []
     for name, module in model.named_modules():
@@ -207,7 +210,8 @@ def _find_common_pairs(model: nn.Module) -> Iterator[tuple[str, str]]:
     layers = {name for name, layer in _list_layers(model).items() if _is_linear(layer)}
     for path, _ in model.named_modules():
         for column_keys, row_key in _COMMON_PAIRS:
-            columns, row = [_join(path, key) for key in column_keys.split()], _join(path, row_key)
+            columns = [_join(path, key) for key in column_keys.split()]
+            row = _join(path, row_key)
             if all(name in layers for name in (*columns, row)):
                 yield from ((column, COLUMN) for column in columns)
                 yield row, ROW
@@ -234,7 +238,8 @@ def _find_sequential_pairs(model: nn.Module) -> Iterator[tuple[str, str]]:
 def _parse_style(value: object) -> str | None:
     """Return the style that a name or one of torch's style objects stands for, or None if it is not supported."""
     if isinstance(value, ColwiseParallel | RowwiseParallel) and value.use_local_output:
-        layouts, is_column = (*value.input_layouts, *value.output_layouts), isinstance(value, ColwiseParallel)
+        layouts = (*value.input_layouts, *value.output_layouts)
+        is_column = isinstance(value, ColwiseParallel)
         if layouts == (Replicate(), Replicate()):
             return GATHERED_COLUMN if is_column else SPLIT_ROW
         if layouts == ((Replicate(), Shard(-1)) if is_column else (Shard(-1), Replicate())):
@@ -384,7 +389,8 @@ def _find_broken_ties(model: nn.Module, styles: Mapping[str, str], can_shard_tie
 
 def _list_layers(model: nn.Module) -> dict[str, nn.Module]:
     """Return all modules by name, except those inside a layer that peft has wrapped."""
-    layers, wrapper = {}, None
+    layers = {}
+    wrapper = None
     for name, module in model.named_modules():
         if wrapper is None or not is_within(name, [wrapper]):
             layers[name] = module
@@ -405,7 +411,8 @@ def _is_linear(module: nn.Module, name: str = "") -> bool:
 
 def _count_features(layer: nn.Module, style: str) -> int:
     """Return the size of the dimension that a style shards."""
-    placement, weight = get_placement(layer, "weight", style), layer.weight
+    placement = get_placement(layer, "weight", style)
+    weight = layer.weight
     assert isinstance(placement, Shard) and isinstance(weight, Tensor)
     return weight.shape[placement.dim]
 

@@ -56,7 +56,8 @@ class TensorSharder:
     """
 
     def __init__(self, task: Task, options: Parallelism) -> None:
-        self._ranks, self._is_sequence_parallel = options.tensor, options.sequence
+        self._ranks = options.tensor
+        self._is_sequence_parallel = options.sequence
         can_shard_tied = options.stages == 1 and not options.sequence
         self.plan = resolve_tensor_plan(task.model, task.tensor_plan, options.tensor, can_shard_tied=can_shard_tied)
         self.is_gathering = self.plan.is_guessed
@@ -178,7 +179,8 @@ def _distribute_parameters(layers: dict[nn.Module, str], mesh: DeviceMesh) -> No
             owners.setdefault(id(param), []).append((layer, name))
     for uses in owners.values():
         layer, name = uses[0]
-        param, placement = layer.get_parameter(name), get_placement(layer, name, layers[layer])
+        param = layer.get_parameter(name)
+        placement = get_placement(layer, name, layers[layer])
         values = distribute_tensor(param.detach(), mesh, [placement], src_data_rank=None)
         sharded = nn.Parameter(values, requires_grad=param.requires_grad)
         for layer, name in uses:
@@ -208,6 +210,7 @@ def _transform_parameters(module: nn.Module, transform: Callable[[Tensor], Tenso
 def _shard_gradient(weight: Tensor) -> Tensor:
     """Keep only this rank's rows of an embedding's gradient. Torch computes those of the whole vocabulary."""
     assert isinstance(weight, DTensor)
-    view, placements = weight.view_as(weight), weight.placements
+    view = weight.view_as(weight)
+    placements = weight.placements
     view.register_hook(lambda gradient: gradient.redistribute(placements=placements))  # type: ignore[no-untyped-call]
     return view

@@ -23,7 +23,8 @@ class _ModelWithUsage(nn.Module):
 
     def __init__(self, model: nn.Module, usage: nn.Parameter) -> None:
         super().__init__()
-        self.model, self.usage = model, usage
+        self.model = model
+        self.usage = usage
 
     @override
     def forward(self, /, *args: Any, **kwargs: Any) -> Any:

@@ -86,7 +86,8 @@ def find_release_limit(past: Sequence[Span], current: Span, planned: int, delta:
         delta: The delta at which epsilon is computed.
         target_epsilon: The budget.
     """
-    low, high = current.first, planned
+    low = current.first
+    high = planned
     while low < high:
         middle = (low + high + 1) // 2
         if compute_epsilon([*past, replace(current, end=middle)], delta) <= target_epsilon:

@@ -82,8 +82,12 @@ class PrivacyBudget:
     def __init__(
         self, config: Privacy, schedule: ReleaseSchedule, ledger: Ledger | None, state: LedgerState, span: Span
     ) -> None:
-        self.schedule, self.secret, self.span = schedule, state.secret, span
-        self._ledger, self._past, self._reserved_end = ledger, state.spans, span.first
+        self.schedule = schedule
+        self.secret = state.secret
+        self.span = span
+        self._ledger = ledger
+        self._past = state.spans
+        self._reserved_end = span.first
         self._target_epsilon = config.target_epsilon
         self.delta = get_default_delta(schedule.population) if config.delta is None else config.delta
         self.release_limit = len(schedule.steps)
@@ -110,7 +114,8 @@ class PrivacyBudget:
             return
         end = compute_reservation_end(release, self.release_limit)
         reach = 0 if self.span.unit == SAMPLE else self.schedule.steps[end - 1]
-        deadline, last_error = time.monotonic() + WRITE_TIMEOUT_SECONDS, ""
+        deadline = time.monotonic() + WRITE_TIMEOUT_SECONDS
+        last_error = ""
         while release >= self._reserved_end:
             try:
                 self._ledger.add(replace(self.span, end=end, reach=reach))

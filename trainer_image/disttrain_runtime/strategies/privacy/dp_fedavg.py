@@ -62,7 +62,8 @@ class DPFedAvg(GaussianMechanism):
 
     @override
     def join(self, group: Group) -> None:
-        partitions, samples = self.plan.dp_info.dp_size, len(self.task.train_data)
+        partitions = self.plan.dp_info.dp_size
+        samples = len(self.task.train_data)
         if min(self.task.batch_size, samples) < partitions:
             raise TaskError(
                 f"Task: with strategy.privacy.unit worker, each of {partitions} ranks trains on its own partition of "
@@ -80,7 +81,8 @@ class DPFedAvg(GaussianMechanism):
     def average_deltas(
         self, finished: int, global_params: Mapping[str, Tensor], local_params: Mapping[str, Tensor]
     ) -> list[Tensor]:
-        shard, release = self.sync.shard, self.budget.schedule.count_releases(finished) - 1
+        shard = self.sync.shard
+        release = self.budget.schedule.count_releases(finished) - 1
         check_buffers_unchanged(shard.model, self._initial_buffers)
         params = list(local_params.values())
         buckets = pack([global_params[name] for name in local_params], self._pool, minus=params)

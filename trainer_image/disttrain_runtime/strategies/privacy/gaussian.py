@@ -29,7 +29,8 @@ class GaussianMechanism(PrivacyMechanism):
     budget: PrivacyBudget
 
     def __init__(self, config: Privacy, task: Task) -> None:
-        self.config, self.task = config, task
+        self.config = config
+        self.task = task
         self.noise_std = config.noise_multiplier * config.max_grad_norm
         self._lineage: Lineage = ()
 

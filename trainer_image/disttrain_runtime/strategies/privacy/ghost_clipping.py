@@ -60,7 +60,9 @@ class GhostClipper(metaclass=ABCMeta):
     """
 
     def __init__(self, plan: ParallelPlan, max_norm: float) -> None:
-        self._plan, self._shard, self._max_norm = plan, plan.shard, max_norm
+        self._plan = plan
+        self._shard = plan.shard
+        self._max_norm = max_norm
         self._recorder = SampleNormRecorder(plan.device, is_sequence_parallel=plan.config.parallelism.sequence)
         if plan.device.type == "cuda":  # With the 10 bits of TF32, a gradient could exceed its recorded norm.
             torch.backends.cudnn.allow_tf32 = False
@@ -83,7 +85,8 @@ class GhostClipper(metaclass=ABCMeta):
         Raises:
             TaskError: The norms differ.
         """
-        shard, task = self._shard, self._plan.task
+        shard = self._shard
+        task = self._plan.task
         order = SampleOrder(seed=0, samples=len(task.train_data), batch_size=1)
         first_sample = BatchSlice(0, 0, (0,), 1, 1)
         (batch,) = training_batches(replace(task, num_loader_workers=0), order, [first_sample], shard.device)
@@ -159,7 +162,8 @@ class _SingleStageClipper(GhostClipper):
         Returns:
             The mean loss, the outputs with their graph, and the gradient of the mean loss with respect to them.
         """
-        plan, recorder = self._plan, self._recorder
+        plan = self._plan
+        recorder = self._recorder
         with _skip_gradient_reduction(plan.model):
             plan.hooks.enter(Phase.SYNCHRONIZING)
             with recorder.record(_count_samples(batch.targets)):

@@ -61,7 +61,9 @@ class Ledger:
     """Rank 0's access to the ledger file, on behalf of one incarnation."""
 
     def __init__(self, job_dir: Path, holder: FenceHolder) -> None:
-        self._path, self._lock_path, self._holder = job_dir / PRIVACY, job_dir / f"{PRIVACY}.lock", holder
+        self._path = job_dir / PRIVACY
+        self._lock_path = job_dir / f"{PRIVACY}.lock"
+        self._holder = holder
 
     def open(self, step: int) -> LedgerState:
         """Claim the ledger and return its contents. A job that starts from step 0 without one gets a new secret.

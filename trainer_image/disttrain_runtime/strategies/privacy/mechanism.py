@@ -38,7 +38,8 @@ class PrivacyMechanism(metaclass=ABCMeta):
 
     def attach(self, plan: ParallelPlan, sync: Synchronizer) -> None:
         """Work on `sync.shard` from now on. Called for every new shard, placeholders included; must not communicate."""
-        self.plan, self.sync = plan, sync
+        self.plan = plan
+        self.sync = sync
 
     def join(self, group: Group) -> None:  # noqa: B027 - Optional.
         """Check that training is possible in a new group. Called after `plan.join`."""

@@ -73,7 +73,8 @@ def add_shard_noise_(
     """
     positions = {param: position for position, param in enumerate(shard.model.parameters())}
     for name, value in values.items():
-        param, contiguous = shard.trainable[name], value.contiguous()
+        param = shard.trainable[name]
+        contiguous = value.contiguous()
         add_noise_([contiguous], std, key + f"/{positions[param]}/{get_local_offsets(param)}/".encode(), scale)
         if contiguous is not value:
             value.copy_(contiguous)

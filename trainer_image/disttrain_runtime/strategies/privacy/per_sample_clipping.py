@@ -92,7 +92,8 @@ class PerSampleClipper:
             TaskError: The per-sample gradients are incomplete, or a buffer changes.
             NonFiniteError: The loss is NaN or infinite.
         """
-        plan, params = self._plan, self._opacus.params
+        plan = self._plan
+        params = self._opacus.params
         self._opacus.zero_grad(set_to_none=True)
         mean_loss = torch.zeros((), device=plan.device)
         plan.save_buffers()

@@ -58,9 +58,11 @@ class SampleNormRecorder:
     """
 
     def __init__(self, device: torch.device, *, is_sequence_parallel: bool) -> None:
-        self._device, self._is_sequence_parallel = device, is_sequence_parallel
+        self._device = device
+        self._is_sequence_parallel = is_sequence_parallel
         self.output_edges: list[GradientEdge] = []
-        self._is_recording, self._samples = False, 0
+        self._is_recording = False
+        self._samples = 0
         self._norms: dict[int, SquaredNorms] = {}
         self._seen: set[tuple[nn.Module, int]] = set()
         self._backward_hooks: list[RemovableHandle] = []
@@ -81,8 +83,11 @@ class SampleNormRecorder:
     @contextmanager
     def record(self, samples: int) -> Iterator[None]:
         """Make forward passes in this context, with `samples` rows each, record norms when they are differentiated."""
-        self._norms, self._seen, self.output_edges = {}, set(), []
-        self._is_recording, self._samples = True, samples
+        self._norms = {}
+        self._seen = set()
+        self.output_edges = []
+        self._is_recording = True
+        self._samples = samples
         try:
             yield
         finally:
@@ -98,7 +103,8 @@ class SampleNormRecorder:
         """Release the saved inputs, and ignore further backward passes through the recorded graphs."""
         for hook in self._backward_hooks:
             hook.remove()
-        self._backward_hooks, self.output_edges = [], []
+        self._backward_hooks = []
+        self.output_edges = []
 
     def _on_forward(
         self, name: str, get_microbatch: Callable[[], int], layer: nn.Module, inputs: tuple[Any, ...], output: Any

@@ -28,7 +28,8 @@ class AllReduce(Synchronizer):
         self.compressor: Compressor | None = None
         # A plain cast to 16 bits needs no compressor, except as the hook for DDP.
         if not self.shard.is_sharded or is_stateful(self.config.compression):
-            params, group = self.shard.exclusive_params, self.shard.replica_group
+            params = self.shard.exclusive_params
+            group = self.shard.replica_group
             self.compressor = make_compressor(self.config.compression, params, group)
         if self.compressor is not None:
             self.has_rank_local_state = self.compressor.has_residual or self.shard.is_sharded
@@ -48,7 +49,8 @@ class AllReduce(Synchronizer):
     def reduce_gradients(self, step: StepInfo) -> None:
         if self.ctx.gradients_are_reduced:
             return
-        params, group = self.shard.trainable, self.shard.replica_group
+        params = self.shard.trainable
+        group = self.shard.replica_group
         if self.compressor is not None:
             all_reduce_gradients([param for name, param in params.items() if name not in self.compressor], group)
             self.compressor.all_reduce_({n: get_local_gradient(p) for n, p in params.items() if n in self.compressor})

@@ -63,14 +63,16 @@ class AsyncRing(LocalSynchronizer):
 
     def __init__(self, ctx: SyncContext) -> None:
         super().__init__(ctx)
-        options, compression = self.config.synchronization, self.config.compression
+        options = self.config.synchronization
+        compression = self.config.compression
         self.sync_every = options.global_sync_every_steps or DEFAULT_GLOBAL_SYNC_STEPS
         self._max_staleness = DEFAULT_MAX_STALENESS if options.max_staleness is None else options.max_staleness
         self.is_asynchronous = self._max_staleness > 0
         self._keeps_error = compression.method != NONE and compression.error_feedback
         # 16-bit values can be summed on their way around the ring. Other payloads must be gathered and decoded.
         self._cast = make_half_cast(self.config, for_deltas=True)
-        self._compressor, self._num_compressed = None, 0
+        self._compressor = None
+        self._num_compressed = 0
         if self._cast is None:
             self._compressor, compressed, plain = self.make_payload_compressor()
             self._num_compressed = len(compressed)
@@ -117,14 +119,16 @@ class AsyncRing(LocalSynchronizer):
         for earlier in self._in_flight:
             for delta, in_flight in zip(progress, earlier.progress, strict=True):
                 delta.sub_(in_flight)
-        terms, weight = progress, samples.weight
+        terms = progress
+        weight = samples.weight
         if step.global_loss_terms is None:
             # The total is unknown, so it is summed along with the progress. The unit keeps the weights near 1, because
             # millions of tokens would overflow 16-bit values.
             self._weight_unit = self._weight_unit or self.shard.sum_over_replicas([samples.local])[0] or 1.0
             terms = [*progress, torch.ones(1, dtype=torch.float64, device=self.shard.device)]
             weight = samples.local / self._weight_unit
-        group, count = self.shard.replica_group, self._num_compressed
+        group = self.shard.replica_group
+        count = self._num_compressed
         if compress and self._compressor is not None:
             sums = [self._compressor.start_weighted_sum(terms[:count], weight)]
             sums.append(WeightedSum(terms[count:], weight, group=group))
@@ -165,14 +169,16 @@ class AsyncRing(LocalSynchronizer):
 
     def _clear_rounds(self) -> None:
         self._in_flight.clear()
-        self._round_samples, self._weight_unit = SampleCount(), 0.0
+        self._round_samples = SampleCount()
+        self._weight_unit = 0.0
 
     @override
     def metrics(self) -> Mapping[str, float]:
         """Return the mean and maximum age of the rounds since the last call, and the share that was waited for."""
         rounds, staleness, waits = self.group.sum_floats([len(self._staleness), sum(self._staleness), self._num_waits])
         (maximum,) = self.group.all_reduce_max([max(self._staleness, default=0)])
-        self._staleness, self._num_waits = [], 0
+        self._staleness = []
+        self._num_waits = 0
         if not rounds:
             return {}
         return {"staleness": staleness / rounds, "maxStaleness": float(maximum), "waits": waits / rounds}

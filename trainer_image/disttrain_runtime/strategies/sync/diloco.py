@@ -57,7 +57,8 @@ class OuterOptimizer:
         """Use the job's values, or else the paper's."""
         if config.method == MODEL_AVERAGING:
             return cls(learning_rate=1.0, momentum=0.0)
-        rate, momentum = config.outer_learning_rate, config.outer_momentum
+        rate = config.outer_learning_rate
+        momentum = config.outer_momentum
         return cls(OUTER_LEARNING_RATE if rate is None else rate, OUTER_MOMENTUM if momentum is None else momentum)
 
     def step(self, param: Tensor, velocity: Tensor, delta: Tensor, out: tuple[Tensor, Tensor]) -> None:
@@ -83,7 +84,8 @@ class DiLoCo(LocalSynchronizer):
 
     def __init__(self, ctx: SyncContext) -> None:
         super().__init__(ctx)
-        options, params = self.config.synchronization, self.shard.params
+        options = self.config.synchronization
+        params = self.shard.params
         if options.method == MODEL_AVERAGING:
             self.every = options.every_steps or ModelAveraging.default_every
         self._outer = OuterOptimizer.from_config(options)
@@ -93,7 +95,8 @@ class DiLoCo(LocalSynchronizer):
         self._spare = {name: (torch.empty_like(param), torch.zeros_like(param)) for name, param in params.items()}
         # Fragments divide the whole model, so that all ranks agree on them whatever shard they hold.
         sizes = {n: p.numel() for n, p in unwrap_compiled(self.shard.model).named_parameters() if p.requires_grad}
-        names, groups = list(sizes), split_into_fragments(list(sizes.values()), options.fragments or 1)
+        names = list(sizes)
+        groups = split_into_fragments(list(sizes.values()), options.fragments or 1)
         self.fragments = [[names[i] for i in group if names[i] in params] for group in groups]
         self.unsynced = [SampleCount() for _ in self.fragments]
         self.replicas_drift = len(self.fragments) > 1
@@ -140,7 +143,8 @@ class DiLoCo(LocalSynchronizer):
             for name, delta in zip(self.fragments[fragment], self._average_deltas(fragment, step), strict=True):
                 old = self.global_params[name], self.velocity[name]
                 self._outer.step(*old, delta, out=self._spare[name])
-                (self.global_params[name], self.velocity[name]), self._spare[name] = self._spare[name], old
+                (self.global_params[name], self.velocity[name]) = self._spare[name]
+                self._spare[name] = old
                 self.shard.params[name].copy_(self.global_params[name])
             self.unsynced[fragment] = SampleCount()
         if self.ctx.average_deltas is not None:
@@ -152,7 +156,8 @@ class DiLoCo(LocalSynchronizer):
         local_params = {name: self.shard.params[name] for name in global_params}
         if self.ctx.average_deltas is not None:
             return self.ctx.average_deltas(step.finished, global_params, local_params)
-        weight, local = self.unsynced[fragment].weight, list(local_params.values())
+        weight = self.unsynced[fragment].weight
+        local = list(local_params.values())
         if self.compressor is not None:
             return self.compressor.weighted_sum(global_params, weight, self.pool, minus=local)
         return weighted_sum(list(global_params.values()), weight, self.pool, local, group=self.shard.replica_group)
@@ -223,10 +228,12 @@ class DiLoCo(LocalSynchronizer):
 
 def split_into_fragments(sizes: Sequence[int], count: int) -> list[tuple[int, ...]]:
     """Divide the indices of parameters with these sizes into at most `count` non-empty groups of similar total size."""
-    total, count = sum(sizes), min(count, len(sizes))
+    total = sum(sizes)
+    count = min(count, len(sizes))
     fragments: list[list[int]] = [[] for _ in range(count)]
     for index, (size, end) in enumerate(zip(sizes, accumulate(sizes), strict=True)):
         by_midpoint = int((end - size / 2) * count / max(1, total))
-        lowest, highest = max(0, count - (len(sizes) - index)), min(index, count - 1)
+        lowest = max(0, count - (len(sizes) - index))
+        highest = min(index, count - 1)
         fragments[min(max(by_midpoint, lowest), highest)].append(index)
     return [tuple(indices) for indices in fragments]

@@ -83,7 +83,8 @@ class Gossip(LocalSynchronizer):
 
     def _mix_plain(self, targets: Sequence[int]) -> None:
         params = self._plain
-        outgoing, incoming = pack(params, self.pool), allocate_buckets(params, self._receive_pool)
+        outgoing = pack(params, self.pool)
+        incoming = allocate_buckets(params, self._receive_pool)
         for sent, received in zip(outgoing, incoming, strict=True):
             self._send_and_receive(targets, sent.flat, received.flat)
         peer_values = unpack(incoming, params)
@@ -107,7 +108,8 @@ class Gossip(LocalSynchronizer):
             param.add_(change)
 
     def _send_and_receive(self, targets: Sequence[int], outgoing: Tensor, incoming: Tensor) -> None:
-        group, replica = self.shard.replica_group, self.shard.replica_index
+        group = self.shard.replica_group
+        replica = self.shard.replica_index
         operations = [
             dist.P2POp(dist.isend, outgoing, group=group, group_peer=targets[replica]),
             dist.P2POp(dist.irecv, incoming, group=group, group_peer=targets.index(replica)),

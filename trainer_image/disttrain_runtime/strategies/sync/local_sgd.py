@@ -24,7 +24,8 @@ from disttrain_runtime.strategies.compression import Compressor, make_compressor
 from disttrain_runtime.strategies.parallel.shard import ModelShard
 from disttrain_runtime.strategies.sync.synchronizer import LossScope, StepInfo, SyncContext, Synchronizer
 
-_LOCAL_PARAMS, _UNSYNCED_SAMPLES = "replica", "unsynced"
+_LOCAL_PARAMS = "replica"
+_UNSYNCED_SAMPLES = "unsynced"
 
 
 @dataclass(slots=True)
@@ -124,7 +125,8 @@ class LocalSynchronizer(Synchronizer):
             The compressor, or None without compression; the names of the parameters that it covers; and the names of
             those that must be sent as they are.
         """
-        exclusive, group = self.shard.exclusive_params, self.shard.replica_group
+        exclusive = self.shard.exclusive_params
+        group = self.shard.replica_group
         compressor = make_compressor(self.config.compression, exclusive, group, error_feedback=False)
         compressed = {} if compressor is None else exclusive
         return compressor, list(compressed), [name for name in self.shard.params if name not in compressed]

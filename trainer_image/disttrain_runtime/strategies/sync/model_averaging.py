@@ -54,7 +54,8 @@ class ModelAveraging(LocalSynchronizer):
 
     @override
     def merge_replicas(self, step: StepInfo) -> None:
-        optimizer, precision = self.state.optimizer, self.state.precision
+        optimizer = self.state.optimizer
+        precision = self.state.precision
         if self.config.precision == "fp16" and self.shard.sum_over_replicas([not optimizer.state])[0]:
             optimizer.state.clear()  # Every step of some replica has overflowed so far, so it has no moments.
         tensors = [*self.params, *self._moments.collect(self.state.optimizer_state_dict()["state"])]

@@ -27,8 +27,10 @@ class MomentCollector:
     """
 
     def __init__(self, group: dist.ProcessGroup | None = None, device: torch.device | None = None) -> None:
-        self._group, self._device = group, device
-        self._digest, self._num_counters = -1, 0
+        self._group = group
+        self._device = device
+        self._digest = -1
+        self._num_counters = 0
 
     def collect(self, state: Mapping[Any, Any]) -> list[Tensor]:
         """Return the moments in an optimizer's state, and set its step counters to their maximum. Collective.
@@ -46,7 +48,8 @@ class MomentCollector:
         digest = zlib.crc32(repr([(name, tuple(tensor.shape)) for name, tensor in tensors.items()]).encode())
         self._compare_and_maximize(digest, counters, self._num_counters)
         if digest != self._digest:
-            self._digest, self._num_counters = digest, len(counters)
+            self._digest = digest
+            self._num_counters = len(counters)
             self._compare_and_maximize(digest, counters, self._num_counters)
         return [tensor for name, tensor in floating.items() if name not in counter_names]
 

@@ -78,7 +78,8 @@ class RoundRobin(LocalSynchronizer):
     @override
     @torch.no_grad()
     def merge_replicas(self, step: StepInfo) -> None:
-        is_last_step, weight = step.finished == self.task.total_steps, self.unsynced.weight
+        is_last_step = step.finished == self.task.total_steps
+        weight = self.unsynced.weight
         old_globals = list(self.global_params.values())
         self._had_last_turn = is_last_step or self.get_sender(step.finished) == self.shard.replica_index
         if is_last_step:
@@ -112,7 +113,8 @@ class RoundRobin(LocalSynchronizer):
     def _broadcast(
         self, sender: int, names: Sequence[str], pool: BufferPool, compressor: Compressor | None
     ) -> dict[str, Tensor]:
-        params, group = [self.shard.params[name] for name in names], self.shard.replica_group
+        params = [self.shard.params[name] for name in names]
+        group = self.shard.replica_group
         is_sender = sender == self.shard.replica_index
         if is_sender:
             buckets = pack(params, pool, minus=[self.global_params[name] for name in names])
@@ -141,7 +143,8 @@ class RoundRobin(LocalSynchronizer):
         """Keep this replica's progress, unless it was this replica's turn to send it."""
         if self._had_last_turn:
             return super().prepare_catch_up()
-        unsynced, old_params = self.unsynced, [param.detach().clone() for param in self.params]
+        unsynced = self.unsynced
+        old_params = [param.detach().clone() for param in self.params]
         old_globals = [value.clone() for value in self.global_params.values()]
 
         def restore() -> None:

@@ -146,7 +146,10 @@ class Synchronizer:
 
     def __init__(self, ctx: SyncContext) -> None:
         self.ctx = ctx
-        self.task, self.config, self.state, self.hooks = ctx.task, ctx.config, ctx.state, ctx.hooks
+        self.task = ctx.task
+        self.config = ctx.config
+        self.state = ctx.state
+        self.hooks = ctx.hooks
         self.shard = ctx.state.shard
 
     @property

@@ -43,12 +43,16 @@ class PipelineEvaluator(nn.Module):
         self.model = model  # Registered so that eval() reaches the whole model: a loss may read `model.training`.
         self.chunks = nn.ModuleList([chunk for _, chunk in sorted(chunks.items())])
         self._indices = sorted(chunks)
-        self._stage_ranks, self._group, self._device, self._get_segments = stage_ranks, group, device, get_segments
+        self._stage_ranks = stage_ranks
+        self._group = group
+        self._device = device
+        self._get_segments = get_segments
 
     @override
     def forward(self, *inputs: Any, **kwargs: Any) -> Any:
         batch = kwargs or (inputs[0] if len(inputs) == 1 else Arguments(inputs))
-        segments, seed = self._get_segments(batch), torch.initial_seed()
+        segments = self._get_segments(batch)
+        seed = torch.initial_seed()
         pending: dict[int, Any] = {}
         for index, chunk in zip(self._indices, self.chunks, strict=True):
             assert isinstance(chunk, VirtualStage)

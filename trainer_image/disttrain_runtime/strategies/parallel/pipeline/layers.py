@@ -111,7 +111,8 @@ def _intercept_calls(layers: Mapping[str, nn.Module], handler: CallHandler) -> I
 
     def call(name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         nonlocal is_inside_layer
-        layer, was_inside_layer = layers[name], is_inside_layer
+        layer = layers[name]
+        was_inside_layer = is_inside_layer
         is_inside_layer = True
         _set_class(layer, classes[name])
         try:

@@ -48,7 +48,8 @@ def split_evenly(batch: Batch, count: int, total: float) -> list[PaddedMicrobatc
     If there are too few samples, the remaining microbatches repeat the first with weight zero. See `split_and_pad` for
     the arguments.
     """
-    samples, microbatches = len(batch.share.indices), []
+    samples = len(batch.share.indices)
+    microbatches = []
     for first, end in (split_range(samples, index, count) for index in range(count)):
         microbatch = _make_microbatch(batch, first, max(1, end - first), samples, total)
         microbatches.append(replace(microbatch, terms=microbatch.weight * total or None))

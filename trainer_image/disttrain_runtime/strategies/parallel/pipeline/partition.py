@@ -60,7 +60,8 @@ def partition_by_cost(costs: Sequence[float], stages: int, schedule: str) -> lis
         )
         if best_cost >= current_cost:
             break
-        current_cost, ends = best_cost, best_ends
+        current_cost = best_cost
+        ends = best_ends
     return list(pairwise(ends))
 
 
@@ -99,7 +100,8 @@ def _minimize_max_cost(costs: Sequence[float], num_chunks: int) -> list[int]:
             for start in range(chunk - 1, end):
                 current_cost = max(best[chunk - 1][start], prefix_sums[end] - prefix_sums[start])
                 if current_cost < best[chunk][end]:
-                    best[chunk][end], last[chunk][end] = current_cost, start
+                    best[chunk][end] = current_cost
+                    last[chunk][end] = start
     ends = [count]
     for chunk in range(num_chunks, 0, -1):
         ends.append(last[chunk][ends[-1]])

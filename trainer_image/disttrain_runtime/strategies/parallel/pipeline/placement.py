@@ -39,7 +39,8 @@ class Placement:
 
     def check_supported(self, config: StrategyConfig, ranks: Sequence[int]) -> None:
         """Raise `TaskError` if the strategy cannot train this placement, given the rank of each virtual stage."""
-        is_sharded, method = config.parallelism.shard != NONE, config.synchronization.method
+        is_sharded = config.parallelism.shard != NONE
+        method = config.synchronization.method
         if is_sharded and (outer := set[str]().union(*self.outer_parameters)):
             raise TaskError(
                 f"Task: the model uses the parameter {min(outer)!r} outside the layers that a pipeline places on its "

@@ -162,7 +162,8 @@ class Pipeline(ShardedPlan):
     @override
     def warm_up(self, batch: Batch) -> None:
         """Trace the model, and measure the time that each layer takes unless the job names the split points."""
-        self._tracer, self._example = Tracer(self._root, self._layers, self.precision), batch.inputs
+        self._tracer = Tracer(self._root, self._layers, self.precision)
+        self._example = batch.inputs
         self._set_layer_order([call.name for call in self._tracer.trace(batch.inputs, training=True).calls])
         if not self._options.split:
             self._layer_costs = self._tracer.measure_costs(batch.inputs)
@@ -185,7 +186,9 @@ class Pipeline(ShardedPlan):
     @override
     def join(self, group: Group) -> None:
         self.group = group
-        stages, tp_size, shard = self._options.stages, self._options.tensor, self._options.shard
+        stages = self._options.stages
+        tp_size = self._options.tensor
+        shard = self._options.shard
         dp_shard_size = get_hybrid_shard_size(group, tp_size) // tp_size if shard == "hybrid" else 1
         position = get_coordinate(group.rank, group.world_size, stages, tp_size, dp_shard_size)
         # This comes before the first collective, so that every rank reports the error itself.
@@ -210,7 +213,8 @@ class Pipeline(ShardedPlan):
     @override
     def _shard_model(self, model: nn.Module) -> ModelShard:
         self._ranges = self._choose_ranges()
-        self._schedules, self._segments = {}, {}
+        self._schedules = {}
+        self._segments = {}
         self._placement = placement = self._place_tensors()
         position = self._mesh.coordinate
         local = [index for index in range(self._num_chunks) if self._get_stage(index) == position.stage]
@@ -236,7 +240,8 @@ class Pipeline(ShardedPlan):
 
     def _place_tensors(self) -> Placement:
         """Decide which chunks hold each tensor, and check that they compute what the whole model does."""
-        tracer, inputs = self._tracer, self._example
+        tracer = self._tracer
+        inputs = self._example
         placement = place_tensors(tracer.structure, split_trace(tracer.trace(inputs, training=True), self._ranges))
         placement.check_supported(self.config, list(map(self._get_stage, range(self._num_chunks))))
         if not self._layers.is_chain and not self._adopted_ranges:  # An earlier group has verified its ranges.
@@ -246,7 +251,8 @@ class Pipeline(ShardedPlan):
 
     def _build_chunks(self, model: nn.Module, indices: Sequence[int]) -> None:
         """Create this rank's chunks, and apply the other kinds of parallelism to their layers."""
-        root, ties = self._root, find_ties(model)
+        root = self._root
+        ties = find_ties(model)
         names = {index: list(dict.fromkeys(self._layer_names[slice(*self._ranges[index])])) for index in indices}
         all_names = list(dict.fromkeys(name for index in indices for name in names[index]))
         if self.tensor_sharder is not None:
@@ -356,8 +362,10 @@ class Pipeline(ShardedPlan):
         for module in self.model.modules() if self._fsdp_axes else ():
             if isinstance(module, FSDPModule):
                 module.unshard()
-        inputs, weights = [m.inputs for m in microbatches], [m.weight for m in microbatches]
-        seed, loss = torch.initial_seed(), partial(self._compute_microbatch_loss, microbatches)
+        inputs = [m.inputs for m in microbatches]
+        weights = [m.weight for m in microbatches]
+        seed = torch.initial_seed()
+        loss = partial(self._compute_microbatch_loss, microbatches)
         for index, chunk in self.chunks.items():
             own = [segments[m.size][index] for m in microbatches]
             # PyTorch finds the weight gradients of a split pass only along the paths from one input to one output.

@@ -25,7 +25,10 @@ class RecvPrefetcher:
     """
 
     def __init__(self, get_recv_ops: Callable[[int], Messages], tag: int, ahead: int, microbatches: int) -> None:
-        self._get_recv_ops, self._tag, self._ahead, self._microbatches = get_recv_ops, tag, ahead, microbatches
+        self._get_recv_ops = get_recv_ops
+        self._tag = tag
+        self._ahead = ahead
+        self._microbatches = microbatches
         self._posted: dict[int, list[dist.Work]] = {}
 
     def post(self, microbatch: int) -> None:

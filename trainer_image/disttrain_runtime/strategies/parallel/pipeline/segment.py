@@ -81,7 +81,9 @@ class SegmentRunner:
     """Runs segments on a model whose tensors of other stages are on the meta device."""
 
     def __init__(self, model: nn.Module, layers: Layers, device: torch.device) -> None:
-        self._model, self._layers, self._device = model, layers, device
+        self._model = model
+        self._layers = layers
+        self._device = device
         self._chain = [model.get_submodule(name) for name in layers.names] if layers.is_chain else []
         self._placeholders: list[tuple[nn.Module, str, str, Tensor]] | None = None
 
@@ -100,7 +102,8 @@ class SegmentRunner:
         return outputs if segment.end is None else tuple(values[activation] for activation in segment.sent)
 
     def _run_chain(self, segment: Segment, inputs: Any, values: dict[Activation, Tensor], key: int) -> Any:
-        first, end = segment.first, segment.end
+        first = segment.first
+        end = segment.end
         value = self._replay(segment, first - 1, values) if first else clone_inputs(inputs)
         for index, layer in enumerate(self._chain[first:end], first):
             if self._model.training:
@@ -111,7 +114,8 @@ class SegmentRunner:
         return value
 
     def _run_forward(self, segment: Segment, inputs: Any, values: dict[Activation, Tensor], key: int) -> Any:
-        calls, position = segment.trace.calls, 0
+        calls = segment.trace.calls
+        position = 0
 
         def call(name: str, layer: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
             nonlocal position
@@ -219,7 +223,8 @@ def _collect(segment: Segment, position: int, outputs: Any, values: dict[Activat
     """Store the outputs of a layer that must be sent. `copy` protects them from in-place changes by the outer code."""
     call = segment.trace.calls[position]
     for number in (number for source, number in segment.sent if source == position):
-        leaves, expected = tree_leaves(outputs), call.outputs[number]
+        leaves = tree_leaves(outputs)
+        expected = call.outputs[number]
         value = leaves[number] if len(leaves) == len(call.outputs) else None
         if not isinstance(value, Tensor) or value.shape != expected.shape:
             raise TaskError(

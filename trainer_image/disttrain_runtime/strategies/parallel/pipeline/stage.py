@@ -68,7 +68,8 @@ class VirtualStage(nn.ModuleList):
 
     def __init__(self, layers: Sequence[nn.Module], runner: SegmentRunner, precision: Precision) -> None:
         super().__init__(layers)
-        self.runner, self.precision = runner, precision
+        self.runner = runner
+        self.precision = precision
         self.step_state = StepState()
 
     @override
@@ -76,7 +77,8 @@ class VirtualStage(nn.ModuleList):
         state = self.step_state
         index = state.microbatch
         state.inputs_require_grad[index] = any(value.requires_grad for value in values)
-        segment, largest = state.segments[index], state.segments[0]
+        segment = state.segments[index]
+        largest = state.segments[0]
         if segment is not largest:
             values = tuple(map(_unpad, values, segment.trace.describe(segment.received)))
         with self.precision.autocast():
@@ -146,7 +148,8 @@ class Stage(PipelineStage):
         super().__init__(
             chunk, index, num_chunks, device, input_args=tuple(input_meta), output_args=tuple(output_meta), group=group
         )
-        self._chunk, self._enter = chunk, enter
+        self._chunk = chunk
+        self._enter = enter
         self._forward_phase = get_forward_phase(device, shared=shared)
         self._peers: dict[int, int] = {}
         self._unsplit_microbatches = set[int]()
@@ -197,7 +200,8 @@ class Stage(PipelineStage):
     def backward_maybe_with_nosync(self, backward_type: str, bwd_kwargs: Any, last_backward: bool = False) -> Any:
         """Start the backward pass from the loss weight instead of 1, which saves two multiplications."""
         if self.is_last and backward_type != "weight":
-            loss, step_state = bwd_kwargs["stage_output"], self._chunk.step_state
+            loss = bwd_kwargs["stage_output"]
+            step_state = self._chunk.step_state
             weight = torch.full_like(as_tuple(loss)[0], step_state.loss_weights[step_state.microbatch])
             bwd_kwargs["output_grads"] = (weight,) if isinstance(loss, tuple) else weight
         if backward_type == "input":

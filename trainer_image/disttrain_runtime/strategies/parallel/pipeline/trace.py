@@ -38,7 +38,8 @@ USE_SHARD = "use parallelism.shard instead of a pipeline"
 _CONSTANTS = (type(None), bool, int, str)
 _REPEATS = 3
 """Measurements per layer. The minimum is used, because interference can only make a measurement longer."""
-_HIGH_DRAW, _LOW_DRAW = 0.999, 0.0
+_HIGH_DRAW = 0.999
+_LOW_DRAW = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,7 +92,9 @@ class Tracer:
     """
 
     def __init__(self, model: nn.Module, layers: Layers, precision: Precision) -> None:
-        self.layers, self.structure, self._precision = layers, copy_structure(model), precision
+        self.layers = layers
+        self.structure = copy_structure(model)
+        self._precision = precision
         self.device = precision.device
         self._indices: dict[tuple[str, int], int] = {}
         """The position of each call in the first trace, by the layer and the number of earlier calls to it."""
@@ -147,10 +150,12 @@ class Tracer:
     def _record(self, inputs: Any, tracker: _SourceTracker, training: bool) -> Trace:
         calls: list[LayerCall] = []
         counts = Counter[str]()
-        is_chain, is_first = self.layers.is_chain, not self._indices
+        is_chain = self.layers.is_chain
+        is_first = not self._indices
 
         def record(name: str, layer: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-            key, sources = (name, counts[name]), tracker.find((args, kwargs))
+            key = (name, counts[name])
+            sources = tracker.find((args, kwargs))
             counts[name] += 1
             index = self._indices.setdefault(key, len(calls)) if is_first else self._indices.get(key, -1)
             if index <= (calls[-1].index if calls else -1):
@@ -195,7 +200,8 @@ class _SourceTracker(TorchDispatchMode):
 
     def __init__(self, draw: float) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
-        self.has_drawn, self._draw = False, draw
+        self.has_drawn = False
+        self._draw = draw
         self._sources: Any = WeakIdKeyDictionary()
         self._read: set[Source] = set()
         """The sources of values that have become Python numbers. Everything after that may depend on them."""
@@ -212,7 +218,8 @@ class _SourceTracker(TorchDispatchMode):
 
     @override
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        result, name = func(*args, **(kwargs or {})), func.overloadpacket.__name__
+        result = func(*args, **(kwargs or {}))
+        name = func.overloadpacket.__name__
         if name == "rand" and result.numel() == 1:
             self.has_drawn = True
             return result.fill_(self._draw)

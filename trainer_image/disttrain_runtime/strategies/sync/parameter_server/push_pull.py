@@ -26,7 +26,9 @@ from disttrain_runtime.strategies.compression import Compressor
 from disttrain_runtime.strategies.sync.parameter_server.server import Server, flatten, get_common_dtype, unflatten
 
 _Transfer = tuple[Message, dist.Work]
-_GRADIENT_TAG, _PARAMETERS_TAG, _NORM_TAG = 1, 2, 3
+_GRADIENT_TAG = 1
+_PARAMETERS_TAG = 2
+_NORM_TAG = 3
 _CANCEL_TIMEOUT_SECONDS = 10.0
 """Time for a thread to notice that its connection was closed, which normally takes milliseconds."""
 
@@ -79,8 +81,12 @@ class SyncInterval:
         *,
         exact_staleness: bool,
     ) -> None:
-        self._topology, self._pool, self._compressor = topology, topology.pool, compressor
-        self._length, self._staleness, self._exact_staleness = length, staleness, exact_staleness
+        self._topology = topology
+        self._pool = topology.pool
+        self._compressor = compressor
+        self._length = length
+        self._staleness = staleness
+        self._exact_staleness = exact_staleness
         self._index = topology.replica_ranks.index(topology.rank)
         self._partitions = topology.split(topology.params)
         self._formats = [(sum(t.numel() for t in params), get_common_dtype(params)) for params in self._partitions]
@@ -177,7 +183,8 @@ class SyncInterval:
 
     def _serve(self, server: Server) -> None:
         """Run the server's updates. Gradients are summed in rank order, which is deterministic."""
-        own_rank, ranks = self._topology.rank, self._topology.replica_ranks
+        own_rank = self._topology.rank
+        ranks = self._topology.replica_ranks
         # Receives are posted per rank, because gloo does not notice a dead peer in a receive from any source.
         posted = {rank: self._post_receives(rank, self._staleness + 1) for rank in ranks if rank != own_rank}
         sends: list[_Transfer] = []
@@ -210,7 +217,8 @@ class SyncInterval:
         return message
 
     def _receive_parameters(self, index: int) -> None:
-        src, channel = self._topology.replica_ranks[index], self._topology.channel
+        src = self._topology.replica_ranks[index]
+        channel = self._topology.channel
         for _ in range(self._length):
             message = self._pool.acquire(*self._formats[index])
             dist.recv(message.values, src=src, group=channel, tag=_PARAMETERS_TAG)

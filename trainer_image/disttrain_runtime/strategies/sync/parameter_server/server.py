@@ -64,7 +64,9 @@ class Server:
         skip_overflow: bool = False,
         copies: Sequence[int] | None = None,
     ) -> None:
-        self._max_norm, self._skip_overflow, self._copies = max_norm, skip_overflow, copies or [1] * len(partition)
+        self._max_norm = max_norm
+        self._skip_overflow = skip_overflow
+        self._copies = copies or [1] * len(partition)
         served = set(map(id, partition))
         # An optimizer may treat parameters by shape or position, so it gets all of them, the others as meta tensors.
         counterparts = {id(p): _copy_parameter(p, "cpu" if id(p) in served else "meta") for p in model.parameters()}
@@ -88,8 +90,10 @@ class Server:
             out: Flat tensor that receives the updated parameters.
         """
         assert self._gradient_sum is not None, "no gradient was added"
-        gradient, self._gradient_sum = self._gradient_sum.div_(replicas), None
-        gradients, norm = unflatten(gradient, self._parameters), 0.0
+        gradient = self._gradient_sum.div_(replicas)
+        self._gradient_sum = None
+        gradients = unflatten(gradient, self._parameters)
+        norm = 0.0
         if self._max_norm is not None or self._skip_overflow:
             squares = (float(g.abs().double().square().sum()) / n for g, n in zip(gradients, self._copies, strict=True))
             norm = sum_over_servers(sum(squares)) ** 0.5

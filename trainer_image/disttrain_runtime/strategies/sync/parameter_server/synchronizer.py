@@ -78,7 +78,8 @@ class ParameterServer(Synchronizer):
 
     def __init__(self, ctx: SyncContext) -> None:
         super().__init__(ctx)
-        parallelism, optimizer = self.config.parallelism, self.state.optimizer
+        parallelism = self.config.parallelism
+        optimizer = self.state.optimizer
         if isinstance(optimizer, _FULL_MATRIX_OPTIMIZERS) and (parallelism.tensor > 1 or parallelism.shard != NONE):
             raise TaskError(
                 f"Task: {type(optimizer).__name__} needs whole matrices, but with parallelism.tensor or shard a "
@@ -129,7 +130,8 @@ class ParameterServer(Synchronizer):
 
     @override
     def reset(self) -> None:
-        self._server, self._received_tensors = None, {}
+        self._server = None
+        self._received_tensors = {}
 
     @override
     def is_sync_step(self, finished: int) -> bool:
@@ -193,14 +195,16 @@ class ParameterServer(Synchronizer):
     @override
     def metrics(self) -> Mapping[str, float]:
         """Return the mean and maximum staleness over all ranks and the steps since the last call. Collective."""
-        values, self._staleness_per_step = self._staleness_per_step, []
+        values = self._staleness_per_step
+        self._staleness_per_step = []
         total, steps = self.group.sum_floats([sum(values), len(values)])
         (largest,) = self.group.all_reduce_max([max(values, default=0)])
         return {"stalenessMean": total / steps, "stalenessMax": float(largest)} if steps else {}
 
     def _build_server(self) -> Server | None:
         """Return a server that starts from this rank's parameters and optimizer, or None if the rank is no server."""
-        shard, partitions = self.shard, self._topology.partitions
+        shard = self.shard
+        partitions = self._topology.partitions
         if shard.replica_index >= len(partitions):
             return None
         partition = [shard.trainable[self._names[i]] for i in partitions[shard.replica_index]]
