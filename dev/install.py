@@ -31,7 +31,6 @@ def install() -> None:
                 "helm", "upgrade", "--install", RELEASE, "helm/disttrain",
                 "--namespace", NAMESPACE, "--create-namespace",
                 "--set", f"image.repository={repository},image.tag={tag}",
-                "--set", "allowDrills=true",  # This is a test cluster.
                 "--set-string", f"podAnnotations.{name}={digest[:16]}",
                 "--wait", "--timeout", "120s",
             ],

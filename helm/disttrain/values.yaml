@@ -66,9 +66,6 @@ unhealthyNodes:
     - aws-node-termination-handler/asg-lifecycle-termination
     - aws-node-termination-handler/scheduled-maintenance
 
-# Allows jobs to inject faults into themselves (spec.drill). Enable it only on clusters where recovery is tested.
-allowDrills: false
-
 # A claim that was created for a job and is too small is expanded up to this size. "" turns that off.
 claimExpansionLimit: 100Gi
 

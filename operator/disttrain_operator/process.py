@@ -137,7 +137,6 @@ class Operator:
             trusted_nodes=self.settings.trusted_nodes,
             unhealthy_nodes=self.nodes.problems,
             node_sizes=self.nodes.sizes,
-            may_drill=self.settings.allow_drills,
             max_claim_bytes=self.settings.max_claim_bytes,
         )
 

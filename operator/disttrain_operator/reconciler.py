@@ -123,7 +123,6 @@ class Reconciler:
         unhealthy_nodes: `NodeWatch.problems`, which the watch keeps up to date.
         node_sizes: `NodeWatch.sizes`.
         max_claim_bytes: The size up to which claims are expanded.
-        may_drill: Whether jobs may use `spec.drill`.
         is_local: Whether this is `disttrain run --local`.
         paces_writes: Whether status writes that only record observations are delayed, to protect the API server.
     """
@@ -146,7 +145,6 @@ class Reconciler:
     trusted_nodes: frozenset[str] = frozenset()
     unhealthy_nodes: dict[str, str] = field(default_factory=dict)
     node_sizes: dict[str, Amounts] = field(default_factory=dict)
-    may_drill: bool = False
     max_claim_bytes: int = 0
     is_local: bool = False
     paces_writes: bool = True
@@ -344,7 +342,6 @@ class Reconciler:
             trusted_nodes=self.trusted_nodes,
             unhealthy_nodes=dict(self.unhealthy_nodes),
             node_sizes=tuple(self.node_sizes.values()),
-            may_drill=self.may_drill,
             max_claim_bytes=self.max_claim_bytes,
             is_local=self.is_local,
             steps_per_second=memory.steps_per_second,

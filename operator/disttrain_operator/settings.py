@@ -50,8 +50,6 @@ class Settings:
     """The same for taints, each as `key` or `key=value`."""
     max_claim_bytes: int = 0
     """The size up to which the claims that were created for jobs are expanded."""
-    allow_drills: bool = False
-    """Whether jobs may inject faults with `spec.drill`. Intended for test clusters."""
     job_ingress: tuple[dict[str, Any], ...] | None = ()
     """The ingress rules that each job's NetworkPolicy has besides that for its own pods. None creates no policies."""
     pod_permissions: Mapping[str, dict[str, Any]] = field(default_factory=dict)
@@ -100,8 +98,6 @@ class Settings:
             unhealthy_conditions=_parse_names(env, "UNHEALTHY_CONDITIONS"),
             unhealthy_taints=_parse_names(env, "UNHEALTHY_TAINTS"),
             max_claim_bytes=_parse_size("MAX_CLAIM_SIZE", read("MAX_CLAIM_SIZE", "0")),
-            allow_drills=_parse_choice("ALLOW_DRILLS", read("ALLOW_DRILLS", "false").lower(), ("true", "false"))
-            == "true",
             job_ingress=_parse_rules("JOB_INGRESS", read("JOB_INGRESS", "[]")),
             pod_permissions=_parse_permissions("POD_PERMISSIONS", read("POD_PERMISSIONS", "{}")),
             assigned_user_ids=_parse_choice("ASSIGNED_USER_IDS", read("ASSIGNED_USER_IDS", "false"), ("true", "false"))

@@ -18,10 +18,6 @@ REFUSED = {
     "a command with a strategy": ({"strategy": {"precision": "bf16"}}, "spec.strategy applies only to"),
     "a command with a seed": ({"seed": 7}, "spec.seed applies only to"),
     "a command with an evaluation": ({"evaluation": {"everySteps": 10}}, "spec.evaluation applies only to"),
-    "a drill with a rank out of range": (
-        {"drill": [{"fault": "kill-rank", "rank": 1}]},
-        "Use a rank from 0 to workers",
-    ),
     "no size and no claim": ({"checkpoint": {"volume": {}}}, "exactly one of claimName"),
 }
 

@@ -1,4 +1,4 @@
-"""Tests `disttrain run_drill` and `spec.run_drill` against real jobs."""
+"""Tests `disttrain drill` against real jobs."""
 
 from __future__ import annotations
 
@@ -74,25 +74,3 @@ def test_remaining_faults(cluster: Cluster) -> None:
         assert re.search(row, result.stdout, re.M), result.stdout
     assert train.status["recovery"]["count"] == 3, "kill-operator and fill-disk cause no recovery"
     cluster.kubectl("delete", "dtj", "faults", "--wait=false")
-
-
-@pytest.mark.more
-def test_scheduled_drills_are_recorded_in_status(cluster: Cluster) -> None:
-    plan = [
-        {"fault": "kill-rank", "rank": 1, "atStep": 100},
-        {"fault": "kill-pod", "rank": 1, "atStep": 200},
-        {"fault": "stop-rank", "rank": 0, "atStep": 300},
-    ]
-    checkpoint = {"volume": {"size": "256Mi"}, "everySteps": 10}
-    cluster.apply(job("planned", workers=2, args=ENDLESS, checkpoint=checkpoint, drill=plan))
-    train = cluster.job("planned")
-    cluster.until(
-        "all three", lambda: [d["recovered"] for d in train.status.get("drills", [])] == [True] * len(plan), timeout=240
-    )
-    rank, pod, stopped = train.status["drills"]
-    assert (rank["class"], rank["where"], rank["lostSteps"]) == ("Signal", "rank 1 in planned-1", 0)
-    assert 100 <= rank["step"] < 200
-    assert (pod["class"], pod["where"], pod["source"]) == ("PodLost", "planned-1", "survivor") and pod["step"] >= 200
-    assert stopped["class"] == "Hang" and 300 <= stopped["step"] < 400, "the fault may be late on a busy machine"
-    assert train.status["recovery"]["count"] == len(plan) and "nodeFailures" not in train.status["recovery"]
-    cluster.kubectl("delete", "dtj", "planned", "--wait=false")

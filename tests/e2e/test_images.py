@@ -251,10 +251,10 @@ def test_task_recovers_in_process(cluster: Cluster, target: str) -> None:
         args=["--steps=3000"],
         workingDir="/code",
         workers=2,
-        checkpoint=VOLUME | {"everySteps": 500},
-        drill=[{"fault": "kill-rank", "rank": 1, "atStep": 100}],
+        checkpoint=VOLUME | {"everySteps": 100},
         recovery=SLOW_HANG_DETECTION,
     )
+    task.kill_rank(1, worker=1)
     task.wait("Succeeded", timeout=300)
     status = task.status
     assert (status["recovery"]["last"]["source"], status["checkpoint"]["lastCommitted"]["step"]) == ("survivor", 3000)

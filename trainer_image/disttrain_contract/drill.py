@@ -1,7 +1,6 @@
 """Types and constants for drills, which inject a fault into a running job to measure its recovery.
 
-A drill is requested by `disttrain drill` or by `spec.drill`. The CLI runs the fault injection module in a worker
-container and parses its output. For `spec.drill`, the operator sends a `DrillRequest` to the agent instead.
+`disttrain drill` runs the fault injection module in a worker container and parses its output.
 """
 
 from __future__ import annotations
@@ -37,28 +36,6 @@ class Fault(StrEnum):
 
 RANK_FAULTS = frozenset({Fault.KILL_RANK, Fault.STOP_RANK})
 """Faults that target one rank process. Their injector can wait in the pod for an exact step."""
-
-
-@dataclass(frozen=True, slots=True)
-class DrillRequest:
-    """The operator's request that an agent inject a fault. Repeating the request has no further effect."""
-
-    fault: Fault
-    rank: int
-    at_step: int = 0
-    """For the faults in `RANK_FAULTS`, the step that the rank must complete first."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DrillReport:
-    """The progress of a planned fault, as the agent that has to inject it reports it to the operator."""
-
-    request: DrillRequest
-    injected: bool = False
-    step: int | None = None
-    """The last step that the rank had finished when the fault was injected."""
-    error: str | None = None
-    """Why the agent cannot inject the fault. It does not try again."""
 
 
 SPARE, FORK_SERVER = "spare", "fork-server"

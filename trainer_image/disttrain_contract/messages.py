@@ -18,7 +18,6 @@ from typing import Any
 
 from disttrain_contract.compat import StrEnum
 from disttrain_contract.decode import build, parse_object
-from disttrain_contract.drill import DrillReport, DrillRequest
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.preflight import MAX_ROUNDS, PreflightReport, PreflightRequest
 from disttrain_contract.stall import Stall
@@ -376,8 +375,6 @@ class Report:
     """The agent has received SIGTERM but not passed it on. It expects `Assignment.handover_seconds` or `stop`."""
     is_importing: bool = False
     """The fork server is starting, so a group would have to wait for this pod."""
-    drill: DrillReport | None = None
-    """The latest planned fault of this incarnation."""
     instrumentation: Instrumentation | None = None
     """The latest message of the lowest local rank that has sent one."""
     in_process_ranks: int = 0
@@ -454,8 +451,6 @@ class Assignment:
     """The number of launchers whose ranks have finished in all pods, and which may therefore return."""
     transfer_minutes: int = 0
     """The sum of the pods' `Report.transfer_seconds`. While it changes, a rank may wait for others without limit."""
-    drill: DrillRequest | None = None
-    """A fault from `spec.drill` to inject in this pod during this incarnation."""
     preflight: PreflightRequest | None = None
     """A round of `spec.preflight` to run while the pod waits for its group."""
     version: int = VERSION
@@ -613,7 +608,6 @@ def truncate_report(report: Report) -> Report:
 
 
 def _truncate_agent_errors(report: Report) -> Report:
-    drill = report.drill
     error = report.fork_server_error
     if (attached := report.instrumentation) is not None:
         texts = {"integration": attached.integration[:MAX_METRIC_NAME], "message": attached.message[:MAX_TEXT]}
@@ -627,9 +621,7 @@ def _truncate_agent_errors(report: Report) -> Report:
         results = preflight.results[:MAX_ROUNDS]
         results = tuple(replace(r, message=r.message[:MAX_FINDING], model=r.model[:MAX_METRIC_NAME]) for r in results)
         report = replace(report, preflight=replace(preflight, check=preflight.check[:MAX_DIGEST], results=results))
-    if drill is not None and drill.error is not None:
-        drill = replace(drill, error=drill.error[:MAX_AGENT_ERROR])
-    return replace(report, drill=drill, fork_server_error=error and error[:MAX_AGENT_ERROR])
+    return replace(report, fork_server_error=error and error[:MAX_AGENT_ERROR])
 
 
 def _truncate_recovery(recovery: RecoveryReport | None, findings: int) -> RecoveryReport | None:

@@ -79,8 +79,6 @@ spec:
               value: {{ join "," (.Values.unhealthyNodes).taints | quote }}
             - name: DISTTRAIN_MAX_CLAIM_SIZE
               value: {{ .Values.claimExpansionLimit | default "0" | quote }}
-            - name: DISTTRAIN_ALLOW_DRILLS
-              value: {{ .Values.allowDrills | quote }}
             - name: DISTTRAIN_GANG_SCHEDULER
               value: {{ .Values.gang.scheduler | quote }}
             - name: DISTTRAIN_GANG_SCHEDULER_NAME

@@ -28,7 +28,6 @@ from disttrain.api.source import Pip, Source
 from disttrain.api.strategy import Strategy
 from disttrain_contract import env
 from disttrain_contract.combinations import NO_REPLICAS, TOO_MANY_SERVERS
-from disttrain_contract.drill import Fault
 from disttrain_contract.preflight import DEFAULT_SLOWDOWN_FACTOR, DEFAULT_TIMEOUT_SECONDS
 from disttrain_contract.remote import URL_PATTERN
 
@@ -219,25 +218,6 @@ class Evaluation(ApiModel):
     )
 
 
-class PlannedDrill(ApiModel):
-    """A fault that is injected into the job to test its recovery."""
-
-    fault: Literal[Fault.KILL_RANK, Fault.STOP_RANK, Fault.PARTITION, Fault.KILL_POD] = Field(
-        description="kill-rank (SIGKILL), stop-rank (SIGSTOP, which simulates a hang), "
-        "partition (disconnects the rank's "
-        "worker) or kill-pod. Use `disttrain drill` for other faults, such as a full disk."
-    )
-    rank: int = Field(
-        0, ge=0, description="The target rank. For partition and kill-pod, the target is this rank's pod."
-    )
-    at_step: int = Field(
-        0,
-        ge=0,
-        description="The fault is injected once this step is complete and the job has recovered from the previous "
-        "drill.",
-    )
-
-
 # CEL fragments for the rules below.
 _IS_MODEL_PARALLEL = (
     "(has(self.strategy) && has(self.strategy.parallelism)"
@@ -418,16 +398,6 @@ SPEC_RULES = (
         "!has(self.entrypoint) || !has(self.instrumentation) || self.instrumentation == 'Full'",
         "spec.instrumentation applies only to a command, because a job with an entrypoint always runs in the "
         "runtime's own loop. Remove the field.",
-    ),
-    Rule(
-        "!has(self.drill) || self.workers > 1 || self.drill.all(d, d.fault != 'partition')",
-        "spec.drill contains a partition, which needs at least 2 workers. Raise spec.workers or use stop-rank.",
-    ),
-    Rule(
-        f"!has(self.drill) || !{_IS_RANK_COUNT_KNOWN} || [(has(self.elastic) ? self.elastic.maxWorkers : "
-        f"self.workers) * {_PROCESSES}].all(ranks, self.drill.all(d, d.rank < ranks))",
-        "spec.drill targets a rank that does not exist. Use a rank from 0 to workers × processesPerWorker "
-        f"- 1 ({_AUTO_NOTE}).",
     ),
     Rule(
         "!has(self.evaluation) || has(self.entrypoint)",
@@ -655,14 +625,6 @@ class DistTrainJobSpec(ApiModel):
         "training and after a hardware fault. A pod that is wrong, hangs or is slow moves to another node. An empty "
         "object turns the check on.",
         json_schema_extra=editable_while_suspended(),
-    )
-    drill: list[PlannedDrill] | None = Field(
-        None,
-        max_length=16,
-        description="Faults to inject during training, intended for test clusters. Each is injected once, in order, "
-        "and "
-        "its result appears in status.drills. Requires the chart value allowDrills.",
-        json_schema_extra=immutable(),
     )
     suspend: bool = Field(
         False,

@@ -229,7 +229,7 @@ class RecoveryEvent(ApiModel):
     )
     fallback: Text | None = Field(None, description="The methods that were given up, each with the reason.")
     drill: Annotated[str, Field(max_length=64)] | None = Field(
-        None, description="The injected fault, if the failure was caused by a drill (disttrain drill or spec.drill)."
+        None, description="The injected fault, if the failure was caused by disttrain drill."
     )
 
 
@@ -354,16 +354,6 @@ class DrillResult(ApiModel):
     recover_seconds: Seconds | None = Field(None, description="Time from then to the first new step.")
     source: Text | None = Field(None, description="Where the state was restored from. Unset if no restore was needed.")
     lost_steps: Steps | None = Field(None, description="Completed steps that had to be repeated.")
-    incarnation: Steps | None = Field(
-        None, description="For spec.drill, the incarnation that the fault ended. Unset for disttrain drill."
-    )
-    pod: Text | None = Field(None, description="For spec.drill, the target pod.")
-    rank: Steps | None = Field(None, description="For spec.drill, the target rank.")
-    injected: bool | None = Field(
-        None,
-        description="Whether a fault of spec.drill happened. If false, cause gives the reason, and where and step are "
-        "only what was planned. Unset while the fault is pending, or if it could not be confirmed.",
-    )
 
 
 class GangStatus(ApiModel):
@@ -437,5 +427,5 @@ class DistTrainJobStatus(ApiModel):
     drills: list[DrillResult] | None = Field(
         None,
         max_length=64,
-        description="Results of drills, oldest first: those of spec.drill and the most recent ones of disttrain drill.",
+        description="The most recent results of disttrain drill, oldest first.",
     )

@@ -335,22 +335,12 @@ def _describe_recovery(last: RecoveryEvent) -> tuple[str, str]:
 
 
 def _print_drills(console: Console, job: Job) -> None:
-    """Print the results of past drills and the entries of `spec.drill` that have not run."""
-    from rich.text import Text
-
+    """Print the results of past drills."""
     from disttrain.cli.drill import show
 
-    results = job.status.drills or []
-    planned = job.spec.get("drill") or []
-    pending = planned[sum(result.incarnation is not None for result in results) :]
-    if results or pending:
+    if job.status.drills:
         _print_title(console, "Drills")
-    if results:
-        show(console, results)
-    label = "not run" if job.finished else "planned"
-    for fault in pending:
-        line = f"{label}: {fault.get('fault')} of rank {fault.get('rank', 0)} after step {fault.get('atStep', 0)}"
-        console.print(Text(line, style="dim"))
+        show(console, job.status.drills)
 
 
 def _format_node_failures(job: Job) -> str:

@@ -162,12 +162,6 @@ def _format_row(result: DrillResult) -> tuple[str, ...]:
 
     cause = " ".join((result.cause or "").split())
     recovered = format_seconds(result.recover_seconds) if result.recovered else "no"
-    if result.injected is False:
-        recovered = NONE
-        cause = f"not injected: {cause}"
-    elif result.incarnation is not None and not (result.injected or result.recovered or result.failure_class):
-        recovered = NONE
-        cause = f"not confirmed: {cause}" if cause else "pending"
     return (
         result.fault,
         result.where,

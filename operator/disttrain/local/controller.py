@@ -94,7 +94,6 @@ class LocalController:
             accepting_seconds=lambda: self._hub.accepting_seconds,
             is_leader=lambda: True,
             now=now,
-            may_drill=True,
             is_local=True,
             paces_writes=False,
         )

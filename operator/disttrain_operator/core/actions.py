@@ -120,7 +120,7 @@ class Plan:
     reason: str = ""
 
 
-def describe(action: Action) -> str:  # noqa: C901 - one case for each action
+def describe(action: Action) -> str:
     """Return an action as an imperative phrase for logs and error messages."""
     match action:
         case CreateService():
@@ -139,8 +139,6 @@ def describe(action: Action) -> str:  # noqa: C901 - one case for each action
         case UpdateCa(name, _):
             return f"give pod {name} the operator's new CA"
         case Assign(pod_uid, assignment):
-            if (drill := assignment.drill) is not None:
-                return f"ask pod {pod_uid} to inject {drill.fault} into rank {drill.rank}"
             verb = "stop" if assignment.stop else "join" if assignment.membership else "wait in"
             return f"ask pod {pod_uid} to {verb} incarnation {assignment.incarnation}"
         case DeleteJob():

@@ -35,12 +35,6 @@ def find_rejection(snapshot: JobSnapshot) -> Rejection | None:
     requested = snapshot.job.spec.claim
     if job.invalid is not None:
         return Rejection("InvalidSpec", job.invalid, retryable=False)
-    if job.spec.drills and not snapshot.may_drill:
-        message = (
-            "spec.drill injects faults, which this operator does not allow. Recreate the job without it, or install "
-            "the chart with allowDrills=true"
-        )
-        return Rejection("DrillsNotAllowed", message, retryable=False)
     if requested is None:
         return None
     name = f"PersistentVolumeClaim {requested.name!r} in namespace {job.namespace!r}"

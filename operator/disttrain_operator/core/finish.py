@@ -120,7 +120,7 @@ def clean_up(snapshot: JobSnapshot, now: datetime) -> Plan:
         workers=job.status.workers,
         finished=job.status.finished,
         last_recovery=job.status.last_recovery,
-        drills=drill.update_records(job.status, job.status.last_recovery, job.drill_result),
+        drills=drill.record_result(job),
     )
     status = _record_lost_steps(snapshot, status)
     expiry = timing.ttl_expiry(job)

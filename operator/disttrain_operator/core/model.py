@@ -90,15 +90,6 @@ class Rule:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class PlannedDrill:
-    """An entry of `spec.drill`: a fault to inject once step `at_step` has finished."""
-
-    fault: Fault
-    rank: int = 0
-    at_step: int = 0
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
 class PreflightSpec:
     """The contents of `spec.preflight`."""
 
@@ -196,7 +187,6 @@ class Spec:
     """Whether ranks train locally between sync points, so that a new group resumes from the last sync point."""
     resize_needs_checkpoint: bool = False
     """Whether a resized group resumes from a checkpoint because the model is sharded over all ranks (`shard: full`)."""
-    drills: tuple[PlannedDrill, ...] = ()
     preflight: PreflightSpec | None = None
 
     @property
@@ -282,12 +272,6 @@ class DrillRecord:
     recover_seconds: float | None = None
     source: str | None = None
     lost_steps: int | None = None
-    incarnation: int | None = None
-    """The target incarnation of a planned drill. This, `pod` and `rank` are None for a run of `disttrain drill`."""
-    pod: str | None = None
-    rank: int | None = None
-    injected: bool | None = None
-    """Whether a planned fault happened. None if it is pending or could not be confirmed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -430,7 +414,7 @@ class Status:
     """Recent failures, oldest first. `node_health` combines those of all jobs into node scores."""
     goodput: GoodputLedger = field(default_factory=GoodputLedger)
     drills: tuple[DrillRecord, ...] = ()
-    """Oldest first. The number of planned drills among them is the position in `spec.drill`."""
+    """The latest results of `disttrain drill`, oldest first."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -605,8 +589,6 @@ class JobSnapshot:
     """Whether the job runs under `disttrain run --local`, which changes only the advice in messages."""
     max_claim_bytes: int = 0
     """The size up to which claims are expanded."""
-    may_drill: bool = True
-    """Whether the operator allows `spec.drill`."""
     steps_per_second: float = 0.0
     """The recent training speed, or 0 if it is unknown."""
     never_seen: frozenset[int] = frozenset()

@@ -26,7 +26,6 @@ from disttrain_contract.messages import SECONDARY_FAILURE_DELAY_SECONDS
 from disttrain_operator.core import (
     admission,
     conditions,
-    drill,
     elastic,
     etcd_rollback,
     exactness,
@@ -198,9 +197,6 @@ def _reconcile_group(snapshot: JobSnapshot, now: datetime, *, observe_only: bool
         return elastic.start_resize(snapshot, status, resize.members, now)
     if not observe_only and status.gang.release_at is not None and status.gang.release_at <= now:
         return gang.release_pods(snapshot, status, now)
-    if not observe_only and (next_drill := drill.find_due_drill(snapshot, status)) is not None:
-        status = replace(status, drills=(*status.drills, next_drill))
-        return Plan(status=status, requeue_at=now, reason=f"drill: {next_drill.fault}, {next_drill.where}")
 
     backing_off = timing.is_backing_off(status, now)
     saving = graceful_stop.find_saving_pods(snapshot)
@@ -214,7 +210,6 @@ def _reconcile_group(snapshot: JobSnapshot, now: datetime, *, observe_only: bool
         members = None if must_wait else group.build_membership(snapshot, launch.count_completed_launches(snapshot))
         actions += group.assign_agents(snapshot, members)
         actions += launch.release_launchers(snapshot)
-        actions += drill.inject_fault(snapshot)
         if (leaving := membership.find_member_to_move(snapshot, status)) is not None:
             actions.append(DeletePod(leaving.name, leaving.uid))
     actions += graceful_stop.request_stops(snapshot)

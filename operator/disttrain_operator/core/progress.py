@@ -56,7 +56,7 @@ def apply_reports(snapshot: JobSnapshot, now: datetime) -> Status:
     status = _track_startup(snapshot, status, now)
     status = _track_resize(status, restore, reported)
     recovery = _track_recovery(snapshot, status, restore, reported, now)
-    drills = drill.update_records(drill.apply_report(snapshot, status), recovery, job.drill_result)
+    drills = drill.record_result(job)
     return replace(status, last_recovery=recovery, charges=budget.refill(job.spec, status, now), drills=drills)
 
 

@@ -168,7 +168,7 @@ def _describe_origin(cause: MemberFailure) -> str:
 
 def _decide(snapshot: JobSnapshot, cause: MemberFailure, pods_to_replace: tuple[str, ...], now: datetime) -> Plan:
     spec = snapshot.job.spec
-    status = drill.apply_failure(snapshot, progress.apply_reports(snapshot, now), cause)
+    status = progress.apply_reports(snapshot, now)
     action = failure.select_action(snapshot.job, cause)
     previous = status.last_recovery
     charged = action is RuleAction.RESTART_GROUP
@@ -179,7 +179,6 @@ def _decide(snapshot: JobSnapshot, cause: MemberFailure, pods_to_replace: tuple[
         status,
         last_recovery=recovery,
         earlier_recoveries=_archive_last_recovery(status),
-        drills=drill.update_records(status, recovery, None),
         charges=usage.charges,
         charged_step=usage.committed_step,
         without_progress=usage.without_progress,
@@ -272,7 +271,7 @@ def _build_recovery(job: Job, status: Status, cause: MemberFailure, now: datetim
         exit_code=cause.exit_code,
         step=cause.step if cause.step is not None else reported_step,
         traceback=cause.traceback[-MAX_TRACEBACK_LENGTH:] if cause.traceback else None,
-        drill=drill.find_injected_fault(job, status, cause),
+        drill=drill.find_injected_fault(job, status.incarnation, cause.pod, cause.failure_class),
     )
 
 

@@ -18,7 +18,7 @@ from disttrain.api.schema import MAX_SECONDS, MAX_WORKERS
 from disttrain.api.spec import DistTrainJobSpec
 from disttrain.api.status import DrillResult
 from disttrain_contract import labels, names
-from disttrain_contract.drill import Fault, parse_drill_marker
+from disttrain_contract.drill import parse_drill_marker
 from disttrain_contract.env import ResumePolicy
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.launch_line import count_line_processes, find_spec_problem
@@ -29,7 +29,6 @@ from disttrain_operator.core.model import (
     CleanPodPolicy,
     DrillRecord,
     Job,
-    PlannedDrill,
     PreflightSpec,
     Rule,
     RuleAction,
@@ -172,9 +171,7 @@ def _parse_drill_result(annotation: str | None) -> DrillRecord | None:
         result = DrillResult.model_validate_json(annotation or "")
     except ValidationError:
         return None
-    # These fields identify planned drills.
-    manual = result.model_copy(update={"incarnation": None, "pod": None, "rank": None})
-    return drills.from_wire(manual.model_dump(mode="json", by_alias=True, exclude_none=True))
+    return drills.from_wire(result.model_dump(mode="json", by_alias=True, exclude_none=True))
 
 
 def _check_pod_manifest(job: Job) -> Job:
@@ -247,7 +244,6 @@ def _parse_spec(spec: Raw, name: str) -> Spec:
         else None,
         syncs_periodically=_get_sync_method(spec) not in (None, "allReduce"),
         resize_needs_checkpoint=parallelism.get("shard") == "full",
-        drills=tuple(_parse_drills(spec)),
         preflight=_parse_preflight(raw.obj(spec, "preflight")) if spec.get("preflight") is not None else None,
     )
 
@@ -261,14 +257,6 @@ def _parse_preflight(preflight: Raw) -> PreflightSpec:
 
 def _get_sync_method(spec: Raw) -> str | None:
     return raw.text(raw.obj(raw.obj(spec, "strategy"), "synchronization"), "method")
-
-
-def _parse_drills(spec: Raw) -> Iterator[PlannedDrill]:
-    for drill in raw.objects(spec, "drill"):
-        if (fault := drill.get("fault")) in set(Fault):
-            rank = raw.integer(drill, "rank") or 0
-            step = raw.integer(drill, "atStep") or 0
-            yield PlannedDrill(fault=Fault(fault), rank=rank, at_step=step)
 
 
 def _parse_rules(recovery: Raw) -> Iterator[Rule]:

@@ -26,10 +26,6 @@ def to_wire(drill: DrillRecord) -> dict[str, Any]:
         "recoverSeconds": drill.recover_seconds,
         "source": drill.source,
         "lostSteps": drill.lost_steps,
-        "incarnation": drill.incarnation,
-        "pod": drill.pod,
-        "rank": drill.rank,
-        "injected": drill.injected,
     }
     return {name: value for name, value in fields.items() if value is not None}
 
@@ -49,10 +45,6 @@ def from_wire(wire: Mapping[str, Any]) -> DrillRecord | None:
         recover_seconds=raw.number(wire, "recoverSeconds"),
         source=raw.text(wire, "source"),
         lost_steps=raw.integer(wire, "lostSteps"),
-        incarnation=raw.integer(wire, "incarnation"),
-        pod=raw.text(wire, "pod"),
-        rank=raw.integer(wire, "rank"),
-        injected=injected if isinstance(injected := wire.get("injected"), bool) else None,
     )
 
 

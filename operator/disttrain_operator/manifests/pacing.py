@@ -60,7 +60,6 @@ def _strip_volatile_fields(status: Status) -> Status:
     Fields that an older CRD prunes are cleared too. Otherwise every reconcile would immediately write them again.
     """
     without_messages = tuple(replace(c, message="") for c in status.conditions)
-    planned = tuple(replace(d, injected=None) for d in status.drills if d.incarnation is not None)
     stripped = replace(
         status, progress=None, checkpoint=None, inherited_step=None, lost_steps=None, resized_at_step=None
     )
@@ -75,7 +74,7 @@ def _strip_volatile_fields(status: Status) -> Status:
         first_run=None,
         finished=(),
         gang=GangStatus(),
-        drills=planned,
+        drills=(),
         conditions=without_messages,
     )
 

@@ -4,26 +4,20 @@ from __future__ import annotations
 
 import signal
 from collections.abc import Callable
-from dataclasses import replace
 
 import pytest
 
-from disttrain_contract.drill import DrillExitCode, DrillRequest, Fault
+from disttrain_contract.drill import DrillExitCode, Fault
 from disttrain_contract.env import RunConfig
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import AgentState
 from disttrain_runtime.agent.fault_injection import find_ranks, main
 from tests.support.fakes.task_agent import (
-    RECONFIGURABLE_RANK,
     SLEEPING_RANK,
     TASK,
-    UID,
     find_fork_servers,
-    find_lines,
     start_task,
 )
-from tests.support.harness.agent_process import AgentProcess, children, make_assignment, until
-from tests.support.harness.agent_server import Rig
+from tests.support.harness.agent_process import AgentProcess, children, until
 
 MakeAgent = Callable[[RunConfig], AgentProcess]
 
@@ -47,14 +41,3 @@ async def test_agent_reports_killed_rank(standalone_agent: MakeAgent, kind: str)
     assert await agent.wait_for_exit() == 128 + signal.SIGKILL
     failure = agent.termination_report.failure
     assert failure and (failure.rank, failure.failure_class) == (1, FailureClass.SIGNAL)
-
-
-async def test_agent_injects_scheduled_fault(connected_agent: Callable[..., AgentProcess], rig: Rig) -> None:
-    agent = start_task(connected_agent, RECONFIGURABLE_RANK)
-    await rig.until(lambda: rig.hub.assign(UID, make_assignment(1)))
-    await until(lambda: all(find_lines(agent, f"[rank {rank}] up") for rank in (0, 1)))
-    await rig.until(lambda: rig.hub.assign(UID, replace(make_assignment(1), drill=DrillRequest(Fault.KILL_RANK, 1))))
-    await until(lambda: rig.hub.report_of(UID).report.state is AgentState.FAILED)
-    failure = rig.hub.report_of(UID).report.failure
-    assert (failure.rank, failure.failure_class) == (1, FailureClass.SIGNAL)
-    assert "as scheduled by spec.drill" in agent.output and "drill: rank 1 after step 3\n" in agent.output

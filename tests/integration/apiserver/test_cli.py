@@ -179,8 +179,6 @@ CANDIDATES: list[dict[str, Any]] = [
     {"volumeMounts": [{"name": "x", "mountPath": "/scratch"}]},
     {"volumeMounts": [{"name": n, "mountPath": "/a"} for n in "xy"]},
     {"volumes": [{"name": n, "emptyDir": {}} for n in "xx"]},
-    {"drill": [{"fault": "kill-rank", "rank": 1}]},
-    {"workers": 2, "drill": [{"fault": "kill-rank", "rank": 1}]},
 ]
 """Valid and invalid specs that cover all parts of the API."""
 

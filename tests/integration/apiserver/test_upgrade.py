@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.server, pytest.mark.timeout(300)]
 
 PREVIOUS = "647bbbdec24198337fab00257bf0f621f7b2d96c"
 OLDEST = "d165d53e0585c43ded1e49c4b4339f17b2136d65"
-"""This version has no node scores, no goodput breakdown and no planned drills, and it writes a different status."""
+"""This version has no node scores and no goodput breakdown, and it writes a different status."""
 
 
 @pytest.fixture(scope="module", params=[PREVIOUS, OLDEST], ids=["previous", "oldest"])

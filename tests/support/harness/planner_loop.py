@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 
+from disttrain_contract.drill import DrillExitCode, DrillMarker, Fault
 from disttrain_contract.env import RunConfig
 from disttrain_operator.core.actions import Assign
-from disttrain_operator.core.model import JobSnapshot, PlannedDrill, Status
+from disttrain_operator.core.model import JobSnapshot, Status
 from disttrain_operator.core.plan import plan
 from disttrain_operator.kube import observe_agent
+from disttrain_runtime.agent import fault_injection
 from support.harness.gloo_ranks import free_port
 from support.snapshots import make_job, make_pod, starting
 from tests.support.harness.agent_process import AgentProcess, until
@@ -22,9 +25,8 @@ from tests.support.harness.agent_server import Rig, pod
 class PlannerLoop:
     """A job whose pods are local agents. Assignments are delivered; pods are never created or deleted."""
 
-    def __init__(self, rig: Rig, folder: Path, run: RunConfig, *drills: PlannedDrill, workers: int = 1) -> None:
-        self.job = make_job(workers=workers, status=starting(), drills=drills)
-        self.may_drill = True
+    def __init__(self, rig: Rig, folder: Path, run: RunConfig, workers: int = 1) -> None:
+        self.job = make_job(workers=workers, status=starting())
         self.agents: list[AgentProcess] = []
         self._rig = rig
         self._ports: dict[int, int] = defaultdict(free_port)
@@ -57,6 +59,14 @@ class PlannerLoop:
             raise AssertionError(f"{error}\n{self.status}\n{logs}") from None
         return self.status
 
+    async def run_drill(self, fault: Fault, rank: int, at_step: int = 0) -> Status:
+        """Signal a rank of the first worker as `disttrain drill` does, and return the status after the recovery."""
+        await self.run_until(lambda s: s.progress and s.progress.step)
+        self.job = replace(self.job, drill_marker=DrillMarker(fault, self.status.incarnation, "mnist-0"))
+        arguments = [fault, f"--rank={rank}", f"--at-step={at_step}"]
+        assert await asyncio.to_thread(fault_injection.main, arguments, {}, self.agents[0].pid) == DrillExitCode.DONE
+        return await self.run_until(lambda s: s.last_recovery and s.last_recovery.recover_seconds is not None)
+
     def _reconcile(self) -> Status:
         pods = tuple(
             make_pod(
@@ -67,10 +77,7 @@ class PlannerLoop:
             )
             for index in range(len(self.agents))
         )
-        # At this speed the planner sends a fault as soon as it can, and the agent has to wait for the step.
-        snapshot = JobSnapshot(
-            job=self.job, pods=pods, service_exists=True, may_drill=self.may_drill, steps_per_second=1000.0
-        )
+        snapshot = JobSnapshot(job=self.job, pods=pods, service_exists=True)
         decided = plan(snapshot, datetime.now(UTC))  # noqa: TID251
         self.job = replace(self.job, status=decided.status)
         for action in decided.actions:

@@ -342,6 +342,6 @@ def test_crd_file_is_valid_yaml() -> None:
 
 
 def test_no_defaults_inside_spec_lists() -> None:
-    """Argo CD reports a default inside a list as a permanent difference. Drills are exempt as a test feature."""
+    """Argo CD reports a default inside a list as a permanent difference."""
     inside = [path for path, node in walk(root()) if "default" in node and "[]" in path and path.startswith(".spec")]
-    assert [path for path in inside if not path.startswith(".spec.drill")] == []
+    assert inside == []

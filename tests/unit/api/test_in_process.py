@@ -20,7 +20,6 @@ VOLUME = {"volume": {"size": "1Gi"}}
         {"checkpoint": VOLUME | {"everySteps": 5, "keep": 1}},
         {"checkpoint": VOLUME | {"remote": "s3://bucket/runs"}},
         {"checkpoint": VOLUME | {"resume": "Always"}},
-        {"drill": [{"fault": "kill-rank"}]},
     ],
 )
 def test_command_accepts_runtime_features(spec: dict[str, Any]) -> None:

@@ -114,32 +114,14 @@ def test_drill_failure_is_labeled(recovered: FakeApi, cli: Cli) -> None:
     assert "Last failure: drill kill-rank\n" in cli("describe", "mnist").out
 
 
-def test_past_and_planned_drills(api: FakeApi, cli: Cli) -> None:
-    plan = [{"fault": "kill-rank", "rank": 1, "atStep": 10}, {"fault": "kill-pod", "atStep": 500}]
-    api.put(JOBS, job(drill=plan))
-    result = {"fault": "kill-rank", "where": "rank 1 in mnist-1", "step": 12, "recovered": True, "incarnation": 1}
+def test_past_drills(api: FakeApi, cli: Cli) -> None:
+    api.put(JOBS, job())
+    result = {"fault": "kill-rank", "where": "rank 1 in mnist-1", "step": 12, "recovered": True}
     api.status(
         "mnist", drills=[result | {"class": "Signal", "recoverSeconds": 0.214, "lostSteps": 0, "source": "survivor"}]
     )
     output = cli("describe", "mnist").out
     assert re.search(r"^kill-rank +rank 1 in mnist-1 +12 +Signal .* 0\.21 s +survivor +0", output, re.M), output
-    assert "planned: kill-pod of rank 0 after step 500\n" in output
-
-
-@pytest.mark.parametrize(
-    ("outcome", "text"),
-    [
-        ({}, "pending"),
-        ({"injected": False, "cause": "denied"}, "not injected: denied"),
-        ({"cause": "resized"}, "not confirmed: resized"),
-    ],
-)
-def test_drill_without_injection(api: FakeApi, cli: Cli, outcome: dict[str, Any], text: str) -> None:
-    api.put(JOBS, job(drill=[{"fault": "kill-pod"}]))
-    drill = {"fault": "kill-pod", "where": "mnist-0", "step": 12, "recovered": False, "incarnation": 1}
-    api.status("mnist", drills=[drill | outcome])
-    (row,) = (line for line in cli("describe", "mnist").out.splitlines() if line.startswith("kill-pod"))
-    assert row.rstrip().endswith(text) and "no" not in row.split()
 
 
 def test_fast_restart_condition_is_shown(api: FakeApi, cli: Cli) -> None:

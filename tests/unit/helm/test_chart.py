@@ -142,7 +142,6 @@ def test_operator_environment(render: Render) -> None:
         "karpenter.sh/disrupted,cloud.google.com/impending-node-termination,aws-node-termination-handler/spot-itn,"
         "aws-node-termination-handler/asg-lifecycle-termination,aws-node-termination-handler/scheduled-maintenance",
         "DISTTRAIN_MAX_CLAIM_SIZE": "100Gi",
-        "DISTTRAIN_ALLOW_DRILLS": "false",
         "DISTTRAIN_POD_PERMISSIONS": "{}",
         "DISTTRAIN_ASSIGNED_USER_IDS": "false",
         "DISTTRAIN_JOB_INGRESS": "[]",

@@ -40,12 +40,11 @@ def test_all_settings() -> None:
         TLS_DIR="/tls",
         WATCH_NAMESPACES="a, b,a,",
         TRUSTED_NODES="n1, *",
-        ALLOW_DRILLS="true",
         LEASE_NAME="lease",
         LOG_LEVEL="DEBUG",
         LOG_FORMAT="text",
     )
-    assert settings.watch_namespaces == ("a", "b") and settings.trusted_nodes == {"n1", "*"} and settings.allow_drills
+    assert settings.watch_namespaces == ("a", "b") and settings.trusted_nodes == {"n1", "*"}
     assert (settings.tls_dir, settings.pod, settings.lease_name) == (Path("/tls"), "operator-0", "lease")
     assert (settings.stream_port, settings.health_port, settings.log_level, settings.log_format) == (
         9443,
@@ -71,7 +70,6 @@ def test_empty_variable_is_unset() -> None:
         ("HEALTH_PORT", "70000"),
         ("LOG_LEVEL", "loud"),
         ("LOG_FORMAT", "xml"),
-        ("ALLOW_DRILLS", "maybe"),
         ("METRICS_MAX_JOBS", "-1"),
     ],
 )

@@ -79,7 +79,7 @@ def test_prepare_removes_server_metadata() -> None:
 
 def test_null_field_equals_absent_field() -> None:
     plain = job()
-    for field in ("env", "elastic", "checkpoint", "strategy", "evaluation", "drill", "workers", "recovery"):
+    for field in ("env", "elastic", "checkpoint", "strategy", "evaluation", "workers", "recovery"):
         assert check(plain | {"spec": plain["spec"] | {field: None}}) == check(
             plain | {"spec": {k: v for k, v in plain["spec"].items() if k != field}}
         )

@@ -15,11 +15,10 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path, PurePosixPath
-from threading import Thread
 from typing import TYPE_CHECKING
 
 from disttrain_contract import paths
-from disttrain_contract.drill import PARTITION_SECONDS, PARTITION_SIGNAL, DrillReport, DrillRequest
+from disttrain_contract.drill import PARTITION_SECONDS, PARTITION_SIGNAL
 from disttrain_contract.env import (
     HOST_NETWORK,
     IMAGE_DIGEST,
@@ -138,7 +137,6 @@ class App:
         self._rank_reports = RankReports()
         self._exited_step = 0
         self._previous_step = 0
-        self._drill: DrillReport | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._exit_code: asyncio.Future[int] = self._loop.create_future()
         self._client: OperatorClient | None = None
@@ -192,7 +190,7 @@ class App:
             report = replace(report, is_importing=report.is_importing or self._file_sync.is_prefetching)
         if self._is_storing_result and report.state is AgentState.FINISHED:
             report = replace(report, state=AgentState.RUNNING)
-        return replace(report, drill=self._drill, launch=self._command.state, fork_server_error=fork_server_error)
+        return replace(report, launch=self._command.state, fork_server_error=fork_server_error)
 
     async def run(self, early_signals: Sequence[int] = ()) -> int:
         """Run until the pod is done, and return the exit code. `early_signals` arrived before this call."""
@@ -367,7 +365,6 @@ class App:
     def _begin_incarnation(self) -> None:
         self._previous_step = max([self._exited_step, *map(_read_step, self._supervisor.ranks)])
         self._rank_reports = self._rank_reports.next_incarnation(self._agent.kept)
-        self._drill = None
         self._watchdog.begin_incarnation()  # First, so that a pending stack dump is filed under the old incarnation.
         self._output.incarnation = self._agent.incarnation
         if self._agent.state is AgentState.IDLE:
@@ -390,10 +387,6 @@ class App:
             case sm.KillRanks(only):
                 logger.warning("killing the ranks that have neither exited nor can join the next group")
                 self._supervisor.kill(only)
-            case sm.InjectFault(drill):
-                logger.info("drill: %s of rank %d, as scheduled by spec.drill", drill.fault, drill.rank)
-                self._record_drill(self._agent.incarnation, DrillReport(request=drill))
-                Thread(target=self._run_drill, args=(drill, self._agent.incarnation), daemon=True).start()
             case sm.ExitAgent(code):
                 if not self._exit_code.done():
                     self._exit_code.set_result(code)
@@ -503,26 +496,6 @@ class App:
             self._spares.maintain([build_spare_spec(self._worker, self._processes, self._environment)] * count)
         elif self._agent.in_process:
             self._spares.maintain([build_script_spare_spec(rank.spec) for rank in self._supervisor.ranks])
-
-    # Drills
-
-    def _run_drill(self, drill: DrillRequest, incarnation: int) -> None:
-        """Inject a fault. This blocks, so it runs on its own thread."""
-        from disttrain_runtime.agent.fault_injection import inject_fault  # Few agents need it.
-
-        def report(outcome: DrillReport) -> None:
-            self._loop.call_soon_threadsafe(self._record_drill, incarnation, outcome)
-
-        def is_cancelled() -> bool:
-            agent = self._agent
-            return agent.incarnation != incarnation or agent.state is not AgentState.RUNNING or self._is_stopping()
-
-        inject_fault(drill, report, is_cancelled)
-
-    def _record_drill(self, incarnation: int, outcome: DrillReport) -> None:
-        if incarnation == self._agent.incarnation:
-            self._drill = outcome
-            self._notify_operator()
 
     # Callbacks
 

@@ -1,7 +1,6 @@
 """Injects the fault of a drill inside a worker pod.
 
-The agent calls `inject_fault` for a drill that `spec.drill` has scheduled. `disttrain drill` runs this module in the
-trainer container, where it prints one line once the fault is injected:
+`disttrain drill` runs this module in the trainer container, where it prints one line once the fault is injected:
 
     python -m disttrain_runtime.agent.fault_injection kill-rank [--rank 3] [--at-step 100]
     python -m disttrain_runtime.agent.fault_injection fill-disk --claim-bytes 1073741824 --seconds 10
@@ -16,7 +15,6 @@ from __future__ import annotations
 
 import argparse
 import errno
-import logging
 import os
 import re
 import select
@@ -27,7 +25,6 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from math import inf
 from pathlib import Path, PurePosixPath
 
 from disttrain_contract import env, paths
@@ -40,16 +37,12 @@ from disttrain_contract.drill import (
     SPARE,
     STEP_SEPARATOR,
     DrillExitCode,
-    DrillReport,
-    DrillRequest,
     Fault,
 )
 from disttrain_contract.stall import Phase
 from disttrain_runtime.rank.heartbeat import PAGE, HeartbeatRecord, read_heartbeat
 from disttrain_runtime.system import syscalls
 from disttrain_runtime.system.procfs import read_stat_fields
-
-logger = logging.getLogger(__name__)
 
 AGENT_PID = 1
 SIGNALS = {
@@ -78,14 +71,6 @@ class InjectionError(Exception):
 
 class RankNotFoundError(Exception):
     """The rank does not run in this pod."""
-
-
-class RankExitedError(RankNotFoundError):
-    """The rank exited before it reached the step of the fault."""
-
-
-class GroupEndedError(InjectionError):
-    """The rank left its process group before it reached the step of the fault."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,8 +123,6 @@ def signal_rank(
     number: signal.Signals,
     on_signal: Callable[[int, int], None],
     at_step: int = 0,
-    timeout: float | None = None,
-    is_cancelled: Callable[[], bool] = lambda: False,
 ) -> None:
     """Send a signal to a rank as soon as it has finished a step.
 
@@ -149,9 +132,7 @@ def signal_rank(
         number: The signal.
         on_signal: Called with the rank and its last finished step just before the signal is sent, because the pod
             may end with the rank.
-        at_step: The step to wait for.
-        timeout: How many seconds to wait for that step. The default is `AT_STEP_SECONDS`.
-        is_cancelled: Returns True once the process group that the fault is meant for has ended.
+        at_step: The step to wait for, for at most `AT_STEP_SECONDS`.
 
     Raises:
         RankNotFoundError: If the rank does not run in this pod, or exits first.
@@ -167,8 +148,8 @@ def signal_rank(
     handle = syscalls.pidfd_open(target.pid)
     try:
         if target not in find_ranks(agent):  # It has exited in the meantime, and its PID may have been reused.
-            raise RankExitedError(f"rank {target.rank} has just exited")
-        step = _wait_for_step(target, handle, at_step, AT_STEP_SECONDS if timeout is None else timeout, is_cancelled)
+            raise RankNotFoundError(f"rank {target.rank} has just exited")
+        step = _wait_for_step(target, handle, at_step)
         on_signal(target.rank, step)
         syscalls.pidfd_send_signal(handle, number)
     finally:
@@ -179,27 +160,25 @@ def _describe_target(rank: int, step: int) -> str:
     return f"rank {rank}{STEP_SEPARATOR}{step}" if step else f"rank {rank}"
 
 
-def _wait_for_step(
-    rank: RunningRank, handle: int, at_step: int, timeout: float, is_cancelled: Callable[[], bool]
-) -> int:
+def _wait_for_step(rank: RunningRank, handle: int, at_step: int) -> int:
     """Wait until the rank has completed `at_step`, and return its step. Return 0 if it writes no heartbeat.
 
     The wait fails if the rank's group ends first, because the drill does not apply to the next group.
     """
     page = _open_heartbeat_page(rank.pid)
-    deadline = time.monotonic() + timeout
+    deadline = time.monotonic() + AT_STEP_SECONDS
     if page is None:
         return 0
     with os.fdopen(page, "rb", buffering=0) as file:
         step = 0
-        while (heartbeat := _read_page(file.fileno())).step < at_step or is_cancelled():
+        while (heartbeat := _read_page(file.fileno())).step < at_step:
             step = max(step, heartbeat.step)
             if select.select([handle], [], [], POLL_SECONDS)[0]:
-                raise RankExitedError(f"rank {rank.rank} ended after step {step}")
-            if is_cancelled() or has_left_group(heartbeat.phase, step):
-                raise GroupEndedError(f"the group of rank {rank.rank} ended after step {step}, before step {at_step}")
+                raise RankNotFoundError(f"rank {rank.rank} ended after step {step}")
+            if has_left_group(heartbeat.phase, step):
+                raise InjectionError(f"the group of rank {rank.rank} ended after step {step}, before step {at_step}")
             if time.monotonic() > deadline:
-                raise InjectionError(f"rank {rank.rank} has not finished step {at_step} within {timeout:.0f} s")
+                raise InjectionError(f"rank {rank.rank} has not finished step {at_step} within {AT_STEP_SECONDS:.0f} s")
         return heartbeat.step
 
 
@@ -246,36 +225,6 @@ def _signal_all(handles: Sequence[int], number: signal.Signals) -> None:
     for handle in handles:
         with suppress(ProcessLookupError):
             syscalls.pidfd_send_signal(handle, number)
-
-
-def inject_fault(drill: DrillRequest, report: Callable[[DrillReport], None], is_cancelled: Callable[[], bool]) -> None:
-    """Inject a planned fault from within the agent. Blocks until the fault's step, or for the length of a partition.
-
-    Args:
-        drill: The fault.
-        report: Receives the outcome, for the operator.
-        is_cancelled: Returns True once the incarnation that the fault is meant for has ended.
-    """
-
-    def log(line: str) -> None:
-        logger.info("drill: %s", line)
-
-    def on_signal(rank: int, step: int) -> None:
-        log(_describe_target(rank, step))
-        report(DrillReport(request=drill, injected=True, step=step or None))
-
-    agent = os.getpid()
-    try:
-        if drill.fault is Fault.PARTITION:
-            simulate_partition(agent, PARTITION_SECONDS, log)
-        else:
-            signal_rank(agent, drill.rank, SIGNALS[drill.fault], on_signal, drill.at_step, inf, is_cancelled)
-    except (RankExitedError, GroupEndedError) as error:
-        # The operator is about to learn why. An error would make it spend the next drill on the same dying group.
-        log(f"{drill.fault} was not injected: {error}")
-    except (RankNotFoundError, InjectionError, OSError) as error:
-        log(f"{drill.fault} was not injected: {error}")
-        report(DrillReport(request=drill, error=str(error)))
 
 
 def fill_disk(folder: Path, claim_bytes: int, seconds: float, on_injected: Callable[[str], None]) -> None:

@@ -14,7 +14,6 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 
-from disttrain_contract.drill import DrillRequest
 from disttrain_contract.exits import ExitCode
 from disttrain_contract.failures import SECONDARY_CLASSES, FailureClass
 from disttrain_contract.messages import (
@@ -254,14 +253,7 @@ class ExitAgent:
     code: int
 
 
-@dataclass(frozen=True, slots=True)
-class InjectFault:
-    """Inject the fault of a drill that `spec.drill` has scheduled."""
-
-    drill: DrillRequest
-
-
-AgentAction = StartRanks | AbortGroup | TerminateRanks | KillRanks | ExitAgent | InjectFault
+AgentAction = StartRanks | AbortGroup | TerminateRanks | KillRanks | ExitAgent
 Transition = tuple[AgentSnapshot, tuple[AgentAction, ...]]
 
 
@@ -387,21 +379,12 @@ def _on_assignment(config: AgentConfig, agent: AgentSnapshot, new: Assignment, n
         return agent, ()
     if new.membership is not None and new.membership.incarnation != new.incarnation:
         return agent, ()  # The assignment is inconsistent.
-    agent, previous = replace(agent, assignment=new), agent.assignment
+    agent = replace(agent, assignment=new)
     if new.stop is not None or (agent.hold_until is not None and new.incarnation != agent.incarnation):
         return _shut_down(config, agent, now)
     if new.stop_ranks and new.incarnation == agent.incarnation:
         return _stop_ranks_gracefully(config, agent, StopReason.ABANDON, now) if agent.live else (agent, ())
-    agent, actions = _reconcile(config, agent, now)
-    return agent, (*actions, *_plan_drill(agent, new, previous))
-
-
-def _plan_drill(agent: AgentSnapshot, new: Assignment, previous: Assignment | None) -> tuple[AgentAction, ...]:
-    """Return the action for the assignment's drill, once, and only while the ranks of its incarnation are running."""
-    drill = new.drill
-    is_repeated = previous is not None and (previous.incarnation, previous.drill) == (new.incarnation, drill)
-    is_training = agent.state is AgentState.RUNNING and agent.started_incarnation == new.incarnation
-    return (InjectFault(drill),) if drill is not None and is_training and not is_repeated else ()
+    return _reconcile(config, agent, now)
 
 
 def _reconcile(config: AgentConfig, agent: AgentSnapshot, now: float) -> Transition:

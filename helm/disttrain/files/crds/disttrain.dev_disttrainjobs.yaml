@@ -214,18 +214,6 @@ spec:
             - message: spec.instrumentation applies only to a command, because a job with an entrypoint always runs in the
                 runtime's own loop. Remove the field.
               rule: '!has(self.entrypoint) || !has(self.instrumentation) || self.instrumentation == ''Full'''
-            - message: spec.drill contains a partition, which needs at least 2 workers. Raise spec.workers or use stop-rank.
-              rule: '!has(self.drill) || self.workers > 1 || self.drill.all(d, d.fault != ''partition'')'
-            - message: "spec.drill targets a rank that does not exist. Use a rank from 0 to workers \xD7 processesPerWorker\
-                \ - 1 (auto is one per nvidia.com/gpu in resources.limits, or one without GPUs)."
-              rule: '!has(self.drill) || !(has(self.processesPerWorker) && type(self.processesPerWorker) != string || (has(self.resources)
-                && has(self.resources.limits) && has(self.resources.limits.nvidia__dot__com__slash__gpu)) || !(has(self.template)
-                || has(self.runtimeRef) || (has(self.resources) && has(self.resources.claims)) || (has(self.resources) &&
-                has(self.resources.limits) && has(self.resources.limits.amd__dot__com__slash__gpu)))) || [(has(self.elastic)
-                ? self.elastic.maxWorkers : self.workers) * (has(self.processesPerWorker) && type(self.processesPerWorker)
-                != string ? self.processesPerWorker : has(self.resources) && has(self.resources.limits) && has(self.resources.limits.nvidia__dot__com__slash__gpu)
-                && string(self.resources.limits.nvidia__dot__com__slash__gpu).matches(''^[1-9][0-9]?$'') ? int(string(self.resources.limits.nvidia__dot__com__slash__gpu))
-                : 1)].all(ranks, self.drill.all(d, d.rank < ranks))'
             - message: spec.evaluation applies only to jobs with an entrypoint, because a command runs its own evaluation.
                 Remove the field.
               rule: '!has(self.evaluation) || has(self.entrypoint)'
@@ -378,10 +366,6 @@ spec:
               message: spec.preflight can be changed only while the job is suspended. Set spec.suspend to true, change the
                 field, and resume the job. If it has finished, delete it and create it again.
               fieldPath: .preflight
-            - rule: has(self.drill) == has(oldSelf.drill) && (!has(self.drill) || self.drill == oldSelf.drill)
-              message: spec.drill cannot be changed after creation. Delete the job and apply it again; its checkpoints are
-                kept (see spec.checkpoint.resume).
-              fieldPath: .drill
             - rule: oldSelf.suspend || (has(self.queueName) == has(oldSelf.queueName) && (!has(self.queueName) || self.queueName
                 == oldSelf.queueName))
               message: spec.queueName can be changed only while the job is suspended. Set spec.suspend to true, change the
@@ -1830,37 +1814,6 @@ spec:
                     description: A pod is slow if its best time in three rounds exceeds this multiple of the median pod's.
                     minimum: 1.5
                     type: number
-              drill:
-                maxItems: 16
-                type: array
-                description: Faults to inject during training, intended for test clusters. Each is injected once, in order,
-                  and its result appears in status.drills. Requires the chart value allowDrills.
-                items:
-                  description: A fault that is injected into the job to test its recovery.
-                  required:
-                  - fault
-                  type: object
-                  properties:
-                    fault:
-                      description: kill-rank (SIGKILL), stop-rank (SIGSTOP, which simulates a hang), partition (disconnects
-                        the rank's worker) or kill-pod. Use `disttrain drill` for other faults, such as a full disk.
-                      enum:
-                      - kill-rank
-                      - stop-rank
-                      - partition
-                      - kill-pod
-                      type: string
-                    rank:
-                      default: 0
-                      description: The target rank. For partition and kill-pod, the target is this rank's pod.
-                      minimum: 0
-                      type: integer
-                    atStep:
-                      default: 0
-                      description: The fault is injected once this step is complete and the job has recovered from the previous
-                        drill.
-                      minimum: 0
-                      type: integer
               suspend:
                 default: false
                 description: If true, the workers save a checkpoint and their pods are deleted. Set it back to false to resume
@@ -2347,7 +2300,7 @@ spec:
                       drill:
                         maxLength: 64
                         type: string
-                        description: The injected fault, if the failure was caused by a drill (disttrain drill or spec.drill).
+                        description: The injected fault, if the failure was caused by disttrain drill.
                   history:
                     maxItems: 64
                     type: array
@@ -2423,7 +2376,7 @@ spec:
                         drill:
                           maxLength: 64
                           type: string
-                          description: The injected fault, if the failure was caused by a drill (disttrain drill or spec.drill).
+                          description: The injected fault, if the failure was caused by disttrain drill.
                   checks:
                     description: What was verified after recoveries and resumes.
                     type: object
@@ -2563,7 +2516,7 @@ spec:
               drills:
                 maxItems: 64
                 type: array
-                description: 'Results of drills, oldest first: those of spec.drill and the most recent ones of disttrain drill.'
+                description: The most recent results of disttrain drill, oldest first.
                 items:
                   description: The measured result of a drill.
                   required:
@@ -2623,24 +2576,6 @@ spec:
                       minimum: 0
                       type: integer
                       description: Completed steps that had to be repeated.
-                    incarnation:
-                      maximum: 9007199254740992
-                      minimum: 0
-                      type: integer
-                      description: For spec.drill, the incarnation that the fault ended. Unset for disttrain drill.
-                    pod:
-                      maxLength: 32768
-                      type: string
-                      description: For spec.drill, the target pod.
-                    rank:
-                      maximum: 9007199254740992
-                      minimum: 0
-                      type: integer
-                      description: For spec.drill, the target rank.
-                    injected:
-                      type: boolean
-                      description: Whether a fault of spec.drill happened. If false, cause gives the reason, and where and
-                        step are only what was planned. Unset while the fault is pending, or if it could not be confirmed.
         x-kubernetes-validations:
         - rule: size(self.metadata.name) <= 52
           message: metadata.name must have at most 52 characters, because pods are named NAME-INDEX and a host name has at

@@ -283,9 +283,6 @@ def describe_recovery(job: Job, processes: int) -> Iterator[str]:
         "the program cannot be started or imported: "
         f"{_describe_outcome(job, preview.after_failure(job, FailureClass.ENTRYPOINT, 64), survivors=0)}"
     )
-    if job.spec.drills:
-        plan = ", ".join(f"{d.fault} of rank {d.rank} after step {d.at_step}" for d in job.spec.drills)
-        yield f"planned drills (spec.drill): {plan}; requires the chart value allowDrills"
     for rule in job.spec.rules:
         when = f"exit code {', '.join(map(str, sorted(rule.exit_codes)))}" if rule.exit_codes else str(rule.reason)
         yield f"rule: {when}: {ACTION_TEXT[rule.action]}"

@@ -35,7 +35,7 @@ UNKNOWN_DIGEST = "0" * 64
 """Stands for the archive's digest until the files are packed."""
 _SUFFIX_CHARACTERS = "bcdfghjklmnpqrstvwxz2456789"
 """Kubernetes' own choice, which has no vowels and so forms no words."""
-_NOT_RESUMED = ("suspend", "drill")
+_NOT_RESUMED = ("suspend",)
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,7 +20,7 @@ from disttrain_contract.verification import PLAN_VARIABLE, PlannedFault, RankRec
 MIN_STEPS = 6
 """Leaves room for a checkpoint, two steps that are lost, and a new step."""
 LOG_FILE = "output.log"
-_REMOVED_FIELDS = ("drill", "suspend", "ttlSecondsAfterFinished", "elastic")
+_REMOVED_FIELDS = ("suspend", "ttlSecondsAfterFinished", "elastic")
 
 
 class Verdict(StrEnum):

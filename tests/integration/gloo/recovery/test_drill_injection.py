@@ -1,17 +1,18 @@
-"""Tests `spec.drill` with the real planner, real agents and gloo ranks."""
+"""Tests the faults of drills with the real planner, real agents and gloo ranks."""
 
 from __future__ import annotations
 
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
+from threading import Thread
 
 import pytest
 
-from disttrain_contract.drill import Fault
+from disttrain_contract.drill import PARTITION_SECONDS, Fault
 from disttrain_contract.env import RunConfig
 from disttrain_contract.strategy import METHODS, Parallelism, StrategyConfig, Synchronization
-from disttrain_operator.core.model import PlannedDrill
+from disttrain_runtime.agent.fault_injection import simulate_partition
 from support.cases import more
 from support.harness.planner_loop import PlannerLoop
 from tests.support.harness.agent_server import Rig
@@ -46,25 +47,20 @@ CLASSES = {Fault.KILL_RANK: "Signal", Fault.STOP_RANK: "Hang"}
     ],
 )
 async def test_drill_is_injected_and_recovered(rig: Rig, tmp_path: Path, strategy: str, fault: Fault) -> None:
-    planned = PlannedDrill(fault=fault, rank=1, at_step=AT_STEP)
-    with closing(PlannerLoop(rig, tmp_path, RUNS[strategy], planned)) as loop:
+    with closing(PlannerLoop(rig, tmp_path, RUNS[strategy])) as loop:
         loop.start()
-        status = await loop.run_until(
-            lambda s: any(d.recovered for d in s.drills) or f"no {fault}" in loop.agents[0].output
-        )
-    (drill,) = status.drills
-    assert (drill.recovered, drill.failure_class) == (True, CLASSES[fault]), loop.agents[0].output
-    assert drill.injected and drill.step >= AT_STEP
+        status = await loop.run_drill(fault, rank=1, at_step=AT_STEP)
     assert status.recoveries == 1 and status.last_recovery is not None
     assert (status.last_recovery.rank, status.last_recovery.drill) == (1, fault)
+    assert status.last_recovery.failure_class == CLASSES[fault]
 
 
 @pytest.mark.more
-async def test_partition_of_sharded_job_is_confirmed(rig: Rig, tmp_path: Path) -> None:
-    planned = PlannedDrill(fault=Fault.PARTITION, rank=1, at_step=AT_STEP)
+async def test_partition_of_sharded_job_is_detected(rig: Rig, tmp_path: Path) -> None:
     run = replace(RUNS["shard"], processes_per_worker=1)
-    with closing(PlannerLoop(rig, tmp_path, run, planned, workers=2)) as loop:
+    with closing(PlannerLoop(rig, tmp_path, run, workers=2)) as loop:
         loop.start()
-        status = await loop.run_until(lambda s: s.recoveries)
-    (drill,) = status.drills
-    assert (drill.injected, drill.failure_class, drill.pod) == (True, "Node", "mnist-1")
+        await loop.run_until(lambda s: s.progress and s.progress.step >= AT_STEP)
+        Thread(target=simulate_partition, args=(loop.agents[1].pid, PARTITION_SECONDS, print), daemon=True).start()
+        last = (await loop.run_until(lambda s: s.recoveries)).last_recovery
+    assert last is not None and (last.failure_class, last.pod) == ("Node", "mnist-1")

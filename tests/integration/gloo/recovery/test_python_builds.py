@@ -11,7 +11,6 @@ from disttrain_contract.drill import Fault
 from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.strategy import Parallelism, StrategyConfig
 from disttrain_operator.core.conditions import ConditionType, find
-from disttrain_operator.core.model import PlannedDrill
 from support.harness.planner_loop import PlannerLoop
 from tests.support.harness.agent_server import Rig
 
@@ -46,17 +45,14 @@ async def test_recovery_without_memfd_and_pidfd(rig: Rig, tmp_path: Path) -> Non
         checkpoint=CheckpointConfig(every_steps=10),
         buddy_every_steps=0,
     )
-    with closing(PlannerLoop(rig, tmp_path, run, PlannedDrill(fault=Fault.KILL_RANK, rank=1, at_step=0))) as loop:
-        loop.may_drill = False
+    with closing(PlannerLoop(rig, tmp_path, run)) as loop:
         loop.start(
             before=f"import os, runpy; runpy.run_path({str(site / 'sitecustomize.py')!r})\n"
             f"os.environ['PYTHONPATH'] = {str(site)!r} + ':' + os.environ['PYTHONPATH']\n"
         )
         await loop.run_until(lambda s: s.checkpoint)
-        loop.may_drill = True
-        status = await loop.run_until(lambda s: any(d.recovered or d.injected is False for d in s.drills))
-    (drill,) = status.drills
-    assert (drill.injected, drill.recovered, drill.source) == (True, True, "volume")
+        status = await loop.run_drill(Fault.KILL_RANK, rank=1)
+    assert status.last_recovery and status.last_recovery.source == "volume"
     assert status.recoveries == 1 and status.last_recovery and (status.last_recovery.restored_step or 0) >= 10
     assert find(status.conditions, ConditionType.FAST_RESTART) is None and "executed" not in loop.agents[0].output
     programs = (site / "programs").read_text()

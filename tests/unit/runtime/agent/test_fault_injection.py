@@ -18,8 +18,6 @@ from disttrain_contract.drill import (
     MODULE,
     PARTITION_SIGNAL,
     DrillExitCode,
-    DrillReport,
-    DrillRequest,
     Fault,
 )
 from disttrain_contract.env import HEARTBEAT_FILE
@@ -214,20 +212,6 @@ def test_buddy_copy_does_not_cancel_drill(
 def test_rendezvous_ends_only_a_group_that_trained() -> None:
     assert not fault_injection.has_left_group(Phase.RENDEZVOUS, highest_step=0)
     assert fault_injection.has_left_group(Phase.RENDEZVOUS, highest_step=1)
-
-
-def test_cancelled_drill_sends_no_signal(pod: Pod, heartbeat_page: HeartbeatPage) -> None:
-    target = pod.start(TRAIN.format(steps=2000), name="rank-3", **{HEARTBEAT_FILE: heartbeat_page.path})
-    reports: list[DrillReport] = []
-    fault_injection.inject_fault(DrillRequest(Fault.KILL_RANK, 3), reports.append, is_cancelled=lambda: True)
-    assert reports == [] and pod.is_alive(target)
-
-
-def test_drill_reports_missing_rank(pod: Pod) -> None:
-    pod.start(name="rank-0")
-    request, reports = DrillRequest(Fault.KILL_RANK, 3), list[DrillReport]()
-    fault_injection.inject_fault(request, reports.append, is_cancelled=lambda: False)
-    assert reports == [DrillReport(request=request, error="rank 3 does not run here; ranks here: 0")]
 
 
 def test_partition_freezes_and_resumes(pod: Pod) -> None:

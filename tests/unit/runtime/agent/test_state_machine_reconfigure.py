@@ -7,7 +7,6 @@ from dataclasses import replace
 from hypothesis import given
 from hypothesis import strategies as st
 
-from disttrain_contract.drill import DrillRequest, Fault
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import SECONDARY_FAILURE_DELAY_SECONDS, AgentState, Assignment
 from disttrain_runtime.agent.state_machine import (
@@ -18,7 +17,6 @@ from disttrain_runtime.agent.state_machine import (
     Assigned,
     ConnectionChanged,
     ExitAgent,
-    InjectFault,
     KillRanks,
     RankExited,
     RankFailed,
@@ -239,27 +237,6 @@ def test_agent_always_exits_after_sigterm(events: list[AgentEvent]) -> None:
     for event in filter(pod.is_possible, events):
         pod.send(event)
     pod.shut_down()
-
-
-def assign_drill(incarnation: int, fault: Fault = Fault.KILL_RANK) -> Assigned:
-    return Assigned(replace(assign(incarnation).assignment, drill=DrillRequest(fault, 1)))
-
-
-def test_drill_is_injected_once() -> None:
-    pod = running()
-    assert pod.send(assign_drill(1)) == (InjectFault(DrillRequest(Fault.KILL_RANK, 1)),)
-    assert pod.send(ConnectionChanged(False)) == () and pod.send(ConnectionChanged(True)) == ()
-    assert pod.send(assign_drill(1)) == (), "a restarted operator repeats it"
-    assert pod.send(Assigned(replace(assign_drill(1).assignment, group_rank=0))) == (), "the drill is the same"
-
-
-def test_drill_requires_running_incarnation() -> None:
-    pod = running()
-    pod.send(RankExited(0, failure()))
-    assert pod.send(assign_drill(1)) == (), "a rank has already failed"
-    pod.send(assign(2))
-    assert pod.send(assign_drill(1)) == (), "the incarnation is over"
-    assert InjectFault(DrillRequest(Fault.STOP_RANK, 1)) in pod.send(assign_drill(2, Fault.STOP_RANK))
 
 
 def test_unkillable_rank_makes_pod_exit() -> None:
