@@ -13,6 +13,10 @@ from disttrain_contract.messages import AgentState, Failure, Progress, Report, R
 from disttrain_operator.core import conditions, finish, group
 from disttrain_operator.core.actions import Action, Plan
 from disttrain_operator.core.conditions import ConditionType
+from disttrain_operator.core.members import (
+    default_members,
+    member_indices,
+)
 from disttrain_operator.core.model import AgentView, Claim, Job, JobSnapshot, Pod
 from disttrain_operator.core.plan import plan
 
@@ -80,7 +84,7 @@ def _outcome(before: JobSnapshot, result: Plan) -> Outcome:
         result.reason,
         finish.is_finished(result.status),
         charged,
-        promotes=bool(set(result.status.members) - set(group.member_indices(before.job))),
+        promotes=bool(set(result.status.members) - set(member_indices(before.job))),
         workers=len(result.status.members),
     )
 
@@ -88,7 +92,7 @@ def _outcome(before: JobSnapshot, result: Plan) -> Outcome:
 def _running_snapshot(job: Job, since: datetime = START) -> JobSnapshot:
     """Build a snapshot in which all workers are training and all standbys are idle."""
     incarnation = max(1, job.status.incarnation)
-    status = replace(job.status, incarnation=incarnation, start_time=START, members=group.default_members(job))
+    status = replace(job.status, incarnation=incarnation, start_time=START, members=default_members(job))
     for kind in (ConditionType.ADMITTED, ConditionType.RUNNING):
         status = replace(
             status,

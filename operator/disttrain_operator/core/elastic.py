@@ -15,6 +15,9 @@ from disttrain_contract.messages import AgentState
 from disttrain_operator.core import conditions, group, in_process, membership, program, progress, timing
 from disttrain_operator.core.actions import Plan
 from disttrain_operator.core.conditions import ConditionType
+from disttrain_operator.core.members import (
+    member_indices,
+)
 from disttrain_operator.core.model import JobSnapshot, Pod, Status
 from disttrain_operator.core.status import set_job_condition
 
@@ -40,7 +43,7 @@ class Resize:
 def propose_resize(snapshot: JobSnapshot, status: Status, now: datetime) -> Resize | None:
     """Return the next change of members, or None if none is needed or possible."""
     job = snapshot.job
-    members = group.member_indices(snapshot.job)
+    members = member_indices(snapshot.job)
     if status.finished:
         return None  # The job is about to succeed.
     running = conditions.is_true(status.conditions, ConditionType.RUNNING)
@@ -75,7 +78,7 @@ def start_resize(snapshot: JobSnapshot, status: Status, members: tuple[int, ...]
 def _propose_shrink(snapshot: JobSnapshot, status: Status, running: bool, now: datetime) -> Resize | None:
     """Follow a reduced `spec.workers`. Ready members are preferred, because they have the training state."""
     spec = snapshot.job.spec
-    members = group.member_indices(snapshot.job)
+    members = member_indices(snapshot.job)
     can_save = progress.find_checkpoint_problem(snapshot) is None
     if running and spec.resize_needs_checkpoint and can_save and not _has_just_committed(snapshot, status):
         return None
@@ -89,7 +92,7 @@ def _propose_shrink(snapshot: JobSnapshot, status: Status, running: bool, now: d
 def _propose_growth(snapshot: JobSnapshot, status: Status, now: datetime) -> Resize | None:
     """Grow to the desired size or, after `GROW_PARTLY_AFTER`, by the pods that are ready."""
     spec = snapshot.job.spec
-    members = group.member_indices(snapshot.job)
+    members = member_indices(snapshot.job)
     pods = group.member_pods(snapshot).values()
     vacancies = group.count_vacancies(snapshot.job)
     if not vacancies or len(pods) < len(members) or not all(group.is_ready(pod) for pod in pods):
@@ -129,7 +132,7 @@ def _propose_partial_start(snapshot: JobSnapshot, status: Status, now: datetime)
     else:
         members = membership.trim_to_replicas(snapshot, available[: job.spec.workers])
     workers_ready = conditions.find(status.conditions, ConditionType.WORKERS_READY)
-    if len(ready) == len(group.member_indices(job)) or len(members) < (job.spec.min_workers or 1):
+    if len(ready) == len(member_indices(job)) or len(members) < (job.spec.min_workers or 1):
         return None
     if workers_ready is None or any(membership.may_reconnect(pod) for pod in unready):
         return None

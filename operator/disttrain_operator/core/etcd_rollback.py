@@ -9,9 +9,12 @@ from __future__ import annotations
 from dataclasses import replace
 from datetime import datetime
 
-from disttrain_operator.core import group, progress
+from disttrain_operator.core import progress
 from disttrain_operator.core.actions import Plan
 from disttrain_operator.core.conditions import ConditionType
+from disttrain_operator.core.members import (
+    member_indices,
+)
 from disttrain_operator.core.model import JobSnapshot, Pod
 from disttrain_operator.core.status import set_job_condition
 
@@ -43,7 +46,7 @@ def skip_incarnations(snapshot: JobSnapshot, pod: Pod, now: datetime) -> Plan:
     status = replace(
         status,
         incarnation=highest + 1,
-        members=group.member_indices(snapshot.job),
+        members=member_indices(snapshot.job),
         joins_survivors=False,
         restart_after=None,
         first_run=status.first_run or now,  # The job has run, so the startup deadline no longer applies.

@@ -18,6 +18,10 @@ from disttrain_contract.names import pod_name
 from disttrain_contract.stall import HANG_TIMEOUT_HINT, Stall, blame_key, describe_absence, is_deadlocked
 from disttrain_operator.core import budget, graceful_stop, group, in_process
 from disttrain_operator.core.conditions import ConditionType, is_true
+from disttrain_operator.core.members import (
+    all_member_pods,
+    member_indices,
+)
 from disttrain_operator.core.model import AgentView, ContainerExit, Job, JobSnapshot, Pod, RuleAction
 from disttrain_operator.core.node_health import SUSPICIOUS_CLASSES
 
@@ -95,11 +99,11 @@ class MemberFailure:
 def find_failures(snapshot: JobSnapshot) -> tuple[MemberFailure, ...]:
     """Return the failures of members in the current incarnation that the status has not recorded yet."""
     job = snapshot.job
-    pods = group.all_member_pods(snapshot)
+    pods = all_member_pods(snapshot)
     failures = [_detect_pod_failure(pod, job) for pod in pods if pod.uid not in job.status.replacing]
     if _is_group_running(snapshot):
         present = {pod.index for pod in pods} | set(job.status.finished)
-        failures += [_from_missing_pod(index, job) for index in group.member_indices(job) if index not in present]
+        failures += [_from_missing_pod(index, job) for index in member_indices(job) if index not in present]
     failures += find_lost_members(snapshot, _get_silence_timeout(snapshot))
     return tuple(f for f in failures if f is not None)
 
@@ -247,7 +251,7 @@ def find_stopped_members(snapshot: JobSnapshot) -> tuple[Pod, ...]:
 
     When the kubelet evicts a pod, it reports the container's exit first and the eviction later.
     """
-    pods = (pod for pod in group.all_member_pods(snapshot) if pod.lost is None and not pod.deleting)
+    pods = (pod for pod in all_member_pods(snapshot) if pod.lost is None and not pod.deleting)
     return tuple(pod for pod in pods if _was_stopped(pod, snapshot.job.status.incarnation))
 
 
@@ -263,7 +267,7 @@ def find_unexplained_kill(snapshot: JobSnapshot, cause: MemberFailure) -> tuple[
     The kubelet reports an eviction or a node shutdown only together with the final phase.
     """
     killed = cause.rank is None and cause.failure_class is FailureClass.SIGNAL and cause.exit_code == _SIGKILL_EXIT_CODE
-    return tuple(p for p in group.all_member_pods(snapshot) if killed and p.uid == cause.pod_uid and p.outlives_trainer)
+    return tuple(p for p in all_member_pods(snapshot) if killed and p.uid == cause.pod_uid and p.outlives_trainer)
 
 
 def find_running_members(snapshot: JobSnapshot) -> tuple[Pod, ...]:
@@ -283,7 +287,7 @@ def find_deadlock(snapshot: JobSnapshot) -> MemberFailure | None:
     """
     job = snapshot.job
     members = group.member_pods(snapshot)
-    stalls = [_get_stall(members.get(rank), job.status.incarnation) for rank in range(len(group.member_indices(job)))]
+    stalls = [_get_stall(members.get(rank), job.status.incarnation) for rank in range(len(member_indices(job)))]
     if not _is_group_running(snapshot) or not is_deadlocked(stalls):
         return None
     group_rank, stall = min(((i, s) for i, s in enumerate(stalls) if s is not None), key=lambda e: blame_key(e[1]))

@@ -13,6 +13,11 @@ from datetime import datetime, timedelta
 from disttrain_operator.core import drill, group, program, progress, timing
 from disttrain_operator.core.actions import Action, DeleteJob, DeletePod, Plan, StopPod
 from disttrain_operator.core.conditions import ConditionType, find, is_true, remove_condition
+from disttrain_operator.core.members import (
+    all_member_pods,
+    default_members,
+    member_indices,
+)
 from disttrain_operator.core.model import CleanPodPolicy, Job, JobSnapshot, Pod, Spec, Status
 from disttrain_operator.core.status import (
     NON_FINITE_WEIGHTS,
@@ -37,7 +42,7 @@ def is_finished(status: Status) -> bool:
 def succeed(snapshot: JobSnapshot, status: Status, now: datetime) -> Plan:
     """Mark the job as succeeded because all members have exited with code 0."""
     last = status.progress
-    count = len(group.member_indices(snapshot.job))
+    count = len(member_indices(snapshot.job))
     workers = f"all {count} workers" if count > 1 else "the worker"
     step = f" at step {last.step}" if last is not None else ""
     reason = "WorkersFinished"
@@ -140,7 +145,7 @@ def _record_lost_steps(snapshot: JobSnapshot, status: Status) -> Status:
     """
     failed = find(status.conditions, ConditionType.FAILED)
     loss = _describe_loss(snapshot.job.spec, status)
-    may_save = any(pod.exit is None and pod.lost is None for pod in group.all_member_pods(snapshot))
+    may_save = any(pod.exit is None and pod.lost is None for pod in all_member_pods(snapshot))
     if failed is None or failed.status != "True" or may_save or not loss:
         return status
     message = f"{failed.message.partition(_LOSS_SEPARATOR)[0]}{_LOSS_SEPARATOR}{loss}"
@@ -150,7 +155,7 @@ def _record_lost_steps(snapshot: JobSnapshot, status: Status) -> Status:
 
 def _clean_up_pods(snapshot: JobSnapshot, now: datetime) -> Iterator[Action]:
     job = snapshot.job
-    members = group.all_member_pods(snapshot)
+    members = all_member_pods(snapshot)
     member_uids = {pod.uid for pod in members}
     standbys = [pod for pod in snapshot.pods if not pod.foreign and pod.uid not in member_uids]
     pods = (*members, *standbys)
@@ -261,7 +266,7 @@ def resume(snapshot: JobSnapshot, status: Status, now: datetime) -> Plan:
         incarnation=status.incarnation + 1,
         start_time=status.start_time or now,
         replacing=tuple(pod.uid for pod in snapshot.pods if not pod.foreign),
-        members=group.default_members(snapshot.job),
+        members=default_members(snapshot.job),
         joins_survivors=False,
         standby_failures=None,
         gang=replace(status.gang, release_at=None),

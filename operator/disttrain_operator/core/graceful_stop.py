@@ -12,6 +12,9 @@ from disttrain_contract.messages import AgentState, Assignment
 from disttrain_operator.core import group, in_process
 from disttrain_operator.core.actions import Assign
 from disttrain_operator.core.conditions import ConditionType, find
+from disttrain_operator.core.members import (
+    member_indices,
+)
 from disttrain_operator.core.model import JobSnapshot, Pod, Status
 
 _MAY_HAVE_RANKS = (AgentState.RUNNING, AgentState.FAILED)
@@ -53,7 +56,7 @@ def is_restart_graceful(snapshot: JobSnapshot) -> bool:
     """
     if in_process.has_in_process_ranks(snapshot):
         return False
-    expected = set(group.member_indices(snapshot.job)) - set(snapshot.job.status.finished)
+    expected = set(member_indices(snapshot.job)) - set(snapshot.job.status.finished)
     return bool(find_terminating_members(snapshot) or find_saving_pods(snapshot) or expected & snapshot.never_seen)
 
 

@@ -19,19 +19,13 @@ from disttrain_contract.messages import FIRST_VERSION_WITH_SECRET, AgentState, A
 from disttrain_operator.core import admission, node_health, program, relocation, timing
 from disttrain_operator.core.actions import Assign, CreatePod, DeletePod
 from disttrain_operator.core.conditions import ConditionType, find, is_true
+from disttrain_operator.core.members import (
+    all_member_pods,
+    member_indices,
+)
 from disttrain_operator.core.model import Job, JobSnapshot, Pod, Status
 
 # Worker indices
-
-
-def default_members(job: Job) -> tuple[int, ...]:
-    """Return the members of a group of new pods, in which worker i has group rank i."""
-    return tuple(range(job.spec.workers))
-
-
-def member_indices(job: Job) -> tuple[int, ...]:
-    """Return the worker index for each group rank."""
-    return job.status.members or default_members(job)
 
 
 def desired_indices(snapshot: JobSnapshot) -> tuple[int, ...]:
@@ -97,12 +91,6 @@ def processes_per_worker(members: dict[int, Pod]) -> int:
 
 
 # Pods
-
-
-def all_member_pods(snapshot: JobSnapshot) -> tuple[Pod, ...]:
-    """Return the job's pods that have a member's worker index, in any state."""
-    members = frozenset(member_indices(snapshot.job))
-    return tuple(pod for pod in snapshot.pods if not pod.foreign and pod.index in members)
 
 
 def member_pods(snapshot: JobSnapshot) -> dict[int, Pod]:

@@ -10,6 +10,9 @@ stored in `Status.joins_survivors` together with the incarnation's number.
 from __future__ import annotations
 
 from disttrain_operator.core import group
+from disttrain_operator.core.members import (
+    member_indices,
+)
 from disttrain_operator.core.model import JobSnapshot, Pod, Status
 
 
@@ -28,7 +31,7 @@ def can_join_survivors(
     """
     job = snapshot.job
     attached = status.instrumentation
-    is_resized = len(members) != len(group.member_indices(job))
+    is_resized = len(members) != len(member_indices(job))
     if job.spec.runs_task or (is_resized and attached is not None and not attached.can_resize):
         return False
     pods = (p for p in group.member_pods(snapshot).values() if p.index in members and p.uid not in pods_to_replace)

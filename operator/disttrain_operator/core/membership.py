@@ -15,6 +15,10 @@ from disttrain_contract.names import pod_name
 from disttrain_operator.core import failure, group, program, progress, relocation
 from disttrain_operator.core.actions import Assign
 from disttrain_operator.core.conditions import ConditionType, is_true
+from disttrain_operator.core.members import (
+    all_member_pods,
+    member_indices,
+)
 from disttrain_operator.core.model import JobSnapshot, Pod, Status
 
 WARM_UP_SECONDS = 10.0
@@ -34,7 +38,7 @@ def choose_members(snapshot: JobSnapshot, pods_to_replace: tuple[str, ...]) -> t
         pods_to_replace: The UIDs of the pods that cannot be reused.
     """
     job = snapshot.job
-    previous = group.member_indices(snapshot.job)
+    previous = member_indices(snapshot.job)
     min_workers = job.spec.min_workers
     usable = {
         pod.index: pod
@@ -64,7 +68,7 @@ def trim_to_replicas(snapshot: JobSnapshot, candidates: tuple[int, ...]) -> tupl
     size = group.workers_per_replica(job, job.spec.processes or max(reported, default=1))
     if not len(candidates) % size:
         return candidates
-    previous = group.member_indices(job)
+    previous = member_indices(job)
     stateless = _find_stateless_workers(snapshot)
     replicas = [previous[start : start + size] for start in range(0, len(previous), size)]
     intact = {i for replica in replicas if set(replica) <= set(candidates) - stateless for i in replica}
@@ -111,7 +115,7 @@ def answer_sigterms(snapshot: JobSnapshot, status: Status) -> Iterator[Assign]:
     answer = Assignment(job_uid=job.uid, incarnation=job.status.incarnation)
     for pod in snapshot.pods:
         if pod is evicted and pod.deleting_seconds < seconds and _is_target_starting(snapshot, status, pod):
-            group_rank = group.member_indices(job).index(pod.index)
+            group_rank = member_indices(job).index(pod.index)
             yield Assign(pod.uid, replace(answer, group_rank=group_rank, handover_seconds=seconds))
         # The report of SIGTERM can arrive before the deletion that has caused it.
         elif pod.report is not None and pod.report.holds_sigterm and (pod.deleting or snapshot.is_local):
@@ -135,7 +139,7 @@ def _can_move(snapshot: JobSnapshot, status: Status, evicted: Pod | None = None)
     pods = group.member_pods(snapshot).values()
     active = sum((pod is evicted or group.is_ready(pod)) and group.is_active(pod, status.incarnation) for pod in pods)
     spec = snapshot.job.spec
-    if active < len(group.member_indices(snapshot.job)):
+    if active < len(member_indices(snapshot.job)):
         return False
     # A drain evicts the next worker as soon as the state is restored, which is before the first step.
     is_starting = program.is_managed(spec, status) and progress.find_progress(snapshot) is None
@@ -166,7 +170,7 @@ def extend_replacing(
     A pod in that list is not used as a member, and its failure is not counted again. This adds `pods_to_replace` and
     the pods that leave the group but cannot become standbys, because they have exited or are unreachable.
     """
-    removed = (pod for pod in group.all_member_pods(snapshot) if pod.index not in members)
+    removed = (pod for pod in all_member_pods(snapshot) if pod.index not in members)
     unusable = (pod.uid for pod in removed if pod.exit is not None or group.is_unreachable(pod))
     return tuple(dict.fromkeys((*snapshot.job.status.replacing, *pods_to_replace, *unusable)))
 
@@ -174,7 +178,7 @@ def extend_replacing(
 def describe_change(snapshot: JobSnapshot, members: tuple[int, ...]) -> str:
     """Describe how `members` differs from the current group, in clauses that each begin with "; "."""
     job = snapshot.job
-    previous = group.member_indices(snapshot.job)
+    previous = member_indices(snapshot.job)
     removed = [pod_name(job.name, index) for index in previous if index not in members]
     added = [pod_name(job.name, index) for index in members if index not in previous]
     text = "".join(f"; standby {new} takes the place of {old}" for new, old in zip(added, removed, strict=False))

@@ -55,6 +55,12 @@ from disttrain_operator.core import (
 from disttrain_operator.core.actions import Action, Assign, CreateClaim, CreateService, DeletePod, Plan
 from disttrain_operator.core.conditions import ConditionType
 from disttrain_operator.core.failure import MemberFailure
+from disttrain_operator.core.members import (
+    all_member_pods,
+    default_members,
+    find_bucket_problem,
+    member_indices,
+)
 from disttrain_operator.core.model import JobSnapshot, Pod, Status, TimeBucket
 from disttrain_operator.core.status import (
     compute_state,
@@ -167,7 +173,7 @@ def _admit(snapshot: JobSnapshot, now: datetime) -> Plan:
     message = f"accepted: {workers}; {placement}" if placement else f"accepted: {workers}"
     status = set_job_condition(snapshot, status, ConditionType.ADMITTED, True, "Accepted", message, now)
     return Plan(
-        status=replace(status, incarnation=1, start_time=now, members=group.default_members(job)),
+        status=replace(status, incarnation=1, start_time=now, members=default_members(job)),
         requeue_at=now,
         reason=f"start incarnation 1 with {workers}",
     )
@@ -185,7 +191,7 @@ def _reconcile_group(snapshot: JobSnapshot, now: datetime, *, observe_only: bool
     status = standby.record_failures(snapshot, status, now)
     status = gang.update_timeout(snapshot, update_conditions(snapshot, status, now), now)
 
-    if len(status.finished) == len(group.member_indices(job)):
+    if len(status.finished) == len(member_indices(job)):
         return finish.succeed(snapshot, status, now)
     if not observe_only and (verdict := preflight.find_verdict(snapshot, now)) is not None:
         return preflight.continue_check(snapshot, status, verdict, now)
@@ -278,7 +284,7 @@ def _wait_without_writing(
     Returns None after `_WRITE_DELAY`, and if a member has exited, because a termination message does not age.
     """
     remaining = _WRITE_DELAY - timedelta(seconds=cause.seconds_ago)
-    if remaining <= timedelta(0) or any(pod.exit is not None for pod in group.all_member_pods(snapshot)):
+    if remaining <= timedelta(0) or any(pod.exit is not None for pod in all_member_pods(snapshot)):
         return None
     requeue_at = now + min(remaining, _WRITE_DELAY)
     return Plan(status=snapshot.job.status, requeue_at=requeue_at, reason=_describe_wait(pods, cause))
@@ -287,7 +293,7 @@ def _wait_without_writing(
 def _find_pods_to_replace(snapshot: JobSnapshot, failures: tuple[MemberFailure, ...]) -> tuple[str, ...]:
     """Return the UIDs of exited, lost and terminating members. A pod in which only ranks have failed is reused."""
     lost = {f.pod_uid for f in failures if f.failure_class in (FailureClass.NODE, FailureClass.POD)}
-    return tuple(p.uid for p in group.all_member_pods(snapshot) if p.exit or p.lost or p.deleting or p.uid in lost)
+    return tuple(p.uid for p in all_member_pods(snapshot) if p.exit or p.lost or p.deleting or p.uid in lost)
 
 
 def _create_service_and_claim(snapshot: JobSnapshot) -> list[Action]:
@@ -333,7 +339,7 @@ def _describe_wait(pods: tuple[Pod, ...], cause: MemberFailure) -> str:
 def _describe_slow_start(snapshot: JobSnapshot, status: Status) -> str:
     ready = conditions.find(status.conditions, ConditionType.WORKERS_READY)
     detail = f": {ready.message}" if ready is not None else ""
-    if (problem := progress.find_bucket_problem(snapshot)) is not None:
+    if (problem := find_bucket_problem(snapshot)) is not None:
         detail = f": the workers wait for the bucket: {problem.message}"
     seconds = _to_seconds(snapshot.job.spec.startup_deadline)
     return f"not running within spec.startupDeadlineSeconds ({seconds} s){detail}"

@@ -16,6 +16,9 @@ from disttrain_operator.core import budget, finish, group, node_health, progress
 from disttrain_operator.core.actions import Assign, Plan
 from disttrain_operator.core.conditions import ConditionType, find, remove_condition
 from disttrain_operator.core.failure import MemberFailure
+from disttrain_operator.core.members import (
+    member_indices,
+)
 from disttrain_operator.core.model import JobSnapshot, NodeFailure, Status
 from disttrain_operator.core.preflight_rounds import Verdict, judge_pods
 from disttrain_operator.core.status import PREFLIGHT_RUNNING, set_job_condition
@@ -38,7 +41,7 @@ def find_verdict(snapshot: JobSnapshot, now: datetime) -> Verdict | None:
         return None
     pods = group.member_pods(snapshot)
     reports = [pod.report for pod in pods.values() if group.is_ready(pod) and pod.report is not None]
-    if sum(report.incarnation == job.status.incarnation for report in reports) < len(group.member_indices(job)):
+    if sum(report.incarnation == job.status.incarnation for report in reports) < len(member_indices(job)):
         return None
     return judge_pods(job.spec.preflight, job.status.incarnation, pods)
 

@@ -18,12 +18,14 @@ from disttrain_contract.messages import (
     Progress,
     RecoveryMode,
     RecoveryReport,
-    RemoteCopy,
-    Report,
     Restore,
 )
 from disttrain_operator.core import budget, drill, group, program
 from disttrain_operator.core.conditions import ConditionType, find
+from disttrain_operator.core.members import (
+    list_current_reports,
+    member_indices,
+)
 from disttrain_operator.core.model import JobSnapshot, Recovery, Spec, Status, TimeBucket, WorkerCounts
 
 _STORAGE_SOURCES = ("volume", "remote")
@@ -35,7 +37,7 @@ def apply_reports(snapshot: JobSnapshot, now: datetime) -> Status:
     """Return the job's status updated from the observed pods and their reports. Conditions are not changed."""
     job = snapshot.job
     status = snapshot.job.status
-    reports = _list_current_reports(snapshot)
+    reports = list_current_reports(snapshot)
     restores = tuple(r.restore for r in reports if r.restore is not None and r.restore.source != UNKNOWN_SOURCE)
     restore = restores[0] if restores else None
     reported = next((report.progress for report in reports if report.progress is not None), None)
@@ -75,29 +77,17 @@ def has_new_checkpoint(snapshot: JobSnapshot, status: Status) -> bool:
 
 def find_progress(snapshot: JobSnapshot) -> Progress | None:
     """Return the progress as the current incarnation last reported it, without earlier values merged in."""
-    return next((r.progress for r in _list_current_reports(snapshot) if r.progress is not None), None)
+    return next((r.progress for r in list_current_reports(snapshot) if r.progress is not None), None)
 
 
 def find_restore(snapshot: JobSnapshot) -> Restore | None:
     """Return the state from which the current incarnation started, if it has been reported."""
-    return next((r.restore for r in _list_current_reports(snapshot) if r.restore is not None), None)
+    return next((r.restore for r in list_current_reports(snapshot) if r.restore is not None), None)
 
 
 def find_recovery_report(snapshot: JobSnapshot) -> RecoveryReport | None:
     """Return what the ranks of the current incarnation have verified, if they have reported it."""
-    return next((r.recovery for r in _list_current_reports(snapshot) if r.recovery is not None), None)
-
-
-def find_remote_copy(snapshot: JobSnapshot) -> RemoteCopy | None:
-    """Return the result of the current incarnation's latest upload. A problem of any member takes precedence."""
-    copies = (r.remote_copy for r in _list_current_reports(snapshot) if r.remote_copy is not None)
-    return min(copies, key=lambda copy: not copy.reason, default=None)
-
-
-def find_bucket_problem(snapshot: JobSnapshot) -> RemoteCopy | None:
-    """Return the problem that a member of a job without a volume has with the bucket, if any."""
-    copy = find_remote_copy(snapshot) if snapshot.job.spec.is_remote_only else None
-    return copy if copy is not None and copy.reason else None
+    return next((r.recovery for r in list_current_reports(snapshot) if r.recovery is not None), None)
 
 
 def has_all_reports(snapshot: JobSnapshot) -> bool:
@@ -105,26 +95,19 @@ def has_all_reports(snapshot: JobSnapshot) -> bool:
     status = snapshot.job.status
     pods = group.member_pods(snapshot).values()
     reported = {pod.index for pod in pods if pod.report is not None and pod.report.incarnation == status.incarnation}
-    return reported.union(status.finished).issuperset(group.member_indices(snapshot.job))
+    return reported.union(status.finished).issuperset(member_indices(snapshot.job))
 
 
 def find_checkpoint_problem(snapshot: JobSnapshot) -> CheckpointProblem | None:
     """Return the error if the current incarnation has failed to save since its last commit."""
-    return next((r.checkpoint_problem for r in _list_current_reports(snapshot) if r.checkpoint_problem), None)
-
-
-def _list_current_reports(snapshot: JobSnapshot) -> tuple[Report, ...]:
-    """Return the members' reports for the current incarnation, ordered by group rank."""
-    group_ranks = {index: group_rank for group_rank, index in enumerate(group.member_indices(snapshot.job))}
-    reports = (pod.report for pod in sorted(group.all_member_pods(snapshot), key=lambda pod: group_ranks[pod.index]))
-    return tuple(r for r in reports if r is not None and r.incarnation == snapshot.job.status.incarnation)
+    return next((r.checkpoint_problem for r in list_current_reports(snapshot) if r.checkpoint_problem), None)
 
 
 def _list_finished_members(snapshot: JobSnapshot) -> tuple[int, ...]:
     """Include members that finished earlier, because their pods may be removed while others are still running."""
     status = snapshot.job.status
     observed = {pod.index for pod in group.member_pods(snapshot).values() if group.is_finished(pod, status.incarnation)}
-    return tuple(index for index in group.member_indices(snapshot.job) if index in observed or index in status.finished)
+    return tuple(index for index in member_indices(snapshot.job) if index in observed or index in status.finished)
 
 
 def _count_workers(snapshot: JobSnapshot, succeeded: int) -> WorkerCounts:
@@ -240,7 +223,7 @@ def _track_recovery(
         return last
     if last.restored_step is None and restore is not None:
         # A lost pod reports no step, and the last progress may be seconds old.
-        reached = max((report.previous_step for report in _list_current_reports(snapshot)), default=0)
+        reached = max((report.previous_step for report in list_current_reports(snapshot)), default=0)
         is_lost = last.failure_class in (FailureClass.POD, FailureClass.NODE)
         if is_lost and program.is_managed(spec, status) and reached > max(restore.step, last.step or 0):
             last = replace(last, step=reached)

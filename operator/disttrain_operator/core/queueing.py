@@ -14,6 +14,9 @@ from datetime import datetime
 from disttrain_operator.core import finish, group, progress, waiting
 from disttrain_operator.core.actions import CreatePod, Plan
 from disttrain_operator.core.conditions import ConditionType, find, is_true
+from disttrain_operator.core.members import (
+    member_indices,
+)
 from disttrain_operator.core.model import JobSnapshot, Status
 from disttrain_operator.core.status import set_job_condition
 from disttrain_operator.core.wording import format_count
@@ -200,7 +203,7 @@ def _maintain_admitted(
     elif wanted is not None and (other is None or (not other.has_quota and other.request != wanted)):
         yield SubmitWorkload(wanted, other)
 
-    in_use = max(finish.count_remaining_pods(snapshot), len(group.member_indices(snapshot.job)))
+    in_use = max(finish.count_remaining_pods(snapshot), len(member_indices(snapshot.job)))
     count = max(request.count, in_use, admitted.request.min_count or 0)
     if count < admitted.granted:
         yield ShrinkWorkload(admitted, count)
@@ -220,6 +223,6 @@ def _select_pods_ready(snapshot: JobSnapshot, previous: str | None) -> str | Non
     status = snapshot.job.status
     alive = (pod for pod in group.member_pods(snapshot).values() if pod.exit is None and pod.lost is None)
     running = {pod.index for pod in alive if pod.running_seconds is not None or group.is_ready(pod)}
-    if _is_started(snapshot) and running.union(status.finished).issuperset(group.member_indices(snapshot.job)):
+    if _is_started(snapshot) and running.union(status.finished).issuperset(member_indices(snapshot.job)):
         return "Recovered" if previous in ("WaitForRecovery", "Recovered") else "Started"
     return "WaitForRecovery" if previous in READY_REASONS else previous

@@ -12,7 +12,11 @@ from __future__ import annotations
 
 from disttrain_contract.env import compute_stop_seconds
 from disttrain_contract.messages import RecoveryMode
-from disttrain_operator.core import admission, program, progress
+from disttrain_operator.core import admission, program
+from disttrain_operator.core.members import (
+    find_bucket_problem,
+    find_remote_copy,
+)
 from disttrain_operator.core.model import JobSnapshot, Pod, Status
 
 SHORTEST_NOTICE_SECONDS = 30
@@ -36,7 +40,7 @@ def describe_obstacle(snapshot: JobSnapshot) -> str | None:
     spec = job.spec
     if spec.claim is not None and "ReadWriteMany" not in spec.claim.access_modes:
         return f"claim {spec.claim.name} is not ReadWriteMany"
-    if progress.find_bucket_problem(snapshot) is not None:
+    if find_bucket_problem(snapshot) is not None:
         return "its files cannot be uploaded to the bucket; see the condition RemoteCopied"
     if spec.queue is not None and not spec.standby:
         return "its quota in Kueue has no room for another pod. Set spec.standby"
@@ -49,7 +53,7 @@ def describe_obstacle(snapshot: JobSnapshot) -> str | None:
         return None
     if not spec.has_storage or any(pod.report is not None and pod.report.checkpoint_problem for pod in snapshot.pods):
         return "its state cannot be saved" + ("" if spec.is_remote_only else " to spec.checkpoint.volume")
-    if spec.is_remote_only and not job.status.is_uploaded and progress.find_remote_copy(snapshot) is None:
+    if spec.is_remote_only and not job.status.is_uploaded and find_remote_copy(snapshot) is None:
         return "no checkpoint has reached the bucket yet"  # The first upload may outlast the grace period.
     return None
 

@@ -33,6 +33,9 @@ from disttrain_operator.core import (
 from disttrain_operator.core.actions import Event, Plan
 from disttrain_operator.core.conditions import ConditionType, remove_condition
 from disttrain_operator.core.failure import MemberFailure
+from disttrain_operator.core.members import (
+    member_indices,
+)
 from disttrain_operator.core.model import (
     MAX_CAUSE_LENGTH,
     MAX_EARLIER_FAILURES,
@@ -300,7 +303,7 @@ def _find_pods_to_move(snapshot: JobSnapshot, cause: MemberFailure, *, progresse
     """
     job = admission.apply_claim_access_modes(snapshot.job, snapshot.claim)
     pods = [pod for pod in snapshot.pods if pod.uid == cause.pod_uid]
-    is_only_copy = len(group.member_indices(job)) == 1 and not job.spec.has_storage
+    is_only_copy = len(member_indices(job)) == 1 and not job.spec.has_storage
     if progressed and is_only_copy and any(pod.report is not None and pod.report.in_process_ranks for pod in pods):
         return ()
     if not progressed and admission.is_kept_on_one_node(job) and not snapshot.is_local:
@@ -317,7 +320,7 @@ def _find_suspect_pod(snapshot: JobSnapshot, previous: Recovery, cause: MemberFa
     status = snapshot.job.status
     is_managed = program.is_managed(snapshot.job.spec, status)
     has_unsaved_steps = is_managed and status.progress is not None and status.checkpoint is None
-    has_only_copy = has_unsaved_steps and len(group.member_indices(snapshot.job)) == 1
+    has_only_copy = has_unsaved_steps and len(member_indices(snapshot.job)) == 1
     if previous.pod != cause.pod or previous.drill is not None or has_only_copy:
         return None
     if not cause.is_own or cause.failure_class is FailureClass.OUTAGE:

@@ -25,6 +25,10 @@ from disttrain_operator.core import (
 )
 from disttrain_operator.core.actions import Event
 from disttrain_operator.core.conditions import Condition, ConditionType, find, is_true, remove_condition, set_condition
+from disttrain_operator.core.members import (
+    find_remote_copy,
+    member_indices,
+)
 from disttrain_operator.core.model import ImageVersion, JobSnapshot, Pod, Status
 from disttrain_operator.core.scheduling import ONE_NODE_FIXES, describe_node_shortage, is_volume_wait
 from disttrain_operator.core.wording import format_count
@@ -201,7 +205,7 @@ def _needs_event(old: Condition | None, new: Condition) -> bool:
 
 def _update_workers_ready(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
     kind = ConditionType.WORKERS_READY
-    members = frozenset(group.member_indices(snapshot.job))
+    members = frozenset(member_indices(snapshot.job))
     connected = status.workers.ready + status.workers.succeeded
     mismatch = group.describe_process_mismatch(snapshot)
     if connected >= len(members) and mismatch is None:
@@ -276,7 +280,7 @@ def _update_same_image(snapshot: JobSnapshot, status: Status, now: datetime) -> 
 
 def _describe_shrunk_group(snapshot: JobSnapshot, status: Status, now: datetime) -> str:
     blocker = _check_standbys(snapshot, status, now)
-    size = f"{len(group.member_indices(snapshot.job))} of {snapshot.job.spec.workers} workers"
+    size = f"{len(member_indices(snapshot.job))} of {snapshot.job.spec.workers} workers"
     detail = f"; {blocker[1]}" if blocker is not None else ""
     return f"the group continues with {size} until more are ready (spec.elastic){detail}"
 
@@ -285,7 +289,7 @@ def _check_standbys(snapshot: JobSnapshot, status: Status, now: datetime) -> Blo
     """Explain why the pods outside the group are not ready."""
     if (message := standby.describe_failures(status, now)) is not None:
         return "StandbyFailing", message
-    indices = frozenset(group.desired_indices(snapshot)) - frozenset(group.member_indices(snapshot.job))
+    indices = frozenset(group.desired_indices(snapshot)) - frozenset(member_indices(snapshot.job))
     return _check_pods(snapshot, status, indices, now) or _check_pod_creation(snapshot)
 
 
@@ -446,7 +450,7 @@ def _check_agents(snapshot: JobSnapshot, members: frozenset[int]) -> Blocker | N
 
 def next_connect_warning(snapshot: JobSnapshot, now: datetime) -> datetime | None:
     """Return when the next member will exceed `AGENT_CONNECT_SECONDS`."""
-    unconnected = _list_unconnected_pods(snapshot, frozenset(group.member_indices(snapshot.job)))
+    unconnected = _list_unconnected_pods(snapshot, frozenset(member_indices(snapshot.job)))
     remaining = (AGENT_CONNECT_SECONDS - seconds for _, seconds in unconnected)
     return min((now + timedelta(seconds=seconds) for seconds in remaining if seconds > 0), default=None)
 
@@ -479,7 +483,7 @@ def _update_running(snapshot: JobSnapshot, status: Status, now: datetime) -> Sta
         or group.has_state(pod, incarnation, AgentState.FAILED)
         for pod in group.member_pods(snapshot).values()
     )
-    if started < len(group.member_indices(snapshot.job)):
+    if started < len(member_indices(snapshot.job)):
         if current is not None:
             return status
         message = "the first incarnation has not started"
@@ -598,7 +602,7 @@ def update_committed(snapshot: JobSnapshot, status: Status, now: datetime) -> St
 
 def _update_remote_copied(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
     kind = ConditionType.REMOTE_COPIED
-    copy = progress.find_remote_copy(snapshot)
+    copy = find_remote_copy(snapshot)
     current = find(status.conditions, kind)
     is_remote_only = snapshot.job.spec.is_remote_only
     if is_remote_only and current is not None and current.status == "False" and not (copy and copy.reason):
@@ -684,7 +688,7 @@ def _update_learning(snapshot: JobSnapshot, status: Status, now: datetime) -> St
         # The pod that made the finding may have finished and been removed, or may not have reconnected yet.
         pods = group.member_pods(snapshot).values()
         current = sum(pod.report is not None and pod.report.incarnation == status.incarnation for pod in pods)
-        if current < len(group.member_indices(snapshot.job)):
+        if current < len(member_indices(snapshot.job)):
             return status
         return set_job_condition(snapshot, status, kind, True, "WeightsFinite", "no rank reports NaN weights", now)
     if reported.unchanged_since is not None:

@@ -7,6 +7,9 @@ from datetime import datetime
 from disttrain_contract import labels
 from disttrain_operator.core import admission, gang, group, program
 from disttrain_operator.core.conditions import ConditionType, is_true
+from disttrain_operator.core.members import (
+    member_indices,
+)
 from disttrain_operator.core.model import GangPolicy, Job
 from disttrain_operator.manifests.meta import Manifest, child_labels
 
@@ -24,7 +27,7 @@ def build_spec(job: Job, policy: GangPolicy, now: datetime) -> Manifest | None:
         return None
     if admission.is_kept_on_one_node(job) and spec.workers + spec.standby > 1:
         return None  # A replacement must join the survivors on the drained node, so all pods have to leave together.
-    members = group.member_indices(job)
+    members = member_indices(job)
     selector: Manifest = {"matchLabels": child_labels(job)}
     # A pod outside the group has no state, and must not count as a reserve that allows a second eviction.
     indices = [str(index) for index in sorted(members)]
