@@ -33,9 +33,7 @@ from disttrain_operator.core.admission import CONTROLLER_NAME, apply_claim_acces
 from disttrain_operator.core.conditions import ConditionType, is_true
 from disttrain_operator.core.finish import is_finished
 from disttrain_operator.core.gang import may_join_pod_group
-from disttrain_operator.core.members import (
-    member_indices,
-)
+from disttrain_operator.core.members import member_indices
 from disttrain_operator.core.model import AgentView, GangPolicy, Job, JobSnapshot, Pod
 from disttrain_operator.core.plan import plan
 from disttrain_operator.core.queueing import list_changes

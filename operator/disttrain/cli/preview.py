@@ -13,10 +13,7 @@ from disttrain_contract.messages import AgentState, Failure, Progress, Report, R
 from disttrain_operator.core import conditions, finish, group
 from disttrain_operator.core.actions import Action, Plan
 from disttrain_operator.core.conditions import ConditionType
-from disttrain_operator.core.members import (
-    default_members,
-    member_indices,
-)
+from disttrain_operator.core.members import default_members, member_indices
 from disttrain_operator.core.model import AgentView, Claim, Job, JobSnapshot, Pod
 from disttrain_operator.core.plan import plan
 

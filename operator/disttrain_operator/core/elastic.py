@@ -15,9 +15,7 @@ from disttrain_contract.messages import AgentState
 from disttrain_operator.core import conditions, group, in_process, membership, program, progress, timing
 from disttrain_operator.core.actions import Plan
 from disttrain_operator.core.conditions import ConditionType
-from disttrain_operator.core.members import (
-    member_indices,
-)
+from disttrain_operator.core.members import member_indices
 from disttrain_operator.core.model import JobSnapshot, Pod, Status
 from disttrain_operator.core.status import set_job_condition
 

@@ -12,9 +12,7 @@ from datetime import datetime
 from disttrain_operator.core import progress
 from disttrain_operator.core.actions import Plan
 from disttrain_operator.core.conditions import ConditionType
-from disttrain_operator.core.members import (
-    member_indices,
-)
+from disttrain_operator.core.members import member_indices
 from disttrain_operator.core.model import JobSnapshot, Pod
 from disttrain_operator.core.status import set_job_condition
 

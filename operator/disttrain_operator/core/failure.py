@@ -18,10 +18,7 @@ from disttrain_contract.names import pod_name
 from disttrain_contract.stall import HANG_TIMEOUT_HINT, Stall, blame_key, describe_absence, is_deadlocked
 from disttrain_operator.core import budget, graceful_stop, group, in_process
 from disttrain_operator.core.conditions import ConditionType, is_true
-from disttrain_operator.core.members import (
-    all_member_pods,
-    member_indices,
-)
+from disttrain_operator.core.members import all_member_pods, member_indices
 from disttrain_operator.core.model import AgentView, ContainerExit, Job, JobSnapshot, Pod, RuleAction
 from disttrain_operator.core.node_health import SUSPICIOUS_CLASSES
 

@@ -14,9 +14,7 @@ from disttrain_contract.messages import HEARTBEAT_SECONDS, RecoveryMode, Report
 from disttrain_operator.core import group, program, script_health, timing
 from disttrain_operator.core.conditions import ConditionType, find, is_true
 from disttrain_operator.core.failure import MemberFailure
-from disttrain_operator.core.members import (
-    find_bucket_problem,
-)
+from disttrain_operator.core.members import find_bucket_problem
 from disttrain_operator.core.model import JobSnapshot, Pod, Status
 
 BASE_TIMEOUT_SECONDS = 120.0

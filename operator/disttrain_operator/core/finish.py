@@ -13,11 +13,7 @@ from datetime import datetime, timedelta
 from disttrain_operator.core import drill, group, program, progress, timing
 from disttrain_operator.core.actions import Action, DeleteJob, DeletePod, Plan, StopPod
 from disttrain_operator.core.conditions import ConditionType, find, is_true, remove_condition
-from disttrain_operator.core.members import (
-    all_member_pods,
-    default_members,
-    member_indices,
-)
+from disttrain_operator.core.members import all_member_pods, default_members, member_indices
 from disttrain_operator.core.model import CleanPodPolicy, Job, JobSnapshot, Pod, Spec, Status
 from disttrain_operator.core.status import (
     NON_FINITE_WEIGHTS,

@@ -12,9 +12,7 @@ from disttrain_contract.messages import AgentState, Assignment
 from disttrain_operator.core import group, in_process
 from disttrain_operator.core.actions import Assign
 from disttrain_operator.core.conditions import ConditionType, find
-from disttrain_operator.core.members import (
-    member_indices,
-)
+from disttrain_operator.core.members import member_indices
 from disttrain_operator.core.model import JobSnapshot, Pod, Status
 
 _MAY_HAVE_RANKS = (AgentState.RUNNING, AgentState.FAILED)

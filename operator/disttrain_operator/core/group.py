@@ -19,10 +19,7 @@ from disttrain_contract.messages import FIRST_VERSION_WITH_SECRET, AgentState, A
 from disttrain_operator.core import admission, node_health, program, relocation, timing
 from disttrain_operator.core.actions import Assign, CreatePod, DeletePod
 from disttrain_operator.core.conditions import ConditionType, find, is_true
-from disttrain_operator.core.members import (
-    all_member_pods,
-    member_indices,
-)
+from disttrain_operator.core.members import all_member_pods, member_indices
 from disttrain_operator.core.model import Job, JobSnapshot, Pod, Status
 
 # Worker indices

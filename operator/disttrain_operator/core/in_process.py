@@ -10,9 +10,7 @@ stored in `Status.joins_survivors` together with the incarnation's number.
 from __future__ import annotations
 
 from disttrain_operator.core import group
-from disttrain_operator.core.members import (
-    member_indices,
-)
+from disttrain_operator.core.members import member_indices
 from disttrain_operator.core.model import JobSnapshot, Pod, Status
 
 

@@ -15,10 +15,7 @@ from disttrain_contract.names import pod_name
 from disttrain_operator.core import failure, group, program, progress, relocation
 from disttrain_operator.core.actions import Assign
 from disttrain_operator.core.conditions import ConditionType, is_true
-from disttrain_operator.core.members import (
-    all_member_pods,
-    member_indices,
-)
+from disttrain_operator.core.members import all_member_pods, member_indices
 from disttrain_operator.core.model import JobSnapshot, Pod, Status
 
 WARM_UP_SECONDS = 10.0

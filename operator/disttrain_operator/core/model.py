@@ -519,6 +519,8 @@ class Pod:
     """Whether the pod is lost because its node is unreachable, rejected it, or has not completed its deletion."""
     waiting: tuple[str, str] | None = None
     """The reason, such as ImagePullBackOff or Unschedulable, and the message while the container cannot start."""
+    pending_claim_template: str | None = None
+    """A ResourceClaimTemplate from which the pod's device claim has not been created yet."""
     image_digest: str | None = ""
     """None until the kubelet reports the trainer container's start. Empty if it reports no digest."""
     former_job_uid: str | None = None

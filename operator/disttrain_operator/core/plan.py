@@ -55,19 +55,14 @@ from disttrain_operator.core import (
 from disttrain_operator.core.actions import Action, Assign, CreateClaim, CreateService, DeletePod, Plan
 from disttrain_operator.core.conditions import ConditionType
 from disttrain_operator.core.failure import MemberFailure
-from disttrain_operator.core.members import (
-    all_member_pods,
-    default_members,
-    find_bucket_problem,
-    member_indices,
-)
+from disttrain_operator.core.members import all_member_pods, default_members, find_bucket_problem, member_indices
 from disttrain_operator.core.model import JobSnapshot, Pod, Status, TimeBucket
 from disttrain_operator.core.status import (
     compute_state,
     list_events,
+    next_claim_warning,
     next_connect_warning,
     next_scheduler_warning,
-    next_volume_warning,
     set_job_condition,
     update_committed,
     update_conditions,
@@ -231,7 +226,7 @@ def _reconcile_group(snapshot: JobSnapshot, now: datetime, *, observe_only: bool
         failure.next_silence_timeout(snapshot, now),
         fallback.next_timeout_check(snapshot, status, now),
         next_connect_warning(snapshot, now),
-        next_volume_warning(snapshot, status, now),
+        next_claim_warning(snapshot, status, now),
         next_scheduler_warning(snapshot, status, now),
         resize.at if resize is not None else None,
     )

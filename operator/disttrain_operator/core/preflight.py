@@ -16,9 +16,7 @@ from disttrain_operator.core import budget, finish, group, node_health, progress
 from disttrain_operator.core.actions import Assign, Plan
 from disttrain_operator.core.conditions import ConditionType, find, remove_condition
 from disttrain_operator.core.failure import MemberFailure
-from disttrain_operator.core.members import (
-    member_indices,
-)
+from disttrain_operator.core.members import member_indices
 from disttrain_operator.core.model import JobSnapshot, NodeFailure, Status
 from disttrain_operator.core.preflight_rounds import Verdict, judge_pods
 from disttrain_operator.core.status import PREFLIGHT_RUNNING, set_job_condition

@@ -22,10 +22,7 @@ from disttrain_contract.messages import (
 )
 from disttrain_operator.core import budget, drill, group, program
 from disttrain_operator.core.conditions import ConditionType, find
-from disttrain_operator.core.members import (
-    list_current_reports,
-    member_indices,
-)
+from disttrain_operator.core.members import list_current_reports, member_indices
 from disttrain_operator.core.model import JobSnapshot, Recovery, Spec, Status, TimeBucket, WorkerCounts
 
 _STORAGE_SOURCES = ("volume", "remote")

@@ -14,9 +14,7 @@ from datetime import datetime
 from disttrain_operator.core import finish, group, progress, waiting
 from disttrain_operator.core.actions import CreatePod, Plan
 from disttrain_operator.core.conditions import ConditionType, find, is_true
-from disttrain_operator.core.members import (
-    member_indices,
-)
+from disttrain_operator.core.members import member_indices
 from disttrain_operator.core.model import JobSnapshot, Status
 from disttrain_operator.core.status import set_job_condition
 from disttrain_operator.core.wording import format_count

@@ -13,10 +13,7 @@ from __future__ import annotations
 from disttrain_contract.env import compute_stop_seconds
 from disttrain_contract.messages import RecoveryMode
 from disttrain_operator.core import admission, program
-from disttrain_operator.core.members import (
-    find_bucket_problem,
-    find_remote_copy,
-)
+from disttrain_operator.core.members import find_bucket_problem, find_remote_copy
 from disttrain_operator.core.model import JobSnapshot, Pod, Status
 
 SHORTEST_NOTICE_SECONDS = 30

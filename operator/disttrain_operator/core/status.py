@@ -25,10 +25,7 @@ from disttrain_operator.core import (
 )
 from disttrain_operator.core.actions import Event
 from disttrain_operator.core.conditions import Condition, ConditionType, find, is_true, remove_condition, set_condition
-from disttrain_operator.core.members import (
-    find_remote_copy,
-    member_indices,
-)
+from disttrain_operator.core.members import find_remote_copy, member_indices
 from disttrain_operator.core.model import ImageVersion, JobSnapshot, Pod, Status
 from disttrain_operator.core.scheduling import ONE_NODE_FIXES, describe_node_shortage, is_volume_wait
 from disttrain_operator.core.wording import format_count
@@ -315,7 +312,8 @@ def _check_volume(snapshot: JobSnapshot, status: Status, members: frozenset[int]
     ready = find(status.conditions, ConditionType.WORKERS_READY)
     if claim is None or claim.phase == "Bound" or ready is None or ready.status == "True":
         return None
-    is_binding = any(p.index in members and p.node is None and not p.waiting and not p.foreign for p in snapshot.pods)
+    unplaced = (p for p in snapshot.pods if p.index in members and p.node is None and not p.foreign)
+    is_binding = any(not p.waiting and p.pending_claim_template is None for p in unplaced)
     if not is_binding or timing.wait_end(ready.since, timing.VOLUME_PROVISION_TIME, now) > now:
         return None
     return "WaitingForVolume", f"claim {claim.name} has no volume yet. See kubectl describe pvc {claim.name}"
@@ -324,7 +322,7 @@ def _check_volume(snapshot: JobSnapshot, status: Status, members: frozenset[int]
 def _check_pod_group(snapshot: JobSnapshot, status: Status, members: frozenset[int], now: datetime) -> Blocker | None:
     """Explain why a gang scheduler places none of the pods. Most of them show no reason, or only that others wait."""
     pods = _list_unplaced_gang_pods(snapshot, members)
-    if not pods or any(_is_waiting_for_volume(snapshot, pod) for pod in pods):
+    if not pods or any(_is_waiting_for_claim(snapshot, pod) for pod in pods):
         return None
     spec = snapshot.job.spec
     rule = f"PodGroup {snapshot.job.name} needs {format_count(spec.min_workers or spec.workers, 'pod')} at once"
@@ -364,6 +362,11 @@ def _check_pods(snapshot: JobSnapshot, status: Status, indices: frozenset[int], 
             return "WaitingForWorkers", f"pod {pod.name} of an earlier job of this name is still terminating"
         if pod.foreign:
             return "NameConflict", f"pod {pod.name} exists but does not belong to this job. Delete it or rename the job"
+        if pod.pending_claim_template is not None and next_claim_warning(snapshot, status, now) is None:
+            return "WaitingForResourceClaim", (
+                f"pod {pod.name} has no device claim yet. Check that ResourceClaimTemplate "
+                f"{pod.pending_claim_template} exists in the job's namespace, and see kubectl describe pod {pod.name}"
+            )
         if pod.waiting is not None:
             reason, message = pod.waiting
             if not _is_waiting_for_volume(snapshot, pod):
@@ -371,7 +374,7 @@ def _check_pods(snapshot: JobSnapshot, status: Status, indices: frozenset[int], 
                 if reason == "Unschedulable" and (placement := admission.describe_placement(job)):
                     message = f"{message.rstrip('. ')}; {placement}"
                 return reason, f"pod {pod.name}: {message or reason}"
-            if next_volume_warning(snapshot, status, now) is None:
+            if next_claim_warning(snapshot, status, now) is None:
                 return "WaitingForVolume", f"pod {pod.name}: {message}"
     return None
 
@@ -381,10 +384,14 @@ def _is_waiting_for_volume(snapshot: JobSnapshot, pod: Pod) -> bool:
     return pod.waiting is not None and is_volume_wait(pod.waiting[1], claim.name if claim is not None else None)
 
 
-def next_volume_warning(snapshot: JobSnapshot, status: Status, now: datetime) -> datetime | None:
-    """Return when a pod's wait for a volume will have lasted long enough to be reported, if that is in the future."""
+def _is_waiting_for_claim(snapshot: JobSnapshot, pod: Pod) -> bool:
+    return pod.pending_claim_template is not None or _is_waiting_for_volume(snapshot, pod)
+
+
+def next_claim_warning(snapshot: JobSnapshot, status: Status, now: datetime) -> datetime | None:
+    """Return when a pod's wait for a volume or a device claim will be reported, if that is in the future."""
     ready = find(status.conditions, ConditionType.WORKERS_READY)
-    if not any(_is_waiting_for_volume(snapshot, pod) for pod in snapshot.pods):
+    if not any(_is_waiting_for_claim(snapshot, pod) for pod in snapshot.pods):
         return None
     if ready is not None and ready.status == "True":
         return None

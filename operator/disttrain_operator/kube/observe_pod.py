@@ -69,6 +69,7 @@ def parse_pod(obj: Raw) -> Pod:
         node_at_fault="deletionTimestamp" not in meta and (_is_node_unreachable(status) or _was_rejected(status)),
         scheduled_at=parse_time(_get_true_condition(status, "PodScheduled").get("lastTransitionTime")),
         waiting=(_check_kueue_gate(obj) or _parse_waiting(status)) if terminated is None else None,
+        pending_claim_template=_find_pending_claim_template(obj),
         running_seconds=0.0 if "running" in raw.obj(_get_trainer_status(status), "state") else None,
         image_digest=_read_image_digest(_get_trainer_status(status)),
         ca_hash=hash(ca) if ca else None,
@@ -76,6 +77,16 @@ def parse_pod(obj: Raw) -> Pod:
         is_restoring_volumes=is_orphan and _is_restoring_volumes(obj),
         foreign=not has_worker_name,
     )
+
+
+def _find_pending_claim_template(obj: Raw) -> str | None:
+    """The scheduler ignores a pod until its device claims exist, and sets no condition that says so."""
+    spec = raw.obj(obj, "spec")
+    if spec.get("nodeName"):
+        return None
+    created = [claim.get("name") for claim in raw.objects(raw.obj(obj, "status"), "resourceClaimStatuses")]
+    pending = (claim for claim in raw.objects(spec, "resourceClaims") if claim.get("name") not in created)
+    return next(filter(None, (raw.text(claim, "resourceClaimTemplateName") for claim in pending)), None)
 
 
 def _is_restoring_volumes(obj: Raw) -> bool:

@@ -61,6 +61,12 @@ def test_unschedulable_peer_does_not_hide_volume_wait() -> None:
     assert reason_after(40, unbound(0, waiting=no_volume), unbound(1)) == "WaitingForVolume"
 
 
+def test_missing_device_claim_is_reported_after_delay() -> None:
+    pod = unbound(0, pending_claim_template="one-gpu")
+    assert reason_after(5, pod) == "WaitingForWorkers"
+    assert reason_after(40, pod) == "WaitingForResourceClaim"
+
+
 def test_binding_timeout_is_reported_as_volume_wait() -> None:
     message = 'running PreBind plugin "VolumeBinding": binding volumes: context deadline exceeded'
     assert reason_after(600, unbound(0, waiting=("SchedulerError", message))) == "WaitingForVolume"

@@ -42,6 +42,14 @@ def test_other_termination_message_is_kept_as_text() -> None:
     assert parsed.exit is not None and parsed.exit.report is None and parsed.exit.message == '{"cut": "off'
 
 
+def test_claim_template_is_pending_until_its_claim_exists() -> None:
+    pod = make_raw_pod(phase="Pending")
+    pod["spec"] = {"resourceClaims": [{"name": "gpu", "resourceClaimTemplateName": "one-gpu"}]}
+    assert parse_pod(pod).pending_claim_template == "one-gpu"
+    pod["status"]["resourceClaimStatuses"] = [{"name": "gpu", "resourceClaimName": "mnist-0-gpu-x7k2p"}]
+    assert parse_pod(pod).pending_claim_template is None
+
+
 def test_oom_kill() -> None:
     parsed = parse_pod(make_raw_pod(phase="Failed", container=ended(137, "OOMKilled")))
     assert parsed.exit is not None and (parsed.exit.exit_code, parsed.exit.reason) == (137, "OOMKilled")
