@@ -4,18 +4,12 @@ NODES ?= 1
 TRIALS ?= 20
 # Tests that run at the same time. This is one more than two cores because most tests spend time waiting.
 JOBS ?= 3
-# Training jobs on the cluster keep a core each busy.
-CLUSTER_JOBS ?= 2
-# The cases to run in each layer. `make test-all` selects all of them.
-CASES ?= not more
-# The images without disttrain that the cluster tests use. `make test-all` adds the oldest and newest versions.
-TEST_IMAGES ?= stock
-# The torch versions that `make test-all` tests in addition to the one in uv.lock.
-TORCH_VERSIONS ?= 2.14 2.16
+# The parts that `make test` or `make test-all` runs, by default all of them. dev/suite/parts.py defines them.
+PARTS ?=
 # Further pytest options, such as --durations=20.
-PYTEST_OPTIONS ?=
-# The folders that contain API server and cluster tests. Collecting the others would import torch in every worker.
-CLUSTER_TESTS := tests/e2e tests/integration/apiserver tests/integration/release tests/unit/helm
+export PYTEST_OPTIONS ?=
+# The libraries whose newest releases `make test-newest` tests.
+NEWEST := torch transformers accelerate lightning peft torchdata
 PY := .venv/bin/python
 PYTEST = $(PY) -m pytest -q -n $(JOBS) $(PYTEST_OPTIONS)
 STEP = @printf '\n==> [%s] %s\n' "$$(date +%H:%M:%S)"
@@ -79,13 +73,16 @@ deploy: .venv/.demo-ready ## build, push and install on your own cluster (IMAGE_
 	@$(PY) -m dev.deploy --registry "$(IMAGE_REGISTRY)" --arch "$(ARCH)" --values $(VALUES) $(if $(filter-out 0,$(TRAINER)),--trainer) $(OPTIONS)
 
 .PHONY: test
-test: check test-local test-cluster ## run the checks and all test layers, from unit tests to the cluster
-	$(STEP) "all layers passed"
+test: setup ## run the checks and one case of each feature (PARTS='check server local cluster')
+	@$(PY) -m dev.suite --jobs $(JOBS) $(PARTS)
 
 .PHONY: test-all
-test-all: ## run every test case, also on Kubernetes 1.37, the CUDA image and other torch versions (about two hours)
-	@$(MAKE) --no-print-directory test CASES='more or not more' TEST_IMAGES='stock stock-oldest stock-newest'
-	@$(MAKE) --no-print-directory accuracy test-torch-versions test-release
+test-all: setup ## run every test that has not passed on this code, which takes hours (PARTS='unit gpu'); deletes the local cluster
+	@$(PY) -m dev.suite --jobs $(JOBS) --all $(PARTS)
+
+.PHONY: test-newest
+test-newest: setup ## test the newest releases of torch and the frameworks
+	@$(PY) -m dev.suite --jobs $(JOBS) --all newest
 
 .PHONY: check
 check: setup ## check formatting, lint rules, types, import contracts and the documentation
@@ -109,14 +106,9 @@ docs: .venv/.docs-ready ## regenerate docs/reference and build the documentation
 docs-serve: .venv/.docs-ready ## serve the documentation site on this machine, and rebuild it after each change
 	@$(PY) -m mkdocs serve --no-strict
 
-.PHONY: test-local
-test-local: setup simulator ## run test-fast and test-torch together
-	$(STEP) "unit tests and tests with real gloo processes and a simulated GPU"
-	@$(PYTEST) --dist worksteal -m 'not server and not cluster and not accuracy and ($(CASES))'
-
 .PHONY: test-fast
 test-fast: setup ## run the tests that need neither torch nor Kubernetes
-	@$(PYTEST) -m 'not torch and not server and not cluster and ($(CASES))'
+	@$(PYTEST) -m 'not torch and not server and not cluster and not more'
 
 .PHONY: explore
 explore: setup ## run the property tests with 30 times as many, new random examples
@@ -128,29 +120,22 @@ explore-meshes: setup ## test 10 times as many random device meshes (15 minutes;
 	$(STEP) "random device meshes"
 	DISTTRAIN_MESHES=10 DISTTRAIN_MESHES_SEED=$(or $(SEED),$(shell date +%s)) $(PY) -m pytest -q -m torch tests/integration/gloo/strategies/test_matrix.py -k mesh
 
-.PHONY: test-torch
-test-torch: setup simulator ## run the tests that use torch and real gloo processes
-	@$(PYTEST) -m 'torch and not accuracy and ($(CASES))'
-
-.PHONY: simulator
-simulator: setup ## build the simulated GPU for the tests; as root, this installs g++ if it is missing
-	@$(PY) -m tests.support.gpu.simulator
-
 .PHONY: test-gpu
 test-gpu: setup ## run the tests of the simulated GPU on real ones (needs two NVIDIA GPUs, and four for all cases)
 	@TEST_GPUS=real $(PY) -m pytest -q $(PYTEST_OPTIONS) tests/integration/gpu
 
-.PHONY: test-torch-versions
-test-torch-versions: .venv/bin/uv ## test recovery and the main strategies on the oldest and newest supported torch
-	@.venv/bin/uv venv --quiet --allow-existing --python $(PY) .venv/other-torch
-	@.venv/bin/uv export --quiet --frozen --no-hashes --all-extras --prune torch --output-file .venv/other-torch/requirements.txt
-	@for version in $(TORCH_VERSIONS); do \
-		echo "torch $$version" && \
-		.venv/bin/uv pip install --quiet --python .venv/other-torch --requirements .venv/other-torch/requirements.txt "torch==$$version.*" && \
-		.venv/other-torch/bin/python -m pytest -q -n $(JOBS) -m 'not more' tests/integration/gloo/strategies \
-			tests/integration/gloo/recovery/test_reconfigure.py tests/integration/gloo/recovery/test_timeouts.py \
-			tests/unit/runtime/distributed || exit 1; \
-	done
+# The test environment with another torch, such as TORCH='torch==2.14.*'.
+.PHONY: other-venv
+other-venv: .venv/bin/uv
+	@.venv/bin/uv venv --quiet --clear --python $(PY) .venv/other
+	@ln -s ../../bin/uv .venv/other/bin/uv
+	@.venv/bin/uv export --quiet --frozen --no-hashes --all-extras --prune torch --output-file .venv/other/requirements.txt
+	@.venv/bin/uv pip install --quiet --python .venv/other --compile-bytecode --requirements .venv/other/requirements.txt '$(or $(TORCH),torch)'
+
+.PHONY: newest-venv
+newest-venv: other-venv
+	@.venv/bin/uv pip install --quiet --python .venv/other --compile-bytecode --upgrade $(NEWEST)
+	@.venv/bin/uv pip freeze --quiet --python .venv/other | grep $(NEWEST:%=-e ^%==)
 
 .PHONY: model-matrix
 model-matrix: setup ## train seven hub models under each strategy and write the table in docs/strategies/models.md
@@ -159,27 +144,6 @@ model-matrix: setup ## train seven hub models under each strategy and write the 
 .PHONY: compatibility
 compatibility: setup ## verify recipes on real libraries and write docs/compatibility.md (20 minutes; ONLY='trl_sft vit')
 	@$(PY) -m benchmarks.compatibility $(OPTIONS) $(ONLY)
-
-.PHONY: accuracy
-accuracy: setup ## compare the accuracy of asynchronous strategies with five synchronous runs
-	@$(PY) -m pytest -q -m accuracy
-
-.PHONY: test-cluster
-test-cluster: NODES = 2
-test-cluster: setup install ## run the API server tests, and the cluster tests on two nodes
-	@$(PY) -m dev.cluster image-build $(TEST_IMAGES)
-	@$(PY) -m dev.cluster image-load
-	$(STEP) "tests with their own API servers, and tests that disrupt the cluster"
-	@$(PYTEST) --dist loadgroup -m '(server and not cluster or disruptive) and ($(CASES))' $(CLUSTER_TESTS)
-	$(STEP) "tests on the cluster"
-	@$(PYTEST) -n $(CLUSTER_JOBS) --maxschedchunk 1 -m 'cluster and not disruptive and ($(CASES))' $(CLUSTER_TESTS)
-
-.PHONY: test-release
-test-release: ## run the cluster tests on Kubernetes 1.37 with the CUDA image; replaces the local cluster
-	@$(MAKE) --no-print-directory cluster-down
-	@DISTTRAIN_KUBERNETES=1.37 TORCH_VARIANT=cuda $(MAKE) --no-print-directory test-cluster
-	@$(PY) -m pytest -q tests/integration/apiserver/test_pod_groups.py
-	@$(MAKE) --no-print-directory cluster-down
 
 .PHONY: cluster-up
 cluster-up: .venv/.demo-ready ## start Kubernetes on this machine (NODES=2; DISTTRAIN_KUBERNETES=1.37 compiles that version)

@@ -23,11 +23,11 @@ jobs:
       - uses: actions/checkout@de0fac2e4500dabe0009e67214ff5f5447ce83dd # v6.0.2
         with:
           persist-credentials: false
+          fetch-depth: 0 # The upgrade tests run earlier commits.
       - uses: actions/setup-python@a309ff8b426b58ec0e2a45f0f869d46889d02405 # v6.2.0
         with:
           python-version: "3.11"
-      - run: make check
-      - run: make test-local
+      - run: make test PARTS='check server local'
       - name: Test the installed wheel, and the queries on Prometheus
         run: .venv/bin/pytest -q -m 'more and not server' tests/integration/release tests/integration/monitoring
 
@@ -51,10 +51,7 @@ jobs:
         run: |
           GOBIN="$RUNNER_TEMP/bin" go install "sigs.k8s.io/kind@$KIND_VERSION"
           echo "$RUNNER_TEMP/bin" >> "$GITHUB_PATH"
-      - run: make setup
-      - name: Install kube-apiserver and etcd, without which the API server tests are skipped
-        run: DISTTRAIN_CLUSTER=local .venv/bin/python -m dev.cluster tools
-      - run: make test-cluster
+      - run: make test PARTS=cluster
       - name: Collect the cluster's logs
         if: failure()
         run: kind export logs --name disttrain "$RUNNER_TEMP/kind-logs"

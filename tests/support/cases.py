@@ -1,9 +1,10 @@
-"""Mark the cases of a parametrized test that only `make test-all` runs."""
+"""Mark the cases that only `make test-all` runs, and skip those whose tools are missing."""
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, NoReturn
 
 import pytest
 
@@ -16,3 +17,10 @@ def more(*cases: Any) -> list[Any]:
 def chosen(cases: Iterable[Any], *always: Any) -> list[Any]:
     """Return all cases, marking as `more` those that are not in `always`."""
     return [case if case in always else more(case)[0] for case in cases]
+
+
+def skip_unless_ci(reason: str) -> NoReturn:
+    """Skip a test whose tools are missing. With the variable CI set, fail instead."""
+    if os.environ.get("CI"):
+        pytest.fail(reason, pytrace=False)
+    pytest.skip(reason)

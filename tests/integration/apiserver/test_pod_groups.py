@@ -28,7 +28,7 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ApiServer]:
     apiserver.require_binaries()
     binary, folder = current_paths().tool(KUBE.name, KUBE.version), tmp_path_factory.mktemp("pod-groups")
     if not binary.exists():
-        pytest.skip("Kubernetes 1.37 is not compiled: `make test-release` compiles it and runs this test")
+        pytest.skip("Kubernetes 1.37 is not compiled: `make test-all PARTS=server-1.37` runs this test")
     for name in KUBE.links:
         (folder / name).symlink_to(binary)
 

@@ -27,12 +27,14 @@ OLDEST = "d165d53e0585c43ded1e49c4b4339f17b2136d65"
 """This version has no node scores and no goodput breakdown, and it writes a different status."""
 
 
-@pytest.fixture(scope="module", params=[PREVIOUS, OLDEST], ids=["previous", "oldest"])
+@pytest.fixture(
+    scope="module", params=[PREVIOUS, pytest.param(OLDEST, marks=pytest.mark.more)], ids=["previous", "oldest"]
+)
 def older(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Extract the operator's code at an earlier commit."""
     commit = request.param
     if commit == OLDEST and read_linked_version(current_paths()) == PREBUILT_VERSION:
-        pytest.skip("this version needs streaming lists, which the prebuilt etcd lacks; make test-release runs it")
+        pytest.skip("this version needs streaming lists, which the prebuilt etcd lacks; the part server-1.37 runs it")
     packed = subprocess.run(
         ["git", "-C", str(REPOSITORY), "archive", commit, "operator", "trainer_image", "helm"],
         capture_output=True,

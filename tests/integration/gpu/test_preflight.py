@@ -9,6 +9,7 @@ import subprocess
 
 import pytest
 
+from tests.support.cases import skip_unless_ci
 from tests.support.gpu.jobs import PROGRAMS, build_gpu_environment, parse_results, simulator_only
 from tests.support.harness.local_run import LocalRun, build_environment
 
@@ -32,7 +33,7 @@ def assert_replaced(run, finding):
 def network():
     """Return the prefix of the namespaces 0, 1, 2 and slow, which share a bridge. The last one sends 40 Mbit/s."""
     if os.geteuid() != 0 or not shutil.which("tc"):
-        pytest.skip("needs root and tc")
+        skip_unless_ci("needs root and tc")
     prefix = f"preflight-{os.getpid()}"
     names = ("0", "1", "2", "slow")
     commands = [f"ip netns add {prefix}-hub", f"ip -n {prefix}-hub link add name br0 up type bridge"]

@@ -22,7 +22,9 @@ from typing import Any
 
 import pytest
 
+from dev.cluster.command import ClusterError
 from disttrain.local.environment import list_gpus
+from tests.support.cases import skip_unless_ci
 from tests.support.gpu.simulator import build_simulator_environment
 from tests.support.harness.local_run import LocalRun
 
@@ -35,7 +37,10 @@ simulator_only = pytest.mark.skipif(USES_REAL_GPUS, reason="needs the simulated 
 def build_gpu_environment(devices: int = 2) -> dict[str, str]:
     """Return the variables that give a process this many GPUs. Skip the test if there are too few real ones."""
     if not USES_REAL_GPUS:
-        return build_simulator_environment(devices)
+        try:
+            return build_simulator_environment(devices)
+        except (ClusterError, RuntimeError) as missing_compiler:
+            skip_unless_ci(str(missing_compiler))
     found = list_gpus(os.environ)
     if len(found) < devices:
         pytest.skip(f"needs {devices} GPUs, and this machine has {len(found)}")

@@ -27,6 +27,7 @@ from dev.cluster.components import make_storage_flags
 from dev.cluster.paths import current_paths
 from dev.cluster.toolchain import read_linked_version
 from dev.cluster.versions import PREBUILT_VERSION
+from tests.support.cases import skip_unless_ci
 
 REPOSITORY = Path(__file__).resolve().parents[3]
 OPERATOR = "operator"
@@ -51,11 +52,11 @@ def find_missing_binaries() -> str | None:
 
 
 def require_binaries() -> None:
-    """Skip the test if the binaries are missing. With the local cluster, which installs them, fail instead."""
+    """Skip the test if the binaries are missing. In CI or with the local cluster, fail instead."""
     if (reason := find_missing_binaries()) is None:
         return
     if environment()["KUBECONFIG"] != str(current_paths().kubeconfig):
-        pytest.skip(reason)
+        skip_unless_ci(reason)
     pytest.fail(reason, pytrace=False)
 
 

@@ -1,0 +1,70 @@
+# Runs each part of `make test-all`, and `make test-newest`, as a job. See docs/guides/releasing.md.
+name: Test all
+
+on:
+  schedule:
+    - cron: "17 2 * * 1"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: test-all-${{ github.ref }}
+
+jobs:
+  part:
+    name: ${{ matrix.part }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        part:
+          - check
+          - server
+          - unit
+          - recovery
+          - accuracy
+          - meshes
+          - strategies
+          - frameworks
+          - state
+          - sharding
+          - storage
+          - verify
+          - scripts
+          - gpu-recovery
+          - gpu
+          - cluster
+          - cluster-strategies
+          - cluster-faults
+          - cluster-images
+          - torch-2.14
+          - torch-2.16
+          - server-1.37
+          - cluster-1.37
+          - newest
+    steps:
+      - uses: actions/checkout@de0fac2e4500dabe0009e67214ff5f5447ce83dd # v6.0.2
+        with:
+          persist-credentials: false
+          fetch-depth: 0 # The upgrade tests run earlier commits.
+      - uses: actions/setup-python@a309ff8b426b58ec0e2a45f0f869d46889d02405 # v6.2.0
+        with:
+          python-version: "3.11"
+      - name: Free disk space for torch and the images
+        run: sudo rm -rf /usr/share/dotnet /usr/local/lib/android /usr/local/.ghcup
+      # The local cluster, and the tests that mount volumes or partition the network, need root.
+      - name: Run the part
+        env:
+          PART: ${{ matrix.part }}
+        run: |
+          chmod o+x "$HOME" # Some tests run the code as another user.
+          sudo env "PATH=$PATH" CI=true DISTTRAIN_CLUSTER=local make test-all PARTS="$PART"
+      - uses: actions/upload-artifact@043fb46d1a93c77aae656e7c1c64a875d1fc6a0a # v7.0.1
+        if: always()
+        with:
+          name: records-${{ matrix.part }}
+          path: build/tests/*/*.jsonl
+          retention-days: 14

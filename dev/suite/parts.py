@@ -1,0 +1,172 @@
+"""The parts of `make test` and `make test-all`: which tests each one runs, and what it needs.
+
+A part should take at most 35 minutes on two cores. Each folder has one part that takes the files that no other part
+names, so a new test file needs no entry here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Literal
+
+from dev.cluster.paths import REPOSITORY
+
+TESTS = REPOSITORY / "tests"
+
+
+@dataclass(frozen=True)
+class Selection:
+    """The tests of one pytest session.
+
+    Attributes:
+        files: The files to collect.
+        markers: An expression for `pytest -m`.
+        options: Further pytest options.
+    """
+
+    files: frozenset[Path]
+    markers: str = ""
+    options: tuple[str, ...] = ("--dist=worksteal",)
+
+
+@dataclass(frozen=True)
+class Stack:
+    """The versions that tests run on. A test that has passed on one stack must still run on the others.
+
+    Attributes:
+        name: The name of the stack's record.
+        env: Variables for the tests and for the make targets.
+        before: The make targets that provide the stack.
+        after: The make targets that remove it.
+        venv: The virtual environment of the tests.
+        is_pinned: Whether the code determines the versions, without which earlier results prove nothing.
+    """
+
+    name: str = "locked"
+    env: Mapping[str, str] = field(default_factory=dict)
+    before: tuple[str, ...] = ()
+    after: tuple[str, ...] = ()
+    venv: str = ".venv"
+    is_pinned: bool = True
+
+
+@dataclass(frozen=True)
+class Part:
+    """Pytest sessions that run one after another, with the layer, the stack and the extra images that they need."""
+
+    selections: list[Selection]
+    layer: Literal["check", "local", "server", "cluster"] = "local"
+    stack: Stack = field(default_factory=Stack)
+    images: tuple[str, ...] = ("stock",)
+
+
+def find_files(folder: str, names: str = "*") -> frozenset[Path]:
+    """Return the files test_NAME.py below a folder of tests/, for patterns that are separated by spaces."""
+    return frozenset(path for name in names.split() for path in (TESTS / folder).rglob(f"test_{name}.py"))
+
+
+def _select_server(files: frozenset[Path], markers: str = "") -> Selection:
+    return Selection(files, markers, ("--dist=loadgroup",))
+
+
+def _select_cluster(files: frozenset[Path], markers: str = "not disruptive") -> Selection:
+    # Each training job keeps a core busy.
+    return Selection(files, markers, ("-n2", "--maxschedchunk=1"))
+
+
+def _assign_files(candidates: Mapping[str, frozenset[Path]]) -> dict[str, frozenset[Path]]:
+    """Give each file to the first part that asks for it."""
+    assigned: dict[str, frozenset[Path]] = {}
+    for name, files in candidates.items():
+        assigned[name] = files.difference(*assigned.values())
+    return assigned
+
+
+_CLUSTER = find_files("e2e")
+_SERVER = find_files("integration/apiserver") | find_files("integration/release") | find_files("unit/helm")
+_LOCAL = find_files(".") - _CLUSTER - _SERVER
+_FIRST_CASES = "not more and not accuracy"
+
+LAYERS = {
+    "check": Part([], "check"),
+    "server": Part([_select_server(_SERVER, _FIRST_CASES)], "server"),
+    "local": Part([Selection(_LOCAL, _FIRST_CASES)]),
+    "cluster": Part(
+        [
+            _select_cluster(_CLUSTER, "not disruptive and not more"),
+            Selection(_CLUSTER, "disruptive and not more", ("-n0",)),
+        ],
+        "cluster",
+    ),
+}
+"""The parts of `make test`."""
+
+_LOCAL_FILES = _assign_files(
+    {
+        "unit": _LOCAL
+        - find_files("integration/gloo")
+        - find_files("integration/gpu")
+        - find_files("integration/local"),
+        "recovery": find_files("integration/gloo/recovery"),
+        "accuracy": find_files("integration/gloo", "stale_accuracy"),
+        "meshes": find_files("integration/gloo", "matrix hub_models export"),
+        "strategies": find_files("integration/gloo"),
+        "frameworks": find_files("integration/local", "transformers lightning"),
+        "state": find_files("integration/local", "data_position forward_state fallback memory_format trackers"),
+        "sharding": find_files("integration/local", "shard*"),
+        "storage": find_files("integration/local", "bucket remote_storage full_volume file_sets rejected_checkpoints"),
+        "verify": find_files("integration/local", "verify"),
+        "scripts": find_files("integration/local"),
+        "gpu-recovery": find_files("integration/gpu", "recovery transfer abort"),
+        "gpu": find_files("integration/gpu"),
+    }
+)
+_IMAGE_FILES = find_files("e2e", "images run")
+_STRATEGY_FILES = find_files("e2e", "strategies")
+_TORCH_FILES = (
+    find_files("integration/gloo/strategies")
+    | find_files("integration/gloo/recovery", "reconfigure timeouts")
+    | find_files("unit/runtime/distributed")
+)
+_KUBERNETES = Stack(
+    "kubernetes-1.37",
+    {"DISTTRAIN_KUBERNETES": "1.37", "TORCH_VARIANT": "cuda"},
+    before=("cluster-down",),
+    after=("cluster-down",),
+)
+
+PARTS = {
+    "check": LAYERS["check"],
+    "server": Part([_select_server(_SERVER)], "server"),
+    **{name: Part([Selection(files)]) for name, files in _LOCAL_FILES.items()},
+    "cluster": Part([_select_cluster(_CLUSTER - _IMAGE_FILES - _STRATEGY_FILES)], "cluster"),
+    "cluster-strategies": Part([_select_cluster(_STRATEGY_FILES)], "cluster"),
+    "cluster-faults": Part([Selection(_CLUSTER, "disruptive", ("-n0",))], "cluster"),
+    "cluster-images": Part(
+        [_select_cluster(_IMAGE_FILES)], "cluster", images=("stock", "stock-oldest", "stock-newest")
+    ),
+    **{
+        f"torch-{version}": Part(
+            [Selection(_TORCH_FILES, _FIRST_CASES)],
+            stack=Stack(f"torch-{version}", before=("other-venv", f"TORCH=torch=={version}.*"), venv=".venv/other"),
+        )
+        for version in ("2.14", "2.16")
+    },
+    "server-1.37": Part(
+        [
+            *LAYERS["server"].selections,
+            _select_server(find_files("integration/apiserver", "pod_groups upgrade"), "more"),
+        ],
+        "server",
+        _KUBERNETES,
+    ),
+    "cluster-1.37": replace(LAYERS["cluster"], stack=_KUBERNETES),
+    # A part on a stack that is not pinned runs only if it is named, because it can fail on unchanged code.
+    "newest": Part(
+        [Selection(_LOCAL, f"torch and {_FIRST_CASES}")],
+        stack=Stack("newest", before=("newest-venv",), venv=".venv/other", is_pinned=False),
+    ),
+}
+"""The parts of `make test-all`."""

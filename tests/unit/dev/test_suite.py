@@ -1,0 +1,97 @@
+"""Tests that the parts cover every test, and runs the runner on a small suite."""
+
+from __future__ import annotations
+
+import itertools
+import subprocess
+from collections import Counter
+from pathlib import Path
+
+import pytest
+import yaml
+
+from dev.cluster.paths import REPOSITORY
+from dev.lint_workflows import WORKFLOWS
+from dev.suite.__main__ import Runner, digest_code
+from dev.suite.parts import LAYERS, PARTS, TESTS, Part, Selection, Stack
+from dev.suite.record import read_record
+from tests.support.cases import skip_unless_ci
+
+SUITE = """
+import os, pytest
+
+@pytest.fixture
+def resource():
+    yield
+    assert os.path.exists("repaired")
+
+@pytest.mark.xdist_group("group")
+def test_good(): pass
+def test_teardown(resource): pass
+def test_skip(): pytest.skip("no tool")
+"""
+
+
+@pytest.mark.parametrize("parts", [PARTS, LAYERS], ids=["test-all", "test"])
+def test_each_test_is_in_one_part(parts: dict[str, Part]) -> None:
+    files = [*TESTS.rglob("test_*.py"), *TESTS.rglob("*_test.py")]
+    selections = [selection for part in parts.values() if part.stack == Stack() for selection in part.selections]
+    assert all(selection.files for selection in selections)
+    for values in itertools.product([False, True], repeat=3):
+        markers = dict(zip(("disruptive", "more", "accuracy"), values, strict=True))
+        if parts is PARTS or not (markers["more"] or markers["accuracy"]):
+            selected = [file for s in selections if eval(s.markers or "True", {}, markers) for file in s.files]
+            assert Counter(selected) == Counter(files), markers
+
+
+def test_scheduled_workflow_runs_every_part() -> None:
+    workflow = yaml.safe_load((WORKFLOWS / "test-all.yaml").read_text())
+    assert workflow["jobs"]["part"]["strategy"]["matrix"]["part"] == list(PARTS)
+
+
+def test_digest_follows_files_that_are_not_ignored(tmp_path: Path) -> None:
+    subprocess.run(["git", "init", "-q", tmp_path], check=True)
+    (tmp_path / ".gitignore").write_text("ignored")
+    first = digest_code(tmp_path)
+    (tmp_path / "ignored").touch()
+    subprocess.run(["git", "add", "."], cwd=tmp_path, check=True)
+    assert digest_code(tmp_path) == first
+    (tmp_path / ".gitignore").write_text("ignored\n")
+    edited = digest_code(tmp_path)
+    (tmp_path / "untracked").touch()
+    assert len({first, edited, digest_code(tmp_path)}) == 3
+
+
+def test_run_continues_after_failure_and_resumes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PYTHONPATH", str(REPOSITORY))
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+    monkeypatch.setenv("PYTEST_PLUGINS", "xdist.plugin")
+    (tmp_path / "pytest.ini").touch()
+    (tmp_path / "test_a.py").write_text(SUITE)
+    (tmp_path / "test_b.py").write_text("def test_other(): pass")
+    parts = {
+        "a": Part([Selection(frozenset([tmp_path / "test_a.py"]), options=("-n1", "--dist=loadgroup"))]),
+        "b": Part([Selection(frozenset([tmp_path / "test_b.py"]))]),
+    }
+    runner = Runner(tmp_path, tmp_path / "records", resumes=True, jobs=0)
+
+    a, b = runner.run_parts(parts).values()
+    assert (a.outcome, b.outcome) == ("failed", "passed")
+    assert a.lines == ["1 failed, 1 passed, 1 skipped", "failed: test_a.py::test_teardown", "skipped 1: no tool"]
+    assert "repaired" in read_record(runner.folder / "locked.jsonl")["test_a.py::test_teardown"]["reason"]
+
+    (tmp_path / "repaired").touch()
+    a, b = runner.run_parts(parts).values()
+    assert (a.outcome, a.lines[0], b.lines[0]) == ("passed", "1 passed, 1 skipped", "in an earlier run")
+
+
+@pytest.mark.parametrize(("ci", "outcome"), [("", "skipped"), ("true", "failed")])
+def test_missing_layer_fails_only_in_ci(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ci: str, outcome: str) -> None:
+    monkeypatch.setenv("CI", ci)
+    monkeypatch.setattr("dev.suite.__main__.CLUSTER", ("sh", "-c", "echo no cgroups; exit 1"))
+    for _ in range(2):
+        (result,) = Runner(tmp_path, tmp_path, resumes=True, jobs=0).run_parts({"cluster": LAYERS["cluster"]}).values()
+        assert (result.outcome, result.lines) == (outcome, ["cannot run here: no cgroups"])
+    with pytest.raises((pytest.skip.Exception, pytest.fail.Exception)) as raised:
+        skip_unless_ci("no compiler")
+    assert raised.typename.lower() == outcome
