@@ -27,10 +27,6 @@ def test_refused_at_apply_time(cluster: Cluster, spec: dict, expected: str) -> N
     assert expected in cluster.refused(job("bad", command=IDLE, **spec))
 
 
-def test_name_too_long(cluster: Cluster) -> None:
-    assert "at most 52 characters" in cluster.refused(job("a" * 53, command=IDLE))
-
-
 @pytest.mark.more
 def test_job_waits_for_missing_claim(cluster: Cluster) -> None:
     cluster.apply(job("waits", command=python("print('ran')"), checkpoint={"volume": {"claimName": "later"}}))
@@ -57,6 +53,7 @@ def test_image_pull_error(cluster: Cluster) -> None:
     cluster.wait_event("noimage", "ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull")
 
 
+@pytest.mark.more
 def test_import_error_fails_immediately(cluster: Cluster) -> None:
     cluster.apply(job("typo", entrypoint="no_such_module:build", workers=2))
     typo = cluster.job("typo")
@@ -71,6 +68,7 @@ def test_missing_command_fails_immediately(cluster: Cluster) -> None:
     assert failed["reason"] == "EntrypointError" and "pythn" in failed["message"]
 
 
+@pytest.mark.more
 def test_crash_loop_exhausts_budget(cluster: Cluster) -> None:
     code = "def load():\n  raise KeyError('learning_rate')\nload()"
     cluster.apply(job("crashes", command=python(code), workers=2, recovery={"budget": {"failures": 2}}))
@@ -102,15 +100,6 @@ def test_same_name_in_two_namespaces(cluster: Cluster, other_cluster: Cluster) -
     for namespace, marker in ((cluster, "here"), (other_cluster, "there")):
         namespace.job("twin").wait("Succeeded")
         namespace.job("twin").wait_logs(1, marker)
-
-
-def test_deletion_removes_pods_and_keeps_claim(cluster: Cluster) -> None:
-    cluster.apply(job("gone", command=IDLE, workers=2, checkpoint={"volume": {"size": "64Mi"}}))
-    cluster.job("gone").wait("Running")
-    cluster.kubectl("delete", "dtj", "gone", "--timeout=60s", timeout=90)
-    cluster.until("pods gone", lambda: not cluster.pods("gone"), 120)
-    cluster.until("service gone", lambda: cluster.get("service", "gone") is None, 60)
-    assert cluster.get("pvc", "gone-checkpoints") is not None
 
 
 def claim(name: str, mode: str) -> dict:

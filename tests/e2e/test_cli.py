@@ -88,6 +88,7 @@ def wait_for_lines(client: Client, name: str, count: int) -> list[LogLine]:
         time.sleep(0.3)
 
 
+@pytest.mark.more
 def test_submit_follow_and_logs(kubeconfig: Path, client: Client) -> None:
     raw = job("good", COUNT.format(steps=TEN_SECONDS))
     code, output = finish(start(kubeconfig, client, "submit", "-f", "-", "--follow"), yaml.safe_dump(raw))
@@ -137,6 +138,7 @@ def test_logs_continue_in_replacement_pod(kubeconfig: Path, client: Client) -> N
         assert texts[-steps:] == [f"step {s}" for s in range(steps)]
 
 
+@pytest.mark.more
 def test_suspend_resume_and_ctrl_c(kubeconfig: Path, client: Client) -> None:
     client.submit(job("paused", COUNT.format(steps=2000)))
     client.wait("paused", until=lambda j: j.is_condition_true("Running"), timeout=120)

@@ -116,7 +116,7 @@ def wait_for_recovery(train: Job, count: int) -> Wire:
     return train.cluster.until(f"recovery {count}", check, 240)
 
 
-@pytest.mark.matrix
+@pytest.mark.more
 @pytest.mark.parametrize(
     ("script", "job_options", "torchrun_options"),
     [
@@ -149,6 +149,7 @@ def test_unchanged_script_survives_lost_rank_pod_and_all_pods(cluster, script, j
     assert read_digests(train) == {run_torchrun(cluster, "stock", *script, *torchrun_options)}
 
 
+@pytest.mark.more
 def test_image_without_torch(cluster: Cluster) -> None:
     hello = submit(cluster, "hello", "operator", command=python("print('hello')"))
     task = submit(cluster, "task", "operator", entrypoint="small_task:build")

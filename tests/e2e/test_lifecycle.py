@@ -11,6 +11,7 @@ from support.harness.cluster import SLOW_HANG_DETECTION, Cluster, job, python
 pytestmark = pytest.mark.cluster
 
 
+@pytest.mark.more
 def test_torchrun_script_runs_unchanged(cluster: Cluster) -> None:
     cluster.apply(
         job("text", workers=2, command=["python", "/workspace/examples/text/train.py"], args=["--steps", "20"])
@@ -63,13 +64,10 @@ def test_suspend_saves_and_resume_restores(cluster: Cluster) -> None:
     cluster.kubectl("delete", "dtj", "pause", "--wait=false")
 
 
-def test_active_deadline(cluster: Cluster) -> None:
+def test_active_deadline_and_ttl(cluster: Cluster) -> None:
+    cluster.apply(job("short", command=python("print('done')"), ttlSecondsAfterFinished=3))
     cluster.apply(job("late", command=python("import time; time.sleep(600)"), activeDeadlineSeconds=8))
     assert cluster.job("late").wait("Failed")["reason"] == "DeadlineExceeded"
-
-
-def test_ttl_after_finished(cluster: Cluster) -> None:
-    cluster.apply(job("short", command=python("print('done')"), ttlSecondsAfterFinished=3))
     cluster.until("deleted", lambda: cluster.get("dtj", "short") is None and not cluster.pods("short"), 120)
 
 
@@ -87,8 +85,10 @@ def test_finished_job_keeps_logs_and_causes_no_writes(cluster: Cluster) -> None:
     assert cluster.get("dtj", "kept")["metadata"]["resourceVersion"] == version
 
 
-def test_worker_pods_are_restricted(cluster: Cluster) -> None:
-    cluster.apply(job("safe", command=python("import time; time.sleep(600)")))
+def test_pods_are_restricted_and_deleted_with_the_job(cluster: Cluster) -> None:
+    cluster.apply(
+        job("safe", command=python("import time; time.sleep(600)"), workers=2, checkpoint={"volume": {"size": "64Mi"}})
+    )
     safe = cluster.job("safe")
     safe.wait("Running")  # The namespace enforces the restricted standard, so the pod complies with it.
     assert safe.sh(0, "id -u").strip() != "0"
@@ -98,3 +98,8 @@ def test_worker_pods_are_restricted(cluster: Cluster) -> None:
     assert pod["metadata"]["ownerReferences"][0]["kind"] == "DistTrainJob"
     shm = next(v for v in pod["spec"]["volumes"] if v.get("emptyDir", {}).get("medium") == "Memory")
     assert shm["emptyDir"]["sizeLimit"]
+
+    cluster.kubectl("delete", "dtj", "safe", "--timeout=60s", timeout=90)
+    cluster.until("pods gone", lambda: not cluster.pods("safe"), 120)
+    cluster.until("service gone", lambda: cluster.get("service", "safe") is None, 60)
+    assert cluster.get("pvc", "safe-checkpoints") is not None

@@ -251,7 +251,7 @@ CASES = {
     ),
 }
 
-ALWAYS = ("all-reduce", "fsdp-full")
+ALWAYS = ("fsdp-full",)
 """The cases that `make test` runs."""
 
 

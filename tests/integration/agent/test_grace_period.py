@@ -33,6 +33,7 @@ print("saved", flush=True)
 """
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     "script",
     [

@@ -213,6 +213,7 @@ async def test_ca_file_replaces_first_ca(rig: Rig, connected_agent: MakeAgent, t
     await wait_for_state(rig, AgentState.IDLE, 0)
 
 
+@pytest.mark.more
 async def test_connect_to_dead_replica_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     """The replica's node has failed but the Service still routes to it, so there is no answer at all."""
     monkeypatch.setattr(operator_client, "CONNECT_TIMEOUT_SECONDS", 0.2)
@@ -277,6 +278,7 @@ async def test_reconnects_after_partition(rig: Rig, connected_agent: MakeAgent, 
     await proxy.stop()
 
 
+@pytest.mark.more
 async def test_slow_link_keeps_connection(rig: Rig, connected_agent: MakeAgent) -> None:
     """The link carries a few kilobytes per second, with a delay of 0.1 s."""
     proxy = Proxy(rig.port, delay=0.1)
@@ -336,6 +338,7 @@ async def test_final_report_is_sent_before_exit(rig: Rig, connected_agent: MakeA
     assert agent.termination_report.failure.exit_code == 9
 
 
+@pytest.mark.more
 async def test_final_report_waits_for_operator_restart(rig: Rig, connected_agent: MakeAgent) -> None:
     program = "import os, time\nwhile not os.path.exists(os.environ['FOLDER'] + '/done'): time.sleep(0.01)"
     # The flush must outlast the reconnect delay.

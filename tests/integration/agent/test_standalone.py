@@ -109,6 +109,7 @@ def wrap_in_timeout_and_shell(run: RunConfig) -> RunConfig:
 WRAPPERS = [lambda run: run, wrap_in_shell, wrap_in_timeout_and_shell]
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("wrapper", WRAPPERS, ids=["direct", "shell", "timeout"])
 async def test_sigterm_lets_ranks_save(standalone_agent: MakeAgent, wrapper: Callable[[RunConfig], RunConfig]) -> None:
     program = (
@@ -138,6 +139,7 @@ async def test_leftover_child_does_not_delay_exit(standalone_agent: MakeAgent) -
     assert time.monotonic() - start_time < 15
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("wrapper", WRAPPERS, ids=["direct", "shell", "timeout"])
 async def test_ranks_ignoring_sigterm_are_killed(
     standalone_agent: MakeAgent, wrapper: Callable[[RunConfig], RunConfig]

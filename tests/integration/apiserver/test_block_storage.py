@@ -65,6 +65,7 @@ def test_run_refuses_job_that_fits_on_no_node(server: ApiServer, client: Client)
         client.run(replace(RUN, gpus=None, memory="5Gi"))
 
 
+@pytest.mark.more
 def test_run_with_bucket_needs_no_large_node(server: ApiServer, client: Client) -> None:
     run = replace(RUN, storage_class=None)
     job = client.run(replace(run, storage="s3://own"), dry_run=True).job

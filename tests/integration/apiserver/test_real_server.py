@@ -140,6 +140,7 @@ async def test_next_leader_handles_failure_during_downtime(harness: OperatorHarn
     assert len(await harness.driver.pods("mnist")) == 2
 
 
+@pytest.mark.more
 async def test_standby_replaces_lost_pod(harness: OperatorHarness) -> None:
     harness.start_operator()
     await harness.submit("mnist", standby=1)
@@ -177,6 +178,7 @@ async def test_elastic_job_shrinks_and_only_it_can_be_scaled(harness: OperatorHa
     assert "spec.workers can be changed only while the job is suspended or has spec.elastic" in refused
 
 
+@pytest.mark.more
 async def test_zero_job_keeps_its_size(harness: OperatorHarness) -> None:
     harness.start_operator()
     agents = await harness.run_job("mnist", elastic={"minWorkers": 1, "maxWorkers": 3})
@@ -201,6 +203,7 @@ async def test_zero_job_keeps_its_size(harness: OperatorHarness) -> None:
         assert "DeepSpeed ZeRO" in edit("patch", "--type=merge", "-p", patch)
 
 
+@pytest.mark.more
 async def test_deleted_pod_is_recreated(harness: OperatorHarness) -> None:
     harness.start_operator()
     await harness.run_job("mnist")
@@ -276,6 +279,7 @@ async def test_operator_waits_for_crd(harness: OperatorHarness) -> None:
     await harness.run_job("mnist")
 
 
+@pytest.mark.more
 async def test_suspend_deletes_pods_and_resume_restarts(harness: OperatorHarness) -> None:
     harness.start_operator()
     agents = await harness.run_job("mnist")

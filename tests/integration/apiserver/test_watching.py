@@ -198,6 +198,7 @@ async def test_expired_watch_restarts_with_list(rig: Rig) -> None:
         await rig.until(lambda: rig.cache.job(KEY) is None)
 
 
+@pytest.mark.more
 async def test_watch_with_only_bookmarks_fails_liveness(rig: Rig) -> None:
     end = asyncio.Event()
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.cases import more
 from tests.support.gpu.jobs import parse_results, simulator_only
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(300)]
@@ -18,7 +17,8 @@ def assert_recovered_in_process(gpus, program, run, failure_class, count=1):
     assert parse_results(run.log) == parse_results(gpus.run_undisturbed(program))
 
 
-@pytest.mark.parametrize("abort_seconds", ["3", *more("0")])
+@pytest.mark.more
+@pytest.mark.parametrize("abort_seconds", ["3", "0"])
 def test_frozen_rank_is_replaced(gpus, abort_seconds):
     run = gpus.run("own_loop", "freeze", env={"SIMGPU_ABORT_SECONDS": abort_seconds})
     assert_recovered_in_process(gpus, "own_loop", run, "Hang")

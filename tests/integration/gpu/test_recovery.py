@@ -7,6 +7,7 @@ import random
 
 import pytest
 
+from tests.support.cases import chosen
 from tests.support.gpu.jobs import USES_REAL_GPUS, parse_evaluations, parse_results
 from tests.support.harness.local_run import SCRIPTS, parse_digests
 
@@ -22,7 +23,7 @@ def assert_exact_recovery(run, undisturbed: str, source: str = "survivor") -> No
     assert run.condition("RecoveryExact")["status"] == "True", run.condition("RecoveryExact")
 
 
-@pytest.mark.parametrize("program", PROGRAMS)
+@pytest.mark.parametrize("program", chosen(PROGRAMS, "hf_trainer"))
 def test_killed_rank_recovers_exactly(gpus, program):
     run = gpus.run(program, "kill")
     assert_exact_recovery(run, gpus.run_undisturbed(program))

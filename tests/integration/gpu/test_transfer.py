@@ -11,6 +11,7 @@ from tests.support.gpu.jobs import DEVICE_TYPE, parse_results
 pytestmark = pytest.mark.torch
 
 
+@pytest.mark.more
 def test_custom_state_returns_to_its_device(gpus):
     """It is loaded at the first start, from a survivor, and from a checkpoint."""
     run = gpus.run(

@@ -14,7 +14,7 @@ from tests.support.harness.local_run import LocalRun, build_environment, find_co
 pytestmark = pytest.mark.torch
 
 
-@pytest.mark.matrix
+@pytest.mark.more
 @pytest.mark.parametrize("writer", ["path", "rename", "safetensors"])
 def test_interrupted_save_is_undone_only_if_loaded_files_differ(tmp_path: Path, writer: str) -> None:
     kills = ("10:optimizer-0.pt", "15:optimizer-1.pt", "15:samples.pt")

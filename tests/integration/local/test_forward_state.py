@@ -41,6 +41,8 @@ def test_every_kind_of_state_is_restored(tmp_path, loop, device):
         run_reference("forward_state.py", loop, env=env) if is_unchanged_script else run_job(tmp_path, loop, env)[1]
     )
     assert read_last_steps(log) == read_last_steps(reference)
+    if is_unchanged_script:
+        assert job["status"]["instrumentation"]["integration"] == loop.capitalize()
     assert find_condition(job, "RecoveryExact")["status"] == "True"
 
 

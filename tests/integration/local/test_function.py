@@ -45,6 +45,7 @@ def train(steps: int) -> None:
     dist.destroy_process_group()
 
 
+@pytest.mark.more
 def test_function_trains_on_two_workers(tmp_path: Path) -> None:
     for name, content in pack_function(train, {"steps": 20}).items():
         (tmp_path / name).write_bytes(content)

@@ -44,6 +44,7 @@ def run_variant(
     return run, status
 
 
+@pytest.mark.more
 def test_killed_rank_loses_no_step(tmp_path):
     """The row `kill 1 25`, Lightning, `--resume`."""
     with LocalRun(tmp_path, with_fault("kill", 1, 25, "lightning_fit.py", *TWO_NODES, "--resume"), workers=2) as run:

@@ -106,6 +106,7 @@ def test_waiting_job_can_be_stopped(tmp_path: Path, url: str) -> None:
     assert "SIGKILL" not in run.log
 
 
+@pytest.mark.more
 def test_missing_google_credentials_fail_once(tmp_path: Path) -> None:
     env = {"GCE_METADATA_HOST": "127.0.0.1:1", "GCE_METADATA_IP": "127.0.0.1:1", "HOME": str(tmp_path)}
     with start(tmp_path, "gs://ckpt/x", **env) as run:

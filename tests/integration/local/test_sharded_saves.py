@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 from dev.overlays import ensure_overlay
-from support.cases import more
 from support.harness.local_run import (
     OUT,
     SCRIPTS,
@@ -125,7 +124,8 @@ def test_write_error_of_script_is_storage_failure(tmp_path: Path, script: str, s
     assert run.digests == reference_digests(script, *sharding.split(), env=env)
 
 
-@pytest.mark.parametrize("options", ["", *more("--one-folder")])
+@pytest.mark.more
+@pytest.mark.parametrize("options", ["", "--one-folder"])
 def test_kill_in_dcp_save_resumes_from_previous_checkpoint(tmp_path: Path, options: str) -> None:
     script = edit_script(tmp_path, "fsdp_loop.py", "64", "2048")  # Shards of this size are kept as hard links.
     with LocalRun(tmp_path, with_fault("kill-save", 1, 45, script, *options.split()), workers=2) as run:

@@ -53,8 +53,8 @@ def run_recipe(
     return run, status
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(("step", "arguments"), [(25, ["--resume"]), (35, [])])
-@pytest.mark.matrix
 def test_killed_rank_loses_no_step(tmp_path, step, arguments):
     """The rows `kill 1 25`, Trainer, `--resume`, and `kill 1 35 hf_trainer.py`."""
     with LocalRun(tmp_path, with_fault("kill", 1, step, "hf_trainer.py", *arguments), workers=2) as run:

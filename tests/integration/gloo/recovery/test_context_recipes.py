@@ -12,7 +12,6 @@ from typing import Any
 
 import pytest
 
-from support.cases import more
 from tests.support.harness.local_run import ROOT, LocalRun, build_environment, parse_digests
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(400)]
@@ -59,17 +58,16 @@ def parse_starts(output: str, rank: int) -> tuple[list[int], int]:
     return [int(step) for _, step in starts], len({pid for pid, _ in starts})
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(
     ("args", "ranks", "faults", "restarts"),
     [
         (["stream"], 2, "SIGKILL:0:updated:11", [12]),
-        *more(
-            (["stream", "--loader-workers=2"], 3, "SIGKILL:1:backward:3 SIGKILL:0:backward:6", [3, 6]),
-            (["ddp"], 3, "SIGKILL:1:backward:3 SIGKILL:0:updated:7", [3, 8]),
-            (["gan"], 3, "SIGKILL:1:backward:7", [7]),
-            # Each microbatch is a step, and the updates follow steps 4, 6, 10 and 12.
-            (["accelerate"], 3, "SIGKILL:1:backward:5 SIGKILL:0:backward:9", [4, 6]),
-        ),
+        (["stream", "--loader-workers=2"], 3, "SIGKILL:1:backward:3 SIGKILL:0:backward:6", [3, 6]),
+        (["ddp"], 3, "SIGKILL:1:backward:3 SIGKILL:0:updated:7", [3, 8]),
+        (["gan"], 3, "SIGKILL:1:backward:7", [7]),
+        # Each microbatch is a step, and the updates follow steps 4, 6, 10 and 12.
+        (["accelerate"], 3, "SIGKILL:1:backward:5 SIGKILL:0:backward:9", [4, 6]),
     ],
     ids=["stream", "stream-workers", "ddp-ema", "gan", "accelerate"],
 )
@@ -92,6 +90,7 @@ def test_job_behind_torchrun_recovers_in_process(tmp_path: Path) -> None:
     assert run.digests == train_undisturbed("gan", ranks=3)
 
 
+@pytest.mark.more
 def test_lost_pod_of_sharded_model_restarts_from_buddy(tmp_path: Path) -> None:
     args = ("fsdp", "--stateful")
     spec = {"recovery": {"buddyEverySteps": 4}, "checkpoint": {"async": False}}  # A write would delay the next copy.

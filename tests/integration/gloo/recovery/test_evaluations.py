@@ -103,6 +103,7 @@ def test_missing_evaluation_is_repeated_after_restart(tmp_path: Path, undisturbe
     assert read_history(tmp_path / "job") == undisturbed
 
 
+@pytest.mark.more
 def test_new_rank_zero_continues_history(tmp_path: Path, undisturbed: list[dict[str, Any]]) -> None:
     gate = StepGate(tmp_path, 13)
     config = replace(TASK, args=(*TASK.args, f"--gate_dir={tmp_path}", "--trigger_steps=[13]"))
@@ -156,6 +157,7 @@ def test_unknown_metric_is_refused(tmp_path: Path) -> None:
     assert "evaluation.metric is 'bleu', but the task has evalLoss, accuracy" in ranks.reports.failure(0).message
 
 
+@pytest.mark.more
 def test_sigterm_reports_no_early_termination(tmp_path: Path) -> None:
     gate = StepGate(tmp_path, 9)
     config = replace(TASK, args=(*TASK.args, f"--gate_dir={tmp_path}", "--trigger_steps=[9]"))
@@ -167,6 +169,7 @@ def test_sigterm_reports_no_early_termination(tmp_path: Path) -> None:
     assert ranks.reports.progress.ended is None
 
 
+@pytest.mark.more
 def test_checkpoint_does_not_wait_for_evaluation(tmp_path: Path) -> None:
     """An evaluation may outlast the grace period."""
     saved = tmp_path / "job" / "checkpoints" / "step-00000010"
@@ -177,6 +180,7 @@ def test_checkpoint_does_not_wait_for_evaluation(tmp_path: Path) -> None:
     run(tmp_path, tmp_path / "job", config)
 
 
+@pytest.mark.more
 def test_sigterm_cancels_evaluation_and_saves(tmp_path: Path) -> None:
     """The evaluation may outlast the grace period, and no checkpoint was due at its step."""
     trigger = tmp_path / "begun"

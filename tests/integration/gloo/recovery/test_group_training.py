@@ -42,6 +42,7 @@ def test_metrics_are_exact_with_uneven_shares(tmp_path: Path) -> None:
     assert three.loss == pytest.approx(one.loss, rel=1e-5)
 
 
+@pytest.mark.more
 def test_each_sample_counts_once_across_kills_and_resizes(tmp_path: Path) -> None:
     """The weights count the samples. There are 3 epochs of 6 steps, and two of them are interrupted."""
     ledger = RunConfig(

@@ -81,6 +81,7 @@ def test_group_continues_without_partitioned_rank(
     assert abs(seen - expected_ledger(44, 8, 18).numpy()).max() < 1e-5
 
 
+@pytest.mark.more
 def test_partitioned_rank_zero_rejoins_as_another_rank(tmp_path: Path, network: FaultyNetwork) -> None:
     """Rank 0 is partitioned off, and the other two continue as a new group.
 

@@ -195,6 +195,7 @@ def test_sigterm_after_recovery_saves_checkpoint(tmp_path: Path) -> None:
     assert ranks.reports.checkpoints[-1].step >= 14
 
 
+@pytest.mark.more
 def test_peer_death_after_sigterm_saves_checkpoint(tmp_path: Path) -> None:
     ranks, gate = start_paused(tmp_path, pause_step=11)
     with ranks:

@@ -59,6 +59,7 @@ def job_dir(finished: Path, tmp_path: Path) -> Path:
     return tmp_path / "job"
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("place", ["job", "remote"])
 def test_changed_args_stop_before_training(job_dir: Path, tmp_path: Path, place: str) -> None:
     if place == "remote":
@@ -78,6 +79,7 @@ def test_unchanged_rerun_reports_the_earlier_model(job_dir: Path) -> None:
     assert ranks.reports.progress.step == 8
 
 
+@pytest.mark.more
 def test_always_continues_and_updates_the_record(job_dir: Path) -> None:
     first = read_record(job_dir)
     other_model = run_job(job_dir, "second", build_config("--steps=8", "--width=8", resume="Always"))
@@ -87,6 +89,7 @@ def test_always_continues_and_updates_the_record(job_dir: Path) -> None:
     assert read_record(job_dir) == replace(first, job_uid="third", args=("--steps=12",))
 
 
+@pytest.mark.more
 def test_never_trains_from_step_0_once(job_dir: Path, tmp_path: Path) -> None:
     old, args = checkpoint_digests(job_dir, 8), ("--steps=4", "--noise=0.5")
     fresh = build_config(*args, resume="Never", remote=f"file://{tmp_path}/remote")

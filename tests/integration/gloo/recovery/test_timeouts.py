@@ -72,6 +72,7 @@ def train_with_late_rank(logs: Path, name: str, *args: str) -> None:
     assert "was late" in output and ranks.reports.progress.step == 6
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("name", chosen(STRATEGIES, "gossip", "1f1b"))
 def test_training_waits_for_late_rank(tmp_path: Path, name: str) -> None:
     train_with_late_rank(tmp_path, name, "--delay", str(DELAY_SECONDS))
@@ -109,6 +110,7 @@ def transfer_from_late_rank(join_group: JoinGroup) -> list[float]:
     return values.tolist()
 
 
+@pytest.mark.more
 def test_state_transfer_and_subgroups_wait_for_late_rank() -> None:
     assert run_on_ranks(2, transfer_from_late_rank) == [[0.0, 1.0, 1.0], [7.0, 1.0, 1.0]]
 

@@ -120,6 +120,7 @@ def operator(rig: Rig, tmp_path: Path) -> Iterator[Operator]:
         agent.cleanup()
 
 
+@pytest.mark.more
 async def test_killed_rank_is_replaced_without_losing_a_step(operator: Operator) -> None:
     agent = await operator.run(make_run("--fault=SIGKILL:1:backward:11"))
     for rank in (0, 2):

@@ -165,6 +165,7 @@ def test_new_rank_zero_continues_on_unwritable_volume(tmp_path: Path, disk: Smal
     assert ranks.reports.checkpoints[-1].incarnation == 2
 
 
+@pytest.mark.more
 def test_exhausted_quota_is_reported(tmp_path: Path, quota_disk: SmallDisk) -> None:
     with start_with_gates(tmp_path, quota_disk.path / "job", 7, 12) as (ranks, (full, room)):
         with full:
@@ -201,6 +202,7 @@ def test_unsaved_result_fails_job(tmp_path: Path, disk: SmallDisk) -> None:
     assert "resume from step 20" in failure.message
 
 
+@pytest.mark.more
 def test_read_only_volume_is_reported(tmp_path: Path, disk: SmallDisk) -> None:
     with start_with_gates(tmp_path, disk.path / "job", 7) as (ranks, (gate,)):
         with gate:
@@ -209,6 +211,7 @@ def test_read_only_volume_is_reported(tmp_path: Path, disk: SmallDisk) -> None:
     assert {p.reason for p in ranks.reports.of(CheckpointProblem)} == {"ReadOnly"}
 
 
+@pytest.mark.more
 def test_detached_volume_is_reported_and_fails_job(tmp_path: Path, disk: SmallDisk) -> None:
     with start_with_gates(tmp_path, disk.path / "job", 7) as (ranks, (gate,)):
         with gate:
@@ -232,6 +235,7 @@ def test_volume_of_another_user_fails_early_with_advice(tmp_path: Path) -> None:
     assert "read-only" in message and "Permission denied" in message and "fsGroup" in message
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("damage", "words"),
     [
@@ -250,6 +254,7 @@ def test_unwritable_volume_fails_at_start(tmp_path: Path, disk: SmallDisk, damag
     assert ranks.reports.failure(1).failure_class == "Network", "the other rank is only a victim"
 
 
+@pytest.mark.more
 def test_volume_that_is_a_file_fails_at_start(tmp_path: Path) -> None:
     (tmp_path / "job").write_text("a file")
     with Ranks(tmp_path / "logs", VOLUME_TASK, 1, job_dir=tmp_path / "job") as ranks:

@@ -119,6 +119,7 @@ def test_matches_reference(
     assert '"loss"' not in (tmp_path / "job" / "metrics.jsonl").read_text()
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(("plan", "method"), [("tensor", "diLoCo"), *more(("pipeline", "modelAveraging"))])
 def test_sharded_workers_match_unsharded_workers(tmp_path: Path, plan: str, method: str) -> None:
     """A worker's delta is clipped by its norm over all shards. The noise is too small to matter."""
@@ -202,6 +203,7 @@ def test_changed_number_of_workers_is_rejected(tmp_path: Path, finished_folder: 
     assert ranks.reports.all_failed_with("number of workers is 2, but this job's privacy ledger was written with 3")
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("config", "message"),
     [

@@ -226,7 +226,8 @@ def test_bf16_matches_reference_within_rounding(tmp_path: Path) -> None:
     torch.testing.assert_close(actual, expected, rtol=1e-2, atol=2e-3)
 
 
-@pytest.mark.parametrize("world", [2, *more(3)])
+@pytest.mark.more
+@pytest.mark.parametrize("world", [2, 3])
 def test_model_averaging_matches_reference(tmp_path: Path, world: int) -> None:
     """Each replica adds the full noise, and epsilon is the same as with all-reduce."""
     progress = run_private_job(tmp_path, with_strategy(JOB, synchronization=AVERAGING), world).reports.progress
@@ -421,6 +422,7 @@ def test_model_averaging_ends_at_last_affordable_sync_point(tmp_path: Path) -> N
     assert progress.metrics["epsilon"] == pytest.approx(compute_epsilon(SYNC_INTERVAL), rel=1e-9)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("args", "has_volume", "message"),
     [

@@ -119,6 +119,7 @@ def test_rollback_restores_last_sync_point(case: str) -> None:
     assert copy_unsynced(strategy) == unsynced
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("case", CASES)
 def test_same_exchange_can_fail_twice(case: str) -> None:
     strategy, batches = start(case), load_batches(4)
@@ -132,6 +133,7 @@ def test_same_exchange_can_fail_twice(case: str) -> None:
         assert are_equal(tensors, copy_tensors(strategy))
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("failed_step", range(12))
 def test_fragments_roll_back_from_any_step(failed_step: int) -> None:
     """The last step exchanges every fragment a second time."""

@@ -100,6 +100,7 @@ def test_trains_in_bf16(tmp_path: Path) -> None:
     assert reports.progress.metrics["accuracy"] > 0.8
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("config", "world", "message"),
     [

@@ -19,6 +19,7 @@ from support.scenarios.sync_references import simulate_round_robin
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(("world", "every", "accumulate"), [(3, 2, 1), (2, 5, 1), (4, 2, 3)])
 def test_matches_formula(tmp_path: Path, world: int, every: int, accumulate: int) -> None:
     """After the last step, all ranks take their turn at once."""
