@@ -135,7 +135,7 @@ other-venv: .venv/bin/uv
 .PHONY: newest-venv
 newest-venv: other-venv
 	@.venv/bin/uv pip install --quiet --python .venv/other --compile-bytecode --upgrade $(NEWEST)
-	@.venv/bin/uv pip freeze --quiet --python .venv/other | grep $(NEWEST:%=-e ^%==)
+	@.venv/bin/uv pip freeze --python .venv/other | grep $(NEWEST:%=-e ^%==)
 
 .PHONY: model-matrix
 model-matrix: setup ## train seven hub models under each strategy and write the table in docs/strategies/models.md
