@@ -55,7 +55,7 @@ def main() -> int:
     run(["kubectl", "delete", "namespace", NAMESPACE, "--ignore-not-found", "--timeout=180s"], env, quiet=True)
     run(["kubectl", "create", "namespace", NAMESPACE], env, quiet=True)
     node = _move_operators_to_first_node(env)
-    client = Client.connect(kubeconfig=env["KUBECONFIG"], namespace=NAMESPACE)
+    client = Client(kubeconfig=env["KUBECONFIG"], namespace=NAMESPACE)
     client.submit(build_job())
     rounds: list[dict[str, Any]] = []
     commits: dict[int, set[tuple[int, str]]] = {}
@@ -86,7 +86,7 @@ def main() -> int:
     print_line(
         f"{len(commits)} commits seen, {len(results)} on the volume; {len(duplicates)} twice, {len(too_late)} too late"
     )
-    client.delete(NAME, wait=True, timeout=60.0)
+    client.delete_job(NAME, wait=True, timeout=60.0)
     return 1 if duplicates or too_late else 0
 
 
@@ -124,7 +124,7 @@ def run_round(
     client: Client, node: str, commits: dict[int, set[tuple[int, str]]], env: dict[str, str]
 ) -> dict[str, Any]:
     """Partition and heal the node once, and return the timings. Commits that appear are added to `commits`."""
-    before = client.get(NAME)
+    before = client.get_job(NAME)
     fence = _run_in_worker(env, READ_FENCE_SCRIPT)
     step_before = _step(before)
     node_network = NodeNet(node_number(node))
@@ -147,7 +147,7 @@ def run_round(
     return {
         "zombie": _run_in_worker(env, STALE_COMMIT_SCRIPT, fence), "step": step_before, "cut_took": partitioned - start,
         "new_step_seconds": first - start, "whole_seconds": rejoined - healed,
-        "recovery": client.get(NAME).raw.get("status", {}).get("recovery"),
+        "recovery": client.get_job(NAME).raw.get("status", {}).get("recovery"),
     }  # fmt: skip
 
 
@@ -196,7 +196,7 @@ def _wait_until(
 ) -> None:
     end = time.monotonic() + TIMEOUT_SECONDS
     while time.monotonic() < end:
-        job = client.get(NAME)
+        job = client.get_job(NAME)
         _record_commit(job, commits)
         if condition(job):
             return
@@ -207,7 +207,7 @@ def _wait_until(
 def _watch(client: Client, seconds: float, commits: dict[int, set[tuple[int, str]]]) -> None:
     end = time.monotonic() + seconds
     while time.monotonic() < end:
-        _record_commit(client.get(NAME), commits)
+        _record_commit(client.get_job(NAME), commits)
         time.sleep(0.2)
 
 

@@ -32,7 +32,9 @@ from benchmarks.scripts.cluster import build_script_spec, upload_script
 from dev.access import environment, run
 from dev.cluster.progress import print_line, step
 from disttrain.api.status import DrillResult
-from disttrain.sdk import Client, errors
+from disttrain.sdk import errors
+from disttrain.sdk.cluster import ClusterClient
+from disttrain.sdk.drill.runner import DrillRunner
 from disttrain.sdk.drill.state import POD_FAULTS, DrillOptions, DrillState, JobObservation
 from disttrain_contract import labels
 from disttrain_contract.drill import RANK_FAULTS, Fault
@@ -96,12 +98,14 @@ def main() -> int:
     env = environment()
     os.environ["KUBECONFIG"] = env["KUBECONFIG"]
     reset_namespace(env)
-    client = Client.connect(kubeconfig=env["KUBECONFIG"], namespace=NAMESPACE)
+    client = ClusterClient(kubeconfig=env["KUBECONFIG"], namespace=NAMESPACE)
     cluster = Cluster(Path(env["KUBECONFIG"]), NAMESPACE, which("kubectl", path=env["PATH"]) or "kubectl")
     upload_script(cluster)
     client.submit(build_job("stormy", args.workload, steps, args.standby))
     with step("stormy: the first checkpoint"):  # A full disk would go unnoticed before the first checkpoint.
-        client.wait("stormy", until=lambda j: j.finished or j.is_condition_true("Checkpointed"), timeout=JOB_TIMEOUT)
+        client.wait_until(
+            "stormy", until=lambda j: j.finished or j.is_condition_true("Checkpointed"), timeout=JOB_TIMEOUT
+        )
     start = time.monotonic()
     faults = list(inject_faults(client, cluster, random.Random(seed), args.seconds, args.faults))
     lasted = time.monotonic() - start
@@ -173,7 +177,7 @@ def read_weight_digests(cluster: Cluster, name: str) -> dict[str, str]:
 
 
 def inject_faults(
-    client: Client, cluster: Cluster, rng: random.Random, seconds: float, first: list[str]
+    client: ClusterClient, cluster: Cluster, rng: random.Random, seconds: float, first: list[str]
 ) -> Iterator[dict[str, Any]]:
     """Inject the `first` faults and then random ones until `seconds` have passed, and yield the result of each."""
     end = time.monotonic() + seconds
@@ -181,16 +185,17 @@ def inject_faults(
     while pending or time.monotonic() < end:
         fault = pending.pop(0) if pending else rng.choices(list(WEIGHTS), list(WEIGHTS.values()))[0]
         target = rng.randrange(WORKERS)
-        worker = client.get("stormy").members[target]  # A pod that has moved has a new index.
+        worker = client.get_job("stormy").members[target]  # A pod that has moved has a new index.
         pause = rng.choice(PAUSES)
         with step(f"{fault} {target}") as current:
             try:
                 if fault in (DRAIN, CORRUPT):
                     result = inject_with_kubectl(client, cluster, fault, worker)
                 else:
-                    (result,) = client.drill("stormy", build_drill(Fault(fault), target, worker))
+                    drill = build_drill(Fault(fault), target, worker)
+                    (result,) = DrillRunner(client, drill, lambda line: None).run("stormy")
             except errors.DisttrainError as error:
-                if (job := client.get("stormy")).finished:
+                if (job := client.get_job("stormy")).finished:
                     if job.failed:
                         raise SystemExit(f"the job has failed: {job.condition('Failed')}") from error
                     left = end - time.monotonic()
@@ -212,9 +217,9 @@ def inject_faults(
         time.sleep(pause)
 
 
-def inject_with_kubectl(client: Client, cluster: Cluster, fault: str, worker: int) -> DrillResult:
+def inject_with_kubectl(client: ClusterClient, cluster: Cluster, fault: str, worker: int) -> DrillResult:
     """Inject a fault that no drill offers, and wait for the recovery. Raises DisttrainError if that is impossible."""
-    before = JobObservation(client.get("stormy"), time.monotonic())
+    before = JobObservation(client.get_job("stormy"), time.monotonic())
     if not before.job.is_condition_true("Running"):
         raise errors.DisttrainError("the job is not running")
     selector = f"{labels.JOB}=stormy"
@@ -238,7 +243,7 @@ def inject_with_kubectl(client: Client, cluster: Cluster, fault: str, worker: in
         end = time.monotonic() + RECOVERY_TIMEOUT
         while state.recovered is None and not now.job.finished and now.at < end:
             time.sleep(0.5)
-            now = JobObservation(client.get("stormy"), time.monotonic())
+            now = JobObservation(client.get_job("stormy"), time.monotonic())
             state = state.after(now)
     return state.result(where, now)
 
@@ -256,10 +261,10 @@ def _describe(result: DrillResult) -> str:
     return " ".join(filter(None, (result.where, seconds, result.source or "")))
 
 
-def wait_for_success(client: Client, name: str) -> dict[str, Any]:
+def wait_for_success(client: ClusterClient, name: str) -> dict[str, Any]:
     """Wait for the job to succeed and return its final status."""
     with step(f"{name}: finish without faults") as current:
-        job = client.wait(name, until=lambda j: j.finished, timeout=JOB_TIMEOUT)
+        job = client.wait_until(name, until=lambda j: j.finished, timeout=JOB_TIMEOUT)
         if job is None or not job.succeeded:
             raise SystemExit(f"{name} did not succeed: {job.state if job else 'it is gone'}")
         current.note = f"step {job.status.progress.step if job.status.progress else '?'}"

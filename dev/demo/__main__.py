@@ -105,7 +105,7 @@ def watch_job(env: dict[str, str]) -> DemoOutcome:
     from disttrain.sdk import Client
 
     os.environ["KUBECONFIG"] = env["KUBECONFIG"]
-    client = Client.connect(kubeconfig=env["KUBECONFIG"], namespace=NAMESPACE)
+    client = Client(kubeconfig=env["KUBECONFIG"], namespace=NAMESPACE)
 
     def kill(pod: str) -> None:
         run(["kubectl", "--namespace", NAMESPACE, "delete", "pod", pod, "--grace-period=0", "--force"], env, quiet=True)

@@ -33,7 +33,7 @@ def client(kubeconfig: Path) -> Iterator[Client]:
     transport, _ = connect(kubeconfig)
     body = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}}
     transport.send(Request(method="POST", path="/api/v1/namespaces", body=body))
-    yield Client.connect(kubeconfig=kubeconfig, namespace=name)
+    yield Client(kubeconfig=kubeconfig, namespace=name)
     transport.send(Request(method="DELETE", path=f"/api/v1/namespaces/{name}"))
 
 
@@ -82,7 +82,7 @@ def wait_for_lines(client: Client, name: str, count: int) -> list[LogLine]:
     """Return the ranks' log lines, waiting for `count` of them, because they can arrive after the job has finished."""
     end = time.monotonic() + 60
     while True:
-        lines = [line for line in client.logs(name) if line.rank is not None]
+        lines = [line for line in client._cluster.read_logs(name) if line.rank is not None]
         if len(lines) >= count or time.monotonic() > end:
             return lines
         time.sleep(0.3)
@@ -122,13 +122,13 @@ def test_logs_continue_in_replacement_pod(kubeconfig: Path, client: Client) -> N
     client.submit(job("moved", COUNT.format(steps=steps)))
     seen: list[LogLine] = []
     deleted = False
-    for line in client.logs("moved", follow=True):
+    for line in client._cluster.read_logs("moved", follow=True):
         seen.append(line)
         if not deleted and line.rank == 1 and line.text == "step 2":
             deleted = True
             path = f"/api/v1/namespaces/{client.namespace}/pods/moved-1"
             connect(kubeconfig)[0].send(Request(method="DELETE", path=path))
-    ended = client.get("moved")
+    ended = client.get_job("moved")
     assert ended.succeeded
     assert ended.status.recovery is not None and ended.status.recovery.count == 1
     assert [line.pod for line in seen if line.note] == ["moved-1"]
@@ -141,7 +141,7 @@ def test_logs_continue_in_replacement_pod(kubeconfig: Path, client: Client) -> N
 @pytest.mark.more
 def test_suspend_resume_and_ctrl_c(kubeconfig: Path, client: Client) -> None:
     client.submit(job("paused", COUNT.format(steps=2000)))
-    client.wait("paused", until=lambda j: j.is_condition_true("Running"), timeout=120)
+    client._cluster.wait_until("paused", until=lambda j: j.is_condition_true("Running"), timeout=120)
     follower = start(kubeconfig, client, "follow", "paused")
     assert follower.stdout is not None
     follower.stdout.readline()
@@ -149,7 +149,7 @@ def test_suspend_resume_and_ctrl_c(kubeconfig: Path, client: Client) -> None:
         0,
         "disttrainjob paused suspended\n",
     )
-    assert list(client.workers(client.get("paused"))) == []
+    assert list(client._cluster.workers(client.get_job("paused"))) == []
     assert finish(start(kubeconfig, client, "resume", "paused", "--wait", "--timeout", "120")) == (
         0,
         "disttrainjob paused resumed\n",
@@ -158,5 +158,5 @@ def test_suspend_resume_and_ctrl_c(kubeconfig: Path, client: Client) -> None:
     code, output = finish(follower)
     assert code == 130
     assert "the job keeps running; to follow it again: disttrain follow paused" in output
-    client.delete("paused", wait=True, timeout=120)
-    assert list(client.workers(client.submit(job("paused", "pass", suspend=True)).job)) == []
+    client.delete_job("paused", wait=True, timeout=120)
+    assert list(client._cluster.workers(client.submit(job("paused", "pass", suspend=True)).job)) == []

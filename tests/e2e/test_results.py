@@ -125,7 +125,7 @@ def test_checkpoints_of_a_running_task(cluster: Cluster, tmp_path: Path) -> None
     checkpoint = {"volume": {"size": "256Mi", "accessModes": ["ReadWriteOnce"]}, "everySeconds": 2, "keep": 2}
     cluster.apply(job("task", args=["--epochs", "100000"], checkpoint=checkpoint))
     cluster.job("task").wait_checkpoint(10)
-    client = Client.connect(kubeconfig=cluster.kubeconfig, namespace=cluster.namespace)
+    client = Client(kubeconfig=cluster.kubeconfig, namespace=cluster.namespace)
     with client.open_files("task") as files:
         for attempt in range(5):
             assert {(c.format, c.integrity) for c in files.checkpoints(verify=True)} <= {("disttrain", "Verified")}
@@ -148,12 +148,12 @@ def test_large_upload_and_deleted_job_of_another_user_on_a_shared_claim(cluster:
         "other", command=python(code), checkpoint={"volume": {"claimName": "team"}}, template={"spec": template}
     )
     (tmp_path / "data.bin").write_bytes(data := os.urandom(100 * 1024 * 1024))
-    client = Client.connect(kubeconfig=cluster.kubeconfig, namespace=cluster.namespace)
-    with client.open_volume("team", manifest["spec"], writable=True) as volume:
+    client = Client(kubeconfig=cluster.kubeconfig, namespace=cluster.namespace)
+    with client._cluster.open_volume("team", manifest["spec"], writable=True) as volume:
         volume.upload(tmp_path / "data.bin", "other/work/data.bin", sha256=hashlib.sha256(data).hexdigest())
     cluster.apply(manifest)
     cluster.job("other").wait("Succeeded")
-    client.delete("other", wait=True, timeout=120)
+    client.delete_job("other", wait=True, timeout=120)
 
     deleted: list[str] = []
 

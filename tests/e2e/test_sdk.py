@@ -130,5 +130,5 @@ def test_describe_shows_resource_use(cluster: Cluster, capfd: pytest.CaptureFixt
     assert shown and 0.25 <= float(shown[1]) < 1
     command = ["/disttrain/bin/python", "-m", "disttrain_runtime.agent.usage"]
     client = Client(kubeconfig=cluster.kubeconfig, namespace=cluster.namespace)
-    execution = client._transport.execute(paths.execute(cluster.namespace, "used-0"), command, "trainer")
+    execution = client._cluster.transport.execute(paths.execute(cluster.namespace, "used-0"), command, "trainer")
     assert not execution.end(30).stderr, "the bundle provides nvidia-ml-py"

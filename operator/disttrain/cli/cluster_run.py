@@ -14,12 +14,14 @@ from disttrain.sdk.log_lines import LogLine
 from disttrain.sdk.logs import MAX_STREAMS
 from disttrain.sdk.merging import MergedStream
 from disttrain.sdk.run.options import JobOptions
+from disttrain.sdk.run.starter import RunStarter
 from disttrain.sdk.updates import JobDeleted, JobUpdated, Update
 
 if TYPE_CHECKING:
     from rich.console import Console
 
-    from disttrain.sdk import Client, Job
+    from disttrain.sdk import Job
+    from disttrain.sdk.cluster import ClusterClient
 
 T = TypeVar("T")
 
@@ -27,7 +29,7 @@ RESULTS_DIRECTORY = "disttrain-runs"
 """Where the suggested download goes. The next run does not upload it."""
 
 
-def run_on_cluster(client: Client, options: JobOptions, *, detach: bool, output: str | None) -> int:
+def run_on_cluster(client: ClusterClient, options: JobOptions, *, detach: bool, output: str | None) -> int:
     """Start a run and return the exit code.
 
     Args:
@@ -37,7 +39,7 @@ def run_on_cluster(client: Client, options: JobOptions, *, detach: bool, output:
         output: The format in which to print the job on stdout, which sends the workers' output to stderr.
     """
     with session.interrupt_on_signals():
-        job = client.run(options, on_progress=show_notice).job
+        job, _ = RunStarter(client, options, show_notice).start()
     origin = f"image {job.image}" if job.image else f"runtime {job.spec['runtimeRef']['name']}"
     show_notice(f"job {job.name} created in namespace {job.namespace}, with {origin}")
     show_notice(f"to see its curves and failures: {session.prog()} dashboard {job.name}{session.in_namespace(job)}")
@@ -60,10 +62,12 @@ def run_on_cluster(client: Client, options: JobOptions, *, detach: bool, output:
     return for_job(final)
 
 
-def print_manifest(connect: Callable[[], Client], options: JobOptions, namespace: str | None, output: str) -> int:
+def print_manifest(
+    connect: Callable[[], ClusterClient], options: JobOptions, namespace: str | None, output: str
+) -> int:
     """Print the job that a run would submit. Without a cluster, it is built and validated on this machine."""
     try:
-        manifest = connect().run(options, dry_run=True, on_progress=show_notice).manifest
+        _, manifest = RunStarter(connect(), options, show_notice).start(dry_run=True)
     except (errors.NoCluster, errors.Unreachable) as error:
         from disttrain.sdk.run.draft import build_manifest_offline
 
@@ -100,7 +104,7 @@ def show_notice(text: str) -> None:
     session.err().print(f"disttrain: {escape_control_chars(text)}", soft_wrap=True)
 
 
-def _stream(client: Client, job: Job, *, logs_to_stderr: bool) -> Job | None:
+def _stream(client: ClusterClient, job: Job, *, logs_to_stderr: bool) -> Job | None:
     """Print logs and progress until the job has ended and its logs are complete. Return it, or None if deleted."""
     from disttrain.cli.follow import FollowView
 
@@ -128,7 +132,7 @@ def _show_line(line: LogLine, console: Console) -> None:
         os.dup2(os.open(os.devnull, os.O_WRONLY), console.file.fileno())
 
 
-def _watch_until_finished(client: Client, job: Job) -> Iterator[Update]:
+def _watch_until_finished(client: ClusterClient, job: Job) -> Iterator[Update]:
     with closing(client.watch(job.name)) as updates:
         for update in updates:
             yield update
@@ -136,13 +140,13 @@ def _watch_until_finished(client: Client, job: Job) -> Iterator[Update]:
                 return
 
 
-def _follow_logs(client: Client, job: Job) -> Iterator[LogLine]:
+def _follow_logs(client: ClusterClient, job: Job) -> Iterator[LogLine]:
     """Yield the logs. If they cannot be read, the run continues with only its progress."""
     is_large = job.workers + job.standby > MAX_STREAMS
     if is_large:
         yield LogLine(job.name, None, "", "showing only rank 0; disttrain logs --rank shows others", note=True)
     try:
-        yield from client.logs(job.name, ranks=frozenset({0}) if is_large else None, follow=True)
+        yield from client.read_logs(job.name, ranks=frozenset({0}) if is_large else None, follow=True)
     except errors.DisttrainError as error:
         yield LogLine(job.name, None, "", f"the logs cannot be shown: {error}", note=True)
 

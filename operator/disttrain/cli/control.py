@@ -44,11 +44,11 @@ def suspend(
 ) -> int:
     """Suspend a job after saving a checkpoint."""
     client = session.client(kubeconfig, context, namespace)
-    if (job := client.get(name)).finished or (job := client.suspend(name)).finished:
+    if (job := client.get_job(name)).finished or (job := client.suspend(name)).finished:
         session.err().print(f"job {name} has already {job.state.lower()}, so there is nothing to suspend")
         return CliExitCode.REFUSED
     if wait:
-        latest = client.wait(name, until=lambda j: j.suspended or j.finished, timeout=timeout)
+        latest = client.wait_until(name, until=lambda j: j.suspended or j.finished, timeout=timeout)
         if latest is None:
             return _report_deleted(name)
         if latest.finished:
@@ -74,7 +74,7 @@ def resume(
         )
         return CliExitCode.REFUSED
     if wait:
-        latest = client.wait(name, until=_is_running, timeout=timeout)
+        latest = client.wait_until(name, until=_is_running, timeout=timeout)
         if latest is None:
             return _report_deleted(name)
         if latest.failed:
@@ -98,7 +98,7 @@ def delete(
     from disttrain.cli.render.advice import describe_resume_condition
 
     client = session.client(kubeconfig, context, namespace)
-    job = client.delete(name, wait=wait, timeout=timeout)
+    job = client.delete_job(name, wait=wait, timeout=timeout)
     session.out().print(f"disttrainjob {name} {'deleted' if wait else 'is being deleted'}")
     if claim := job.claim_name:
         # A named claim may also hold the checkpoints of other jobs.
@@ -134,7 +134,7 @@ def wait(
 
     client = session.client(kubeconfig, context, namespace)
     try:
-        job = client.wait(name, until=_PREDICATES[target], timeout=timeout)
+        job = client.wait_until(name, until=_PREDICATES[target], timeout=timeout)
     except NotFound:
         if target is WaitTarget.DELETE:
             return CliExitCode.SUCCEEDED

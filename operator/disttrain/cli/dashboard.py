@@ -14,7 +14,7 @@ from disttrain.cli.exits import CliExitCode
 
 if TYPE_CHECKING:
     from disttrain.dashboard.server import Dashboard, DashboardServer, Source
-    from disttrain.sdk import Client
+    from disttrain.sdk.cluster import ClusterClient
 
 Target = Annotated[
     str | None,
@@ -78,7 +78,7 @@ def dashboard(
     client = None if local else _connect(kubeconfig, context, namespace, is_required=needs_cluster)
     page = f"local/{get_run_id(run)}" if run is not None else ""
     if target and run is None and client is not None:
-        page = f"cluster/{client.namespace}/{client.get(target).name}"
+        page = f"cluster/{client.namespace}/{client.get_job(target).name}"
 
     with session.interrupt_on_signals(), ExitStack() as stack, suppress(KeyboardInterrupt):
         sources: dict[str, Source] = {
@@ -97,7 +97,9 @@ def dashboard(
     return CliExitCode.SUCCEEDED
 
 
-def _connect(kubeconfig: str | None, context: str | None, namespace: str | None, *, is_required: bool) -> Client | None:
+def _connect(
+    kubeconfig: str | None, context: str | None, namespace: str | None, *, is_required: bool
+) -> ClusterClient | None:
     from disttrain.sdk.errors import NoCluster
 
     try:
@@ -109,7 +111,7 @@ def _connect(kubeconfig: str | None, context: str | None, namespace: str | None,
         return None
 
 
-def _describe_scope(client: Client, all_namespaces: bool) -> str:
+def _describe_scope(client: ClusterClient, all_namespaces: bool) -> str:
     return "all namespaces" if all_namespaces else f"namespace {client.namespace}"
 
 

@@ -17,8 +17,8 @@ if TYPE_CHECKING:
     from rich.table import Table
 
     from disttrain.api.status import RecoveryEvent
-    from disttrain.sdk import Event, Job, Worker
     from disttrain.sdk.holders import Wait
+    from disttrain.sdk.job import Event, Job, Worker
     from disttrain.sdk.pending import NodeLister
     from disttrain_contract.usage import WorkerUsage
 
@@ -42,7 +42,7 @@ def describe(
     conditions, workers with their CPU, memory and GPU use, and events.
     """
     client = session.client(kubeconfig, context, namespace)
-    job = client.get(name)
+    job = client.get_job(name)
     console = session.out()
     now = session.now()
     _print_heading(console, job, now)
@@ -56,7 +56,7 @@ def describe(
     workers = _if_allowed(lambda: client.workers(job)) or ()
     _print_workers(console, job, workers, now)
     _print_usage(console, workers, client.measure_usage(job, workers))
-    events = _if_allowed(lambda: client.events(job))
+    events = _if_allowed(lambda: client.list_events(job))
     _print_events(console, events, now, printed)
     _print_next_steps(console, job, list_nodes, events or ())
     session.warn_if_stale(client, job)

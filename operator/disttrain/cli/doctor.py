@@ -47,9 +47,10 @@ def doctor(
     The exit code is 1 if there is an error, and 2 if the cluster does not respond.
     """
     from disttrain.sdk.doctor.checks import Severity, run_checks
+    from disttrain.sdk.doctor.state import StateReader
 
     client = session.client(kubeconfig, context, namespace)
-    findings = run_checks(client.read_cluster_state(), session.now(), gpus=gpus)
+    findings = run_checks(StateReader(client.transport, client.namespace).read(), session.now(), gpus=gpus)
     is_ok = all(finding.status is not Severity.ERROR for finding in findings)
     if output is DoctorOutput.JSON:
         report = {"namespace": client.namespace, "ok": is_ok, "findings": [asdict(f) for f in findings]}

@@ -91,6 +91,7 @@ def drill(
     A drill is a real failure, so it counts as a recovery and against the failure budget like any other. The exit code
     is 0 if the job recovers in time, and 1 otherwise.
     """
+    from disttrain.sdk.drill.runner import DrillRunner
     from disttrain.sdk.drill.state import DrillOptions
 
     drill_options = DrillOptions(
@@ -105,7 +106,7 @@ def drill(
         times = "once" if repeat == 1 else f"{repeat} times"
         _confirm(f"Inject {fault} {times} into job {name} in namespace {client.namespace}?")
     try:
-        for result in client.drill(name, drill_options, stderr.print):
+        for result in DrillRunner(client, drill_options, stderr.print).run(name):
             results.append(result)
     except KeyboardInterrupt:
         stderr.print("the job keeps running")

@@ -11,7 +11,7 @@ from disttrain.cli import options, session
 from disttrain.cli.exits import CliExitCode
 
 if TYPE_CHECKING:
-    from disttrain.sdk import Client
+    from disttrain.sdk.cluster import ClusterClient
     from disttrain_operator.core.model import Job
 
 Offline = Annotated[bool, typer.Option("--offline", help="Do not contact the cluster.")]
@@ -43,7 +43,9 @@ def explain(
     return CliExitCode.SUCCEEDED
 
 
-def _explain_job(filename: str, raw: dict[str, Any], objects: list[dict[str, Any]], client: Client | None) -> None:
+def _explain_job(
+    filename: str, raw: dict[str, Any], objects: list[dict[str, Any]], client: ClusterClient | None
+) -> None:
     from rich.text import Text
 
     from disttrain.cli.describe import format_program
@@ -77,7 +79,7 @@ def _explain_job(filename: str, raw: dict[str, Any], objects: list[dict[str, Any
             console.print(Text.assemble((f"{title if n == 0 else '':<10}", "dim"), line), soft_wrap=True)
 
 
-def _connect(kubeconfig: str | None, context: str | None, namespace: str | None) -> Client | None:
+def _connect(kubeconfig: str | None, context: str | None, namespace: str | None) -> ClusterClient | None:
     """Return a client, or None if no cluster is configured and the user has not named one."""
     from disttrain.sdk.errors import NoCluster
 
@@ -89,7 +91,7 @@ def _connect(kubeconfig: str | None, context: str | None, namespace: str | None)
         return None
 
 
-def _add_runtime(job: dict[str, Any], in_file: list[dict[str, Any]], client: Client | None) -> dict[str, Any]:
+def _add_runtime(job: dict[str, Any], in_file: list[dict[str, Any]], client: ClusterClient | None) -> dict[str, Any]:
     """Return the job with the copy of its runtime that the operator would make.
 
     Raises:
@@ -116,7 +118,7 @@ def _add_runtime(job: dict[str, Any], in_file: list[dict[str, Any]], client: Cli
     return job | {"status": {"runtime": to_wire(runtimes.check_runtime(found, job["spec"]))}}
 
 
-def _validate(client: Client | None, manifest: dict[str, Any], job: Job) -> str:
+def _validate(client: ClusterClient | None, manifest: dict[str, Any], job: Job) -> str:
     """Validate the job and its pod as far as possible, and return how they were checked.
 
     Raises:

@@ -16,7 +16,8 @@ if TYPE_CHECKING:
     from rich.console import Console
     from rich.table import Table
 
-    from disttrain.sdk import Client, Job
+    from disttrain.sdk import Job
+    from disttrain.sdk.cluster import ClusterClient
 
 Watch = Annotated[bool, typer.Option("--watch", "-w", help="Keep running and show every change.")]
 WIDE_ONLY = ("CHECKPOINT", "ETA", "STEPS/S", "INTEGRATION", "RECOVERY", "INCARNATION", "IMAGE")
@@ -34,7 +35,7 @@ def list_jobs(
     client = session.client(kubeconfig, context, namespace)
     if watch:
         return _watch(client, output, all_namespaces)
-    jobs = client.list(all_namespaces=all_namespaces)
+    jobs = client.list_jobs(all_namespaces=all_namespaces)
     if not jobs and output in (Output.TABLE, Output.WIDE):
         where = "any namespace" if all_namespaces else f"namespace {client.namespace}"
         session.err().print(f"no jobs in {where}")
@@ -53,19 +54,19 @@ def get(
 ) -> int:
     """Show one job."""
     client = session.client(kubeconfig, context, namespace)
-    job = client.get(name)
+    job = client.get_job(name)
     _print(session.out(), [job], output, namespaces=False, many=False)
     session.warn_if_stale(client, job)
     return CliExitCode.SUCCEEDED
 
 
-def _watch(client: Client, output: Output, all_namespaces: bool) -> int:
+def _watch(client: ClusterClient, output: Output, all_namespaces: bool) -> int:
     """Show a live table on a terminal, and otherwise one line or document per change."""
     from disttrain.sdk.job import Job
     from disttrain.sdk.watching import Change
 
     console = session.out()
-    jobs = {job.uid: job for job in client.list(all_namespaces=all_namespaces)}
+    jobs = {job.uid: job for job in client.list_jobs(all_namespaces=all_namespaces)}
     changes = ((s.change is Change.UPDATED, Job(s.raw)) for s in client.watch_all(all_namespaces=all_namespaces))
     try:
         if console.is_interactive and output in (Output.TABLE, Output.WIDE):

@@ -18,7 +18,8 @@ from disttrain.cli.exits import CliExitCode
 if TYPE_CHECKING:
     from rich.console import Console
 
-    from disttrain.sdk import Client, Job, LogLine
+    from disttrain.sdk import Job, LogLine
+    from disttrain.sdk.cluster import ClusterClient
 
 Ranks = Annotated[
     str | None, typer.Option("--rank", metavar="0,3-5", help="Show only these ranks.", show_default=False)
@@ -62,7 +63,7 @@ def logs(
     client = session.client(kubeconfig, context, namespace)
     console = session.out()
     bucket = options.parse_bucket(storage, secret, service_account)
-    lines = client.logs(
+    lines = client.read_logs(
         name, ranks=ranks, follow=follow, previous=previous and not errors, tail=None if errors else tail,
         all_incarnations=all_incarnations, claim=claim, storage=bucket, on_status=session.note,
     )  # fmt: skip
@@ -102,11 +103,11 @@ def show(lines: Iterable[LogLine], console: Console) -> int:
     return printed
 
 
-def _find_job(client: Client, name: str) -> Job | None:
+def _find_job(client: ClusterClient, name: str) -> Job | None:
     from disttrain.sdk.errors import NotFound
 
     try:
-        return client.get(name)
+        return client.get_job(name)
     except NotFound:
         return None
 
@@ -136,7 +137,7 @@ def _print_errors(
     return CliExitCode.SUCCEEDED
 
 
-def _point_to_volume(client: Client, name: str, *, previous: bool) -> None:
+def _point_to_volume(client: ClusterClient, name: str, *, previous: bool) -> None:
     """Mention `--all` if the logs came from pods and others are gone, since Kubernetes deletes a log with its pod."""
     job = _find_job(client, name)
     if job is None or not job.spec.get("checkpoint"):

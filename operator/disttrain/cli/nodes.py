@@ -14,7 +14,8 @@ if TYPE_CHECKING:
 
     from rich.table import Table
 
-    from disttrain.sdk import Client, Job
+    from disttrain.sdk import Job
+    from disttrain.sdk.cluster import ClusterClient
     from disttrain_operator.core.model import NodeFailure
     from disttrain_operator.core.node_health import NodeScore
 
@@ -58,16 +59,16 @@ def read_node_failures(job: Job) -> Iterator[NodeFailure]:
             yield NodeFailure(entry.node, FailureClass(entry.failure_class), at)
 
 
-def _list_jobs(client: Client) -> Sequence[Job]:
+def _list_jobs(client: ClusterClient) -> Sequence[Job]:
     from disttrain.sdk.errors import NotAllowed
 
     try:
-        return client.list(all_namespaces=True)
+        return client.list_jobs(all_namespaces=True)
     except NotAllowed:
         session.err().print(
             f"showing only namespace {client.namespace}, because you cannot list jobs in all namespaces"
         )
-        return client.list()
+        return client.list_jobs()
 
 
 def _build_table(scores: list[NodeScore], jobs: Sequence[Job], now: datetime) -> Table:

@@ -15,7 +15,8 @@ if TYPE_CHECKING:
     from rich.console import Console
     from rich.table import Table
 
-    from disttrain.sdk import Client, Job
+    from disttrain.sdk import Job
+    from disttrain.sdk.cluster import ClusterClient
 
 OPERATOR_DOWN_SECONDS = 120
 """The age of the operator's heartbeat at which it counts as down. It allows for an election and for clock skew."""
@@ -33,11 +34,11 @@ def in_namespace(job: Job) -> str:
     return f" -n {job.namespace}" if job.namespace else ""
 
 
-def client(kubeconfig: str | None, context: str | None, namespace: str | None) -> Client:
+def client(kubeconfig: str | None, context: str | None, namespace: str | None) -> ClusterClient:
     """Connect to the cluster as kubectl would."""
-    from disttrain.sdk import Client
+    from disttrain.sdk.cluster import ClusterClient
 
-    return Client.connect(kubeconfig=kubeconfig, context=context, namespace=namespace)
+    return ClusterClient(kubeconfig=kubeconfig, context=context, namespace=namespace)
 
 
 def out() -> Console:
@@ -66,7 +67,7 @@ def note(text: str) -> None:
     err().print(escape_control_chars(text), soft_wrap=True)
 
 
-def warn_if_stale(cluster: Client, *jobs: Job) -> None:
+def warn_if_stale(cluster: ClusterClient, *jobs: Job) -> None:
     """Warn if the operator is down, because it then cannot say in the status that the status is out of date."""
     heartbeat = None if all(job.finished for job in jobs) else cluster.read_operator_heartbeat()
     if heartbeat is not None and (seconds := (now() - heartbeat).total_seconds()) > OPERATOR_DOWN_SECONDS:

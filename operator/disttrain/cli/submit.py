@@ -11,7 +11,8 @@ from disttrain.cli import options, session
 from disttrain.cli.exits import CliExitCode
 
 if TYPE_CHECKING:
-    from disttrain.sdk import Client, Job, Submitted
+    from disttrain.sdk import Job, Submitted
+    from disttrain.sdk.cluster import ClusterClient
 
 DryRun = Annotated[
     bool, typer.Option("--dry-run", help="Validate the job on the API server without changing anything.")
@@ -86,7 +87,7 @@ def follow(
     return watch(session.client(kubeconfig, context, namespace), name)
 
 
-def watch(client: Client, name: str) -> int:
+def watch(client: ClusterClient, name: str) -> int:
     """Display the job until it finishes or is deleted, and return the exit code."""
     from disttrain.cli.follow import FollowView, summary
     from disttrain.sdk.updates import JobDeleted

@@ -39,7 +39,7 @@ def tune(
     Run the command again to continue an interrupted search. The exit code is 0 if at least one trial produced a value,
     1 if none did, and 130 if interrupted (the jobs keep running).
     """
-    from disttrain.sdk.errors import BadInput
+    from disttrain.sdk import BadInput, Client
 
     try:
         from disttrain.sdk.tune import Trials, Tuner, read
@@ -48,7 +48,7 @@ def tune(
 
     search = read(filename)
     job_namespace = (search.job.get("metadata") or {}).get("namespace")
-    client = session.client(kubeconfig, context, namespace or job_namespace)
+    client = Client(kubeconfig=kubeconfig, context=context, namespace=namespace or job_namespace)
     with closing(Trials(study or Path(f"{search.name}.study"), search)) as trials:
         try:
             for message in Tuner(client, search, trials).run():

@@ -24,7 +24,7 @@ from disttrain.sdk.job import Job, Worker
 from disttrain_contract.usage import WorkerUsage
 
 if TYPE_CHECKING:
-    from disttrain.sdk import Client
+    from disttrain.sdk.cluster import ClusterClient
     from disttrain.sdk.volume.files import JobFiles
 
 T = TypeVar("T")
@@ -107,7 +107,7 @@ class VolumeReader:
 class ClusterSource:
     """The `Source` of a cluster's jobs, whose IDs are `NAMESPACE/NAME`. Call `close` to delete its pods."""
 
-    def __init__(self, client: Client, *, all_namespaces: bool) -> None:
+    def __init__(self, client: ClusterClient, *, all_namespaces: bool) -> None:
         self._client = client
         self._all_namespaces = all_namespaces
         self._histories: dict[str, HistoryReader] = defaultdict(HistoryReader)
@@ -116,13 +116,13 @@ class ClusterSource:
         Thread(target=self._release_idle_volumes, name="idle volumes", daemon=True).start()
 
     def list_jobs(self) -> list[JobEntry]:
-        return [_make_entry(job) for job in self._client.list(all_namespaces=self._all_namespaces)]
+        return [_make_entry(job) for job in self._client.list_jobs(all_namespaces=self._all_namespaces)]
 
     def get_job(self, job_id: str) -> tuple[JobEntry, Sequence[Worker]]:
         match = _JOB_ID.fullmatch(job_id)
         if match is None or not (self._all_namespaces or match[1] == self._client.namespace):
             raise errors.NotFound(f"the dashboard shows only jobs in namespace {self._client.namespace}", status=404)
-        job = self._client.get(match[2], match[1])
+        job = self._client.get_job(match[2], match[1])
         try:
             return _make_entry(job), self._client.workers(job)
         except errors.NotAllowed:

@@ -13,7 +13,8 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from disttrain.sdk.bucket import Bucket
-from disttrain.sdk.client import Client, StartedRun, Submitted
+from disttrain.sdk.client import Client, StartedRun
+from disttrain.sdk.cluster import Submitted
 from disttrain.sdk.errors import (
     BadInput,
     Busy,
@@ -33,9 +34,8 @@ from disttrain.sdk.errors import (
     Unreachable,
     VolumeError,
 )
-from disttrain.sdk.job import Event, Job, Worker
+from disttrain.sdk.job import Event, Job
 from disttrain.sdk.log_lines import LogLine
-from disttrain.sdk.nodes import Node
 from disttrain.sdk.run.options import JobOptions
 from disttrain.sdk.updates import EventOccurred, JobDeleted, JobUpdated, Tick, Update
 
@@ -46,14 +46,42 @@ if TYPE_CHECKING:
     from disttrain.sdk.volume.files import FileInfo, JobFiles
 
 __all__ = [
+    "BadInput",
     "Bucket",
-    "BadInput", "Busy", "Client", "Conflict", "DisttrainError", "Event", "EventOccurred", "FieldError", "Invalid",
+    "Busy",
+    "CheckpointInfo",
+    "Client",
+    "Conflict",
+    "DigestMismatch",
+    "DisttrainError",
+    "Downloaded",
+    "Event",
+    "EventOccurred",
+    "Exported",
+    "FieldError",
+    "FileInfo",
+    "Invalid",
+    "Job",
+    "JobDeleted",
+    "JobFailed",
+    "JobFiles",
+    "JobOptions",
+    "JobUpdated",
+    "LogLine",
+    "NoCluster",
+    "NoSuchFile",
+    "NotAllowed",
+    "NotFound",
     "PickleNotAllowed",
-    "Job", "JobDeleted", "JobUpdated", "LogLine", "NoCluster", "NotAllowed", "NotFound", "Refused", "Submitted", "Tick",
-    "TimedOut", "Unreachable", "Update", "Worker",
-    "CheckpointInfo", "DigestMismatch", "Downloaded", "Exported", "FileInfo", "JobFiles", "NoSuchFile", "VolumeError",
-    "JobFailed", "JobOptions", "Node", "StartedRun",
-]  # fmt: skip
+    "Refused",
+    "StartedRun",
+    "Submitted",
+    "Tick",
+    "TimedOut",
+    "Unreachable",
+    "Update",
+    "VolumeError",
+]
 
 
 def __getattr__(name: str) -> Any:

@@ -1,6 +1,6 @@
 """Read and follow the logs of all pods of a job, across reconnects, restarts and pod replacements.
 
-`Client.logs` calls `read` for a snapshot and uses `LogFollower` for a live stream.
+`ClusterClient.read_logs` calls `read` for a snapshot and uses `LogFollower` for a live stream.
 """
 
 from __future__ import annotations

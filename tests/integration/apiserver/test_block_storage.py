@@ -95,6 +95,6 @@ async def test_status_reports_job_that_fits_on_no_node(
     harness.start_operator()
     volume = {"size": "1Gi", "storageClassName": "cloud-disk", "accessModes": ["ReadWriteOnce"]}
     await harness.submit("large", resources={"limits": {"nvidia.com/gpu": 1}}, checkpoint={"volume": volume})
-    await harness.driver.until(lambda: client.get("large").state == "Unschedulable")
+    await harness.driver.until(lambda: client.get_job("large").state == "Unschedulable")
     assert SHORTAGE in (await harness.condition("large", "WorkersReady", "False"))["message"]
-    assert pending.explain_job(client.get("large"), client.nodes) == [ONE_NODE_FIXES]
+    assert pending.explain_job(client.get_job("large"), client._cluster.nodes) == [ONE_NODE_FIXES]

@@ -184,7 +184,7 @@ CANDIDATES: list[dict[str, Any]] = [
 
 
 def test_offline_check_matches_server(kubeconfig: Path, namespace: str) -> None:
-    client = Client.connect(kubeconfig=kubeconfig, namespace=namespace)
+    client = Client(kubeconfig=kubeconfig, namespace=namespace)
 
     def accepted(raw: dict[str, Any]) -> bool:
         try:

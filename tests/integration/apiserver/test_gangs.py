@@ -68,7 +68,7 @@ async def run_one_after_the_other(harness: OperatorHarness, *, scheduled: bool) 
     client = Client(kubeconfig=harness.server.kubeconfig("admin"), namespace="team")
 
     def list_holders() -> list[str]:
-        wait = client.find_wait(client.get(loser))
+        wait = client._cluster.find_wait(client.get_job(loser))
         return [holder.name for holder in wait.holders] if wait is not None else []
 
     await harness.driver.until(lambda: list_holders() == [f"DistTrainJob/{winner}"])

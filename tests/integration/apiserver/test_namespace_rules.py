@@ -10,6 +10,7 @@ import pytest
 
 from disttrain.sdk import Client
 from disttrain.sdk.doctor.checks import Finding, run_checks
+from disttrain.sdk.doctor.state import StateReader
 from disttrain.sdk.helper_pods import add_job_labels
 from support.harness.apiserver import ApiServer
 from support.harness.operator_harness import OperatorHarness
@@ -25,7 +26,7 @@ class Rules:
 
     def __init__(self, server: ApiServer) -> None:
         self.server = server
-        self.client = Client.connect(kubeconfig=server.kubeconfig("admin"), namespace="team")
+        self.client = Client(kubeconfig=server.kubeconfig("admin"), namespace="team")
         self.created: list[tuple[str, ...]] = []
 
     def add(self, version: str, kind: str, metadata: dict[str, Any] | None = None, **fields: Any) -> None:
@@ -51,7 +52,9 @@ class Rules:
         return self.check("pods")
 
     def check(self, name: str) -> Finding:
-        return next(f for f in run_checks(self.client.read_cluster_state(), NOW) if f.check == name)
+        return next(
+            f for f in run_checks(StateReader(self.client._cluster.transport, "team").read(), NOW) if f.check == name
+        )
 
     def wait_for_pods(self, status: str) -> None:
         while self.check("pods").status != status:  # Policies take effect with a delay.
@@ -59,7 +62,7 @@ class Rules:
 
     def open_volumes(self, spec: Any) -> None:
         for writable in (True, False):
-            self.client.open_volume("rule", spec, writable=writable).close()
+            self.client._cluster.open_volume("rule", spec, writable=writable).close()
 
 
 @pytest.fixture

@@ -25,9 +25,9 @@ def build_task(checkpoint: dict[str, Any] = VOLUME, **spec: Any) -> dict[str, An
 
 def test_fresh_sets_never_and_later_submits_keep_it(cli: Cli, file: File) -> None:
     assert cli("submit", "-f", file(build_task()), "--fresh").code == 0
-    assert Client.connect().get("mnist").spec["checkpoint"] == VOLUME | {"resume": "Never"}
+    assert Client().get_job("mnist").spec["checkpoint"] == VOLUME | {"resume": "Never"}
     assert cli("submit", "-f", file(build_task(suspend=True))).code == 0
-    spec = Client.connect().get("mnist").spec
+    spec = Client().get_job("mnist").spec
     assert (spec["suspend"], spec["checkpoint"].get("resume")) == (True, "Never")
 
 
@@ -39,7 +39,7 @@ def test_fresh_is_refused_for_an_existing_job(cli: Cli, file: File) -> None:
 
 def test_fresh_applies_to_a_command(cli: Cli, file: File) -> None:
     assert cli("submit", "-f", file(job(checkpoint=VOLUME)), "--fresh").code == 0
-    assert Client.connect().get("mnist").spec["checkpoint"]["resume"] == "Never"
+    assert Client().get_job("mnist").spec["checkpoint"]["resume"] == "Never"
 
 
 @pytest.mark.parametrize(

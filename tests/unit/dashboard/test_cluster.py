@@ -9,7 +9,8 @@ from pathlib import Path, PurePosixPath
 import pytest
 
 from disttrain.dashboard.cluster import ClusterSource
-from disttrain.sdk import Client, errors
+from disttrain.sdk import errors
+from disttrain.sdk.cluster import ClusterClient
 from disttrain.sdk.volume.manifest import CONTAINER
 from disttrain_contract.messages import Progress
 from disttrain_runtime.agent.history import HistoryWriter
@@ -47,7 +48,7 @@ def report_step(pods: VolumePods, step: int) -> None:
 
 
 def test_one_pod_serves_all_requests(pods: VolumePods, tmp_path: Path) -> None:
-    client = Client.connect(kubeconfig=tmp_path / "kubeconfig", namespace="other")
+    client = ClusterClient(kubeconfig=tmp_path / "kubeconfig", namespace="other")
     with closing(ClusterSource(client, all_namespaces=True)) as source:
         (entry,) = source.list_jobs()
         assert source.read_history(entry.id) == {"calls": []}
@@ -67,7 +68,7 @@ def test_one_pod_serves_all_requests(pods: VolumePods, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("job_id", ["other/mnist", "ml/../../secrets", "ml/mnist/status", ""])
 def test_requests_stay_in_the_namespace(pods: VolumePods, tmp_path: Path, job_id: str) -> None:
-    client = Client.connect(kubeconfig=tmp_path / "kubeconfig")
+    client = ClusterClient(kubeconfig=tmp_path / "kubeconfig")
     with closing(ClusterSource(client, all_namespaces=False)) as source, pytest.raises(errors.NotFound):
         source.get_job(job_id)
     assert not pods.api.requests

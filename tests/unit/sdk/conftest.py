@@ -25,4 +25,4 @@ def config(api: FakeApi, tmp_path: Path) -> Path:
 
 @pytest.fixture
 def client(config: Path) -> Client:
-    return Client.connect(kubeconfig=config)
+    return Client(kubeconfig=config)

@@ -130,9 +130,9 @@ def test_invalid_manifest_is_not_sent(api: FakeApi, client: Client, change: dict
 
 
 def test_namespace_precedence(api: FakeApi, config: Path) -> None:
-    assert Client.connect(kubeconfig=config).namespace == "ml"
-    assert Client.connect(kubeconfig=config, context="other").namespace == "elsewhere"
-    client = Client.connect(kubeconfig=config, namespace="mine")
+    assert Client(kubeconfig=config).namespace == "ml"
+    assert Client(kubeconfig=config, context="other").namespace == "elsewhere"
+    client = Client(kubeconfig=config, namespace="mine")
     assert client.submit(job()).job.namespace == "mine"
     manifest = job()
     manifest["metadata"]["namespace"] = "its-own"
@@ -144,35 +144,39 @@ def test_list_is_sorted(api: FakeApi, client: Client) -> None:
         raw = job(name)
         raw["metadata"]["namespace"] = namespace
         api.put(JOBS, raw)
-    assert [j.name for j in client.list()] == ["a", "z"]
-    assert [(j.namespace, j.name) for j in client.list(all_namespaces=True)] == [("b", "x"), ("ml", "a"), ("ml", "z")]
+    assert [j.name for j in client.list_jobs()] == ["a", "z"]
+    assert [(j.namespace, j.name) for j in client.list_jobs(all_namespaces=True)] == [
+        ("b", "x"),
+        ("ml", "a"),
+        ("ml", "z"),
+    ]
 
 
 def test_not_found_forbidden_and_not_installed_errors(api: FakeApi, client: Client) -> None:
     with pytest.raises(NotFound, match='"mnist" not found'):
-        client.get("mnist")
+        client.get_job("mnist")
     api.fail(
         "GET", "mnist", 403, status_body(403, "Forbidden", 'User "u" cannot get resource "disttrainjobs"', kind=JOBS)
     )
     with pytest.raises(NotAllowed, match="cannot get") as refused:
-        client.get("mnist")
+        client.get_job("mnist")
     assert "disttrain-viewer" in refused.value.hint
     api.fail("GET", "pods", 403, status_body(403, "Forbidden", "denied by a policy", kind="pods"))
     with pytest.raises(NotAllowed) as refused:
-        client.workers(Job(job()))
+        client._cluster.workers(Job(job()))
     assert refused.value.permission is None and not refused.value.hint, "no role would help"
     api.installed = False
     with pytest.raises(NotFound, match="does not serve DistTrainJob") as missing:
-        client.list()
+        client.list_jobs()
     assert "helm install" in missing.value.hint
 
 
 def test_unreachable_error_names_server(tmp_path: Path) -> None:
     api = FakeApi()
-    client = Client.connect(kubeconfig=api.kubeconfig(tmp_path / "config"))
+    client = Client(kubeconfig=api.kubeconfig(tmp_path / "config"))
     api.stop()
     with pytest.raises(Unreachable, match=f"{api.url} does not respond: .*refused"):
-        client.list()
+        client.list_jobs()
 
 
 @pytest.mark.parametrize("text", ["", "not: [yaml", "clusters: []", "just words"])
@@ -180,14 +184,14 @@ def test_invalid_kubeconfig(tmp_path: Path, text: str) -> None:
     path = tmp_path / "config"
     path.write_text(text)
     with pytest.raises(NoCluster, match="no usable kubeconfig at"):
-        Client.connect(kubeconfig=path)
+        Client(kubeconfig=path)
 
 
 def test_missing_kubeconfig_and_unknown_context(tmp_path: Path, config: Path) -> None:
     with pytest.raises(NoCluster, match="/absent"):
-        Client.connect(kubeconfig=tmp_path / "absent")
+        Client(kubeconfig=tmp_path / "absent")
     with pytest.raises(NoCluster, match="nonsense"):
-        Client.connect(kubeconfig=config, context="nonsense")
+        Client(kubeconfig=config, context="nonsense")
 
 
 def test_token_is_sent(api: FakeApi, config: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -198,7 +202,7 @@ def test_token_is_sent(api: FakeApi, config: Path, monkeypatch: pytest.MonkeyPat
         "do_GET",
         lambda self: (seen.append(self.headers.get("Authorization")), original(self))[1],
     )
-    Client.connect(kubeconfig=config).list()
+    Client(kubeconfig=config).list_jobs()
     assert seen == ["Bearer secret"]
 
 
@@ -212,7 +216,7 @@ def test_suspend_and_resume_patch_only_suspend(api: FakeApi, client: Client) -> 
 
 def test_delete_with_wait_uses_foreground(api: FakeApi, client: Client) -> None:
     client.submit(job())
-    client.delete("mnist", wait=True, timeout=5)
+    client.delete_job("mnist", wait=True, timeout=5)
     assert not api.objects
     assert [q["propagationPolicy"] for m, _, q in api.requests if m == "DELETE"] == ["Foreground"]
 
@@ -221,7 +225,7 @@ def test_wait_returns_matching_job(api: FakeApi, client: Client) -> None:
     client.submit(job())
     timer = threading.Timer(0.3, lambda: api.status("mnist", conditions=[condition("Succeeded", "True")]))
     timer.start()
-    finished = client.wait("mnist", until=lambda j: j.finished, timeout=10)
+    finished = client._cluster.wait_until("mnist", until=lambda j: j.finished, timeout=10)
     assert finished is not None and finished.succeeded
 
 
@@ -229,13 +233,13 @@ def test_wait_times_out(api: FakeApi, client: Client) -> None:
     client.submit(job())
     api.status("mnist", state="Running")
     with pytest.raises(TimedOut, match="'mnist' is still Running after 1 s; the job was not stopped"):
-        client.wait("mnist", until=lambda j: j.finished, timeout=1)
+        client._cluster.wait_until("mnist", until=lambda j: j.finished, timeout=1)
 
 
 def test_wait_returns_none_for_deleted_job(api: FakeApi, client: Client) -> None:
     client.submit(job())
     when_watched(api, lambda: api.remove(JOBS, "mnist"))
-    assert client.wait("mnist", until=lambda j: j.finished, timeout=10) is None
+    assert client._cluster.wait_until("mnist", until=lambda j: j.finished, timeout=10) is None
 
 
 def test_workers_are_sorted_and_summarized(api: FakeApi, client: Client) -> None:
@@ -243,22 +247,22 @@ def test_workers_are_sorted_and_summarized(api: FakeApi, client: Client) -> None
     api.put("pods", pod("mnist", 2))
     api.put("pods", pod("mnist", 0, phase="ImagePullBackOff"))
     api.put("pods", pod("other", 0))
-    workers = client.workers(client.submit(job()).job)
+    workers = client._cluster.workers(client.submit(job()).job)
     assert [(w.index, w.summary) for w in workers] == [(0, "ImagePullBackOff"), (2, "Running"), (10, "Error (1)")]
 
 
 def test_claim_lookup(api: FakeApi, client: Client) -> None:
     api.put("persistentvolumeclaims", {"metadata": {"name": "mnist-checkpoints"}, "status": {"phase": "Bound"}})
     sized = client.submit(job(checkpoint={"volume": {"size": "1Gi"}})).job
-    assert (client.claim(sized) or {})["status"]["phase"] == "Bound"
-    assert client.claim(client.submit(job("b", checkpoint={"volume": {"claimName": "absent"}})).job) is None
-    assert client.claim(client.submit(job("c")).job) is None
+    assert (client._cluster.claim(sized) or {})["status"]["phase"] == "Bound"
+    assert client._cluster.claim(client.submit(job("b", checkpoint={"volume": {"claimName": "absent"}})).job) is None
+    assert client._cluster.claim(client.submit(job("c")).job) is None
 
 
 def test_unknown_status_fields_are_ignored(api: FakeApi, client: Client) -> None:
     client.submit(job())
     api.status("mnist", state="Running", progress={"step": 7, "novelty": 1}, unheardOf={"x": 1})
-    assert client.get("mnist").status.progress.step == 7  # type: ignore[union-attr]
+    assert client.get_job("mnist").status.progress.step == 7  # type: ignore[union-attr]
 
 
 def test_import_loads_no_heavy_modules() -> None:
@@ -274,12 +278,12 @@ def test_import_loads_no_heavy_modules() -> None:
 def test_public_names() -> None:
     import disttrain.sdk
 
-    assert sorted(disttrain.sdk.__all__) == [
+    assert disttrain.sdk.__all__ == [
         "BadInput", "Bucket", "Busy", "CheckpointInfo", "Client", "Conflict", "DigestMismatch", "DisttrainError",
         "Downloaded", "Event", "EventOccurred", "Exported", "FieldError", "FileInfo", "Invalid", "Job", "JobDeleted",
-        "JobFailed", "JobFiles", "JobOptions", "JobUpdated", "LogLine", "NoCluster", "NoSuchFile", "Node",
+        "JobFailed", "JobFiles", "JobOptions", "JobUpdated", "LogLine", "NoCluster", "NoSuchFile",
         "NotAllowed", "NotFound", "PickleNotAllowed", "Refused", "StartedRun", "Submitted", "Tick", "TimedOut",
-        "Unreachable", "Update", "VolumeError", "Worker",
+        "Unreachable", "Update", "VolumeError",
     ]  # fmt: skip
     assert until(lambda: all(hasattr(disttrain.sdk, name) for name in disttrain.sdk.__all__))
 
@@ -287,10 +291,10 @@ def test_public_names() -> None:
 def test_kubeconfig_is_reloaded_after_401(api: FakeApi, client: Client) -> None:
     """A long-running client, such as the tuner, must pick up a new token as kubectl would."""
     api.faults = [ErrorResponse("GET", JOBS, 401, "Unauthorized")]
-    assert list(client.list()) == []
+    assert list(client.list_jobs()) == []
 
 
 def test_environment_proxy_skips_localhost(config: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("http_proxy", "http://me:secret@127.0.0.1:9")
     monkeypatch.delenv("no_proxy", raising=False)
-    assert list(Client.connect(kubeconfig=config).list()) == []
+    assert list(Client(kubeconfig=config).list_jobs()) == []

@@ -24,7 +24,7 @@ def worker_pod(api: FakeApi) -> None:
 
 
 def start_command(client: Client, *command: str) -> Execution:
-    return client._transport.execute(PATH, command, "trainer")
+    return client._cluster.transport.execute(PATH, command, "trainer")
 
 
 def test_arguments_and_output(api: FakeApi, client: Client) -> None:

@@ -54,20 +54,20 @@ def test_lines_are_merged_by_time(running: FakeApi, client: Client) -> None:
     running.print("mnist-0", "[rank 0] one")
     running.print("mnist-1", "[rank 2] two")
     running.print("mnist-0", "[rank 1] three")
-    assert texts(list(client.logs("mnist"))) == [(0, "one"), (2, "two"), (1, "three")]
+    assert texts(list(client._cluster.read_logs("mnist"))) == [(0, "one"), (2, "two"), (1, "three")]
 
 
 def test_rank_filter_reads_all_pods_after_members_change(running: FakeApi, client: Client) -> None:
     running.status("mnist", members=[1, 0])
     running.print("mnist-0", "[rank 0] a")
     running.print("mnist-1", "[rank 0] b")
-    assert texts(list(client.logs("mnist", ranks=frozenset({0})))) == [(0, "a"), (0, "b")]
+    assert texts(list(client._cluster.read_logs("mnist", ranks=frozenset({0})))) == [(0, "a"), (0, "b")]
 
 
 def test_rank_filter_reads_only_matching_pods(running: FakeApi, client: Client) -> None:
     running.print("mnist-0", "agent speaks", "[rank 0] a", "[rank 1] b")
     running.print("mnist-1", "[rank 2] c", "[rank 3] d")
-    assert texts(list(client.logs("mnist", ranks=frozenset({1})))) == [(1, "b")]
+    assert texts(list(client._cluster.read_logs("mnist", ranks=frozenset({1})))) == [(1, "b")]
     assert not any("/mnist-1/log" in path for _, path, _ in running.requests)
 
 
@@ -77,22 +77,22 @@ def test_torchrun_ranks_share_output(api: FakeApi, client: Client) -> None:
         api.put("pods", pod("mnist", index))
     api.print("mnist-0", "[rank 0] a")
     api.print("mnist-1", "[rank 2] b")
-    assert texts(list(client.logs("mnist", ranks=frozenset({3})))) == [(2, "b")]
+    assert texts(list(client._cluster.read_logs("mnist", ranks=frozenset({3})))) == [(2, "b")]
 
 
 def test_tail(running: FakeApi, client: Client) -> None:
     running.print("mnist-0", *(f"[rank 0] {n}" for n in range(9)))
-    assert texts(list(client.logs("mnist", tail=2, ranks=frozenset({0})))) == [(0, "7"), (0, "8")]
+    assert texts(list(client._cluster.read_logs("mnist", tail=2, ranks=frozenset({0})))) == [(0, "7"), (0, "8")]
 
 
 def test_unstarted_pod_is_skipped(running: FakeApi, client: Client) -> None:
     running.put("pods", pod("mnist", 1, uid="first-1", phase="ContainerCreating"))
     running.print("mnist-0", "[rank 0] a")
-    assert texts(list(client.logs("mnist"))) == [(0, "a")]
+    assert texts(list(client._cluster.read_logs("mnist"))) == [(0, "a")]
 
 
 def test_missing_previous_container_yields_note(running: FakeApi, client: Client) -> None:
-    found = list(client.logs("mnist", previous=True))
+    found = list(client._cluster.read_logs("mnist", previous=True))
     assert [line.note for line in found] == [True, True]
     assert "previous terminated container" in found[0].text
 
@@ -102,7 +102,7 @@ def follow(client: Client, into: list[LogLine], **options: Any) -> threading.Thr
 
     def run() -> None:
         with suppress(Unreachable):  # The fake server stops first at the end of a test.
-            for line in client.logs("mnist", follow=True, **options):
+            for line in client._cluster.read_logs("mnist", follow=True, **options):
                 into.append(line)
 
     thread = threading.Thread(target=run, daemon=True)
@@ -227,7 +227,7 @@ def test_slow_reader_gets_all_lines(running: FakeApi, client: Client, monkeypatc
     running.status("mnist", conditions=[condition("Failed", "True")])
     running.print("mnist-0", *(f"[rank 0] {n}" for n in range(4)))
     seen = []
-    for line in client.logs("mnist", follow=True):
+    for line in client._cluster.read_logs("mnist", follow=True):
         seen.append(line.text)
         if len(seen) == 1:
             time.sleep(1.5)
@@ -269,13 +269,13 @@ def test_follow_finished_job(running: FakeApi, client: Client) -> None:
         running.put("pods", pod("mnist", index, uid=f"first-{index}", phase="Failed"))
         running.print(f"mnist-{index}", f"[rank {2 * index}] end")
         running.end_log(f"mnist-{index}")
-    assert sorted(line.text for line in client.logs("mnist", follow=True)) == ["end", "end"]
+    assert sorted(line.text for line in client._cluster.read_logs("mnist", follow=True)) == ["end", "end"]
 
 
 def test_stream_limit(running: FakeApi, client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(logs, "MAX_STREAMS", 1)
     with pytest.raises(BadInput, match="at most 1 can be followed at once") as refused:
-        list(client.logs("mnist", follow=True))
+        list(client._cluster.read_logs("mnist", follow=True))
     assert "--rank" in refused.value.hint
 
 
@@ -321,5 +321,5 @@ def test_find_errors_keeps_chained_traceback() -> None:
 
 def test_job_without_pods_has_no_lines(api: FakeApi, client: Client) -> None:
     client.submit(job())
-    assert list(client.logs("mnist")) == []
+    assert list(client._cluster.read_logs("mnist")) == []
     assert (JOBS, "ml", "mnist") in api.objects

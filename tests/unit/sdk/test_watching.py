@@ -170,6 +170,6 @@ def test_watch_works_without_event_permission(api: FakeApi, client: Client) -> N
 def test_watch_all_yields_every_job(api: FakeApi, client: Client) -> None:
     for name in ("a", "b"):
         client.submit(job(name))
-    with closing(client.watch_all()) as stream:  # type: ignore[type-var]
+    with closing(client._cluster.watch_all()) as stream:  # type: ignore[type-var]
         first: list[WatchEvent] = list(islice(stream, 2))
     assert {s.raw["metadata"]["name"] for s in first} == {"a", "b"}

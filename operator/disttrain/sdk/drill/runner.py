@@ -5,18 +5,15 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Generator, Iterator
 from contextlib import closing
-from typing import TYPE_CHECKING
 
+from disttrain.api.status import DrillResult
 from disttrain.sdk import errors
+from disttrain.sdk.cluster import ClusterClient
 from disttrain.sdk.drill.faults import FaultInjector, InjectedFault
 from disttrain.sdk.drill.state import DrillOptions, DrillState, JobObservation, find_obstacle, is_ready
+from disttrain.sdk.job import Job
 from disttrain.sdk.updates import JobDeleted, JobUpdated, Update
 from disttrain_contract.drill import Fault
-
-if TYPE_CHECKING:
-    from disttrain.api.status import DrillResult
-    from disttrain.sdk.client import Client
-    from disttrain.sdk.job import Job
 
 TICK = 0.25
 """Polling interval in seconds. It limits the precision of the timeout and of detecting a new Lease holder."""
@@ -25,11 +22,9 @@ TICK = 0.25
 class DrillRunner:
     """Runs one drill, with its repetitions, on one job. `on_progress` receives progress messages for the user."""
 
-    def __init__(
-        self, client: Client, faults: FaultInjector, options: DrillOptions, on_progress: Callable[[str], None]
-    ) -> None:
+    def __init__(self, client: ClusterClient, options: DrillOptions, on_progress: Callable[[str], None]) -> None:
         self._client = client
-        self._faults = faults
+        self._faults = FaultInjector(client.transport)
         self._options = options
         self._on_progress = on_progress
         self._job: Job | None = None
@@ -64,7 +59,7 @@ class DrillRunner:
     def _run_once(self, updates: Generator[Update], name: str) -> tuple[DrillResult, int]:
         options = self._options
         client = self._client
-        job = client.get(name)
+        job = client.get_job(name)
         claim = client.claim(job) if options.fault is Fault.FILL_DISK else None
         try:
             injected = self._faults.inject(options, job, client.workers(job), claim)

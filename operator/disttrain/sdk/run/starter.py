@@ -14,9 +14,10 @@ from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from functools import cached_property
 from pathlib import Path, PurePosixPath
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from disttrain.sdk import errors
+from disttrain.sdk.cluster import ClusterClient
 from disttrain.sdk.helper_pods import add_job_labels
 from disttrain.sdk.installation import Installation, find_installation
 from disttrain.sdk.job import Job
@@ -39,7 +40,6 @@ from disttrain.sdk.run.pending import PendingUpload
 from disttrain.sdk.run.secret_keys import list_secret_keys
 from disttrain.sdk.run.storage import Claims, StorageChoice
 from disttrain.sdk.runtimes import check_runtime
-from disttrain.sdk.transport import Transport
 from disttrain.sdk.volume.access import Volume
 from disttrain.sdk.volume.manifest import build_bucket_request, count_required_workers, get_bucket
 from disttrain.sdk.volume.pod import AccessPod
@@ -49,9 +49,6 @@ from disttrain_operator.core.scheduling import ONE_NODE_FIXES, describe_node_sho
 from disttrain_operator.manifests import quantity
 from disttrain_operator.manifests.runtime import apply_runtime, parse_ref
 from disttrain_operator.manifests.template import fill_short_fields, sum_requests
-
-if TYPE_CHECKING:
-    from disttrain.sdk.client import Client
 
 Raw = Mapping[str, Any]
 
@@ -66,19 +63,16 @@ class RunStarter:
 
     Args:
         client: The client, whose namespace is that of the run.
-        transport: The client's connection.
         options: The run.
         report: Receives each message for the user.
     """
 
-    def __init__(
-        self, client: Client, transport: Transport, options: JobOptions, report: Callable[[str], None]
-    ) -> None:
+    def __init__(self, client: ClusterClient, options: JobOptions, report: Callable[[str], None]) -> None:
         self._client = client
-        self._transport = transport
+        self._transport = client.transport
         self._options = options
         self._report = report
-        self._claims = Claims(transport, client.namespace)
+        self._claims = Claims(client.transport, client.namespace)
         self._runtime: Raw | None = None
 
     def start(self, *, dry_run: bool = False) -> tuple[Job, Manifest]:
@@ -153,16 +147,10 @@ class RunStarter:
     def _installation(self) -> Installation | None:
         return find_installation(self._transport, self._client.namespace)
 
-    def _find_job(self, name: str) -> Job | None:
-        try:
-            return self._client.get(name)
-        except errors.NotFound:
-            return None
-
     def _find_failed_run(self) -> Job | None:
         """Return the failed run that has the chosen name, so that its command can be repeated after a fix."""
         name = None if self._options.resume_job else self._options.name
-        job = self._find_job(name) if name else None
+        job = self._client.find_job(name) if name else None
         return job if job is not None and job.failed and "archive" in (job.spec.get("source") or {}) else None
 
     def _choose_resume_policy(self, failed: Job, job: Manifest) -> Manifest:
@@ -181,7 +169,7 @@ class RunStarter:
         options = self._options
         if options.resume_job is None:
             return None
-        job = self._find_job(options.resume_job)
+        job = self._client.find_job(options.resume_job)
         where = f"{options.resume_job} -n {self._client.namespace}"
         if job is None and not (options.command or options.entrypoint or options.filename):
             raise errors.BadInput(
@@ -198,7 +186,7 @@ class RunStarter:
     def _check_name(self) -> str | None:
         """Return the name that the user chose, after checking that no job has it."""
         name = None if self._options.resume_job else self._options.name
-        if name is not None and self._find_job(name) is not None:
+        if name is not None and self._client.find_job(name) is not None:
             raise errors.BadInput(f"job {name!r} already exists", hint=_describe_name_choices(name))
         return name
 
@@ -260,7 +248,7 @@ class RunStarter:
 
     def _has_only_claim(self, job: str) -> bool:
         claim = self._claims.find(names.claim_name(job))
-        return claim is not None and "deletionTimestamp" not in claim["metadata"] and self._find_job(job) is None
+        return claim is not None and "deletionTimestamp" not in claim["metadata"] and self._client.find_job(job) is None
 
     def _find_claim(self, job: Manifest, previous: Job | None, *, has_files: bool, is_own: bool) -> Raw | None:
         """Return the job's claim, or None if it has to be created."""
@@ -403,7 +391,7 @@ class RunStarter:
         name = job["metadata"]["name"]
         if previous is not None and (current := self._find_previous()) is not None:
             self._report(f"replacing job {current.name} ({current.state}); its files are kept")
-            self._client.delete(name, wait=True, timeout=REPLACE_SECONDS)
+            self._client.delete_job(name, wait=True, timeout=REPLACE_SECONDS)
         if pending is not None:
             pending.forget()  # From here on, the claim may have results, and no other run may take it for abandoned.
         try:

@@ -75,7 +75,7 @@ class Tuner:
             if trial.running:
                 yield from self._reconcile_trial(trial, job)
             elif trial.state == "pruned" and job is not None and not job.deleting:
-                self._client.delete(job.name)
+                self._client.delete_job(job.name)
         records = self._trials.all()
         free = self._search.parallel - sum(t.running for t in records)
         for _ in range(min(free, self._search.trials - len(records))):
@@ -122,7 +122,7 @@ class Tuner:
         if progress is None or value is None or not self._trials.report_metric(trial.number, progress.step, value):
             return
         self._trials.prune(trial.number)
-        self._client.delete(job.name)  # If this fails, the next pass deletes the job.
+        self._client.delete_job(job.name)  # If this fails, the next pass deletes the job.
         yield f"trial {trial.number}: pruned at step {progress.step}, {self._search.metric} {value:.6g}"
 
     def _complete(self, trial: TrialRecord, job: Job) -> str:
@@ -141,7 +141,7 @@ class Tuner:
     def _list_jobs(self) -> Mapping[int, Job]:
         """Return the jobs of this search by trial number."""
         jobs: dict[int, Job] = {}
-        for job in self._client.list():
+        for job in self._client.list_jobs():
             labels = job.raw["metadata"].get("labels") or {}
             number = str(labels.get(TRIAL, ""))
             is_trial = labels.get(STUDY) == self._search.name and number.isdigit() and self._belongs_to_search(job)
@@ -172,7 +172,7 @@ class Tuner:
     def _check_name_available(self, name: str) -> None:
         """Refuse to submit if an unrelated job has this name, because submitting would modify it."""
         try:
-            job = self._client.get(name)
+            job = self._client.get_job(name)
         except errors.NotFound:
             return
         if not self._belongs_to_search(job):

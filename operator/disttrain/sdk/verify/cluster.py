@@ -10,9 +10,10 @@ from dataclasses import replace
 from pathlib import Path
 
 from disttrain.sdk import errors, manifest
-from disttrain.sdk.client import Client
+from disttrain.sdk.cluster import ClusterClient
 from disttrain.sdk.job import Job
 from disttrain.sdk.run.options import JobOptions, build_base_job
+from disttrain.sdk.run.starter import RunStarter
 from disttrain.sdk.verify.runner import LOG_FILE, RecordedRun, apply_plan
 from disttrain_contract.verification import (
     RECORDS_DIRECTORY,
@@ -33,7 +34,9 @@ class ClusterVerifier:
         on_progress: Called with each message for the user.
     """
 
-    def __init__(self, client: Client, options: JobOptions, timeout: float, on_progress: Callable[[str], None]) -> None:
+    def __init__(
+        self, client: ClusterClient, options: JobOptions, timeout: float, on_progress: Callable[[str], None]
+    ) -> None:
         self._client = client
         self._options = replace(options, name_prefix="verify")
         self._timeout = timeout
@@ -49,17 +52,17 @@ class ClusterVerifier:
         with tempfile.TemporaryDirectory(prefix="disttrain-") as temporary:
             file = Path(temporary, "job.json")
             file.write_text(json.dumps(apply_plan(self._job, plan), default=str))
-            job = client.run(replace(self._options, filename=str(file)), on_progress=self._on_progress).job
+            job, _ = RunStarter(client, replace(self._options, filename=str(file)), self._on_progress).start()
         try:
             self._on_progress(f"waiting for job {job.name} in namespace {job.namespace}")
             with suppress(errors.TimedOut):
-                client.wait(job.name, until=lambda current: current.finished, timeout=self._timeout)
-            job = client.get(job.name)
+                client.wait_until(job.name, until=lambda current: current.finished, timeout=self._timeout)
+            job = client.get_job(job.name)
             (directory / "status.json").write_text(json.dumps(job.raw.get("status"), indent=1))
             return RecordedRun(job, self._download_records(job, directory))
         finally:
             with suppress(errors.NotFound):
-                client.delete(job.name, with_claim=True)
+                client.delete_job(job.name, with_claim=True)
 
     def _download_records(self, job: Job, directory: Path) -> list[RankRecord]:
         records = []

@@ -263,7 +263,7 @@ def test_changed_namespace_is_rejected(api: FakeApi, tuner: Callable[..., Tuner]
     """With a forgotten -n or a changed context, none of the search's jobs would be found."""
     reconcile(tuner())
     again = tuner()
-    again._client = Client.connect(kubeconfig=config, namespace="elsewhere")
+    again._client = Client(kubeconfig=config, namespace="elsewhere")
     with pytest.raises(
         BadInput, match="running trials in namespace ml of .*, but the tuner is using namespace elsewhere"
     ):

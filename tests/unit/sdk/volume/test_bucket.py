@@ -134,11 +134,11 @@ def test_deleted_job(client: Client, worker: Worker, pods: VolumePods, server: S
     worker.save("logs/agents/agent-0.log", b"hello\n")
     del pods.api.objects[JOBS, "ml", "mnist"]
     pods.api.put("secrets", {"metadata": {"name": "s3"}, "stringData": server.env})
-    assert [line.text for line in client.logs("mnist", storage=Bucket(worker.url, ("s3",)))] == ["hello"]
+    assert [line.text for line in client._cluster.read_logs("mnist", storage=Bucket(worker.url, ("s3",)))] == ["hello"]
     defaults = {"defaultStorageUrl": worker.url, "defaultStorageSecret": "s3"}
     pods.api.objects["configmaps", "kube-public", "disttrain-client"]["data"] |= defaults
     for storage in (None, Bucket(worker.url)):
-        assert [line.text for line in client.logs("mnist", storage=storage)] == ["hello"]
+        assert [line.text for line in client._cluster.read_logs("mnist", storage=storage)] == ["hello"]
 
 
 @pytest.mark.more

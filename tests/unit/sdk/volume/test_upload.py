@@ -25,7 +25,7 @@ def write_archive(path: Path, size: int) -> tuple[bytes, str]:
 @pytest.mark.parametrize("size", [MIB, pytest.param(100 * MIB, marks=pytest.mark.more)])
 def test_upload_is_stored_once_and_repaired(client: Client, pods: VolumePods, tmp_path: Path, size: int) -> None:
     claim, (data, digest) = pods.add_claim("disk"), write_archive(tmp_path / "a", size)
-    with client.open_volume("disk", writable=True) as volume:
+    with client._cluster.open_volume("disk", writable=True) as volume:
         with pytest.raises(NoSuchFile):
             volume.read(PATH)
         assert [volume.upload(tmp_path / "a", PATH, sha256=digest) for _ in range(2)] == [True, False]
@@ -48,12 +48,12 @@ def test_interrupted_upload_is_invisible_and_continues(
             until(lambda: partial.stat().st_size == done)
             raise KeyboardInterrupt
 
-    with pytest.raises(KeyboardInterrupt), client.open_volume("disk", writable=True) as volume:
+    with pytest.raises(KeyboardInterrupt), client._cluster.open_volume("disk", writable=True) as volume:
         volume.upload(tmp_path / "a", PATH, sha256=digest, on_progress=interrupt)
     assert not (claim / PATH).exists() and not pods.list_remaining()
     if is_damaged:
         partial.write_bytes(bytes(2 * MIB))
-    with client.open_volume("disk", writable=True) as volume:
+    with client._cluster.open_volume("disk", writable=True) as volume:
         volume.upload(tmp_path / "a", PATH, sha256=digest, on_progress=lambda done, total: seen.append(done))
     assert seen[0] > 2 * MIB and read_files(claim) == {PATH: data}
 
@@ -62,14 +62,14 @@ def test_interrupted_upload_is_invisible_and_continues(
 def test_lost_connections_are_continued(client: Client, pods: VolumePods, tmp_path: Path) -> None:
     claim, (data, digest) = pods.add_claim("disk"), write_archive(tmp_path / "a", 4 * MIB)
     pods.to_pod = lambda piece, before: None if before > 2.5 * MIB else piece
-    with client.open_volume("disk", writable=True) as volume:
+    with client._cluster.open_volume("disk", writable=True) as volume:
         volume.upload(tmp_path / "a", PATH, sha256=digest)
     assert read_files(claim) == {PATH: data} and len(pods.created) > 1
 
 
 def test_wrong_digest_stores_nothing(client: Client, pods: VolumePods, tmp_path: Path) -> None:
     claim, _ = pods.add_claim("disk"), write_archive(tmp_path / "a", 100)
-    with client.open_volume("disk", writable=True) as volume:
+    with client._cluster.open_volume("disk", writable=True) as volume:
         with pytest.raises(VolumeError, match="does not match its digest"):
             volume.upload(tmp_path / "a", PATH, sha256="0" * 64)
         with pytest.raises(VolumeError, match="leads out of the volume"):
