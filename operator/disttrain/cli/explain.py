@@ -136,6 +136,8 @@ def _validate(client: ClusterClient | None, manifest: dict[str, Any], job: Job) 
             client.submit(manifest, dry_run=True, force_conflicts=True)
             endpoint = build_endpoint(client.find_installation(job.namespace))
             waiting = client.check_pod(build_pod(job, 0, 1, endpoint))
+            if job.spec.queue is not None:
+                waiting = client.check_queue(job.spec.queue, job.namespace) or waiting
         except errors.Invalid:
             raise
         except (errors.Refused, errors.Unreachable) as error:

@@ -143,6 +143,22 @@ class ClusterClient:
 
         return check_pod_on_server(self.transport, pod)
 
+    def check_queue(self, name: str, namespace: str) -> str | None:
+        """Return why a job would wait forever in a LocalQueue, or None if the queue exists or may not be listed."""
+        from disttrain.sdk.holders import KUEUE_API
+
+        try:
+            body = self.transport.send(
+                Request(method="GET", path=f"{KUEUE_API}/namespaces/{namespace}/localqueues")
+            ).body
+        except errors.NotFound:
+            return "the cluster does not serve Kueue's API. Install Kueue, or submit the job without a queue"
+        except errors.NotAllowed:
+            return None
+        if any(queue["metadata"]["name"] == name for queue in body.get("items") or ()):
+            return None
+        return f"namespace {namespace} has no LocalQueue {name}. See kubectl get localqueues"
+
     def get_job(self, name: str, namespace: str | None = None) -> Job:
         """See `Client.get_job`."""
         if not name:  # Often an unset shell variable. The API server would return all jobs.

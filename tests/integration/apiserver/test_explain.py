@@ -56,3 +56,10 @@ def test_explain_matches_kubectl(server: ApiServer, tmp_path: Path, capfd: pytes
                 differences.append(f"{mode[:9]} {text[-110:]!r} {done.err[-100:]!r}")
     assert not differences, "\n".join(differences)
     assert verdicts == {True, False}
+
+
+def test_explain_reports_missing_kueue(server: ApiServer, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+    file = tmp_path / "job.yaml"
+    file.write_text(job("queueName: gpus"))
+    done = run_cli(["explain", "-f", str(file), "-n", "team", f"--kubeconfig={server.kubeconfig('admin')}"], capfd)
+    assert done.code == 0 and "the pods would wait: the cluster does not serve Kueue's API" in done.out, done
