@@ -132,6 +132,7 @@ nav:
       - reference/sdk.md
       - reference/runtime.md
       - reference/chart.md
+      - reference/metrics.md
       - glossary.md
   - Project:
       - architecture.md

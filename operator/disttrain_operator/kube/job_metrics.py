@@ -1,7 +1,7 @@
 """The Prometheus metrics of individual jobs, all defined in `JOB_METRICS`.
 
 Each scrape computes them from the cached statuses and nothing is stored, so a job's series end when it is deleted and
-continue on the next leader. A figure that is not known has no series. See docs/design/0045-per-job-metrics.md.
+continue on the next leader. A figure that is not known has no series.
 """
 
 from __future__ import annotations

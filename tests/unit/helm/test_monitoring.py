@@ -16,7 +16,8 @@ METRICS = {
     PREFIX + name + ("_total" if kind is Counter else ""): labels for name, kind, _, labels in METRIC_DEFINITIONS
 } | {"disttrain_job_metrics_limit": (), "disttrain_job_metrics_omitted_jobs": ("finished",)}
 DASHBOARD = (CHART / "files" / "grafana-dashboard.json").read_text()
-GUIDE = (CHART.parents[1] / "docs" / "guides" / "monitoring.md").read_text()
+DOCS = CHART.parents[1] / "docs"
+GUIDE = (DOCS / "guides" / "monitoring.md").read_text() + (DOCS / "reference" / "metrics.md").read_text()
 
 
 def test_alerts_use_existing_metrics_and_labels(render: Render) -> None:

@@ -1,4 +1,4 @@
-"""Access to the files on a claim, through a short-lived pod (docs/design/0042-volume-access.md).
+"""Access to the files on a claim, through a short-lived pod.
 
 - `pod` starts and deletes the pod, and `manifest` describes it.
 - `server` is the program that runs in it, and `protocol` is the client's side of the conversation.
