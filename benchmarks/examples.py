@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any
 import yaml
 
 from disttrain_contract.strategy import StrategyConfig
-from disttrain_operator.manifests.strategy import strategy_config
+from disttrain_operator.kube.observe_spec import parse_strategy
 
 if TYPE_CHECKING:
     from disttrain_runtime.task import Task
@@ -40,7 +40,7 @@ NUMBER = re.compile(r"(?:^|  )(\w+) (-?[\d.]+(?:e[-+]?\d+)?)(?=  |$)")
 
 def build_command(spec: dict[str, Any]) -> list[str]:
     """Return the torchrun command that is equivalent to a job spec."""
-    overrides = get_strategy_overrides(strategy_config(spec.get("strategy", {})))
+    overrides = get_strategy_overrides(parse_strategy(spec.get("strategy", {})))
     return [
         "unshare", "--net", "--", "sh", "-c", 'ip link set lo up && exec "$@"', "sh",
         sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", str(spec["workers"]),
@@ -108,7 +108,7 @@ def measure(name: str) -> dict[str, Any]:
 
 def predict_traffic(spec: dict[str, Any], task: Task, parameters: int) -> int:
     """Return the bytes per step over all ranks that docs/strategies predicts."""
-    stages = strategy_config(spec.get("strategy", {})).parallelism.stages
+    stages = parse_strategy(spec.get("strategy", {})).parallelism.stages
     gradients = 2 * (spec["workers"] // stages - 1) * 4 * parameters
     return gradients + (2 * (stages - 1) * get_activation_bytes(task) if stages > 1 else 0)
 

@@ -17,6 +17,7 @@ from math import inf
 from types import MappingProxyType
 
 from disttrain_contract.drill import DrillMarker, Fault
+from disttrain_contract.env import RunConfig
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Checkpoint, Instrumentation, Progress, RecoveryMode, Report, SourceVersion
 from disttrain_operator.core.conditions import Condition
@@ -140,7 +141,7 @@ class RuntimeProblem:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Spec:
-    """The spec fields that affect decisions. The `manifests` package reads the others from `Job.raw_spec`."""
+    """The spec fields that affect decisions. The others are in `Job.run` or, for the pod, in `Job.raw_spec`."""
 
     workers: int
     min_workers: int | None = None
@@ -435,6 +436,8 @@ class Job:
     """Whether `invalid` is set because no pod can be built from the spec."""
     image: str = ""
     """The trainer's image, from the spec, its template or its runtime."""
+    run: RunConfig = field(default_factory=RunConfig)
+    """The part of the spec that the agent and the ranks need."""
     raw_spec: Mapping[str, object] = field(default_factory=dict)
     labels: Mapping[str, str] = field(default_factory=dict)
     """The labels of the job that its pods inherit."""

@@ -20,7 +20,7 @@ from disttrain_operator.manifests import quantity, raw
 from disttrain_operator.manifests.errors import SpecError
 from disttrain_operator.manifests.job_folder import limit_to_job_folder
 from disttrain_operator.manifests.meta import Manifest, build_owner_reference, child_labels
-from disttrain_operator.manifests.run import build_source_config, container_env, read_grace_seconds
+from disttrain_operator.manifests.run import container_env
 from disttrain_operator.manifests.security import (
     DEFAULT_USER,
     build_container_security_context,
@@ -184,7 +184,7 @@ def _build_pod_spec(
     installer["volumeMounts"] = [dict(mount) for mount in mounts if mount["mountPath"] == str(paths.BUNDLE)]
     defaults: Manifest = {
         "enableServiceLinks": False,
-        "terminationGracePeriodSeconds": read_grace_seconds(job.raw_spec),
+        "terminationGracePeriodSeconds": job.spec.grace_seconds,
     }
     if not (requested.get("serviceAccountName") or requested.get("serviceAccount")):
         defaults["automountServiceAccountToken"] = False  # An account that the job names decides for itself.
@@ -403,7 +403,7 @@ def _list_runtime_volumes(job: Job) -> Iterator[Manifest]:
 
 def _build_source_volume(job: Job) -> Manifest | None:
     """Return the ConfigMap or the Secret of `spec.source`. It is optional, because only the first pod reads it."""
-    source = build_source_config(job)
+    source = job.run.source
     if source is not None and source.config_map:
         return {"name": SOURCE_VOLUME, "configMap": {"name": source.config_map, "optional": True}}
     if source is not None and source.secret:

@@ -1,4 +1,4 @@
-"""Translates a job's spec into the `RunConfig` and the environment variables of the trainer container.
+"""Builds the environment variables of the trainer container.
 
 `pod` calls it. The agent parses the same variables with `disttrain_contract.env.WorkerEnv`.
 """
@@ -11,27 +11,11 @@ from collections.abc import Mapping
 from typing import Any
 
 from disttrain_contract import env, paths
-from disttrain_contract.env import (
-    CheckpointConfig,
-    EvaluationConfig,
-    InstrumentationLevel,
-    PipConfig,
-    ResumePolicy,
-    RunConfig,
-    SourceConfig,
-    WorkerEnv,
-)
-from disttrain_contract.failures import FailureClass
+from disttrain_contract.env import WorkerEnv
 from disttrain_operator.core.model import Job
 from disttrain_operator.manifests import quantity, raw
 from disttrain_operator.manifests.errors import SpecError
-from disttrain_operator.manifests.strategy import strategy_config
 from disttrain_operator.manifests.template import build_user_pod_spec, get_trainer
-
-DEFAULT_EVERY_SECONDS = 60.0
-"""The checkpoint interval of a job that sets none, so that a failure costs at most a minute."""
-DEFAULT_GRACE_SECONDS = 30
-"""The Kubernetes default."""
 
 _DOWNWARD_API_ENV = {
     env.PREFIX + "POD_UID": "metadata.uid",
@@ -56,100 +40,10 @@ The UID need not have a passwd entry or a home directory in the image.
 """
 
 
-def build_run_config(job: Job) -> RunConfig:
-    """Return the part of the spec that the agent and the ranks need. Raises `SpecError` if it is invalid."""
-    spec = job.raw_spec
-    return RunConfig(
-        entrypoint=raw.text(spec, "entrypoint"),
-        command=tuple(str(c) for c in raw.items(spec, "command")),
-        args=tuple(str(a) for a in raw.items(spec, "args")),
-        working_dir=raw.text(spec, "workingDir"),
-        source=build_source_config(job),
-        pip=_build_pip_config(raw.obj(spec, "pip")),
-        processes_per_worker=job.spec.processes,
-        launch=raw.text(spec, "launch") or env.LaunchMode.AUTO,
-        independent_workers=spec.get("independentWorkers") is True,
-        seed=raw.integer(spec, "seed") or 0,
-        strategy=strategy_config(raw.obj(spec, "strategy")),
-        checkpoint=_build_checkpoint_config(job, raw.obj(spec, "checkpoint")),
-        evaluation=_build_evaluation_config(raw.obj(spec, "evaluation")),
-        buddy_every_steps=raw.integer(raw.obj(spec, "recovery"), "buddyEverySteps"),
-        hang_timeout_seconds=raw.number(raw.obj(spec, "recovery"), "hangTimeoutSeconds"),
-        elastic=job.spec.min_workers is not None,
-        grace_seconds=float(read_grace_seconds(job.raw_spec)),
-        in_process_recovery=raw.obj(spec, "recovery").get("inProcess") is not False,
-        require_exact=raw.obj(spec, "recovery").get("requireExact") is True,
-        preflight=spec.get("preflight") is not None,
-        spares=raw.obj(spec, "recovery").get("spares") is not False,
-        instrumentation=raw.text(spec, "instrumentation") or InstrumentationLevel.FULL,
-        fails_on_hang=job.spec.has_rule_for(FailureClass.HANG),
-        fails_on_non_finite=job.spec.has_rule_for(FailureClass.NON_FINITE),
-    )
-
-
-def build_source_config(job: Job) -> SourceConfig | None:
-    """Return where the job's code comes from, or None if it is in the image."""
-    source = raw.obj(job.raw_spec, "source")
-    if not source:
-        return None
-    git = raw.obj(source, "git")
-    return SourceConfig(
-        archive=raw.text(raw.obj(source, "archive"), "sha256") or "",
-        repository=raw.text(git, "repository") or "",
-        revision=raw.text(git, "revision") or "",
-        secret=raw.text(git, "secretName") or "",
-        config_map=raw.text(raw.obj(source, "configMap"), "name") or "",
-    )
-
-
-def _build_pip_config(spec: Mapping[str, Any]) -> PipConfig | None:
-    packages = tuple(str(line) for line in raw.items(spec, "packages"))
-    file = raw.text(spec, "requirementsFile")
-    return PipConfig(packages=packages, requirements_file=file or "") if packages or file else None
-
-
-def _build_checkpoint_config(job: Job, spec: Mapping[str, Any]) -> CheckpointConfig:
-    steps = raw.integer(spec, "everySteps")
-    seconds = raw.number(spec, "everySeconds")
-    is_default = bool(spec) and steps is None and seconds is None  # A job without spec.checkpoint saves nothing.
-    if is_default:
-        seconds = DEFAULT_EVERY_SECONDS
-    return CheckpointConfig(
-        every_steps=steps,
-        every_seconds=float(seconds) if seconds is not None else None,
-        has_default_interval=is_default,
-        keep=raw.integer(spec, "keep") or 3,
-        asynchronous=spec.get("async") is not False,
-        remote=_build_remote_url(job, raw.text(spec, "remote")),
-        is_remote_only=job.spec.is_remote_only,
-        resume=raw.text(spec, "resume") or ResumePolicy.IF_UNCHANGED,
-    )
-
-
-def _build_remote_url(job: Job, prefix: str | None) -> str | None:
-    """Return the job's remote location. It includes the namespace, because namespaces may share a bucket."""
-    return f"{prefix.rstrip('/')}/{job.namespace}/{job.name}" if prefix else None
-
-
-def _build_evaluation_config(spec: Mapping[str, Any]) -> EvaluationConfig:
-    early = raw.obj(spec, "earlyStop")
-    return EvaluationConfig(
-        every_steps=raw.integer(spec, "everySteps"),
-        metric=raw.text(spec, "metric"),
-        mode=raw.text(spec, "mode") or "min",
-        patience=raw.integer(early, "patience"),
-        min_delta=float(raw.number(early, "minDelta") or 0.0),
-    )
-
-
-def read_grace_seconds(spec: Mapping[str, Any]) -> int:
-    """Return the time between SIGTERM and SIGKILL."""
-    result = raw.integer(raw.obj(raw.obj(spec, "template"), "spec"), "terminationGracePeriodSeconds")
-    return result if result is not None else DEFAULT_GRACE_SECONDS
-
-
 def container_env(job: Job, pod_name: str, index: int, *, operator_url: str, operator_ca: str) -> list[dict[str, Any]]:
     """Return the container's `env`. `spec.env` can override defaults such as HOME, but not the runtime's variables."""
+    if (privacy := job.run.strategy.privacy) and not (privacy.noise_multiplier and privacy.max_grad_norm):
+        raise SpecError("spec.strategy.privacy", "needs noiseMultiplier and maxGradNorm")
     pod_spec = build_user_pod_spec(job.raw_spec)
     trainer = get_trainer(pod_spec)
     requested = _check_user_env(trainer)
@@ -166,7 +60,7 @@ def container_env(job: Job, pod_name: str, index: int, *, operator_url: str, ope
         operator_url=operator_url,
         operator_ca=operator_ca,
         checkpoint_mount=str(paths.CHECKPOINT_MOUNT) if job.spec.has_storage else "",
-        run=build_run_config(job),
+        run=job.run,
     ).to_env()
     fixed = {name: _literal(name, value) for name, value in contract.items()}
     fixed |= {name: _from_field(name, path) for name, path in _DOWNWARD_API_ENV.items()}

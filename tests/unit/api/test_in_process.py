@@ -8,7 +8,6 @@ import pytest
 
 from disttrain.sdk.check import check
 from disttrain_operator.kube.observe import parse_job
-from disttrain_operator.manifests.run import build_run_config
 from support.api_objects import job
 
 VOLUME = {"volume": {"size": "1Gi"}}
@@ -30,14 +29,14 @@ def test_command_accepts_runtime_features(spec: dict[str, Any]) -> None:
     ("recovery", "expected"), [({}, True), ({"inProcess": True}, True), ({"inProcess": False}, False)]
 )
 def test_in_process_recovery_is_an_opt_out(recovery: dict[str, Any], expected: bool) -> None:
-    assert build_run_config(parse_job(job(recovery=recovery))).in_process_recovery is expected
+    assert parse_job(job(recovery=recovery)).run.in_process_recovery is expected
 
 
 def test_rules_opt_in_to_failing_on_hangs_and_nan() -> None:
-    default = build_run_config(parse_job(job()))
+    default = parse_job(job()).run
     assert (default.fails_on_hang, default.fails_on_non_finite, default.instrumentation) == (False, False, "Full")
     rules = [{"onReason": "NonFinite", "action": "Fail"}]
-    config = build_run_config(parse_job(job(recovery={"rules": rules}, instrumentation="Observe")))
+    config = parse_job(job(recovery={"rules": rules}, instrumentation="Observe")).run
     assert (config.fails_on_hang, config.fails_on_non_finite, config.instrumentation) == (False, True, "Observe")
 
 

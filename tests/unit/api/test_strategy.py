@@ -14,7 +14,7 @@ from disttrain.api import crd, schema
 from disttrain.api.spec import DistTrainJobSpec
 from disttrain.api.strategy import Strategy
 from disttrain_contract import combinations
-from disttrain_operator.manifests.strategy import strategy_config
+from disttrain_operator.kube.observe_spec import parse_strategy
 
 NOISE = {"noiseMultiplier": 1.0, "maxGradNorm": 1.0, "delta": 1e-5}
 
@@ -97,7 +97,7 @@ def test_parameter_server_options_are_accepted(synchronization: dict[str, Any]) 
 )
 def test_conflict_is_rejected_with_reason(spec: dict[str, Any], reason: str) -> None:
     assert any(reason in error for error in validation_errors(spec))
-    assert any(reason in error for error in combinations.validation_errors(strategy_config(spec)))
+    assert any(reason in error for error in combinations.validation_errors(parse_strategy(spec)))
 
 
 @pytest.mark.parametrize(
@@ -110,7 +110,7 @@ def test_conflict_is_rejected_with_reason(spec: dict[str, Any], reason: str) -> 
     ],
 )
 def test_borderline_strategy_is_accepted(spec: dict[str, Any]) -> None:
-    assert validation_errors(spec) == combinations.validation_errors(strategy_config(spec)) == []
+    assert validation_errors(spec) == combinations.validation_errors(parse_strategy(spec)) == []
 
 
 HALF = {"method": "bf16", "errorFeedback": False}
@@ -137,7 +137,7 @@ def test_api_server_and_ranks_agree_on_world_size_errors(
     job = {"image": "x", "entrypoint": "a:b", "workers": workers, "processesPerWorker": processes, "strategy": strategy}
     errors = spec_errors(job)
     assert len(errors) == (reason is not None) and all(str(reason) in message for message in errors)
-    rank_errors = combinations.world_size_errors(strategy_config(strategy), workers * processes)
+    rank_errors = combinations.world_size_errors(parse_strategy(strategy), workers * processes)
     assert len(errors) == len(rank_errors)
     assert all(message.startswith(f"strategy.{error} (") for message, error in zip(errors, rank_errors, strict=True))
 
@@ -223,7 +223,7 @@ def get_table_mark(row: str, column: str) -> str:
     for one, other in product(FEATURES[row], FEATURES[column]):
         spec = merge(merge(job, one), other)
         errors = spec_errors(spec)
-        rank_errors = combinations.validation_errors(strategy_config(spec.get("strategy", {})))
+        rank_errors = combinations.validation_errors(parse_strategy(spec.get("strategy", {})))
         assert set(rank_errors) == REASONS.intersection(errors), "ranks differ"
         results.add(NO if errors else YES)
     (same,) = results

@@ -14,7 +14,7 @@ from transformers import pipeline
 
 from disttrain.sdk.export import FolderSource, export_model
 from disttrain_contract.env import CheckpointConfig, RunConfig
-from disttrain_operator.manifests.strategy import strategy_config
+from disttrain_operator.kube.observe_spec import parse_strategy
 from support.harness.gloo_ranks import Ranks
 
 pytestmark = [pytest.mark.torch, pytest.mark.more, pytest.mark.timeout(600)]
@@ -32,7 +32,7 @@ def train_and_export(name: str, steps: int, folder: Path) -> tuple[float, str]:
     spec = yaml.safe_load((EXAMPLES / name / "job.yaml").read_text())["spec"]
     importlib.import_module(f"{name}.task").build()  # The ranks would time out during a slow download.
     run = RunConfig(
-        entrypoint=spec["entrypoint"], args=("--steps", str(steps)), strategy=strategy_config(spec["strategy"]),
+        entrypoint=spec["entrypoint"], args=("--steps", str(steps)), strategy=parse_strategy(spec["strategy"]),
         checkpoint=CheckpointConfig(every_steps=steps),
     )  # fmt: skip
     with Ranks(folder, run, spec["workers"], job_dir=folder / "job") as ranks:

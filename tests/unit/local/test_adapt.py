@@ -15,7 +15,6 @@ from disttrain.sdk.errors import BadInput
 from disttrain_contract.env import WorkerEnv
 from disttrain_operator.kube.observe import parse_job
 from disttrain_operator.manifests.pod import AgentEndpoint, build_pod
-from disttrain_operator.manifests.run import build_run_config
 from disttrain_runtime.agent.launch import get_job_directory
 
 OUT = Path("/home/me/out")
@@ -112,7 +111,7 @@ def test_secret_comes_from_the_file_or_the_environment() -> None:
 def test_worker_has_the_settings_of_a_pod() -> None:
     job = adapt(workers=2, args=["$(RANK)", "$$"], recovery={"hangTimeoutSeconds": 7})
     worker = WorkerEnv.from_env(build_environment(job, {}))
-    assert worker.run == build_run_config(parse_job(with_defaults(job.manifest)))
+    assert worker.run == parse_job(with_defaults(job.manifest)).run
     assert (worker.worker_index, worker.pod_uid, worker.pod_ip) == (1, "pod-uid", "127.0.0.1")
     assert str(get_job_directory(worker)) == str(OUT)
 

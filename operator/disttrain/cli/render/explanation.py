@@ -20,7 +20,7 @@ from disttrain_contract.strategy import ALL_REDUCE, DILOCO, MODEL_AVERAGING, NON
 from disttrain_operator.core import admission, group
 from disttrain_operator.core.actions import CreateClaim, CreatePod, CreateService
 from disttrain_operator.core.model import CleanPodPolicy, Job, RuleAction
-from disttrain_operator.manifests import permissions, pod, run
+from disttrain_operator.manifests import permissions, pod
 
 LOCAL_METHODS = frozenset({MODEL_AVERAGING, DILOCO, "asyncRing", "roundRobin", "gossip"})
 """The methods whose replicas are known to train independently. A method that is not described here is only named."""
@@ -75,7 +75,7 @@ def _describe_pods(job: Job, indices: list[int]) -> str:
     return (
         f"{formatting.pluralize(len(indices), 'pod')} {names}{standbys}: {container['image']}, "
         f"{_describe_resources(container)}, "
-        f"/dev/shm {pod.shared_memory_size(job)}, {run.read_grace_seconds(job.raw_spec)} s grace period"
+        f"/dev/shm {pod.shared_memory_size(job)}, {job.spec.grace_seconds} s grace period"
     )
 
 
@@ -106,7 +106,7 @@ def describe_runtime(job: Job) -> Iterator[str]:
 
 def describe_preparation(job: Job) -> Iterator[str]:
     """Describe how the source and the packages get into the pods."""
-    config = run.build_run_config(job)
+    config = job.run
     job_dir = paths.job_dir(paths.CHECKPOINT_MOUNT, job.name)
     if (source := config.source) is not None:
         if source.archive:
@@ -139,7 +139,7 @@ def describe_program(job: Job, program: str, processes: int) -> Iterator[str]:
         f"{formatting.pluralize(workers, 'worker')} × {each} = "
         f"{formatting.pluralize(workers * processes, 'rank')}{counted}"
     )
-    config = run.build_run_config(job)
+    config = job.run
     if config.entrypoint:
         yield "disttrain's training loop: DDP, a resumable sampler, checkpoints, evaluation, progress"
         yield f"strategy: {_describe_strategy(config.strategy)}; NCCL with GPUs, gloo without"
@@ -209,7 +209,7 @@ def describe_checkpoints(job: Job) -> Iterator[str]:
     if not job.spec.has_storage:
         yield _describe_no_volume(job)
         return
-    config = run.build_run_config(job)
+    config = job.run
     checkpoint = config.checkpoint
     job_dir = paths.job_dir(paths.CHECKPOINT_MOUNT, job.name)
     every = (
@@ -290,7 +290,7 @@ def describe_recovery(job: Job, processes: int) -> Iterator[str]:
 
 def _describe_command_recovery(job: Job, ranks: int) -> Iterator[str]:
     """Describe the recovery of each kind of command. Which kind the job has is known only once it runs."""
-    config = run.build_run_config(job)
+    config = job.run
     state = f"all ranks restart from {_describe_fallback(job)}"
     if config.in_process_recovery and ranks > 1:
         state = f"the other ranks keep running and transfer their state; if that is not possible, {state}"
@@ -321,7 +321,7 @@ def _describe_shrinking(job: Job, min_workers: int) -> str:
         return f"spec.elastic: the group cannot shrink, because it needs at least {remaining}"
     batch = (
         "the global batch and the sample order stay the same"
-        if run.build_run_config(job).entrypoint
+        if job.run.entrypoint
         else "the command must handle a different WORLD_SIZE"
     )
     return (
@@ -344,7 +344,7 @@ def _describe_state_source(job: Job, survivors: int) -> str:
         return "the group forms again"
     if survivors < 1:
         return f"no rank survives, so training resumes from {_describe_fallback(job)}"
-    config = run.build_run_config(job)
+    config = job.run
     # Only all-reduce is known to end every step in a sync point.
     is_all_reduce = config.strategy.synchronization.method == ALL_REDUCE
     rollback = "" if is_all_reduce else "; any steps since the last sync point are repeated"

@@ -29,7 +29,8 @@ from disttrain_operator.core.model import (
     TimeBucket,
     WorkerCounts,
 )
-from disttrain_operator.manifests.status import from_wire, round_measurement, to_wire
+from disttrain_operator.manifests.codec import round_measurement
+from disttrain_operator.manifests.status import from_wire, to_wire
 
 TIMES = st.datetimes(min_value=datetime(2020, 1, 1), max_value=datetime(2090, 1, 1), timezones=st.just(UTC))  # noqa: DTZ001 - hypothesis adds the zone
 INTEGERS = st.integers(min_value=0, max_value=2**53 - 1)
@@ -186,6 +187,10 @@ KEYS = st.sampled_from(
 @given(st.recursive(LEAVES, lambda inner: st.lists(inner) | st.dictionaries(KEYS, inner), max_leaves=20))
 def test_arbitrary_input_does_not_raise(junk: Any) -> None:
     assert isinstance(from_wire(junk), Status)
+
+
+def test_list_in_place_of_an_enum_is_dropped() -> None:
+    assert from_wire({"goodput": {"current": []}, "drills": [{"fault": []}]}) == Status()
 
 
 def test_timestamps_keep_milliseconds() -> None:

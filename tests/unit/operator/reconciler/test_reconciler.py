@@ -17,7 +17,7 @@ from disttrain_operator import reconciler
 from disttrain_operator.core.conditions import ConditionType, find, is_true
 from disttrain_operator.kube.errors import ClusterError, Conflict, NoResponse, Rejected
 from disttrain_operator.kube.kinds import CLAIMS, JOBS, PODS, SERVICES, Raw
-from disttrain_operator.manifests import drills
+from disttrain_operator.manifests.status import to_wire
 from support.fakes.kube import Crash, Write, reply_lost
 from support.fakes.kube import Fault as WriteFault
 from support.harness.cluster_simulator import KEY, STEPS, ClusterSimulator, delete_pod_fault, fail_rank_fault
@@ -587,4 +587,4 @@ async def test_manual_drill_result_persists_in_status() -> None:
         sim.kube.change(JOBS, "team", "mnist", lambda job, a=annotations: job["metadata"].update(annotations=a))
         step = sim.training.step
         await sim.until(lambda w, step=step: w.training.step > step + 1)
-        assert [drills.to_wire(d) for d in sim.status.drills] == [measured]
+        assert to_wire(sim.status)["drills"] == [measured]

@@ -21,7 +21,6 @@ from disttrain.sdk.verify.runner import apply_plan
 from disttrain_contract.verification import VerificationPlan
 from disttrain_operator.kube.observe import parse_job
 from disttrain_operator.manifests.pod import AgentEndpoint, build_pod
-from disttrain_operator.manifests.run import build_run_config
 
 RUN = JobOptions(command=("ls", "/checkpoints/a/out"), name="a", image="trainer:1", workers=2, gpus=1, directory=None)
 
@@ -35,7 +34,7 @@ def test_pods_have_no_claim_and_no_affinity() -> None:
     pod = build_pod(job, 0, 1, AgentEndpoint(url=""))["spec"]
     assert (job.invalid, job.spec.claim, job.spec.checkpoint_settings) == (None, None, ())
     assert {"name": "checkpoints", "emptyDir": {}} in pod["volumes"] and "affinity" not in pod
-    assert build_run_config(job).checkpoint.is_remote_only
+    assert job.run.checkpoint.is_remote_only
     assert "uploaded to s3://b/p/team/a" in " ".join(explanation.describe_checkpoints(job))
 
 
