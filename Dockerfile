@@ -1,5 +1,5 @@
 # Builds two images: `operator` (the controller, and the runtime that it puts into worker pods) and `trainer` (PyTorch and
-# the examples). Jobs can use any other image with PyTorch instead of `trainer`. The `stock` targets are for tests.
+# the examples). Jobs can use any other image with PyTorch instead of `trainer`. The other targets are for the demo and tests.
 #
 #   docker build --target operator -t disttrain/operator:dev .
 #   docker build --target trainer  -t disttrain/trainer:dev .
@@ -25,8 +25,9 @@ ENV PATH=/opt/venv/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/
 RUN --mount=type=secret,id=packages --mount=type=secret,id=certificates \
     if [ -f /run/secrets/packages ]; then . /run/secrets/packages; fi \
  && export DEBIAN_FRONTEND=noninteractive \
- && apt-get update -qq \
- && apt-get install -y -qq --no-install-recommends python3 python3-distutils python3-pip-whl ca-certificates > /dev/null \
+ && packages="python3 python3-distutils python3-pip-whl ca-certificates" \
+ && { dpkg --status $packages > /dev/null 2>&1 \
+      || { apt-get update -qq && apt-get install -y -qq --no-install-recommends $packages > /dev/null; }; } \
  && PYTHONPATH="$(echo /usr/share/python-wheels/pip-*.whl)" \
     python3 -m pip install --quiet --no-cache-dir --root-user-action=ignore --target /tmp/uv uv==0.13.15 \
  && cp /tmp/uv/bin/uv /usr/local/bin/uv \
@@ -63,31 +64,55 @@ RUN --mount=type=secret,id=packages --mount=type=secret,id=certificates \
  && uv pip install --quiet --compile-bytecode ${TORCH_INDEX:+--index "$TORCH_INDEX"} "torch==${TORCH_VERSION}.*"
 
 # conda-forge's torch needs conda-forge's Python, so a conda environment replaces the empty virtual environment.
-# To save time, apt runs in the background, and packages that training does not import are not compiled. The trainer replaces numpy.
+# torch uses none of the MKL interfaces that are removed. /run/disttrain/conda, if mounted, has the unpacked packages.
 FROM installer AS torch-cpu
 COPY dev/conda.py dev/locks/torch-cpu.json /tmp/conda/
 COPY --from=requirements /tmp/conda.txt /tmp/conda/
 RUN --mount=type=secret,id=packages --mount=type=secret,id=certificates \
     if [ -f /run/secrets/packages ]; then . /run/secrets/packages; fi \
- && export DEBIAN_FRONTEND=noninteractive \
  && uv pip install --quiet --no-deps --require-hashes --target /tmp/conda --requirements /tmp/conda/conda.txt \
- && { (apt-get update -qq && apt-get install -y -qq --no-install-recommends g++ > /dev/null) & apt=$!; } \
  && rm -rf /opt/venv \
- && /usr/bin/python3 /tmp/conda/conda.py /tmp/conda/torch-cpu.json /opt/venv \
+ && /usr/bin/python3 /tmp/conda/conda.py /tmp/conda/torch-cpu.json /opt/venv /run/disttrain/conda \
  && echo /opt/disttrain > "$(python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/disttrain.pth" \
- && python -m compileall -q -j 0 -x '/(tests?|testing/_internal|idlelib|numpy|networkx|setuptools|scikit_build_core)/' \
-      "$(python -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')" \
- && wait $apt \
- && rm -rf /tmp/conda /var/lib/apt/lists/* /var/cache/apt /var/log/apt /var/log/dpkg.log
+ && cd /opt/venv/lib \
+ && rm -rf /tmp/conda libmkl_*ilp64* libmkl_gf_* libmkl_tbb_* libmkl_scalapack_* libmkl_blacs_* libarcher* libompd*
 
 FROM torch-${TORCH_VARIANT} AS torch
 
-# ---------------------------------------------------------------- stock: test images that contain nothing of disttrain
-FROM torch AS stock
+# ---------------------------------------------------------------- demo: torch and the digits example, and nothing else
+# Importing the example compiles only the modules that it uses, which are a fraction of all.
+FROM torch AS demo
+COPY --from=requirements /tmp/constraints.txt /tmp/
+COPY examples/digits /opt/disttrain/digits
+RUN --mount=type=secret,id=packages --mount=type=secret,id=certificates \
+    if [ -f /run/secrets/packages ]; then . /run/secrets/packages; fi \
+ && unset PYTHONDONTWRITEBYTECODE \
+ && { python -W ignore -c 'import torch._dynamo, torch.distributed.tensor' & torch=$!; } \
+ && grep -v '^numpy==' /tmp/constraints.txt > /tmp/others.txt \
+ && uv pip install --quiet --constraints /tmp/others.txt scikit-learn \
+ && python -c 'import sklearn.datasets, asyncio, ssl' \
+ && wait $torch
+ENV HOME=/home/disttrain
+USER 1000:1000
+
+# ---------------------------------------------------------------- frameworks: what the trainer and the stock image share
+# torch.compile needs g++. To save time, apt runs in the background, and what training does not import is not compiled.
+FROM torch AS frameworks
 COPY --from=requirements /tmp/constraints.txt /tmp/
 RUN --mount=type=secret,id=packages --mount=type=secret,id=certificates \
     if [ -f /run/secrets/packages ]; then . /run/secrets/packages; fi \
- && uv pip install --quiet --compile-bytecode --constraints /tmp/constraints.txt transformers accelerate lightning \
+ && export DEBIAN_FRONTEND=noninteractive \
+ && { (command -v g++ || { apt-get update -qq && apt-get install -y -qq --no-install-recommends g++; }) > /dev/null & apt=$!; } \
+ && uv pip install --quiet --constraints /tmp/constraints.txt transformers accelerate \
+ && python -m compileall -q -j 0 -x '/(tests?|testing/_internal|idlelib|networkx|setuptools|scikit_build_core)/' /opt/venv/lib/python3.?? \
+ && wait $apt \
+ && rm -rf /var/lib/apt/lists/* /var/cache/apt /var/log/apt /var/log/dpkg.log
+
+# ---------------------------------------------------------------- stock: test images that contain nothing of disttrain
+FROM frameworks AS stock
+RUN --mount=type=secret,id=packages --mount=type=secret,id=certificates \
+    if [ -f /run/secrets/packages ]; then . /run/secrets/packages; fi \
+ && uv pip install --quiet --compile-bytecode --constraints /tmp/constraints.txt lightning \
  && userdel --remove disttrain 2> /dev/null \
  && rm -r /opt/disttrain /opt/venv/lib/python3.??/site-packages/disttrain.pth /usr/local/bin/uv /tmp/constraints.txt \
  && install -d -o 1000 /app
@@ -145,11 +170,13 @@ RUN --mount=type=secret,id=packages --mount=type=secret,id=certificates \
  && rm -rf packages/bin git/bin packages/.lock remote/.lock git/.lock /tmp/* /var/lib/apt/lists/* /var/cache/apt
 
 # ---------------------------------------------------------------- operator
+# The operator does not import the generated classes of the Kubernetes client, which would take most of the time to compile.
 FROM installer AS operator-packages
 COPY --from=requirements /tmp/operator.txt /tmp/requirements.txt
 RUN --mount=type=secret,id=packages --mount=type=secret,id=certificates \
     if [ -f /run/secrets/packages ]; then . /run/secrets/packages; fi \
- && uv pip install --quiet --compile-bytecode --no-deps --require-hashes --requirements /tmp/requirements.txt
+ && uv pip install --quiet --no-deps --require-hashes --requirements /tmp/requirements.txt \
+ && python -m compileall -q -x '/kubernetes/(.*/)?(api|models|test|e2e_test)/[^_]' /opt/venv/lib
 
 FROM operator-packages AS operator
 COPY --from=bundle-packages /opt/bundle /opt/bundle
@@ -169,13 +196,11 @@ ENTRYPOINT ["/opt/venv/bin/python", "-m", "disttrain_operator"]
 
 # ---------------------------------------------------------------- trainer
 # This is the default image of `disttrain run`, so it also has what a Hugging Face Trainer script needs.
-FROM torch AS trainer
+FROM frameworks AS trainer
 COPY --from=requirements /tmp/trainer.txt /tmp/requirements.txt
-COPY --from=requirements /tmp/constraints.txt /tmp/
 RUN --mount=type=secret,id=packages --mount=type=secret,id=certificates \
     if [ -f /run/secrets/packages ]; then . /run/secrets/packages; fi \
- && uv pip install --quiet --compile-bytecode --no-deps --require-hashes --requirements /tmp/requirements.txt \
- && uv pip install --quiet --compile-bytecode --constraints /tmp/constraints.txt transformers accelerate
+ && uv pip install --quiet --compile-bytecode --no-deps --require-hashes --requirements /tmp/requirements.txt
 # Jobs use the operator's runtime. This copy serves `docker run` and `kubectl exec`, and lends the jobs its bytecode.
 COPY trainer_image/disttrain_runtime /opt/disttrain/disttrain_runtime
 COPY trainer_image/disttrain_contract /opt/disttrain/disttrain_contract

@@ -43,6 +43,25 @@ def _announce_provider(paths: Paths) -> Provider:
     return choice.provider
 
 
+def find_obstacle(paths: Paths) -> str:
+    """Return why the selected cluster could not start containers, or an empty string."""
+    if select_provider(paths).provider is Provider.LOCAL:
+        try:
+            prerequisites.check_machine(paths)
+            prerequisites.check_containers(paths)
+        except ClusterError as error:
+            return str(error)
+    return ""
+
+
+@app.command()
+def check() -> None:
+    """Print why containers cannot start on this machine and exit with 1, or exit with 0 if they can."""
+    if obstacle := find_obstacle(current_paths()):
+        print_line(obstacle)
+        raise typer.Exit(1)
+
+
 @app.command()
 def up(
     nodes: Annotated[int, typer.Option(min=1, max=9, help="The number of nodes.")] = 1,
@@ -65,6 +84,8 @@ def up(
 
 def _local_up(paths: Paths, nodes: int, control_plane_only: bool) -> None:
     prerequisites.check_machine(paths)
+    if not control_plane_only:
+        prerequisites.check_containers(paths)
     with local.locked(paths):
         local.claim_machine(paths)
         version = _choose_version(paths)
@@ -136,7 +157,7 @@ def image_build(
     """Build the images whose inputs have changed."""
     paths = current_paths()
     targets = targets or list(build.TARGETS)
-    known = (*build.TARGETS, *build.TEST_TARGETS)
+    known = build.ALL_TARGETS
     if unknown := [target for target in targets if target not in known]:
         raise ClusterError(f"there is no image {unknown[0]}. Choose from {', '.join(known)}.")
     if succeeds(["docker", "info"]) and select_provider(paths).provider is not Provider.LOCAL:
@@ -191,7 +212,7 @@ def env() -> None:
         case _ as never:
             assert_never(never)
     print_line(f"export KUBECONFIG={shlex.quote(kubeconfig)}")
-    for target in (*build.TARGETS, *build.TEST_TARGETS):
+    for target in build.ALL_TARGETS:
         print_line(f"export {build.variable(target)}={shlex.quote(_resolve_image(provider, target))}")
     print_line(f"export PATH={shlex.quote(str(paths.bin))}:$PATH")
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import yaml
 
 from dev.cluster.command import run, stream
-from dev.cluster.images.build import TARGETS, TEST_TARGETS, image_name
+from dev.cluster.images.build import ALL_TARGETS, image_name
 from dev.cluster.paths import Paths
 from dev.cluster.progress import step
 
@@ -94,8 +94,8 @@ def down(paths: Paths) -> None:
 
 def load() -> None:
     """Load the built images from Docker into every node. kind skips images that are already there."""
-    built = [target for target in TEST_TARGETS if run(["docker", "images", "--quiet", image_name(target)]).strip()]
-    for target in (*TARGETS, *built):
+    built = [target for target in ALL_TARGETS if run(["docker", "images", "--quiet", image_name(target)]).strip()]
+    for target in built:
         with step(f"image-load: {target}"):
             run(["kind", "load", "docker-image", image_name(target), "--name", NAME])
 

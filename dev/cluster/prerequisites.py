@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import os
 import platform
+import re
 import shutil
+import subprocess
+import tempfile
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from dev.cluster import budget, render
+from dev.cluster import budget, cgroups, render
 from dev.cluster.command import ClusterError, run, stream
 from dev.cluster.images import build
 from dev.cluster.paths import Paths
@@ -51,6 +54,9 @@ IMAGES = (
 SBIN = "/usr/local/sbin:/usr/sbin:/sbin"
 # overlayfs does not work on top of these file systems.
 UNSUPPORTED_FILE_SYSTEMS = frozenset({"overlayfs", "tmpfs", "ramfs", "nfs", "fuseblk", "v9fs"})
+# The bit numbers of capabilities(7).
+CAPABILITIES = {"CAP_NET_ADMIN": 12, "CAP_SYS_CHROOT": 18, "CAP_SYS_ADMIN": 21, "CAP_MKNOD": 27}
+_MOUNT_OVERLAY = "mkdir low up work root && mount -t overlay -o lowerdir=low,upperdir=up,workdir=work overlay root"
 
 
 def check_machine(paths: Paths) -> None:
@@ -70,6 +76,28 @@ def check_machine(paths: Paths) -> None:
             f"{paths.root} is on a file system that cannot store container images ({kind}): "
             "set DISTTRAIN_CACHE to a directory on ext4, xfs or btrfs"
         )
+
+
+def check_containers(paths: Paths) -> None:
+    """Raise ClusterError if root may not do what a container runtime does, as in an unprivileged container."""
+    if cause := _probe_containers(paths):
+        raise ClusterError(
+            f"containers cannot start here, because {cause}. Use a virtual machine or a privileged container, "
+            "or set KUBECONFIG to an existing cluster."
+        )
+
+
+def _probe_containers(paths: Paths) -> str:
+    effective = int(re.findall(r"CapEff:\s*(\w+)", Path("/proc/self/status").read_text())[0], 16)
+    if missing := [name for name, bit in CAPABILITIES.items() if not effective >> bit & 1]:
+        return f"root lacks {' and '.join(missing)}"
+    if not any(os.access(hierarchy, os.W_OK) for hierarchy in cgroups.hierarchies()):
+        return f"{cgroups.MOUNT} is not writable"
+    with tempfile.TemporaryDirectory(dir=paths.root) as folder:
+        script = f"unshare --mount --net --pid --fork --mount-proc sh -c '{_MOUNT_OVERLAY} && mknod null c 1 3'"
+        probe = subprocess.run(["sh", "-c", script], cwd=folder, capture_output=True, text=True, check=False)
+    error = " ".join(probe.stderr.split())
+    return f"namespaces, overlay mounts or device files are not available ({error})" if probe.returncode else ""
 
 
 def ensure_packages(needed: Iterable[Prerequisite], env: Mapping[str, str]) -> None:
@@ -103,7 +131,7 @@ def list_missing_packages(needed: Iterable[Prerequisite]) -> list[str]:
 
 def check_disk(paths: Paths, missing_tools: Iterable[Tool | Bundle], env: Mapping[str, str]) -> None:
     """Raise ClusterError if the disk is too small for the missing tools and images."""
-    images_built = (paths.images / "trainer.json").exists()
+    images_built = (paths.images / "torch.json").exists()
     variant = build.arguments(env)["TORCH_VARIANT"]
     needed = budget.needed_megabytes(missing_tools, images_built=images_built, variant=variant)
     free = shutil.disk_usage(paths.root).free // 1_000_000

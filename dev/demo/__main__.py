@@ -14,7 +14,8 @@ import time
 import yaml
 
 from dev.access import REPOSITORY, environment, image, run
-from dev.cluster.cli import select_provider
+from dev.cluster.cli import find_obstacle, select_provider
+from dev.cluster.images.build import DEMO_TARGET
 from dev.cluster.paths import current_paths
 from dev.cluster.progress import format_elapsed, print_line, step
 from dev.cluster.provider import Provider
@@ -31,9 +32,10 @@ MANIFEST = "examples/digits/job.yaml"
 def main() -> int:
     """Return 0 only if the job recovered from the kill, succeeded and reached the expected accuracy."""
     started = time.monotonic()
-    is_local = not can_use_cluster()
+    obstacle = find_reason_for_local_demo()
+    is_local = bool(obstacle)
     try:
-        outcome = run_local_demo(MANIFEST, JOB) if is_local else run_cluster_demo()
+        outcome = run_local_demo(MANIFEST, JOB, obstacle) if is_local else run_cluster_demo()
     except KeyboardInterrupt:
         cluster = " The cluster keeps running: `make demo` starts over, and `make cluster-down` stops it."
         print_line(f"\nInterrupted.{'' if is_local else cluster}")
@@ -43,22 +45,24 @@ def main() -> int:
     return 0 if passed else 1
 
 
-def can_use_cluster() -> bool:
-    """Return False if the only choice is a cluster directly on this Linux machine, and the user is not root."""
-    if sys.platform != "linux" or os.geteuid() == 0 or os.environ.get("DISTTRAIN_CLUSTER"):
-        return True  # `python -m dev.cluster` explains what is missing.
-    return select_provider(current_paths()).provider is not Provider.LOCAL
+def find_reason_for_local_demo() -> str:
+    """Return why the demo must run without a cluster, or an empty string."""
+    if sys.platform != "linux" or os.environ.get("DISTTRAIN_CLUSTER"):
+        return ""  # `python -m dev.cluster` explains what is missing.
+    return find_obstacle(current_paths())
 
 
 def run_cluster_demo() -> DemoOutcome:
     """Train the job on a cluster, kill one of its workers, and return what happened."""
-    set_up_cluster()
+    # An external cluster pulls the two images that its user has pushed.
+    target = "trainer" if select_provider(current_paths()).provider is Provider.EXTERNAL else DEMO_TARGET
+    set_up_cluster(target)
     env = environment()
-    submit_job(env)
+    submit_job(env, image(target, env))
     return watch_job(env)
 
 
-def set_up_cluster() -> None:
+def set_up_cluster(target: str) -> None:
     """Start the cluster, build and load the images and install the operator. Finished steps are skipped."""
     print_line(
         "disttrain demo: 1. start Kubernetes, 2. build images, 3. install the operator, 4. train, 5. kill a worker\n"
@@ -70,7 +74,7 @@ def set_up_cluster() -> None:
         subprocess.Popen([*command, "up"], cwd=REPOSITORY, stdout=output, stderr=subprocess.STDOUT) as cluster,
     ):
         print_line("  … starting the cluster in the background")
-        built = subprocess.run([*command, "image-build"], cwd=REPOSITORY, check=False)
+        built = subprocess.run([*command, "image-build", "operator", target], cwd=REPOSITORY, check=False)
         with step("waiting for the cluster"):
             cluster.wait()
         output.seek(0)
@@ -82,7 +86,7 @@ def set_up_cluster() -> None:
     install()
 
 
-def submit_job(env: dict[str, str]) -> None:
+def submit_job(env: dict[str, str], job_image: str) -> None:
     """Apply the example job. An earlier demo's job and volume are deleted first, or it would resume from them."""
     kubectl = ["kubectl", "--namespace", NAMESPACE]
     if subprocess.run(["kubectl", "get", "namespace", NAMESPACE], env=env, capture_output=True, check=False).returncode:
@@ -90,13 +94,13 @@ def submit_job(env: dict[str, str]) -> None:
     run([*kubectl, "delete", "dtj", JOB, "--ignore-not-found", "--timeout=60s"], env, quiet=True)
     run([*kubectl, "delete", "pvc", f"{JOB}-checkpoints", "--ignore-not-found", "--timeout=60s"], env, quiet=True)
     print_line(f"\n$ kubectl --namespace {NAMESPACE} apply -f {MANIFEST}")
-    run([*kubectl, "apply", "-f", "-"], env, text=render_manifest(image("trainer", env)))
+    run([*kubectl, "apply", "-f", "-"], env, text=render_manifest(job_image))
 
 
-def render_manifest(trainer: str) -> str:
-    """Return the example's manifest with the cluster's name for the trainer image."""
+def render_manifest(job_image: str) -> str:
+    """Return the example's manifest with another image."""
     job = yaml.safe_load((REPOSITORY / MANIFEST).read_text())
-    job["spec"]["image"] = trainer
+    job["spec"]["image"] = job_image
     return yaml.safe_dump(job, sort_keys=False)
 
 

@@ -1,4 +1,4 @@
-"""The demo without a cluster: runs the same job with `disttrain run --local`, for users who do not have root."""
+"""The demo without a cluster: runs the same job with `disttrain run --local`, where containers cannot start."""
 
 from __future__ import annotations
 
@@ -24,16 +24,14 @@ OUTPUT_DIR = DEFAULT_PARENT / "demo"
 LOG_FILE = "demo.log"
 POLL_SECONDS = 0.1
 ANNOUNCEMENT = (
-    "A cluster on this machine needs root, or Docker with kind. This demo therefore uses `disttrain run --local`,\n"
-    "which runs the same operator and agents as local processes. For the demo on Kubernetes, run `sudo make demo`\n"
-    "or set KUBECONFIG.\n\n"
+    "This demo therefore uses `disttrain run --local`, which runs the same operator and agents as local processes.\n\n"
     "disttrain demo: 1. install PyTorch, 2. train, 3. kill a worker\n"
 )
 
 
-def run_local_demo(manifest: str, name: str) -> DemoOutcome:
+def run_local_demo(manifest: str, name: str, obstacle: str) -> DemoOutcome:
     """Train the job in the file `manifest`, kill one of its workers, and return what happened."""
-    print_line(ANNOUNCEMENT)
+    print_line(f"No cluster is available: {obstacle}\n{ANNOUNCEMENT}")
     _install_training_packages()
     directory = REPOSITORY / OUTPUT_DIR
     shutil.rmtree(directory, ignore_errors=True)  # Otherwise the job would resume from an earlier demo.

@@ -100,7 +100,7 @@ def _format_next_steps(job: Job, namespace: str) -> str:
             f"  kubectl get dtj -n {namespace} -o wide",
             f"  disttrain describe {job.name} -n {namespace}",
             f"  disttrain logs {job.name} -n {namespace} --rank 0",
-            "  disttrain explain -f examples/text/job.yaml",
+            "  make install    # adds the image that the other examples and `disttrain run` use",
             "  make cluster-down",
         ]
     )

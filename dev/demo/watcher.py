@@ -56,7 +56,7 @@ class JobWatcher:
         self._name = name
         self._kill = kill
         self._method = method
-        self._console = Console()
+        self._console = Console(soft_wrap=True)
         self._bar = Progress(
             TextColumn("{task.description:<34}"),
             BarColumn(),

@@ -13,7 +13,10 @@ EXCLUDED = ("/usr/share/doc/*", "/usr/share/man/*", "/usr/share/info/*", "/usr/s
 _SLIM = "; ".join(
     f'rm -rf "$1"{pattern}; echo "path-exclude={pattern}" >> "$1"/etc/dpkg/dpkg.cfg.d/slim' for pattern in EXCLUDED
 )
+# The Dockerfile would install most of these in its first stage, after fetching the package lists a second time.
+PACKAGES = ("passwd", "tzdata", "python3", "python3-distutils", "python3-pip-whl", "ca-certificates")
 OPTIONS = (
+    f"--include={','.join(PACKAGES)}",
     f"--customize-hook={_SLIM}",
     "--dpkgopt=force-unsafe-io",
     '--aptopt=Acquire::Languages "none"',
@@ -52,7 +55,7 @@ def make(buildah: list[str], image: str, scratch: Path) -> None:
     mirror = find_mirror(listing, suite)
     sources = [f"deb {mirror} {name} main" for name in (suite, f"{suite}-updates")] if mirror else []
     with step(f"base image: Debian {suite}") as current:
-        argv = ["mmdebstrap", "--variant=minbase", f"--keyring={KEYRING}", *OPTIONS, suite, str(archive), *sources]
+        argv = ["mmdebstrap", "--variant=apt", f"--keyring={KEYRING}", *OPTIONS, suite, str(archive), *sources]
         stream(argv, lambda text: setattr(current, "note", text.removeprefix("I: ")), env={"TMPDIR": str(scratch)})
         current.note = "committing"
         _commit(buildah, archive, image)

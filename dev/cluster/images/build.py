@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import json
+import shutil
+import sys
 import tempfile
+import threading
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -14,15 +17,23 @@ from dev.cluster import prebuilt
 from dev.cluster.command import ClusterError, run, stream
 from dev.cluster.images import base, inputs, settings, storage
 from dev.cluster.images.settings import FIND_LINKS, PackageSettings
-from dev.cluster.paths import REPOSITORY, Paths
+from dev.cluster.paths import LOCKS, REPOSITORY, Paths
 from dev.cluster.progress import print_line, step
 
 TARGETS = ("operator", "trainer")
 TEST_TARGETS = ("stock", "stock-oldest", "stock-newest")
 """Images that contain nothing of disttrain. They are built only on request."""
+DEMO_TARGET = "demo"
+ALL_TARGETS = (*TARGETS, DEMO_TARGET, *TEST_TARGETS)
+CONDA_CACHE = "/run/disttrain/conda"
 # Stages that take long and rarely change are built first and tagged, so that pruning keeps them.
 SHARED_STAGES = ("installer", "requirements")
-STAGES = {"operator": ("bundle-packages", "operator-packages"), "trainer": ("torch",)}
+STAGES = {
+    "operator": ("bundle-packages", "operator-packages"),
+    "trainer": ("torch", "frameworks"),
+    "stock": ("torch", "frameworks"),
+    DEMO_TARGET: ("torch",),
+}
 # Build arguments and their defaults. An environment variable of the same name overrides each.
 ARGUMENTS = {"BASE_IMAGE": "docker.io/library/debian:bookworm-slim", "TORCH_INDEX": "", "TORCH_VERSION": "2.15"}
 
@@ -44,7 +55,7 @@ def get_registry_name(registry: str, target: str) -> str:
 
 def get_stage_tag(stage: str) -> str:
     """Return the tag of a target's image or of a cached intermediate stage."""
-    return image_name(stage) if stage in (*TARGETS, *TEST_TARGETS) else f"localhost/disttrain/{stage}:dev"
+    return image_name(stage) if stage in ALL_TARGETS else f"localhost/disttrain/{stage}:dev"
 
 
 def arguments(env: Mapping[str, str]) -> dict[str, str]:
@@ -81,6 +92,11 @@ class Buildah:
         return self.paths.images / "tmp"
 
     @property
+    def conda_cache(self) -> Path:
+        """The unpacked packages of the CPU variant of torch, from the first build's start until they are installed."""
+        return self.scratch / "conda"
+
+    @property
     def argv(self) -> list[str]:
         """The prefix of every command."""
         return ["buildah", "--root", str(self.storage), "--runroot", str(self.paths.images / "run"),
@@ -105,19 +121,24 @@ def build(
         return []
     machine = settings.read_machine_settings(env, can_mount=not docker)
     if not docker:
-        _build_shared_stages(paths, build_args, machine)
+        needs_torch = any("torch" in STAGES.get(target, ()) for target in stale)
+        _build_shared_stages(paths, build_args, machine, needs_torch=needs_torch)
+    locks = {stage: threading.Lock() for target in stale for stage in (*STAGES.get(target, ()), target)}
 
     def build_target(target: str) -> None:
         if docker:
             _build_with_docker(target, build_args, machine, platforms)
             _record(paths, target, digests[target], docker=True)
         else:
-            _build_stages(paths, (*STAGES.get(target, ()), target), build_args, machine)
+            for stage in (*STAGES.get(target, ()), target):
+                with locks[stage]:
+                    _update_stage(paths, stage, build_args, machine)
 
-    # Most build steps use one core, so the two images are built at the same time.
+    # Most build steps use one core, so the images are built at the same time.
     with ThreadPoolExecutor() as pool:
         list(pool.map(build_target, stale))
     if not docker:
+        shutil.rmtree(Buildah(paths).conda_cache, ignore_errors=True)
         # Removes what the new images replaced. The tagged stages and their ancestors stay.
         run([*Buildah(paths).argv, "rmi", "--prune", "--force"], check=False)
     return stale
@@ -144,26 +165,40 @@ def _get_record_path(paths: Paths, stage: str, docker: bool) -> Path:
     return paths.images / f"{stage}{'.docker' if docker else ''}.json"
 
 
-def _build_shared_stages(paths: Paths, build_args: Mapping[str, str], machine: PackageSettings) -> None:
+def _build_shared_stages(
+    paths: Paths, build_args: Mapping[str, str], machine: PackageSettings, *, needs_torch: bool
+) -> None:
     buildah = Buildah(paths)
     buildah.scratch.mkdir(parents=True, exist_ok=True)
     run([*buildah.argv, "rm", "--all"])  # Containers of a killed build take up gigabytes.
-    if storage.image_id(buildah.storage, build_args["BASE_IMAGE"]) is None:
-        base.make(buildah.argv, build_args["BASE_IMAGE"], buildah.scratch)
-    _build_stages(paths, SHARED_STAGES, build_args, machine)
+    with ThreadPoolExecutor() as pool:
+        if storage.image_id(buildah.storage, build_args["BASE_IMAGE"]) is None:
+            if needs_torch and build_args["TORCH_VARIANT"] == "cpu":
+                pool.submit(_download_torch, buildah)
+            base.make(buildah.argv, build_args["BASE_IMAGE"], buildah.scratch)
+        for stage in SHARED_STAGES:
+            _update_stage(paths, stage, build_args, machine)
 
 
-def _build_stages(paths: Paths, stages: Sequence[str], build_args: Mapping[str, str], machine: PackageSettings) -> None:
-    for stage in stages:
-        wanted = inputs.digest(REPOSITORY, stage, build_args)
-        if not _is_current(paths, stage, wanted, docker=False):
-            _build_stage(paths, stage, build_args, machine)
-            _record(paths, stage, wanted, docker=False)
+def _download_torch(buildah: Buildah) -> None:
+    """Fill the cache while Debian is bootstrapped on one core. After an error, the build downloads what is missing."""
+    buildah.conda_cache.mkdir(exist_ok=True)
+    arguments = (LOCKS / "torch-cpu.json", buildah.conda_cache / "unused-prefix", buildah.conda_cache)
+    run(["nice", sys.executable, str(REPOSITORY / "dev/conda.py"), *map(str, arguments)], check=False)
+
+
+def _update_stage(paths: Paths, stage: str, build_args: Mapping[str, str], machine: PackageSettings) -> None:
+    wanted = inputs.digest(REPOSITORY, stage, build_args)
+    if not _is_current(paths, stage, wanted, docker=False):
+        _build_stage(paths, stage, build_args, machine)
+        _record(paths, stage, wanted, docker=False)
 
 
 def _build_stage(paths: Paths, stage: str, build_args: Mapping[str, str], machine: PackageSettings) -> None:
     scratch = Buildah(paths).scratch
     with _secrets(machine, scratch) as (secrets, mounts), step(f"image: {stage}") as current:
+        if stage == "torch" and Buildah(paths).conda_cache.is_dir():
+            mounts += ["--volume", f"{Buildah(paths).conda_cache}:{CONDA_CACHE}"]
         argv = [*Buildah(paths).argv, "build", "--isolation", "chroot", "--layers", "--pull-never", *secrets, *mounts,
                 *_format_build_args(build_args), "--target", stage, "--tag", get_stage_tag(stage),
                 "--file", str(REPOSITORY / "Dockerfile"), str(REPOSITORY)]  # fmt: skip

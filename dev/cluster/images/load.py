@@ -15,7 +15,7 @@ from pathlib import Path
 from dev.cluster import busybox
 from dev.cluster.command import ClusterError, run
 from dev.cluster.images import storage
-from dev.cluster.images.build import TARGETS, TEST_TARGETS, Buildah, image_name
+from dev.cluster.images.build import ALL_TARGETS, Buildah, image_name
 from dev.cluster.images.storage import Image, Layer
 from dev.cluster.node import ctr
 from dev.cluster.paths import Paths
@@ -27,11 +27,11 @@ GC_ROOT_LABEL = "containerd.io/gc.root"
 
 
 def load_built(paths: Paths, nodes: list[str], *, must_exist: bool) -> None:
-    """Load the built images into the nodes. With `must_exist`, a missing operator or trainer image is an error."""
+    """Load the built images into the nodes. With `must_exist`, a missing operator image is an error."""
     root = Buildah(paths).storage
-    for build_target in (*TARGETS, *TEST_TARGETS):
+    for build_target in ALL_TARGETS:
         name = image_name(build_target)
-        if not (must_exist and build_target in TARGETS) and storage.image_id(root, name) is None:
+        if not (must_exist and build_target == "operator") and storage.image_id(root, name) is None:
             continue
         image = storage.read(root, name)
         for node in nodes:

@@ -82,14 +82,14 @@ def test_invalid_variant_is_refused(env):
 
 
 def test_images_run_as_non_root_with_exec_entrypoint():
-    final = _project().split("FROM operator-packages AS operator\n")[1].split("FROM torch AS trainer\n")
+    final = _project().split("FROM operator-packages AS operator\n")[1].split("FROM frameworks AS trainer\n")
     for part in final:
         assert "\nUSER 1000:1000\n" in part
     assert '\nENTRYPOINT ["' in final[0]
 
 
 def test_derived_images_compile_bytecode():
-    assert "UV_COMPILE_BYTECODE=1" in _project().split("FROM torch AS trainer\n")[1]
+    assert "UV_COMPILE_BYTECODE=1" in _project().split("FROM frameworks AS trainer\n")[1]
 
 
 def test_dockerignore_allows_copied_paths():
