@@ -1,7 +1,8 @@
 # `make demo` shows disttrain, `make test` tests it, and `make help` lists the other targets.
 PYTHON ?= python3
 NODES ?= 1
-TRIALS ?= 20
+# Some systems, such as WSL, export NAME.
+NAME =
 # Tests that run at the same time. This is one more than two cores because most tests spend time waiting.
 JOBS ?= 3
 # The parts that `make test` or `make test-all` runs, by default all of them. dev/suite/parts.py defines them.
@@ -65,7 +66,7 @@ lock: .venv/.demo-ready ## update uv.lock and dev/locks/ (OPTIONS='--upgrade-pac
 	@$(PY) -m dev.lock $(OPTIONS)
 
 .PHONY: demo
-demo: .venv/.demo-ready ## train a model and kill a worker, on a new cluster or, without root, as local processes
+demo: .venv/.demo-ready ## train a model and kill a worker, on a new cluster or, where containers cannot start, as local processes
 	@$(PY) -m dev.demo
 
 .PHONY: deploy
@@ -166,142 +167,9 @@ image-load: .venv/.demo-ready ## build both images and load them into the cluste
 install: cluster-up image-load ## install the operator into the development cluster with Helm
 	@$(PY) -m dev.install
 
-.PHONY: bench-setup
-bench-setup: .venv/.demo-ready ## measure the first `make demo` against an older commit, and `make test` (over an hour)
-	@$(PY) -m benchmarks.first_run $(OPTIONS)
-
-.PHONY: bench-examples
-bench-examples: setup ## record the learning curves of the examples, as root (EXAMPLES=finetune_whisper for one)
-	@$(PY) -m benchmarks.examples $(EXAMPLES)
-
-.PHONY: bench-compare
-bench-compare: setup ## compare step time, final weights and recovery time with an older commit (BASELINE=647bbbd)
-	@$(PY) -m benchmarks.compare_commits $(or $(BASELINE),647bbbd)
-
-.PHONY: bench-scale
-bench-scale: setup ## compare the operator with JobSet and a raw client for 1,000 jobs on KWOK (20 minutes; needs the tools of cluster-up)
-	@$(PY) -m benchmarks.scale
-
-.PHONY: bench-recovery
-bench-recovery: setup ## compare recovery from SIGKILL with torchrun and torchft (an hour; QUICK=1 takes minutes)
-	@$(PY) -m benchmarks.recovery $(if $(QUICK),--quick,--trials $(TRIALS))
-
-.PHONY: bench-own-loop
-bench-own-loop: setup ## compare the recovery of a TrainingContext loop with torchrun and torchft (10 minutes; TRIALS=20)
-	@$(PY) -m benchmarks.recovery.own_loop --trials $(TRIALS)
-
-.PHONY: bench-trainer-recovery
-bench-trainer-recovery: setup ## compare the recovery of an unchanged Trainer script with torchrun (15 minutes)
-	@$(PY) -m benchmarks.scripts.recovery trainer $(OPTIONS)
-
-.PHONY: bench-lightning-recovery
-bench-lightning-recovery: setup ## compare the recovery of an unchanged Lightning script with torchrun (15 minutes)
-	@$(PY) -m benchmarks.scripts.recovery lightning $(OPTIONS)
-
-.PHONY: bench-fallback-recovery
-bench-fallback-recovery: setup ## compare the recovery of a Trainer script on transformers 4.57 with torchrun (15 minutes)
-	@$(PY) -m benchmarks.scripts.recovery fallback $(OPTIONS)
-
-.PHONY: bench-fsdp-recovery
-bench-fsdp-recovery: setup ## compare the recovery of a Trainer script with FSDP2 with torchrun (15 minutes)
-	@$(PY) -m benchmarks.scripts.recovery fsdp $(OPTIONS)
-
-.PHONY: bench-fsdp-throughput
-bench-fsdp-throughput: setup ## compare the speed of a Trainer script with FSDP2 without faults with torchrun (15 minutes)
-	@$(PY) -m benchmarks.scripts.throughput fsdp $(OPTIONS)
-
-.PHONY: bench-script-throughput
-bench-script-throughput: setup ## compare the speed of a Trainer script without faults with torchrun (15 minutes)
-	@$(PY) -m benchmarks.scripts.throughput $(OPTIONS)
-
-.PHONY: bench-steps-under-faults
-bench-steps-under-faults: setup ## compare the steps of a Trainer script with a fault every 30 s with torchrun (22 minutes)
-	@$(PY) -m benchmarks.scripts.faults $(OPTIONS)
-
-.PHONY: bench-edit-to-step
-bench-edit-to-step: setup install ## compare the time from an edit to the first step with rebuilding an image (8 minutes)
-	@$(PY) -m benchmarks.startup.edit_to_step $(OPTIONS)
-
-.PHONY: bench-local-start
-bench-local-start: setup ## compare the time to the first step of `disttrain run --local` with torchrun (4 minutes)
-	@$(PY) -m benchmarks.startup.local_start $(OPTIONS)
-
-.PHONY: bench-pods
-bench-pods: setup ## compare recovery from a force-deleted pod with JobSet and an Indexed Job (TRIALS=20)
-	@$(PY) -m benchmarks.recovery.pods --trials $(TRIALS)
-
-.PHONY: bench-trace
-bench-trace: setup ## compare goodput under random faults with torchrun and torchft (over an hour)
-	@$(PY) -m benchmarks.recovery.trace
-
-.PHONY: bench-hang
-bench-hang: setup ## measure the detection of four kinds of hang, and false alarms in 100,000 steps (TRIALS=20)
-	@$(PY) -m benchmarks.recovery.hang --trials $(TRIALS)
-
-.PHONY: bench-soak
-bench-soak: setup ## check for leaks over 1,000 consecutive recoveries
-	@$(PY) -m benchmarks.recovery.soak
-
-.PHONY: bench-stall
-bench-stall: setup ## compare the checkpoint stall with tuned DCP and torch.save
-	@$(PY) -m benchmarks.checkpoint.stall
-
-.PHONY: bench-checkpoint-run-time
-bench-checkpoint-run-time: setup ## compare the wall time of a run with 20 checkpoints of 400 MB with tuned DCP (5 minutes)
-	@$(PY) -m benchmarks.checkpoint.run_time $(OPTIONS)
-
-.PHONY: bench-real-size-recovery
-bench-real-size-recovery: setup ## compare the recovery of distilgpt2 with AdamW with that of commit 8e519496 (5 minutes)
-	@$(PY) -m benchmarks.scripts.real_size $(OPTIONS)
-
-.PHONY: bench-transfer-memory
-bench-transfer-memory: setup ## measure the extra memory of a recovery with 1 GB of state on the simulated GPU (1 minute)
-	@$(PY) -m benchmarks.scripts.transfer_memory $(OPTIONS)
-
-.PHONY: bench-device-waits
-bench-device-waits: setup ## count the waits for the simulated GPU that disttrain adds to a step (3 minutes)
-	@$(PY) -m benchmarks.scripts.device_waits $(OPTIONS)
-
-.PHONY: bench-lora-checkpoints
-bench-lora-checkpoints: setup ## compare the bytes per checkpoint of a LoRA job with those of commit 647bbbd (1 minute)
-	@$(PY) -m benchmarks.checkpoint.lora_bytes $(OPTIONS)
-
-.PHONY: bench-task-throughput
-bench-task-throughput: setup ## compare the speed of a Task without faults with torchrun (6 minutes)
-	@$(PY) -m benchmarks.recovery.throughput $(OPTIONS)
-
-.PHONY: bench-strategies
-bench-strategies: setup ## compare each strategy's traffic, time, memory and accuracy with theory and plain torch (needs root; QUICK=1)
-	@PYTHONPATH=.:operator:trainer_image nice -n 5 $(PY) -m benchmarks.strategies $(if $(QUICK),--quick) $(if $(ONLY),--only $(ONLY))
-
-.PHONY: bench-shard-memory
-bench-shard-memory: setup ## compare the peak memory of a sharded rank with hand-written FSDP2 (needs 17 GB)
-	@$(PY) -m benchmarks.strategies.shard_memory $(OPTIONS)
-
-.PHONY: bench-storm
-bench-storm: setup install ## check that random faults on the cluster leave the final weights bit-identical (SECONDS=600 SEED=…)
-	@$(PY) -m benchmarks.recovery.storm --seconds $(or $(SECONDS),600) $(if $(SEED),--seed $(SEED)) $(OPTIONS)
-
-.PHONY: bench-drain-pause
-bench-drain-pause: setup ## compare the pause in a drain with that of commit 8e519496 (local two-node cluster)
-	@$(PY) -m dev.cluster image-build stock
-	@$(MAKE) --no-print-directory install NODES=2
-	@$(PY) -m benchmarks.scripts.drain_pause $(OPTIONS)
-
-.PHONY: bench-bucket-run-time
-bench-bucket-run-time: setup ## compare the time of a run on a bucket and on a volume (local two-node cluster)
-	@$(PY) -m dev.cluster image-build stock
-	@$(MAKE) --no-print-directory install NODES=2
-	@$(PY) -m benchmarks.scripts.bucket_run_time $(OPTIONS)
-
-.PHONY: bench-partition
-bench-partition: setup ## partition and heal a node of the local two-node cluster (ROUNDS=5)
-	@$(MAKE) --no-print-directory install NODES=2
-	@$(PY) -m benchmarks.recovery.partition --rounds $(or $(ROUNDS),5)
-
-.PHONY: bench-corruption
-bench-corruption: setup ## check that none of 100,000 randomly damaged checkpoints is accepted
-	@PYTHONPATH=trainer_image $(PY) -m benchmarks.checkpoint.corruption
+.PHONY: bench
+bench: setup ## run a benchmark (NAME=storm OPTIONS='--seconds 60'), or list them
+	@$(PY) -m benchmarks $(NAME) $(OPTIONS)
 
 .PHONY: crd
 crd: setup ## regenerate crds/, which links to the chart

@@ -133,6 +133,7 @@ nav:
       - reference/runtime.md
       - reference/chart.md
       - reference/metrics.md
+      - reference/local-cluster.md
       - glossary.md
   - Project:
       - architecture.md

@@ -1,8 +1,7 @@
-"""Measure what a new user waits for (`make bench-setup`): `make demo` from a bare clone, then `make test`.
+"""Measure what a new user waits for (`make bench NAME=first-run`): `make demo`, then `make test`.
 
 Each commit is cloned into a new folder and runs with an empty HOME, so no download or build is cached. Debian packages
-that are already installed stay installed. Run this as root on an idle machine with no local cluster. The baseline
-commit compiles Kubernetes and takes up to half an hour.
+that are already installed stay installed. Run this as root on an idle machine with no local cluster. It takes an hour.
 """
 
 from __future__ import annotations
@@ -13,7 +12,7 @@ import shutil
 import subprocess
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -22,7 +21,10 @@ from benchmarks.targets import record_target
 from dev.cluster.paths import REPOSITORY
 from dev.cluster.progress import format_elapsed
 
-BASELINE = "647bbbd"
+BASELINE = "8e519496"
+TARGETS = {"demo": "<= 0.5", "test": "<= 0.75"}
+TEMPORARY_CACHES = ("disttrain-reference-runs", "disttrain-simgpu")
+"""What the tests keep in the temporary directory, with the user ID appended."""
 # These would point the clone at this machine's caches, cluster or virtual environment.
 REMOVED_VARIABLES = ("XDG_", "DISTTRAIN_", "KUBECONFIG", "UV_CACHE_DIR", "VIRTUAL_ENV", "PYTHONPATH", "MAKE")
 
@@ -56,65 +58,35 @@ def make_clone(commit: str) -> Iterator[Clone]:
         shutil.rmtree(clone.folder)
 
 
-def measure_demo(clone: Clone) -> tuple[float, float]:
-    """Return the seconds that `make demo` takes and the gigabytes that it leaves on the disk."""
-    before = shutil.disk_usage(clone.folder).used
-    seconds = clone.time_make("demo")
-    return seconds, (shutil.disk_usage(clone.folder).used - before) / 1e9
+def measure(commit: str, targets: Sequence[str]) -> dict[str, float]:
+    """Return the seconds that each `make` target takes, one after another, in a new clone."""
+    for name in TEMPORARY_CACHES:
+        shutil.rmtree(Path(tempfile.gettempdir(), f"{name}-{os.getuid()}"), ignore_errors=True)
+    with make_clone(commit) as clone:
+        seconds = {target: clone.time_make(target) for target in targets}
+    print(commit, seconds, flush=True)
+    return seconds
 
 
 def main() -> None:
     """Measure both commits and record the targets."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument(
-        "--baseline",
-        nargs=2,
-        type=float,
-        metavar=("SECONDS", "GB"),
-        help=f"use these figures, measured on this machine for {BASELINE}, instead of running it again",
-    )
     parser.add_argument("--demo-only", action="store_true", help="do not measure `make test`")
-    options = parser.parse_args()
+    targets = ["demo"] if parser.parse_args().demo_only else list(TARGETS)
     commit = subprocess.check_output(["git", "rev-parse", "--short", "HEAD"], cwd=REPOSITORY, text=True).strip()
-    details = {"n": 1, "commit": commit, "command": "make bench-setup"}
-    if options.baseline:
-        old_seconds, old_gigabytes = options.baseline
-    else:
-        with make_clone(BASELINE) as clone:
-            old_seconds, old_gigabytes = measure_demo(clone)
-    with make_clone(commit) as clone:
-        seconds, gigabytes = measure_demo(clone)
+    ours = measure(commit, targets)
+    baseline = measure(BASELINE, targets)
+    for target in targets:
         record_target(
-            "first_demo",
-            seconds / old_seconds,
-            "<= 0.2",
-            ours=format_elapsed(seconds),
-            baseline=f"{format_elapsed(old_seconds)} ({BASELINE})",
-            note="Both download from a nearby package cache. A slow connection adds to both.",
-            **details,
-        )
-        record_target(
-            "demo_disk_gb",
-            gigabytes,
-            "<= 7",
-            ours=f"{gigabytes:.1f} GB",
-            baseline=f"{old_gigabytes:.1f} GB ({BASELINE})",
-            note="`make test` adds 6 GB for torch with its CUDA libraries.",
-            **details,
-        )
-        if options.demo_only:
-            return
-        first = clone.time_make("test")
-        second = clone.time_make("test")
-        record_target(
-            "test_minutes",
-            second / 60,
-            "<= 15",
-            ours=format_elapsed(second),
-            baseline=f"46 min ({BASELINE}, an earlier CI run)",
-            note=f"The first run, which also installs torch, took {format_elapsed(first)}. "
-            "Further cases are in `make test-all`.",
-            **details,
+            f"first_{target}_02",
+            ours[target] / baseline[target],
+            TARGETS[target],
+            ours=format_elapsed(ours[target]),
+            baseline=f"{format_elapsed(baseline[target])} ({BASELINE})",
+            note="Both download from a nearby package cache, and the host's Debian packages were already installed.",
+            n=1,
+            commit=commit,
+            command="make bench NAME=first-run",
         )
 
 

@@ -26,7 +26,6 @@ BENCHMARKS = {
     "hang": "recovery.hang",
     "lightning_recovery": "scripts.recovery",
     "local_start": "startup.samples",
-    "lora_checkpoint_bytes": "checkpoint.lora_bytes",
     "partition": "recovery.partition",
     "recoverable_step": "recovery.recoverable_step",
     "recoverable_step_split": "recovery.recoverable_step",

@@ -1,6 +1,6 @@
 """Corrupt checkpoints at random and check that restore never accepts a corrupt one.
 
-    make bench-corruption                                             # 100,000 trials, a few minutes
+    make bench NAME=corruption                                             # 100,000 trials, a few minutes
     python -m benchmarks.checkpoint.corruption --count 2000 --seed 7  # the size that the tests use
 
 The trials are divided among checkpoints written by one rank and with two shards, with and without frozen and tied

@@ -89,7 +89,7 @@ def summarize(samples: Sequence[Sample]) -> TargetResult:
         baseline=f"{statistics.median(baseline):.1f} s ({rival})",
         n=len(ours),
         note=f"95 % interval {low:.3f} to {high:.3f}. One rank, with a free core for the writer.",
-        command="make bench-checkpoint-run-time",
+        command="make bench NAME=checkpoint-run-time",
     )
 
 

@@ -1,4 +1,4 @@
-"""Measure the time from SIGKILL of a rank to the first new step: `make bench-recovery`.
+"""Measure the time from SIGKILL of a rank to the first new step: `make bench NAME=recovery`.
 
 All systems are measured in the same run. The results go to benchmarks/results/recovery.json, .md and .png. README.md in
 this directory describes the method.

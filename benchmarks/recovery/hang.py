@@ -1,4 +1,4 @@
-"""Measure how fast disttrain detects a hang, and how often it raises a false alarm: `make bench-hang`.
+"""Measure how fast disttrain detects a hang, and how often it raises a false alarm: `make bench NAME=hang`.
 
 Rank 1 repeatedly hangs at a random point of a step, in four ways: SIGSTOP, a busy loop, a wait that holds the GIL, and
 a sleep. Its connections stay open, so its peers only wait. The detection time runs from the signal until the agent

@@ -1,7 +1,7 @@
-"""Measure the target `own_loop_recovery`: `make bench-own-loop`.
+"""Measure the target `own_loop_recovery`: `make bench NAME=own-loop`.
 
 Rank 1 of three is killed in a `TrainingContext` loop with 40 MB of state, in the same loop under torchrun with its own
-resume code, and under torchft. The method is that of `make bench-recovery` (see README.md). The results go to
+resume code, and under torchft. The method is that of `make bench NAME=recovery` (see README.md). The results go to
 benchmarks/results/own_loop.json and .md, and to the table of targets.
 """
 
@@ -99,7 +99,7 @@ def _record(results: dict[str, dict[str, float]], our_samples: list[dict[str, An
         note=" ".join(notes),
         n=int(ours["n"]),
         commit=subprocess.check_output(["git", "rev-parse", "--short", "HEAD"], text=True).strip(),
-        command="make bench-own-loop",
+        command="make bench NAME=own-loop",
     )
 
 

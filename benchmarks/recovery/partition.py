@@ -1,6 +1,6 @@
 """Partition a node from the cluster and check that its processes cannot commit after it returns.
 
-    make bench-partition [ROUNDS=5]
+    make bench NAME=partition OPTIONS='--rounds 5'
 
 The local cluster has two nodes, each in its own network namespace, and an elastic job has pods on both. Each round
 disconnects the node without the operator from the API server and its peers, waits for the first new step, reconnects

@@ -1,4 +1,4 @@
-"""Measure the time from a force-deleted pod to the first new step: `make bench-pods`.
+"""Measure the time from a force-deleted pod to the first new step: `make bench NAME=pods`.
 
 disttrain, with and without a standby, is compared with JobSet and a plain Indexed Job on the same API server and
 simulated kubelet. The results go to pods.json, .md and .png.

@@ -1,4 +1,4 @@
-"""Check for leaks over 1,000 consecutive recoveries: `make bench-soak`.
+"""Check for leaks over 1,000 consecutive recoveries: `make bench NAME=soak`.
 
 Rank 1 is killed repeatedly. After each recovery, the benchmark samples the memory, file descriptors and threads of rank
 0, its agent and the operator. It prints their growth and writes soak.json and soak.png.

@@ -1,6 +1,6 @@
 """Check that random faults on the cluster leave the training result bit-identical.
 
-    make bench-storm [SECONDS=600] [SEED=...] [OPTIONS='--workload fsdp']
+    make bench NAME=storm OPTIONS='--workload fsdp --seconds 600'
 
 Two jobs with the same spec run one after the other. The first suffers killed and stopped ranks, killed, evicted and
 partitioned pods, drained nodes, killed operators, full disks and corrupt checkpoints. The second runs undisturbed. The

@@ -1,6 +1,6 @@
 """`task_throughput`: the steps per second of a `Task` without faults, relative to a DDP script under torchrun.
 
-The workload and the systems are those of `make bench-recovery` at 40 MB. Both save after the same number of steps, and
+The workload and the systems are those of `make bench NAME=recovery` at 40 MB. Both save after the same number of steps, and
 here the torchrun script calls fsync too. disttrain shares the cores with its operator, the API server and etcd.
 """
 
@@ -49,7 +49,7 @@ def main() -> None:
                     check_cadence(run, options.steps)
                 samples.append({"arm": name, "pair": pair, "steps": options.steps, "seconds": seconds})
                 print(f"pair {pair}, {name}: {options.steps / seconds:.3f} steps/s", flush=True)
-    result = replace(summarize(samples, min_step_seconds=0), command="make bench-task-throughput")
+    result = replace(summarize(samples, min_step_seconds=0), command="make bench NAME=task-throughput")
     is_full_run = (options.pairs, options.steps) == (PAIRS, TIMED_STEPS)
     publish("task_throughput", samples, build_report(samples), result, is_full_run=is_full_run)
 

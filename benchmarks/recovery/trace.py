@@ -1,4 +1,4 @@
-"""Measure goodput under Poisson-distributed faults, with the same trace for every system: `make bench-trace`.
+"""Measure goodput under Poisson-distributed faults, with the same trace for every system: `make bench NAME=trace`.
 
 Goodput is the number of new steps in the window, divided by the number that the same job would finish at the fault-free
 rate measured just before. A fault has no effect if its rank is still down from the previous one, which favors slow

@@ -1,4 +1,4 @@
-"""The operator with a thousand jobs, and with one job of a thousand workers: `make bench-scale`."""
+"""The operator with a thousand jobs, and with one job of a thousand workers: `make bench NAME=scale`."""
 
 import sys
 

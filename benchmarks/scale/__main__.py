@@ -69,7 +69,7 @@ def main() -> None:
         (TARGETS.parent / "scale.json").write_text(json.dumps(result, indent=1) + "\n")
         commit = subprocess.check_output(["git", "rev-parse", "--short", "HEAD"], text=True).strip()
         for name, target in targets.items():
-            record_target(name, **target, commit=commit, command="make bench-scale")
+            record_target(name, **target, commit=commit, command="make bench NAME=scale")
 
 
 async def measure(cluster: Cluster, size: argparse.Namespace) -> dict[str, Any]:

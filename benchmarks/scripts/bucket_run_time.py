@@ -132,7 +132,7 @@ def main() -> None:
         f"{volume['interval_seconds']:.1f} s with the volume. {bucket['sent_megabytes']:.0f} MB were uploaded. The "
         f"bucket kept {bucket['stored_megabytes']:.0f} MB and the volume {volume['stored_megabytes']:.0f} MB. The "
         "server shares the workers' cores.",
-        command="make bench-bucket-run-time",
+        command="make bench NAME=bucket-run-time",
     )
     rows = [[arm, *(f"{value:.1f}" for value in medians[arm].values())] for arm in ARMS]
     report = Report(columns=("storage", *COLUMNS.values()), rows=rows, groups=groups, label="seconds for the whole run")

@@ -61,7 +61,7 @@ def summarize(samples: Sequence[Sample]) -> TargetResult:
         baseline="the same script under torchrun",
         n=1,
         note=f"The mean on the simulated GPU. A step with a periodic check has up to {max(worst)}. Saves are excluded.",
-        command="make bench-device-waits",
+        command="make bench NAME=device-waits",
     )
 
 

@@ -15,7 +15,7 @@ from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
 
-from benchmarks.compare_commits import check_out
+from benchmarks.checkout import check_out
 from benchmarks.recovery.step_log import StepRecord
 from benchmarks.scripts.cluster import build_script_spec, create_namespace, delete_jobs, upload_script
 from benchmarks.scripts.results import TargetResult, publish
@@ -135,7 +135,7 @@ def main() -> None:
         baseline=f"{baseline:.1f} s ({BASELINE})",
         n=options.rounds,
         note=f"Steps lost: {lost}. Both times include one step of {step_seconds:.2f} s.",
-        command="make bench-drain-pause",
+        command="make bench NAME=drain-pause",
     )
     report = replace(build_report(samples), label="longest time between two steps, in seconds")
     publish("drain_pause", samples, report, result, is_full_run=options.rounds == ROUNDS)

@@ -105,7 +105,7 @@ def summarize(samples: Sequence[Sample]) -> TargetResult:
         n=1,
         note=f"{faults[0]} faults and {repeated[0]} lost steps; torchrun had {faults[1]} and lost {repeated[1]}. Both "
         f"save every {samples[0]['every_steps']} steps, which is {SAVE_SECONDS} s.",
-        command="make bench-steps-under-faults",
+        command="make bench NAME=steps-under-faults",
     )
 
 

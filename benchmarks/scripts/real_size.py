@@ -17,7 +17,7 @@ from typing import Any
 
 from huggingface_hub import snapshot_download
 
-from benchmarks.compare_commits import build_environment, check_out
+from benchmarks.checkout import build_environment, check_out
 from benchmarks.report import Report
 from benchmarks.scripts.results import TargetResult, create_work_directory, publish
 from benchmarks.targets import is_met
@@ -94,7 +94,7 @@ def main() -> None:
         baseline=f"{medians[BASELINE]:.2f} s ({BASELINE})",
         n=len(trials),
         note=f"A step takes {steps[OURS]:.2f} s, and {steps[BASELINE]:.2f} s in the baseline.",
-        command="make bench-real-size-recovery",
+        command="make bench NAME=real-size-recovery",
     )
     rows = [[name, *(f"{value:.2f}" for value in (medians[name], max(groups[name]), steps[name]))] for name in samples]
     columns = ("system", "recovery p50", "worst", "step time")

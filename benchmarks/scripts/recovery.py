@@ -46,7 +46,7 @@ Sample = dict[str, Any]
 TRIALS = 10
 TURNS = 2
 EVERY_STEPS = 20
-"""The script's own checkpoint interval, as in `make bench-recovery` at this size."""
+"""The script's own checkpoint interval, as in `make bench NAME=recovery` at this size."""
 SETTLE_SECONDS = 3.0
 TARGETS = {"trainer": "<= 0.1", "lightning": "<= 0.1", "fallback": "<= 0.2", "fsdp": "<= 0.25"}
 CHECKED_TARGET = "<= 0.05"
@@ -139,7 +139,7 @@ def summarize(samples: Sequence[Sample], framework: str, target: str = "") -> Ta
         baseline=f"{seconds[BASELINE]:.2f} s (torchrun)",
         n=len(_select(samples, OURS, "new_at")),
         note=note,
-        command=f"make bench-{framework}-recovery",
+        command=f"make bench NAME={framework}-recovery",
     )
 
 

@@ -125,7 +125,7 @@ def summarize(samples: Sequence[Sample], min_step_seconds: float = MIN_STEP_SECO
         n=len(ours),
         note=f"Geometric mean {mean:.3f}, 95 % interval {low:.3f} to {high:.3f}. "
         f"A step takes {step_seconds * 1000:.0f} ms.{caveat}",
-        command="make bench-script-throughput",
+        command="make bench NAME=script-throughput",
     )
 
 
@@ -142,7 +142,7 @@ def summarize_fsdp(samples: Sequence[Sample]) -> TargetResult:
         note=f"The pairs range from {min(ratios):.3f} to {max(ratios):.3f}, and the ratio over all steps is "
         f"{statistics.harmonic_mean(ours) / statistics.harmonic_mean(baseline):.3f}. "
         f"Jobs per system: {len({sample['job'] for sample in samples})}.",
-        command="make bench-fsdp-throughput",
+        command="make bench NAME=fsdp-throughput",
     )
 
 

@@ -57,7 +57,7 @@ def main() -> None:
         baseline=f"{STATE_BYTES / 1e6:.0f} MB of state",
         n=1,
         note="Trainer on the simulated GPU. Host and device memory together.",
-        command="make bench-transfer-memory",
+        command="make bench NAME=transfer-memory",
     )
     rows = [[name, *values] for name, values in groups.items()]
     columns = ("rank", "transfer (MB)", "load and checks (MB)")

@@ -149,7 +149,7 @@ def summarize(samples: Sequence[Sample]) -> TargetResult:
         n=len(list_seconds(samples, OURS)),
         note=f"An image with only one new layer takes {layer:.1f} s (ratio {ours / layer:.2f}). Both images are "
         "loaded without a registry.",
-        command="make bench-edit-to-step",
+        command="make bench NAME=edit-to-step",
     )
 
 

@@ -61,7 +61,7 @@ def summarize(samples: Sequence[Sample], ranks: int) -> TargetResult:
         baseline=f"{statistics.median(baseline):.2f} s (torchrun)",
         n=len(ours),
         note=f"95 % interval {low:.3f} to {high:.3f}. {ranks} ranks on {os.cpu_count()} cores.",
-        command="make bench-local-start",
+        command="make bench NAME=local-start",
     )
 
 

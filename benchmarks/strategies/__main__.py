@@ -1,4 +1,4 @@
-"""Measure the traffic, step time, memory and accuracy of every strategy: `make bench-strategies`.
+"""Measure the traffic, step time, memory and accuracy of every strategy: `make bench NAME=strategies`.
 
 It also measures pipeline idle time and time to accuracy on a slow link. The results go to strategies.json, .md, .png
 and strategies-link.png in benchmarks/results. Earlier results that are not measured again are kept, so the parts can

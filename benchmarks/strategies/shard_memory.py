@@ -24,7 +24,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from benchmarks.compare_commits import check_out
+from benchmarks.checkout import check_out
 from benchmarks.report import Report
 from benchmarks.scripts.results import TargetResult, create_work_directory, publish
 from dev.access import REPOSITORY
@@ -129,7 +129,7 @@ def summarize(samples: Sequence[Sample], blocks: int) -> TargetResult:
         baseline=f"{baseline:.0f} MB (FSDP2)",
         n=sum(sample["arm"] == BASELINE for sample in samples),
         note=f"{_describe_model(blocks)} With checkpoints and buddy copies, which are the default: {defaults:.0f} MB.",
-        command="make bench-shard-memory",
+        command="make bench NAME=shard-memory",
     )
 
 
@@ -145,7 +145,7 @@ def summarize_additions(samples: Sequence[Sample], blocks: int) -> TargetResult:
         baseline=f"{old:.0f} MB ({OLD_COMMIT})",
         n=1,
         note=f"{_describe_model(blocks)} A rank's shard has {3 * blocks * BLOCK_MEGABYTES / RANKS:.0f} MB.",
-        command="make bench-shard-memory",
+        command="make bench NAME=shard-memory",
     )
 
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -23,3 +25,12 @@ def test_demo_without_root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capf
     code, output = demo.main(), capfd.readouterr().out
     assert code == 0, output
     assert "This demo therefore uses `disttrain run --local`" in output
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_check_names_missing_capability() -> None:
+    command = ["setpriv", "--bounding-set", "-net_admin", sys.executable, "-m", "dev.cluster", "check"]
+    env = build_environment({"DISTTRAIN_CLUSTER": "local"})
+    result = subprocess.run(command, env=env, capture_output=True, text=True, check=False)
+    assert result.returncode == 1
+    assert "root lacks CAP_NET_ADMIN" in result.stdout or "cannot store container images" in result.stdout

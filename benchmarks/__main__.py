@@ -1,0 +1,79 @@
+"""Runs one benchmark by name, or lists them: `make bench NAME=storm OPTIONS='--seconds 60'`."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from benchmarks.checkout import build_environment
+from dev.access import REPOSITORY
+
+
+@dataclass(frozen=True)
+class Benchmark:
+    """A benchmark. `command` is its module below `benchmarks`, followed by its fixed arguments."""
+
+    command: str
+    summary: str
+    needs_cluster: bool = False
+
+
+BENCHMARKS = {
+    "first-run": Benchmark("first_run", "The first `make demo` and `make test`, against an older commit"),
+    "trainer-recovery": Benchmark("scripts.recovery trainer", "Recovery of a Trainer script, against torchrun"),
+    "lightning-recovery": Benchmark("scripts.recovery lightning", "The same for Lightning"),
+    "fallback-recovery": Benchmark("scripts.recovery fallback", "The same for transformers 4.57"),
+    "fsdp-recovery": Benchmark("scripts.recovery fsdp", "The same for a Trainer with FSDP2"),
+    "own-loop": Benchmark("recovery.own_loop", "Recovery of a TrainingContext, against torchrun and torchft"),
+    "recovery": Benchmark("recovery", "The same for a Task"),
+    "real-size-recovery": Benchmark("scripts.real_size", "Recovery of DistilGPT2, against an older commit"),
+    "pods": Benchmark("recovery.pods", "Recovery from a deleted pod, against JobSet and an Indexed Job"),
+    "script-throughput": Benchmark("scripts.throughput", "Speed of a Trainer without faults, against torchrun"),
+    "fsdp-throughput": Benchmark("scripts.throughput fsdp", "The same with FSDP2"),
+    "task-throughput": Benchmark("recovery.throughput", "The same for a Task"),
+    "recoverable-step": Benchmark("recovery.recoverable_step", "What recovery adds to a step of a Task"),
+    "steps-under-faults": Benchmark("scripts.faults", "Steps of a Trainer with a fault every 30 s"),
+    "trace": Benchmark("recovery.trace", "Goodput under random faults, against torchrun and torchft"),
+    "hang": Benchmark("recovery.hang", "Time to detect a hang, and false alarms"),
+    "soak": Benchmark("recovery.soak", "Leaks over 1,000 recoveries"),
+    "storm": Benchmark("recovery.storm", "Identical weights after random faults", needs_cluster=True),
+    "partition": Benchmark("recovery.partition", "Fencing of a partitioned node", needs_cluster=True),
+    "drain-pause": Benchmark("scripts.drain_pause", "The pause while a worker moves", needs_cluster=True),
+    "bucket-run-time": Benchmark("scripts.bucket_run_time", "A bucket against a volume", needs_cluster=True),
+    "edit-to-step": Benchmark("startup.edit_to_step", "Time from an edit to the first step", needs_cluster=True),
+    "local-start": Benchmark("startup.local_start", "Time to the first step of a local run, against torchrun"),
+    "stall": Benchmark("checkpoint.stall", "Time that a checkpoint blocks training, against DCP"),
+    "checkpoint-run-time": Benchmark("checkpoint.run_time", "A run with 20 checkpoints, against DCP"),
+    "corruption": Benchmark("checkpoint.corruption", "Rejection of 100,000 damaged checkpoints"),
+    "transfer-memory": Benchmark("scripts.transfer_memory", "Host memory of a recovery on the simulated GPU"),
+    "device-waits": Benchmark("scripts.device_waits", "Added waits for the simulated GPU"),
+    "strategies": Benchmark("strategies", "Traffic, time, memory and accuracy of each strategy (needs root)"),
+    "shard-memory": Benchmark("strategies.shard_memory", "Memory of a sharded rank, against FSDP2 (needs 17 GB)"),
+    "scale": Benchmark("scale", "1,000 jobs, against JobSet (needs the tools of `make cluster-up`)"),
+    "examples": Benchmark("examples", "Learning curves of the examples (needs root)"),
+}
+
+
+def main(arguments: Sequence[str]) -> None:
+    """Start the cluster if the benchmark needs it, and replace this process with the benchmark."""
+    if not arguments:
+        print("Run one of these with `make bench NAME=…`. OPTIONS=--help lists its options.")
+        for name, benchmark in BENCHMARKS.items():
+            print(f"  {name:20} {benchmark.summary}")
+        return
+    name, *options = arguments
+    if name not in BENCHMARKS:
+        raise SystemExit(f"There is no benchmark named {name!r}. `make bench` lists the names.")
+    benchmark = BENCHMARKS[name]
+    if benchmark.needs_cluster and "--help" not in options:
+        subprocess.run([sys.executable, "-m", "dev.cluster", "image-build", "stock"], check=True)
+        subprocess.run(["make", "--no-print-directory", "install", "NODES=2"], check=True)
+    command = [sys.executable, "-m", *f"benchmarks.{benchmark.command}".split(), *options]
+    os.execve(sys.executable, command, build_environment(REPOSITORY))
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])
