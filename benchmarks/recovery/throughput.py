@@ -1,7 +1,7 @@
 """`task_throughput`: the steps per second of a `Task` without faults, relative to a DDP script under torchrun.
 
-The workload and the systems are those of `make bench NAME=recovery` at 40 MB. Both save after the same number of steps, and
-here the torchrun script calls fsync too. disttrain shares the cores with its operator, the API server and etcd.
+The workload and the systems are those of `make bench NAME=recovery` at 40 MB. Both save after the same number of
+steps, and the torchrun script calls fsync too. disttrain shares the cores with its operator, the API server and etcd.
 """
 
 from __future__ import annotations
