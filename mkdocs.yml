@@ -134,6 +134,10 @@ nav:
       - reference/chart.md
       - reference/metrics.md
       - reference/local-cluster.md
+      - reference/checkpoints.md
+      - reference/failures.md
+      - reference/recovery-limits.md
+      - reference/strategies.md
       - glossary.md
   - Project:
       - architecture.md

@@ -165,7 +165,7 @@ def spec_errors(spec: dict[str, Any]) -> list[str]:
     return results
 
 
-DOCS = Path(__file__).parents[3] / "docs" / "strategies" / "README.md"
+DOCS = Path(__file__).parents[3] / "docs" / "reference" / "strategies.md"
 YES, NO = "✓", "—"
 
 

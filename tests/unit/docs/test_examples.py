@@ -20,7 +20,11 @@ from support.documentation import DOCS, ROOT, list_code_blocks, read_quickstart_
 
 PAGES = [
     ROOT / "README.md",
-    *sorted(path for path in DOCS.rglob("*.md") if path.parent.name not in ("design", "reference")),
+    *sorted(
+        path
+        for path in DOCS.rglob("*.md")
+        if path.parent.name != "design" and not path.read_text().startswith("<!-- Generated")
+    ),
     *sorted((ROOT / "examples").glob("*/README.md")),
 ]
 

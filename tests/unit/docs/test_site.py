@@ -70,5 +70,6 @@ def test_references_show_the_source(pages: dict[str, str]) -> None:
 def test_outdated_references_are_found(tmp_path: Path) -> None:
     (tmp_path / "same.md").write_text("new")
     (tmp_path / "edited.md").write_text("old")
+    (tmp_path / "hand-written.md").write_text("other")
     pages = dict.fromkeys(["same.md", "edited.md", "missing.md"], "new")
     assert find_outdated_pages(pages, tmp_path) == ["edited.md", "missing.md"]

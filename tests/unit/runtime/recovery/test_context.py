@@ -602,7 +602,7 @@ def test_elastic_job_with_rank_local_state_is_refused(monkeypatch: pytest.Monkey
 def test_recipes_in_the_guide_have_at_most_ten_new_lines() -> None:
     guide = Path(context.__file__).parents[3] / "docs/guides/training-context.md"
     recipes = re.findall(r"```diff\n(.*?)```", guide.read_text(), re.DOTALL)
-    assert len(recipes) == 6 and all(len(re.findall(r"^\+", recipe, re.MULTILINE)) <= 10 for recipe in recipes)
+    assert len(recipes) == 2 and all(len(re.findall(r"^\+", recipe, re.MULTILINE)) <= 10 for recipe in recipes)
 
 
 def test_package_does_not_import_torch() -> None:
