@@ -35,7 +35,7 @@ PRETRAINED = ("finetune_gpt2", "finetune_whisper")
 """These download a model. Their traffic is measured but not predicted."""
 NAMES = ("digits", "language", "speech", *PRETRAINED)
 LINE = re.compile(r"^step (\d+)/(\d+)  (.*)$")
-NUMBER = re.compile(r"(?:^|  )(\w+) (-?[\d.]+(?:e[-+]?\d+)?)(?=  |$)")
+NUMBER = re.compile(r"(?:^|  )(?:mean )?(\w+) (-?[\d.]+(?:e[-+]?\d+)?)(?=  |$)")
 
 
 def build_command(spec: dict[str, Any]) -> list[str]:

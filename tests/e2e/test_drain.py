@@ -54,7 +54,7 @@ def test_drained_worker_trains_until_replacement_is_ready(cluster: Cluster) -> N
     assert (last["class"], last["source"], last["lostSteps"]) == ("Node", "survivor", 0)
     assert train.pods()["train-2"]["spec"]["nodeName"] != node
     log = train.wait_logs(2, "digest=")
-    assert log.index("the fork server imported") < log.index("incarnation 2:")
+    assert log.index("imported the program's libraries") < log.index("incarnation 2:")
     undisturbed = cluster.job("undisturbed")
     undisturbed.wait("Succeeded", timeout=400)
     assert len(set(re.findall(r"digest=(\w+)", log + undisturbed.wait_logs(1, "digest=")))) == 1

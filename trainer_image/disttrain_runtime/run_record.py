@@ -137,7 +137,7 @@ def describe_ways_forward(image: str) -> str:
     if image:
         return (
             "Recreate this job with spec.checkpoint.resume: Always (run --checkpoint-resume) to continue from them, or "
-            "with Never (submit --fresh) to start from step 0 and keep them under another name"
+            "with Never (--fresh) to start from step 0 and keep them under another name"
         )
     return (
         'Pass --resume Always (resume="Always" for a TrainingContext) to continue from them, or choose another '

@@ -5,10 +5,12 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator
 from contextlib import closing
+from dataclasses import replace
 from typing import TYPE_CHECKING, Generic, TypeVar
 
 from disttrain.cli import logs, session
 from disttrain.cli.exits import CliExitCode, for_job
+from disttrain.cli.render.run_output import OutputFilter
 from disttrain.sdk import errors
 from disttrain.sdk.log_lines import LogLine
 from disttrain.sdk.logs import MAX_STREAMS
@@ -24,6 +26,8 @@ if TYPE_CHECKING:
     from disttrain.sdk.cluster import ClusterClient
 
 T = TypeVar("T")
+LogSource = tuple[str, int | None]
+"""A pod and a rank."""
 
 RESULTS_DIRECTORY = "disttrain-runs"
 """Where the suggested download goes. The next run does not upload it."""
@@ -48,8 +52,9 @@ def run_on_cluster(client: ClusterClient, options: JobOptions, *, detach: bool, 
         _show_how_to_attach(job, "the job runs in the background")
         return CliExitCode.SUCCEEDED
     show_notice("Ctrl-C detaches, and the job keeps running")
+    output_filter: OutputFilter[LogSource] = OutputFilter()
     try:
-        final = _stream(client, job, logs_to_stderr=output is not None)
+        final = _stream(client, job, output_filter, logs_to_stderr=output is not None)
     except KeyboardInterrupt:
         _show_how_to_attach(job, "detached; the job keeps running")
         return CliExitCode.INTERRUPTED
@@ -58,7 +63,7 @@ def run_on_cluster(client: ClusterClient, options: JobOptions, *, detach: bool, 
         raise
     if final is not None and output is not None:
         session.print_object(final.raw, output)
-    _show_result(job, final)
+    _show_result(job, final, output_filter)
     return for_job(final)
 
 
@@ -104,7 +109,9 @@ def show_notice(text: str) -> None:
     session.err().print(f"disttrain: {escape_control_chars(text)}", soft_wrap=True)
 
 
-def _stream(client: ClusterClient, job: Job, *, logs_to_stderr: bool) -> Job | None:
+def _stream(
+    client: ClusterClient, job: Job, output_filter: OutputFilter[LogSource], *, logs_to_stderr: bool
+) -> Job | None:
     """Print logs and progress until the job has ended and its logs are complete. Return it, or None if deleted."""
     from disttrain.cli.follow import FollowView
 
@@ -117,10 +124,13 @@ def _stream(client: ClusterClient, job: Job, *, logs_to_stderr: bool) -> Job | N
     is_deleted = False
     for item in merged.read(tick=1.0):  # Without a tick, Windows would not deliver Ctrl-C.
         if isinstance(item, LogLine):
-            _show_line(item, log_console)
+            for text in [item.text] if item.note else output_filter.feed((item.pod, item.rank), item.text):
+                _show_line(replace(item, text=text), log_console)
         elif item is not None:
             view.show(item)
             is_deleted = isinstance(item, JobDeleted)
+    for (pod, rank), text in output_filter.flush():
+        _show_line(LogLine(pod, rank, "", text), log_console)
     return None if is_deleted else view.job
 
 
@@ -174,11 +184,12 @@ def _show_how_to_attach(job: Job, state: str) -> None:
     _show_download(job)
 
 
-def _show_result(job: Job, final: Job | None) -> None:
+def _show_result(job: Job, final: Job | None, output_filter: OutputFilter[LogSource]) -> None:
     from disttrain.cli.follow import summary
 
-    summary(final, session.err(), session.prog())
-    _show_download(job)
+    summary(final, session.err(), session.prog(), output_filter.has_shown)
+    if final is None or not final.failed or final.status.progress is not None:
+        _show_download(job)
 
 
 def _show_download(job: Job) -> None:

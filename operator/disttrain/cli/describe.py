@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from functools import cache
 from os.path import commonprefix
@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from disttrain.cli import options, session
 from disttrain.cli.exits import CliExitCode
+from disttrain_contract.failures import FailureClass
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -41,8 +42,15 @@ def describe(
     The output includes progress, the checkpoint, why and for whom the job waits, the last failure with its traceback,
     conditions, workers with their CPU, memory and GPU use, and events.
     """
+    from disttrain.sdk.errors import NotFound
+
     client = session.client(kubeconfig, context, namespace)
-    job = client.get_job(name)
+    try:
+        job = client.get_job(name)
+    except NotFound as error:
+        command = f"{session.prog()} ls {name} -n {client.namespace}"
+        error.hint = error.hint or f"if it was deleted, its files remain on its volume or in its bucket: {command}"
+        raise
     console = session.out()
     now = session.now()
     _print_heading(console, job, now)
@@ -63,8 +71,10 @@ def describe(
     return CliExitCode.SUCCEEDED
 
 
-def print_local_summary(console: Console, job: Job, output_dir: Path) -> None:
-    """Print the result of `disttrain run --local`, without the sections that describe a cluster."""
+def print_local_summary(
+    console: Console, job: Job, output_dir: Path, has_shown: Callable[[str], bool] = lambda _: False
+) -> None:
+    """Print the result of `disttrain run --local`, without cluster details or a traceback that it `has_shown`."""
     from rich.text import Text
 
     from disttrain.cli.render import advice
@@ -82,7 +92,8 @@ def print_local_summary(console: Console, job: Job, output_dir: Path) -> None:
         console,
         rows | {"image": "", "runtime": "", "volume": "", "checkpoint": rows["checkpoint"] if has_checkpoint else ""},
     )
-    _print_last_failure(console, job, now, [])
+    if outcome is None or outcome.reason != FailureClass.RUN_CHANGED:  # No rank is at fault.
+        _print_last_failure(console, job, now, [], lambda text: text in detail or has_shown(text))
     _print_drills(console, job)
     console.print()
     for suggestion in advice.for_local_run(job, output_dir):
@@ -127,6 +138,16 @@ def _make_table(*columns: str) -> Table:
     for column in columns:
         table.add_column(column, overflow="fold")
     return table
+
+
+def _print_table(console: Console, table: Table) -> None:
+    """Print a table without the spaces that pad its last column."""
+    from rich.text import Text
+
+    for segments in console.render_lines(table, pad=False):
+        line = Text.assemble(*((segment.text, segment.style or "") for segment in segments))
+        line.rstrip()
+        console.print(line, soft_wrap=True)
 
 
 def _print_heading(console: Console, job: Job, now: datetime) -> None:
@@ -194,7 +215,7 @@ def _print_rows(console: Console, rows: Mapping[str, str]) -> None:
     for name, text in rows.items():
         if text:
             grid.add_row(name, text)
-    console.print(grid)
+    _print_table(console, grid)
 
 
 def format_program(spec: Mapping[str, Any]) -> str:
@@ -246,7 +267,9 @@ def _format_budget(job: Job) -> str:
     allowed = ((job.spec.get("recovery") or {}).get("budget") or {}).get("failures", 5)
     recovery = job.status.recovery
     counted = len(recovery.charged or ()) if recovery is not None else 0
-    return f"; failure budget: {counted} of {allowed} used"
+    has_uncounted = recovery is not None and (recovery.count or 0) > counted
+    note = " (progress refills it, and lost pods do not count)" if has_uncounted else ""
+    return f"; failure budget: {counted} of {allowed} used{note}"
 
 
 def _print_wait(console: Console, job: Job, wait: Wait | None, now: datetime, printed: list[str]) -> None:
@@ -275,14 +298,16 @@ def _print_wait(console: Console, job: Job, wait: Wait | None, now: datetime, pr
     for holder in wait.holders[:HOLDERS_SHOWN]:
         grid.add_row(holder.namespace, Text(holder.name), Text(holder.detail), formatting.format_age(holder.since, now))
     if wait.holders:
-        console.print(grid)
+        _print_table(console, grid)
     if len(wait.holders) > HOLDERS_SHOWN:
         console.print(Text(f"and {len(wait.holders) - HOLDERS_SHOWN} more", style="dim"))
     if not wait.is_complete:
         console.print(Text("any workloads in other namespaces, which you may not list", style="dim"), soft_wrap=True)
 
 
-def _print_last_failure(console: Console, job: Job, now: datetime, printed: list[str]) -> None:
+def _print_last_failure(
+    console: Console, job: Job, now: datetime, printed: list[str], has_shown: Callable[[str], bool] = lambda _: False
+) -> None:
     from rich.text import Text
 
     from disttrain.cli.render import formatting
@@ -310,10 +335,14 @@ def _print_last_failure(console: Console, job: Job, now: datetime, printed: list
         console.print(Text(f"counted against {node_failures}"), soft_wrap=True)
     traceback = (last.traceback or "").rstrip()
     cause = last.cause or ""
+    if has_shown(traceback):
+        traceback = ""
     lines = traceback.splitlines()
-    if cause not in traceback:  # The traceback of a hang contains only frames.
+    # The traceback of a hang contains only frames.
+    if cause not in traceback and not (job.failed and has_shown(cause)):
         lines += cause.splitlines()
-    console.print(Text("\n".join(f"  │ {line}" for line in lines), style="dim"), soft_wrap=True)
+    if lines:
+        console.print(Text("\n".join(f"  │ {line}" for line in lines), style="dim"), soft_wrap=True)
     if len(cause) >= LONG_MESSAGE:
         printed.append(cause)
 
@@ -373,7 +402,7 @@ def _print_conditions(console: Console, job: Job, now: datetime, printed: list[s
     for c in job.status.conditions:
         since = formatting.format_age(parse_time(c.last_transition_time), now)
         grid.add_row(c.type, c.status, c.reason, since, _abbreviate_repeat(c.message, printed))
-    console.print(grid)
+    _print_table(console, grid)
 
 
 def _print_workers(console: Console, job: Job, workers: Sequence[Worker] | None, now: datetime) -> None:
@@ -394,7 +423,7 @@ def _print_workers(console: Console, job: Job, workers: Sequence[Worker] | None,
             created_for,
             formatting.format_age(worker.created, now),
         )
-    console.print(grid)
+    _print_table(console, grid)
 
 
 def _print_usage(console: Console, workers: Sequence[Worker], usage: Mapping[str, WorkerUsage]) -> None:
@@ -418,7 +447,7 @@ def _print_events(console: Console, events: Sequence[Event] | None, now: datetim
         style = "yellow" if event.warning else ""
         message = Text(_abbreviate_repeat(event.message, printed), style=style)
         grid.add_row(formatting.format_age(event.time, now), Text(event.reason, style=style), event.about, message)
-    console.print(grid)
+    _print_table(console, grid)
 
 
 def _print_next_steps(console: Console, job: Job, list_nodes: NodeLister, events: Sequence[Event]) -> None:

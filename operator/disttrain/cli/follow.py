@@ -9,6 +9,7 @@ Example:
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from functools import cache
 from types import TracebackType
 from typing import TYPE_CHECKING
@@ -128,11 +129,12 @@ class FollowView:
             return
         self._last_progress_time = time.monotonic()
         self._last_progress_step = progress.step
+        checkpoint = formatting.format_checkpoint(self.job)
         parts = (
             f"step {formatting.format_steps(self.job)}",
             formatting.format_progress(self.job),
             f"workers {formatting.format_workers(self.job)}",
-            f"checkpoint {formatting.format_checkpoint(self.job)}" if self.job.has_managed_checkpoints else "",
+            f"checkpoint {checkpoint}" if checkpoint != formatting.NONE else "",
         )
         self.print_line("  ".join(part for part in parts if part))
 
@@ -177,8 +179,10 @@ def _bar(job: Job) -> list[RenderableType]:
     return [line]
 
 
-def summary(job: Job | None, console: Console, prog: str = "disttrain") -> None:
-    """Print the result of a job, its traceback if it failed, and suggested next steps."""
+def summary(
+    job: Job | None, console: Console, prog: str = "disttrain", has_shown: Callable[[str], bool] = lambda _: False
+) -> None:
+    """Print the result of a job, the traceback of its failure unless `has_shown` it, and suggested next steps."""
     from rich.text import Text
 
     if job is None:
@@ -194,7 +198,7 @@ def summary(job: Job | None, console: Console, prog: str = "disttrain") -> None:
         style = TONES["bad"] if job.is_recovery_exact is False else ""
         console.print(Text(f"  exact: {exactness}", style=style), soft_wrap=True)
     last = job.status.recovery.last if job.status.recovery is not None else None
-    if job.failed and last is not None and last.traceback:
+    if job.failed and last is not None and last.traceback and not has_shown(last.traceback):
         console.print(Text("\n".join(f"  │ {line}" for line in last.traceback.rstrip().splitlines()), style="dim"))
     for suggestion in advice.for_job(job, prog):
         console.print(Text(f"  → {suggestion}"), soft_wrap=True)

@@ -4,21 +4,23 @@ from __future__ import annotations
 
 import io
 import os
+import re
 import shlex
 import signal
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from threading import Lock
+from threading import RLock
 from typing import TYPE_CHECKING, Any, TextIO
 
 from disttrain.cli import session
 from disttrain.cli.exits import CliExitCode
+from disttrain.cli.render.run_output import OutputFilter
 from disttrain.sdk import check, manifest
 from disttrain.sdk.errors import BadInput, Invalid
 from disttrain.sdk.job import Event, Job
-from disttrain.sdk.run.options import JobOptions, apply_options, build_base_job
+from disttrain.sdk.run.options import DEFAULT_VOLUME, JobOptions, apply_options, build_base_job
 from disttrain.sdk.run.packages import add_packages
 from disttrain.sdk.updates import EventOccurred, JobUpdated
 from disttrain_contract.env import LOCAL_IMAGE
@@ -29,6 +31,8 @@ if TYPE_CHECKING:
     from disttrain.cli.follow import FollowView
 
 Manifest = dict[str, Any]
+
+_RANK_PREFIX = re.compile(r"\[rank \d+\] ")
 
 
 def run_locally(
@@ -101,9 +105,9 @@ def load_job(options: JobOptions) -> tuple[Manifest, list[Manifest]]:
     else:
         base = build_base_job(options)
         objects = []
-        base["spec"]["image"] = LOCAL_IMAGE
     base = add_packages(apply_options(base, options), options, lambda name: "source" not in base["spec"])
     job: Manifest = check.without_nulls(manifest.prepare(base, "default"))
+    _fill_cluster_fields(job.get("spec"))
     if options.name is not None:
         job["metadata"]["name"] = options.name
     elif "name" not in job["metadata"]:
@@ -111,6 +115,17 @@ def load_job(options: JobOptions) -> tuple[Manifest, list[Manifest]]:
     if errors := check.check(job):
         raise Invalid(f"{options.filename or 'the job'} is invalid", status=422, fields=tuple(errors))
     return job, objects
+
+
+def _fill_cluster_fields(spec: object) -> None:
+    """Add the image and the volume that validation requires, although a local run uses neither."""
+    if not isinstance(spec, dict):
+        return  # Validation reports this.
+    if not spec.keys() & {"image", "template", "runtimeRef"}:
+        spec["image"] = LOCAL_IMAGE
+    checkpoint = spec.get("checkpoint", {} if spec.keys() & {"source", "pip"} else None)
+    if isinstance(checkpoint, dict) and not checkpoint.keys() & {"volume", "remote"}:
+        spec["checkpoint"] = checkpoint | {"volume": DEFAULT_VOLUME}
 
 
 class LocalRunView:
@@ -121,7 +136,8 @@ class LocalRunView:
 
     def __init__(self, worker_output: TextIO) -> None:
         self._worker_output = worker_output
-        self._lock = Lock()
+        self._lock = RLock()
+        self._filter: OutputFilter[tuple[int, str]] = OutputFilter()
         self._rendered = io.StringIO()
         self._follow: FollowView | None = None
 
@@ -129,9 +145,16 @@ class LocalRunView:
         self._write(sys.stderr, f"disttrain: {text}\n".encode(errors="replace"))
 
     def show_output(self, worker: int, lines: bytes) -> None:
-        # All workers share one log here, so the agent's prefix has to say which one it is.
-        named = (b"\n" + lines).replace(b"\n[agent] ", b"\n[agent %d] " % worker)[1:]
-        self._write(self._worker_output, named)
+        with self._lock:
+            for line in lines.decode(errors="surrogateescape").removesuffix("\n").split("\n"):
+                prefix = match[0] if (match := _RANK_PREFIX.match(line)) else ""
+                for text in self._filter.feed((worker, prefix), line.removeprefix(prefix)):
+                    self._write_line(worker, prefix + text)
+
+    def _write_line(self, worker: int, line: str) -> None:
+        if line.startswith("[agent] "):  # All workers share one log here, so the prefix has to say which one it is.
+            line = f"[agent {worker}] {line.removeprefix('[agent] ')}"
+        self._write(self._worker_output, f"{line}\n".encode(errors="surrogateescape"))
 
     def show_state(self, job: Manifest, new_events: Sequence[Manifest]) -> None:
         if self._follow is None:
@@ -150,7 +173,10 @@ class LocalRunView:
         """Print the result of the run and the next steps."""
         from disttrain.cli.describe import print_local_summary
 
-        print_local_summary(self._create_console(), job, output_dir)
+        with self._lock:
+            for (worker, prefix), text in self._filter.flush():
+                self._write_line(worker, prefix + text)
+            print_local_summary(self._create_console(), job, output_dir, self._filter.has_shown)
         self._flush_rendered()
 
     def _create_console(self) -> Console:

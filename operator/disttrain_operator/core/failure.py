@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from pathlib import PurePosixPath
 
 from disttrain_contract import exits, paths
 from disttrain_contract.failures import NEVER_CHARGED, NEVER_RETRIED, SECONDARY_CLASSES, FailureClass
@@ -296,7 +297,7 @@ def find_deadlock(snapshot: JobSnapshot) -> MemberFailure | None:
     )
     if absence := describe_absence(stall, [s for s in stalls if s is not None]):
         message = f"hung after step {stall.step} in its {stall.phase.label} phase: {absence}"
-    message += f"; the stacks of all ranks are in {_describe_stack_location(job)}{HANG_TIMEOUT_HINT}"
+    message += f"; the stacks of all ranks are in {_describe_stack_location(snapshot)}{HANG_TIMEOUT_HINT}"
     return MemberFailure(
         index=pod.index,
         pod=pod.name,
@@ -318,10 +319,13 @@ def _get_stall(pod: Pod | None, incarnation: int) -> Stall | None:
     return pod.agent.report.stall
 
 
-def _describe_stack_location(job: Job) -> str:
+def _describe_stack_location(snapshot: JobSnapshot) -> str:
     """Return where the agents write the stacks of their ranks when the group is stopped."""
+    job = snapshot.job
     if not job.spec.has_storage:
         return "the logs of their pods"
+    if snapshot.is_local:
+        return f"{paths.stacks_file(PurePosixPath(), job.status.incarnation, '*')} in the output directory"
     pattern = paths.stacks_file(paths.job_dir(paths.CHECKPOINT_MOUNT, job.name), job.status.incarnation, "*")
     return f"{pattern} and the logs of their pods"
 

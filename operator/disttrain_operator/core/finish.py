@@ -103,7 +103,7 @@ def _describe_nothing_to_train(snapshot: JobSnapshot, status: Status) -> str:
     return (
         f"trained 0 steps: an earlier job of this name had already reached step {status.inherited_step}{detail}, and "
         f"its model is in {status.inherited_path}.{caveat} To train again, delete this job and submit it with "
-        "spec.checkpoint.resume: Never (disttrain submit --fresh)"
+        "spec.checkpoint.resume: Never (--fresh)"
     )
 
 

@@ -190,7 +190,7 @@ def _decide(snapshot: JobSnapshot, cause: MemberFailure, pods_to_replace: tuple[
     origin = _describe_origin(cause)
     if recovery.drill is not None:
         origin = f"drill {recovery.drill}: {origin}"
-    message = f"{origin}: {cause.message}"
+    message = cause.message if cause.failure_class is FailureClass.RUN_CHANGED else f"{origin}: {cause.message}"
 
     if action is RuleAction.FAIL:
         return finish.fail(snapshot, status, now, cause.failure_class, message)

@@ -178,7 +178,7 @@ async def test_ranks_start_during_fork_server_back_off() -> None:
 async def test_failed_import_falls_back_to_exec() -> None:
     harness = await SupervisorHarness(WHEN_IMPORTED="raise OSError('no such library')").ready()
     await harness.until(lambda: harness.has_logged("ranks will be executed"))
-    assert harness.has_logged("fork server: OSError: no such library")
+    assert harness.has_logged("while importing: OSError: no such library")
     assert await harness.run("") == 1 and harness.lines[0][-1] == "OSError: no such library"
     assert children() == [] and harness.kills == 0
 

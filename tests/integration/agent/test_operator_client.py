@@ -66,3 +66,17 @@ async def test_follower_at_start_is_not_logged(
     await rig.stop()
     await until(lambda: "not connected" in caplog.text, "the warning")
     running.cancel()
+
+
+@pytest.mark.parametrize("is_exiting", [False, True])
+async def test_no_warning_after_exit(
+    is_exiting: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(operator_client, "QUIET_START_SECONDS", 0.0)
+    endpoint = OperatorEndpoint("ws://localhost:1", "", PurePosixPath(tmp_path / "missing"))
+    client = OperatorClient(endpoint, lambda: Report(incarnation=1, state=AgentState.FINISHED), print, print)
+    client.is_exiting = is_exiting
+    running = asyncio.create_task(client.run())
+    await asyncio.sleep(0)  # Without a token, the first attempt fails before it waits for anything.
+    running.cancel()
+    assert ("not connected" in caplog.text) != is_exiting

@@ -68,7 +68,7 @@ async def test_fork_server_exit_does_not_affect_ranks(
     agent = start_task(standalone_agent, SLEEPING_RANK)
     await until(lambda: agent.output.count("] up ") == 2)
     os.kill(find_fork_servers(agent)[0], signal.SIGKILL)
-    await until(lambda: agent.output.count("fork server imported") == 2, "a new fork server")
+    await until(lambda: agent.output.count("imported the program's libraries") == 2, "a new fork server")
     ranks = [pid for pid in agent.ranks if pid not in find_fork_servers(agent)]
     assert len(ranks) == 2 and agent.output.count("] up ") == 2
     os.kill(ranks[0], signal.SIGKILL)

@@ -65,7 +65,7 @@ def test_torchrun_in_a_shell(tmp_path: Path) -> None:
         status = run.wait()["status"]
     assert (status["state"], status["incarnation"]) == ("Succeeded", 1)
     assert list_results(run.log) == [f"rank {rank} of 4" for rank in range(4)]
-    assert run.log.count("has reached torchrun") == run.log.count("ranks are forked from it") == 2
+    assert run.log.count("has reached torchrun") == run.log.count("imported the program's libraries") == 2
 
 
 def test_each_pod_trains_alone(tmp_path: Path) -> None:

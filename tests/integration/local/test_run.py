@@ -180,7 +180,7 @@ def test_python_on_the_path_is_used_if_it_has_torch(tmp_path: Path, has_torch: b
     (tmp_path / "train.py").write_text("import sys, torch; print('prefix', sys.prefix)")
     result = run_cli("python", "train.py", cwd=tmp_path, PATH=f"{tmp_path}/venv/bin{os.pathsep}{os.defpath}")
     assert f"prefix {tmp_path / 'venv' if has_torch else sys.prefix}\n" in result.stdout, result.stdout + result.stderr
-    assert "ranks are forked" in result.stdout
+    assert "imported the program's libraries" in result.stdout
     assert ("has no torch" in result.stderr) != has_torch
 
 

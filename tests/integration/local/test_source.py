@@ -60,7 +60,10 @@ def test_replacement_pod_has_same_code_and_packages(tmp_path: Path) -> None:
         status = run.wait()["status"]
     assert (status["state"], status["incarnation"], status["source"]["commit"]) == ("Succeeded", 2, commit)
     assert run.log.count("started with 1 first script of extra 1") == 2
-    assert run.log.count("ranks are forked from it") == 2 and run.log.count("Successfully installed extra-1\n") == 1
+    assert (
+        run.log.count("imported the program's libraries") == 2
+        and run.log.count("Successfully installed extra-1\n") == 1
+    )
     assert (run.job_dir / "work/saved.txt").exists() and not (tmp_path / "saved.txt").exists()
 
 

@@ -44,7 +44,7 @@ class SupervisorHarness:
         self.kills = 0
         logger = logging.getLogger("disttrain_runtime")
         logger.addHandler(_ListHandler(self.log))
-        logger.setLevel(logging.INFO)
+        logger.setLevel(logging.DEBUG)
         self.fork_server = ForkServerClient([MODULE], self.environment, self._killed) if use_fork_server else None
         listener = RankListener(self._on_lines, lambda *_: None)
         self.supervisor = Supervisor(listener, self._on_exit, init=True, fork_server=self.fork_server)

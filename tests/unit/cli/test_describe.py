@@ -60,7 +60,7 @@ def test_all_sections(recovered: FakeApi, cli: Cli) -> None:
         "mnist  Running",
         "python train.py",
         "3/3 connected, 3 training; 1 process each",
-        "step 20/30  loss 0.25",
+        "step 20/30  mean loss 0.25",
         "step 20, mnist/checkpoints/step-00000020 sha256:0123456789ab",
         "claim mnist-checkpoints, 1Gi Bound; kept when the job is deleted",
         "failure budget: 1 of 5 used",
@@ -218,3 +218,8 @@ BEST = {"step": 20, "best": {"metric": "f1", "value": 0.8, "step": 10}}
 )
 def test_next_steps(described: Job, expected: str) -> None:
     assert expected in " | ".join(advice.for_job(described))
+
+
+def test_deleted_job_points_to_its_files(cli: Cli) -> None:
+    assert "disttrain ls gone" in cli("describe", "gone").err
+    assert "--storage" in cli("ls", "gone").err

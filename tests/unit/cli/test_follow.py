@@ -50,7 +50,7 @@ def test_panel_shows_progress() -> None:
     console.print(panel(job_update(**STATUS).job, NOW))
     shown = text_of(console)
     assert "mnist  Running  1m23s" in shown
-    assert "step 130/300 epoch 2  loss 0.3215  1,234 samples/s  ETA 1m20s" in shown
+    assert "step 130/300 epoch 2  mean loss 0.3215  1,234 samples/s  ETA 1m20s" in shown
     assert "workers 3/3   checkpoint step 120   recoveries 1 (last: Signal on rank 1, 2.1 s, 4 steps lost)" in shown
 
 

@@ -309,7 +309,8 @@ def test_logs_and_result(cli: Cli, cluster: FakeCluster, status: dict[str, Any],
     threading.Thread(target=run_job, daemon=True).start()
     result = cli("run", "--name=first", *TRAIN)
     assert (result.code, result.out) == (code, "[rank 0] the last line\n")
-    assert result.err.splitlines()[-1] == "disttrain cp first:. disttrain-runs/first -n ml"
+    has_download = result.err.splitlines()[-1] == "disttrain cp first:. disttrain-runs/first -n ml"
+    assert has_download == (code == 0), "a job that failed before its first step has no results"
     assert "submit it" not in result.err
 
 

@@ -127,7 +127,7 @@ def test_plain_progress_lines(api: FakeApi, cli: Cli) -> None:
     api.put(JOBS, job())
     api.status("mnist", **RUNNING | {"checkpoint": {"lastCommitted": {"step": 5, "digest": "sha256:x"}}})
     when_watched(api, lambda: api.status("mnist", state="Succeeded", conditions=[condition("Succeeded", "True")]))
-    assert "step 10/30  loss 0.5  workers 3/3  checkpoint step 5" in cli("follow", "mnist").out
+    assert "step 10/30  mean loss 0.5  workers 3/3  checkpoint step 5" in cli("follow", "mnist").out
 
 
 @pytest.mark.parametrize(

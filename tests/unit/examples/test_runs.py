@@ -45,7 +45,7 @@ def test_digits_runs_under_torchrun(tmp_path: Path) -> None:
         "10",
     )
     output = torchrun(*task, "--", "--epochs", "1", "--batch-size=96")
-    assert re.search(r"^step 1/15  epoch 0  loss 2\.\d+", output, re.MULTILINE)
+    assert re.search(r"^step 1/15  epoch 0  mean loss 2\.\d+", output, re.MULTILINE)
     assert re.search(r"^step 15/15 .* accuracy 0\.\d+$", output, re.MULTILINE)
     assert sorted(p.name for p in (tmp_path / "checkpoints").iterdir()) == ["step-00000010", "step-00000015"]
 

@@ -62,7 +62,7 @@ from disttrain_runtime.agent.launch import (
     find_interpreter,
     get_job_directory,
 )
-from disttrain_runtime.agent.output import PodOutput
+from disttrain_runtime.agent.output import PodOutput, log_failure
 from disttrain_runtime.agent.preflight import PreflightRunner
 from disttrain_runtime.agent.rank_process import RankListener, RankProcess
 from disttrain_runtime.agent.rank_starter import RankStarter, create_fork_server
@@ -208,6 +208,8 @@ class App:
             self._on_assignment(self._build_standalone_assignment())
         code = await self._exit_code
         logger.info("exiting: %s, %s", self._agent.state, describe(code))
+        if self._client is not None:
+            self._client.is_exiting = True
         if self._file_sync is None or code != ExitCode.DONE:
             write_termination_message(self.report, self._paths.termination_log)
         self._watchdog.close()
@@ -343,7 +345,7 @@ class App:
             self._begin_incarnation()
         failure = self._agent.failure
         if failure is not None and failure != before.failure:
-            logger.error("rank %d failed: %s", failure.rank, failure.message)
+            log_failure(failure)
         self._supervisor.wait_for_descendants = self._agent.graceful and not self._config.runs_task
         if self._agent.graceful and not self._agent.killed and self._agent.stop_reason is sm.StopReason.STOP:
             self._stop_deadline = self._agent.kill_at or 0.0
@@ -368,7 +370,7 @@ class App:
         self._watchdog.begin_incarnation()  # First, so that a pending stack dump is filed under the old incarnation.
         self._output.incarnation = self._agent.incarnation
         if self._agent.state is AgentState.IDLE:
-            logger.info("incarnation %d: waiting for the group", self._agent.incarnation)
+            logger.debug("incarnation %d: waiting for the group", self._agent.incarnation)
 
     def _perform(self, action: sm.AgentAction) -> None:
         match action:

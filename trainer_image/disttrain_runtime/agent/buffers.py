@@ -24,8 +24,10 @@ class LineBuffer:
         *lines, rest = bytes(self._rest).split(b"\n")
         complete = [piece for line in lines for piece in self._split(line)]
         while len(rest) > self._limit:
-            complete.append(rest[: self._limit])
-            rest = rest[self._limit :]
+            # A progress bar is split between two of its states.
+            end = redraw if (redraw := rest.rfind(b"\r", 0, self._limit)) > 0 else self._limit
+            complete.append(rest[:end])
+            rest = rest[end:]
         self._rest = bytearray(rest)
         return complete
 

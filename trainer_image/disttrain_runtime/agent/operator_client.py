@@ -102,6 +102,8 @@ class OperatorClient:
         self._urgent = asyncio.Event()
         self._flush: asyncio.Event | None = None
         """Set once the operator has read the report that was current at the last call of `flush`."""
+        self.is_exiting = False
+        """Whether the pod is done. The operator may then close the connection, which is not worth a warning."""
         self._last_problem = ""
         self._quiet_until = 0.0
 
@@ -209,7 +211,7 @@ class OperatorClient:
 
     def _log_status(self, problem: str) -> None:
         """Log a change of the connection status, where "" means connected. An outage may last for hours."""
-        if problem == self._last_problem or asyncio.get_running_loop().time() < self._quiet_until:
+        if self.is_exiting or problem == self._last_problem or asyncio.get_running_loop().time() < self._quiet_until:
             return
         self._last_problem = problem
         if problem:

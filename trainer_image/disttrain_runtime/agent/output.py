@@ -17,12 +17,16 @@ from contextlib import suppress
 from pathlib import Path, PurePosixPath
 from threading import Condition, Thread
 
+from disttrain_contract.failures import FailureClass
+from disttrain_contract.messages import Failure
 from disttrain_contract.paths import agent_log_file, log_file, stacks_file
 from disttrain_runtime.agent.launch import SPARE, RankSpec
 
 logger = logging.getLogger(__name__)
 
 AGENT_PREFIX = "[agent] "
+STDOUT_LEVEL = logging.INFO
+"""Records below this level describe internals, and go only to the agent's log file on the volume."""
 MAX_BACKLOG_BYTES = 1024 * 1024
 """The queue size at which stdout applies backpressure to the ranks, and the copy on the volume drops lines."""
 MAX_LOG_FILE_BYTES = 64 * 1024 * 1024
@@ -103,6 +107,28 @@ def add_timestamps(lines: list[bytes], now_ns: int) -> bytes:
     return prefix + (b"\n" + prefix).join(lines) + b"\n"
 
 
+def collapse_progress_bars(lines: list[bytes]) -> list[bytes]:
+    """Keep only the last state of each line that was redrawn with carriage returns, as a terminal does."""
+    collapsed = []
+    for line in lines:
+        if b"\r" not in line.rstrip(b"\r"):
+            collapsed.append(line)
+            continue
+        # A nested bar writes a line for each update, and then moves the cursor up to overwrite it.
+        states = [state for state in line.split(b"\r") if state.strip() and not state.endswith(b"\x1b[A")]
+        collapsed += states[-1:]
+    return collapsed
+
+
+def log_failure(failure: Failure) -> None:
+    """Log the failure of a rank, without blaming one that has only lost its peers."""
+    if failure.failure_class is FailureClass.NETWORK:
+        logger.info("rank %d lost contact with another rank", failure.rank)
+        logger.debug("%s", failure.message)
+    else:
+        logger.error("rank %d failed: %s", failure.rank, failure.message)
+
+
 class VolumeLogFiles:
     """Appends to log files on the job's volume, rotates them and deletes old ones. An error only loses lines."""
 
@@ -159,14 +185,14 @@ def _delete_old_logs(path: Path) -> None:
 
 
 class _LogHandler(logging.Handler):
-    """Formats the agent's log records and passes them to `write`, without a final newline."""
+    """Formats the agent's log records and passes them to `write` with their level, without a final newline."""
 
-    def __init__(self, write: Callable[[bytes], None]) -> None:
+    def __init__(self, write: Callable[[bytes, int], None]) -> None:
         super().__init__()
         self._write = write
 
     def emit(self, record: logging.LogRecord) -> None:  # type: ignore[explicit-override]
-        self._write(f"{AGENT_PREFIX}{self.format(record)}".encode(errors="replace"))
+        self._write(f"{AGENT_PREFIX}{self.format(record)}".encode(errors="replace"), record.levelno)
 
 
 class PodOutput:
@@ -215,17 +241,20 @@ class PodOutput:
         package_logger = logging.getLogger("disttrain_runtime")
         handler = _LogHandler(self._write_record)
         package_logger.addHandler(handler)
-        package_logger.setLevel(logging.INFO)
+        package_logger.setLevel(logging.DEBUG)
         package_logger.propagate = False
         return lambda: package_logger.removeHandler(handler)
 
-    def _write_record(self, text: bytes) -> None:
-        self._stdout.put("", text + b"\n")
+    def _write_record(self, text: bytes, level: int) -> None:
+        if level >= STDOUT_LEVEL:
+            self._stdout.put("", text + b"\n")
         if self._volume is not None and not self._volume.is_full:
             self._volume.put(self._agent_path, add_timestamps(text.split(b"\n"), time.time_ns()))
 
     def write_rank_lines(self, spec: RankSpec, lines: list[bytes]) -> None:
         """Write a rank's lines to stdout, with a prefix, and to its log file."""
+        if not (lines := collapse_progress_bars(lines)):
+            return
         prefix = b"[spare] " if spec.rank == SPARE else b"[rank %d] " % spec.rank
         self._stdout.put("", b"".join(prefix + line + b"\n" for line in lines))
         if spec.rank == SPARE or self._volume is None or self._directory is None:

@@ -85,10 +85,10 @@ class SparePool:
                 return
             needed = len(missing) * max((procfs.read_anonymous_bytes(rank.pid) for rank in ranks), default=0)
             if limit is None and needed > NODE_MEMORY_SHARE * procfs.read_available_bytes():
-                logger.info("no spare rank is started: the node has too little free memory")
+                logger.debug("no spare rank is started: the node has too little free memory")
                 return
             if limit is not None and self._memory.unreclaimable_bytes() + needed > START_THRESHOLD * limit:
-                logger.info("no spare rank is started: it would not fit within the container's memory limit")
+                logger.debug("no spare rank is started: it would not fit within the container's memory limit")
                 return
         if limit is not None and not self._monitoring:
             self._monitoring = True
@@ -100,7 +100,7 @@ class SparePool:
         """Check memory use for as long as a spare exists. A standby has no ranks that could need the memory."""
         self._monitoring = self._supervisor.spare_count > 0
         if self._monitoring and self._supervisor.ranks and self._memory.unreclaimable_bytes() > KILL_THRESHOLD * limit:
-            logger.warning("killing the spare rank and starting no other: the container is close to its memory limit")
+            logger.debug("killing the spare rank and starting no other: the container is close to its memory limit")
             self._disabled = True
             self._monitoring = False
             self._supervisor.kill_spares()

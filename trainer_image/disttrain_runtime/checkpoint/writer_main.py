@@ -59,20 +59,25 @@ def main(fd: int, rank_pid: int) -> None:
         signal.signal(number, signal.SIG_IGN)
     os.nice(NICENESS)
     signal.pthread_sigmask(signal.SIG_BLOCK, [EXPEDITE_SIGNAL])
+    serve(socket.socket(fileno=fd))
+
+
+def serve(connection: socket.socket) -> None:
+    """Answer requests until the rank is gone. If it is killed, its socket closes before this process is killed too."""
     verifier = ReadBackVerifier(is_urgent=lambda: EXPEDITE_SIGNAL in signal.sigpending())
-    connection = socket.socket(fileno=fd)
     swept = False
     writer = FileWriter()
-    while (request := receive(connection)) is not None:
-        with _hold_writer_lock(request):
-            event = attempt(request, sweep=not swept, verifier=verifier, writer=writer)
-        swept = swept or isinstance(event, Checkpoint)
-        kind = RankEvent.CHECKPOINT if isinstance(event, Checkpoint) else RankEvent.CHECKPOINT_PROBLEM
-        for file in request.snapshot.files.values():
-            for memory in file.memories:
-                memory.close()
-        signal.sigtimedwait([EXPEDITE_SIGNAL], 0)  # Clear a pending signal, which applied to this request.
-        connection.sendall(encode_rank_message(kind, event))
+    with suppress(ConnectionError, EOFError):
+        while (request := receive(connection)) is not None:
+            with _hold_writer_lock(request):
+                event = attempt(request, sweep=not swept, verifier=verifier, writer=writer)
+            swept = swept or isinstance(event, Checkpoint)
+            kind = RankEvent.CHECKPOINT if isinstance(event, Checkpoint) else RankEvent.CHECKPOINT_PROBLEM
+            for file in request.snapshot.files.values():
+                for memory in file.memories:
+                    memory.close()
+            signal.sigtimedwait([EXPEDITE_SIGNAL], 0)  # Clear a pending signal, which applied to this request.
+            connection.sendall(encode_rank_message(kind, event))
 
 
 @contextmanager

@@ -122,7 +122,7 @@ class ProgressTracker:
         return Progress(
             step=step,
             loss=loss_sum / loss_weight if loss_weight else None,
-            samples_per_second=round(speed, 1) if speed else None,
+            samples_per_second=round(speed, 1 if speed >= 1 else 4) if speed else None,
             straggler=self._stragglers.straggler,
         )
 

@@ -169,14 +169,14 @@ def configure_logging(*, use_root_logger: bool = True) -> None:
 
 
 def format_progress(progress: Progress) -> str:
-    """Format a report, as in `step 40/300  epoch 2  loss 0.532  1240 samples/s  accuracy 0.971`."""
+    """Format a report, as in `step 40/300  epoch 2  mean loss 0.532  1240 samples/s  accuracy 0.971`."""
     parts = [f"step {progress.step}" + (f"/{progress.total_steps}" if progress.total_steps else "")]
     if progress.epoch is not None:
         parts.append(f"epoch {progress.epoch}")
     if progress.loss is not None:
-        parts.append(f"loss {progress.loss:.4g}")
-    if progress.samples_per_second is not None:
-        parts.append(f"{progress.samples_per_second:.0f} samples/s")
+        parts.append(f"mean loss {progress.loss:.4g}")
+    if (rate := progress.samples_per_second) is not None:
+        parts.append(f"{rate:.0f} samples/s" if rate >= 10 else f"{rate:.2g} samples/s")
     # The traffic metric appears only in the status, because its large value would dominate the line.
     return "  ".join(
         parts + [f"{name} {value:.4g}" for name, value in progress.metrics.items() if name != SENT_BYTES_METRIC]

@@ -73,15 +73,19 @@ def format_progress(job: Job) -> str:
         return ""
     parts = (
         f"epoch {progress.epoch}" if progress.epoch is not None else "",
-        f"loss {format_number(progress.loss)}" if progress.loss is not None else "",
+        f"mean loss {format_number(progress.loss)}" if progress.loss is not None else "",
         f"{format_number(progress.steps_per_second)} steps/s"
         if progress.steps_per_second and not progress.samples_per_second
         else "",
-        f"{progress.samples_per_second:,.0f} samples/s" if progress.samples_per_second else "",
+        f"{_format_rate(progress.samples_per_second)} samples/s" if progress.samples_per_second else "",
         f"ETA {format_duration(progress.eta_seconds)}" if progress.eta_seconds and not job.finished else "",
         format_metrics(progress.metrics),
     )
     return "  ".join(part for part in parts if part)
+
+
+def _format_rate(rate: float) -> str:
+    return f"{rate:,.0f}" if rate >= 10 else f"{rate:.2g}"
 
 
 def format_workers(job: Job) -> str:
@@ -144,6 +148,6 @@ def format_checkpoint(job: Job) -> str:
     """Format the latest checkpoint as `step 120`."""
     checkpoints = job.status.checkpoint
     committed = checkpoints.last_committed if checkpoints is not None else None
-    if committed is None and checkpoints is not None and checkpoints.inherited_path:
+    if committed is None and checkpoints is not None and checkpoints.inherited_step is not None:
         return f"step {checkpoints.inherited_step}"
     return f"step {committed.step}" if committed is not None else NONE

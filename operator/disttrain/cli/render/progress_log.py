@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 
 from disttrain.api.status import Condition
+from disttrain.cli import session
 from disttrain.sdk.job import Event, Job, parse_time
 from disttrain.sdk.updates import EventOccurred, JobDeleted, JobUpdated, Tick, Update
+from disttrain_contract.failures import FailureClass
 
 ORDER = (
     "Failed",
@@ -83,10 +85,10 @@ class ProgressLog:
         """Return the new entries for an update."""
         match update:
             case JobUpdated(job):
-                return [line for line in self._changes(job) if self._is_new(line.message)]
+                return [_shorten(line) for line in self._changes(job) if self._is_new(line.message)]
             case EventOccurred(event):
                 is_shown = event.reason not in QUIET | REPEATED_EVENTS
-                return [_from_event(event)] if self._is_new(event.message) and is_shown else []
+                return [_shorten(_from_event(event))] if self._is_new(event.message) and is_shown else []
             case JobDeleted(job):
                 return [LogEntry(None, "Deleted", f"job {job.name} was deleted; its checkpoints are kept", "bad")]
             case Tick():
@@ -97,17 +99,27 @@ class ProgressLog:
         for kind in sorted(conditions, key=lambda k: ORDER.index(k) if k in ORDER else len(ORDER)):
             condition = conditions[kind]
             current = (condition.status, condition.reason, condition.message)
-            if self._conditions.get(kind) == current:
+            previous = self._conditions.get(kind)
+            if previous == current:
                 continue
             self._conditions[kind] = current
             if condition.reason not in QUIET and condition.message:
-                yield _from_condition(condition)
+                entry = _from_condition(condition)
+                # A condition's time is that of the last change of its status, not of its message.
+                has_old_time = previous is not None and previous[0] == condition.status
+                yield replace(entry, time=session.now()) if has_old_time else entry
 
     def _is_new(self, message: str) -> bool:
         if message[:PREFIX_LENGTH] in self._recent:
             return False
         self._recent.append(message[:PREFIX_LENGTH])
         return True
+
+
+def _shorten(entry: LogEntry) -> LogEntry:
+    """Leave the long explanation of a changed run to the summary, which always follows."""
+    is_changed_run = entry.reason == FailureClass.RUN_CHANGED
+    return replace(entry, message="the job cannot continue the earlier run") if is_changed_run else entry
 
 
 def _from_condition(condition: Condition) -> LogEntry:

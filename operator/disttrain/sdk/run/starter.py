@@ -299,7 +299,8 @@ class RunStarter:
         if (shortage := describe_node_shortage(workers, sum_requests(spec), sizes)) is None:
             return
         if not storage.may_add_nodes(self._transport):
-            raise errors.BadInput(shortage + (f" ({choice.note})" if choice.note else ""), hint=ONE_NODE_FIXES)
+            note = choice.note.removesuffix(storage.BUCKET_ADVICE)  # The hint has the same advice.
+            raise errors.BadInput(shortage + (f" ({note})" if note else ""), hint=ONE_NODE_FIXES)
         self._report(f"{shortage}. Unless an autoscaler adds a larger node, {ONE_NODE_FIXES}")
 
     def _check_unchanged(self, previous: Job, job: Manifest, *, is_repeated: bool) -> None:

@@ -22,6 +22,7 @@ from disttrain_contract import labels, names
 Raw = Mapping[str, Any]
 
 SHARED = "ReadWriteMany"
+BUCKET_ADVICE = "; with --storage s3://BUCKET/PREFIX, workers can run on any node"
 ONE_NODE = "ReadWriteOnce"
 PROBE_SECONDS = 60.0
 """How long to wait for the provisioner's answer. After that, the upload waits and reports what it waits for."""
@@ -92,7 +93,7 @@ def choose_storage(requested: Raw, pods: int, classes: Sequence[Raw] | None) -> 
         return StorageChoice(volume | {"storageClassName": shared[0], "accessModes": [SHARED]}, note=note)
     others = shared or sorted(other for other, text in provisioners.items() if _LARGE_PROVISIONERS.search(text))
     advice = f"; --storage-class {others[0]} does" if others and pods > 1 else ""
-    advice += "; with --storage s3://BUCKET/PREFIX, workers can run on any node" if pods > 1 else ""
+    advice += BUCKET_ADVICE if pods > 1 else ""
     return StorageChoice(volume | {"accessModes": [ONE_NODE]}, note=note + advice)
 
 

@@ -291,7 +291,8 @@ class JobFilesFinder:
                     name, claims, lambda c: self._make_volume(c, {}, SEARCH_SECONDS)
                 )
             else:
-                raise missing
+                hint = "if it was deleted and its files are in a bucket, add --storage with the URL that the run had"
+                raise errors.NotFound(str(missing), status=missing.status, hint=hint)
         except errors.NotAllowed as refusal:
             hint = f"if it was deleted, its files may remain, but {refusal.hint}"
             raise errors.NotFound(str(missing), status=missing.status, hint=hint) from refusal

@@ -143,7 +143,7 @@ async def test_trainer_runs_until_replacement_has_imported(
         await job.reconcile_until(lambda: job.job.status.progress and job.job.status.progress.step > 3, "training")
         job.evict(0)
         await job.reconcile_until(lambda: "sending SIGTERM" in job.agents["pod-0"].output, "the switch")
-        assert "the fork server imported" in job.agents["pod-2"].output
+        assert "imported the program's libraries" in job.agents["pod-2"].output
         await job.reconcile_until(
             lambda: job.job.status.last_recovery and job.job.status.last_recovery.recover_seconds is not None, "a step"
         )

@@ -67,7 +67,7 @@ async def test_forked_rank_matches_executed_rank(tmp_path: Path, monkeypatch: py
     monkeypatch.setenv("OMP_NUM_THREADS", THREADS)
     forked_output, forked, forked_threads = await train(tmp_path / "forked", "")
     executed_output, executed, executed_threads = await train(tmp_path / "executed", DISABLE_FORK_SERVER)
-    assert "ranks are forked from it" in forked_output and "executed" not in forked_output, forked_output
+    assert "imported the program's libraries" in forked_output and "executed" not in forked_output, forked_output
     assert "ranks will be executed" in executed_output
     assert forked_threads == executed_threads and f"torch {THREADS}," in forked_threads
     assert len(forked) >= 2 and forked == executed

@@ -68,7 +68,7 @@ def test_changed_args_stop_before_training(job_dir: Path, tmp_path: Path, place:
     ranks = run_job(job_dir, "second", build_config("--steps=8", "--noise=0.5", remote=f"file://{tmp_path}/remote"))
     failure = ranks.reports.failure(0)
     assert (failure.failure_class, failure.exit_code) == (FailureClass.RUN_CHANGED, 64)
-    assert all(text in failure.message for text in ("[--noise=0.5]", "resume: Always", "submit --fresh"))
+    assert all(text in failure.message for text in ("[--noise=0.5]", "resume: Always", "(--fresh)"))
     assert not ranks.reports.restores and read_files(tmp_path / place) == before
 
 

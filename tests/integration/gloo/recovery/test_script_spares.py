@@ -58,7 +58,7 @@ def test_spare_waits_before_side_effect_and_replaces_its_rank(tmp_path: Path) ->
         pid = int(run.wait_for_log(r"\[rank 1\] top of rank 1 pid (\d+) restarts 1")[1])
         run.wait_for_log(f"train: rank 1 pid {pid}")
         assert pid in spares and (tmp_path / "starts-1").read_text().split()[1:] == [str(pid)]
-        assert "waited before open starts-1" in run.log
+        assert any("waited before open starts-1" in log.read_text() for log in run.job_dir.glob("logs/*/rank-*.log"))
         assert run.wait_until(lambda: run.status.get("recovery", {}).get("last", {}).get("source")) == "survivor"
         assert len(set(re.findall(r"train: rank 0 pid (\d+)", run.log))) == 1
         assert len((tmp_path / "starts-0").read_text().split()) == 1

@@ -55,7 +55,7 @@ def test_changed_run_fails_without_retry(rules: tuple[Rule, ...]) -> None:
     peer = failed("connection closed", FailureClass.NETWORK, rank=1, ago=1.0)
     decision = plan_job(running(), crashed(0, failure=refusal), crashed(1, failure=peer), rules=rules)
     result = condition(decision, ConditionType.FAILED)
-    assert result.reason == "RunChanged" and refusal.message in result.message
+    assert result.reason == "RunChanged" and result.message.startswith(refusal.message)
     assert (decision.status.incarnation, decision.status.attempts) == (1, 0)
 
 

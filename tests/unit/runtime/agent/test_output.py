@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import errno
 import gc
+import logging
 import os
 import threading
 import time
 import tracemalloc
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 
 import pytest
 
+from disttrain_contract.failures import FailureClass
+from disttrain_contract.messages import Failure
 from disttrain_runtime.agent import output
+from disttrain_runtime.agent.buffers import LineBuffer
 from disttrain_runtime.agent.output import QueuedWriter, VolumeLogFiles
 
 
@@ -23,6 +27,27 @@ def test_writes_in_order() -> None:
         writer.put("k", b"%d" % number)
     assert writer.drain(10)
     assert written == [("k", b"%d" % number) for number in range(100)]
+
+
+def test_progress_bars_are_collapsed() -> None:
+    lines = [b"\r 1%\r50%\r99%", b"\rinner 5%\x1b[A", b"\r5%\r   \rtext", b"", b"windows\r"]
+    assert output.collapse_progress_bars(lines) == [b"99%", b"text", b"", b"windows\r"]
+    assert output.collapse_progress_bars(LineBuffer(10).feed(b"\r10%\r20%\r30%")) == [b"20%"]
+
+
+def test_survivor_is_not_blamed_and_debug_goes_to_file(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Both fixtures restore what `capture_logging` changes.
+    caplog.set_level(logging.INFO, "disttrain_runtime")
+    monkeypatch.setattr(logging.getLogger("disttrain_runtime"), "propagate", False)
+    monkeypatch.setattr(logging.getLogger("disttrain_runtime"), "handlers", [])
+    pod = output.PodOutput(PurePosixPath(tmp_path), 0, lambda: None)
+    pod.capture_logging()
+    output.log_failure(Failure(rank=0, local_rank=0, exit_code=1, failure_class=FailureClass.NETWORK, message="reset"))
+    pod.drain(10)
+    assert capfd.readouterr().out == "[agent] rank 0 lost contact with another rank\n"
+    assert "reset" in next(tmp_path.rglob("*.log")).read_text()
 
 
 def test_blocked_write_does_not_block_caller() -> None:

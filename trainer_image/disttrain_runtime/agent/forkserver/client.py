@@ -169,7 +169,7 @@ class ForkServerClient:
             self._failures = 0
         delay = self._retry(import_failed=not server.ready and status >= 0, wait=server.ready)
         outcome = "ranks will be executed" if delay else "starting a new one"
-        logger.warning("the fork server exited with status %d; %s", status, outcome)
+        logger.debug("the fork server exited with status %d; %s", status, outcome)
 
     def close(self) -> None:
         """Kill the server and start no other."""
@@ -182,7 +182,7 @@ class ForkServerClient:
         self._failures += 1
         delay = compute_retry_delay(self._failures, import_failed=import_failed)
         if delay:
-            logger.info("starting a new fork server in %g s", delay)
+            logger.debug("starting a new fork server in %g s", delay)
             self._timer = self._loop.call_later(delay, self.start)
             return delay
         if wait:
@@ -201,16 +201,16 @@ class ForkServerClient:
         if server is None or not self.ready or not spec.is_forkable:
             return None
         if filter_static_environment(spec.environment) != self._static_environment:
-            logger.warning("rank %d is executed: its environment differs from the fork server's", spec.rank)
+            logger.debug("rank %d is executed: its environment differs from the fork server's", spec.rank)
             return None
         if server.packages != list_installed_packages():  # The server may have imported a replaced version.
-            logger.info("rank %d is executed: packages were installed since the fork server started", spec.rank)
+            logger.debug("rank %d is executed: packages were installed since the fork server started", spec.rank)
             self._kill()
             return None
         try:
             return request_fork(server.control, spec, fds, FORK_TIMEOUT_SECONDS)
         except (OSError, ValueError) as error:
-            logger.warning("the fork server did not fork rank %d: %s; it is executed instead", spec.rank, error)
+            logger.debug("the fork server did not fork rank %d: %s; it is executed instead", spec.rank, error)
             reason = (
                 f"took more than {FORK_TIMEOUT_SECONDS:g} s" if isinstance(error, TimeoutError) else f"failed ({error})"
             )
@@ -259,7 +259,7 @@ class ForkServerClient:
             server.ready = bool(server.control.recv(64))
         if self.ready:
             seconds = self._loop.time() - server.started_at
-            logger.info("the fork server imported %s in %.1f s; ranks are forked from it", self._modules[0], seconds)
+            logger.info("imported the program's libraries in %.1f s", seconds)
             self._finish_startup()
             self._set_error(None)
 
@@ -273,7 +273,7 @@ class ForkServerClient:
             self._loop.remove_reader(server.output)
         for text in server.lines.feed(data) if data else server.lines.flush():
             server.last_line = text.decode(errors="replace")
-            logger.info("fork server: %s", server.last_line)
+            logger.info("while importing: %s", server.last_line)
 
     def _on_ready_timeout(self) -> None:
         """Stop waiting, but let the import continue: on a busy node a new fork server would be just as slow."""

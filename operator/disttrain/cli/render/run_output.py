@@ -1,0 +1,68 @@
+"""Selects the workers' lines that `disttrain run` prints, locally and on a cluster. The logs keep all of them."""
+
+from __future__ import annotations
+
+import re
+from collections import deque
+from typing import Generic, TypeVar
+
+Source = TypeVar("Source")
+
+HEADER = "Traceback (most recent call last):"
+MAX_TRACEBACKS = 256
+MAX_TRACEBACK_LINES = 1000
+MAX_REPEAT_LENGTH = 80
+_PREFIX = re.compile(r"^(?:\[(?:agent|spare)\] |\[(?:default|rank)?\d+\]: ?)+")
+_OMITTED = re.compile(
+    # The job's status has the progress and the cause of a failure, and is printed as well.
+    r"step \d+(/\d+)?(  epoch \d+)?  (mean loss \S+|[\d.]+ samples/s)(  |$)|\[agent\] rank \d+ failed: "
+    # A spare repeats what the ranks printed when they started.
+    r"|\[spare\] |this rank was started in advance as a spare"
+)
+
+
+class OutputFilter(Generic[Source]):
+    """Prints each distinct traceback once, and omits the lines that the job's status repeats.
+
+    A source identifies the process that wrote a line. Its traceback is held back until the line with the exception.
+    """
+
+    def __init__(self) -> None:
+        self._open: dict[Source, list[str]] = {}
+        self._shown: deque[tuple[str, ...]] = deque(maxlen=MAX_TRACEBACKS)
+
+    def feed(self, source: Source, line: str) -> list[str]:
+        """Add a line without its `[rank N]` prefix, and return the lines of this source to print now."""
+        if line.endswith(HEADER):  # An unfinished progress bar may precede it.
+            unfinished = self._open.pop(source, [])
+            self._open[source] = [line]
+            return unfinished
+        if source not in self._open:
+            return [] if _OMITTED.match(line) else [line]
+        lines = self._open[source]
+        lines.append(line)
+        if _PREFIX.sub("", line).startswith(" "):
+            return self._open.pop(source) if len(lines) >= MAX_TRACEBACK_LINES else []
+        del self._open[source]
+        traceback = _normalize(lines[1:])
+        if traceback not in self._shown:
+            self._shown.append(traceback)
+            return lines
+        error = line if len(line) <= MAX_REPEAT_LENGTH else f"{line[:MAX_REPEAT_LENGTH]}…"
+        return [f"{error} (same traceback as above)"]
+
+    def flush(self) -> list[tuple[Source, str]]:
+        """Return the lines of the tracebacks that were never completed."""
+        lines = [(source, line) for source, held in self._open.items() for line in held]
+        self._open.clear()
+        return lines
+
+    def has_shown(self, traceback: str) -> bool:
+        """Return whether a traceback from the job's status was printed. It may lack some of the printed frames."""
+        lines = _normalize(traceback.rpartition(HEADER)[2].strip("\n").splitlines())
+        end = next((i for i, line in enumerate(lines) if not line.startswith(" ")), None)
+        return end is not None and any(set(lines[: end + 1]) <= set(shown) for shown in self._shown)
+
+
+def _normalize(lines: list[str]) -> tuple[str, ...]:
+    return tuple(_PREFIX.sub("", line).rstrip() for line in lines)
