@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 import sys
 import tempfile
@@ -26,6 +27,9 @@ TEST_TARGETS = ("stock", "stock-oldest", "stock-newest")
 DEMO_TARGET = "demo"
 ALL_TARGETS = (*TARGETS, DEMO_TARGET, *TEST_TARGETS)
 CONDA_CACHE = "/run/disttrain/conda"
+SHARED_MEMORY = Path("/dev/shm")
+MIN_FREE_MEMORY_BYTES = 10_000_000_000
+"""Twice what the temporary files of a CPU image take."""
 # Stages that take long and rarely change are built first and tagged, so that pruning keeps them.
 SHARED_STAGES = ("installer", "requirements")
 STAGES = {
@@ -92,11 +96,6 @@ class Buildah:
         return self.paths.images / "tmp"
 
     @property
-    def conda_cache(self) -> Path:
-        """The unpacked packages of the CPU variant of torch, from the first build's start until they are installed."""
-        return self.scratch / "conda"
-
-    @property
     def argv(self) -> list[str]:
         """The prefix of every command."""
         return ["buildah", "--root", str(self.storage), "--runroot", str(self.paths.images / "run"),
@@ -121,26 +120,16 @@ def build(
         return []
     machine = settings.read_machine_settings(env, can_mount=not docker)
     if not docker:
-        needs_torch = any("torch" in STAGES.get(target, ()) for target in stale)
-        _build_shared_stages(paths, build_args, machine, needs_torch=needs_torch)
-    locks = {stage: threading.Lock() for target in stale for stage in (*STAGES.get(target, ()), target)}
+        with _open_scratch(paths, build_args) as scratch:
+            _StageBuilder(paths, build_args, machine, scratch).build(stale)
+        return stale
 
     def build_target(target: str) -> None:
-        if docker:
-            _build_with_docker(target, build_args, machine, platforms)
-            _record(paths, target, digests[target], docker=True)
-        else:
-            for stage in (*STAGES.get(target, ()), target):
-                with locks[stage]:
-                    _update_stage(paths, stage, build_args, machine)
+        _build_with_docker(target, build_args, machine, platforms)
+        _record(paths, target, digests[target], docker=True)
 
-    # Most build steps use one core, so the images are built at the same time.
     with ThreadPoolExecutor() as pool:
         list(pool.map(build_target, stale))
-    if not docker:
-        shutil.rmtree(Buildah(paths).conda_cache, ignore_errors=True)
-        # Removes what the new images replaced. The tagged stages and their ancestors stay.
-        run([*Buildah(paths).argv, "rmi", "--prune", "--force"], check=False)
     return stale
 
 
@@ -165,47 +154,75 @@ def _get_record_path(paths: Paths, stage: str, docker: bool) -> Path:
     return paths.images / f"{stage}{'.docker' if docker else ''}.json"
 
 
-def _build_shared_stages(
-    paths: Paths, build_args: Mapping[str, str], machine: PackageSettings, *, needs_torch: bool
-) -> None:
-    buildah = Buildah(paths)
-    buildah.scratch.mkdir(parents=True, exist_ok=True)
-    run([*buildah.argv, "rm", "--all"])  # Containers of a killed build take up gigabytes.
-    with ThreadPoolExecutor() as pool:
-        if storage.image_id(buildah.storage, build_args["BASE_IMAGE"]) is None:
-            if needs_torch and build_args["TORCH_VARIANT"] == "cpu":
-                pool.submit(_download_torch, buildah)
-            base.make(buildah.argv, build_args["BASE_IMAGE"], buildah.scratch)
-        for stage in SHARED_STAGES:
-            _update_stage(paths, stage, build_args, machine)
+@contextmanager
+def _open_scratch(paths: Paths, build_args: Mapping[str, str]) -> Iterator[Path]:
+    """Yield a directory for the copies that buildah makes of each layer. It is in memory if there is plenty."""
+    parent = Buildah(paths).scratch
+    parent.mkdir(parents=True, exist_ok=True)
+    if build_args["TORCH_VARIANT"] == "cpu" and SHARED_MEMORY.is_dir():
+        available = int(re.findall(r"MemAvailable:\s*(\d+)", Path("/proc/meminfo").read_text())[0]) * 1024
+        if min(available, shutil.disk_usage(SHARED_MEMORY).free) > MIN_FREE_MEMORY_BYTES:
+            parent = SHARED_MEMORY
+    prefix = f"disttrain-build-{paths.images.stat().st_ino}-"
+    for abandoned in parent.glob(f"{prefix}*"):  # The caller holds the lock, so these are from killed builds.
+        shutil.rmtree(abandoned, ignore_errors=True)
+    with tempfile.TemporaryDirectory(prefix=prefix, dir=parent, ignore_cleanup_errors=True) as folder:
+        yield Path(folder)
 
 
-def _download_torch(buildah: Buildah) -> None:
-    """Fill the cache while Debian is bootstrapped on one core. After an error, the build downloads what is missing."""
-    buildah.conda_cache.mkdir(exist_ok=True)
-    arguments = (LOCKS / "torch-cpu.json", buildah.conda_cache / "unused-prefix", buildah.conda_cache)
-    run(["nice", sys.executable, str(REPOSITORY / "dev/conda.py"), *map(str, arguments)], check=False)
+class _StageBuilder:
+    """Builds targets with buildah, and tags their slow stages."""
 
+    def __init__(self, paths: Paths, build_args: Mapping[str, str], machine: PackageSettings, scratch: Path) -> None:
+        self._paths = paths
+        self._build_args = build_args
+        self._machine = machine
+        self._scratch = scratch
+        self._buildah = Buildah(paths)
+        self._conda_cache = scratch / "conda"
+        self._locks: dict[str, threading.Lock] = {}
 
-def _update_stage(paths: Paths, stage: str, build_args: Mapping[str, str], machine: PackageSettings) -> None:
-    wanted = inputs.digest(REPOSITORY, stage, build_args)
-    if not _is_current(paths, stage, wanted, docker=False):
-        _build_stage(paths, stage, build_args, machine)
-        _record(paths, stage, wanted, docker=False)
+    def build(self, targets: Sequence[str]) -> None:
+        """Build the targets at the same time, because most steps use one core."""
+        buildah = self._buildah
+        chains = [(*STAGES.get(target, ()), target) for target in targets]
+        run([*buildah.argv, "rm", "--all"])  # Containers of a killed build take up gigabytes.
+        with ThreadPoolExecutor() as pool:
+            if storage.image_id(buildah.storage, self._build_args["BASE_IMAGE"]) is None:
+                if self._build_args["TORCH_VARIANT"] == "cpu" and any("torch" in chain for chain in chains):
+                    pool.submit(self._download_torch)
+                base.make(buildah.argv, self._build_args["BASE_IMAGE"], buildah.scratch)
+            self._update_stages(SHARED_STAGES)
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(self._update_stages, chains))
+        # Removes what the new images replaced. The tagged stages and their ancestors stay.
+        run([*buildah.argv, "rmi", "--prune", "--force"], check=False)
 
+    def _download_torch(self) -> None:
+        """Fill the cache while Debian is bootstrapped. After an error, the build downloads what is missing."""
+        self._conda_cache.mkdir()
+        arguments = (LOCKS / "torch-cpu.json", self._scratch / "unused-prefix", self._conda_cache)
+        run(["nice", sys.executable, str(REPOSITORY / "dev/conda.py"), *map(str, arguments)], check=False)
 
-def _build_stage(paths: Paths, stage: str, build_args: Mapping[str, str], machine: PackageSettings) -> None:
-    scratch = Buildah(paths).scratch
-    with _secrets(machine, scratch) as (secrets, mounts), step(f"image: {stage}") as current:
-        if stage == "torch" and Buildah(paths).conda_cache.is_dir():
-            mounts += ["--volume", f"{Buildah(paths).conda_cache}:{CONDA_CACHE}"]
-        argv = [*Buildah(paths).argv, "build", "--isolation", "chroot", "--layers", "--pull-never", *secrets, *mounts,
-                *_format_build_args(build_args), "--target", stage, "--tag", get_stage_tag(stage),
-                "--file", str(REPOSITORY / "Dockerfile"), str(REPOSITORY)]  # fmt: skip
-        # buildah unpacks gigabytes into TMPDIR, and /tmp may be a small tmpfs.
-        env = {"TMPDIR": str(scratch)}
-        stream(argv, lambda text: setattr(current, "note", text.strip()), env=env, log=paths.images / f"{stage}.log")
-        current.note = ""
+    def _update_stages(self, stages: Sequence[str]) -> None:
+        for stage in stages:
+            with self._locks.setdefault(stage, threading.Lock()):
+                wanted = inputs.digest(REPOSITORY, stage, self._build_args)
+                if not _is_current(self._paths, stage, wanted, docker=False):
+                    self._build_stage(stage)
+                    _record(self._paths, stage, wanted, docker=False)
+
+    def _build_stage(self, stage: str) -> None:
+        with _secrets(self._machine, self._scratch) as (secrets, mounts), step(f"image: {stage}") as current:
+            if stage == "torch" and self._conda_cache.is_dir():
+                mounts += ["--volume", f"{self._conda_cache}:{CONDA_CACHE}"]
+            argv = [*self._buildah.argv, "build", "--isolation", "chroot", "--layers", "--pull-never", *secrets,
+                    *mounts, *_format_build_args(self._build_args), "--target", stage, "--tag", get_stage_tag(stage),
+                    "--file", str(REPOSITORY / "Dockerfile"), str(REPOSITORY)]  # fmt: skip
+            env = {"TMPDIR": str(self._scratch)}
+            log = self._paths.images / f"{stage}.log"
+            stream(argv, lambda text: setattr(current, "note", text.strip()), env=env, log=log)
+            current.note = ""
 
 
 def _build_with_docker(target: str, build_args: Mapping[str, str], machine: PackageSettings, platforms: str) -> None:
