@@ -61,6 +61,8 @@ def test_changed_run_is_explained_once(capfd: pytest.CaptureFixture[str]) -> Non
     last = {"class": "RunChanged", "rank": 0, "cause": "args differ"}
     failed = build_job("Failed", "RunChanged", "args differ", recovery={"last": last})
     view = LocalRunView(sys.stderr)
+    for line in (*TRACEBACK[:-1], "disttrain_runtime.errors.RunChangedError: args differ"):
+        view.show_output(0, f"[rank 0] {line}\n".encode())
     view.show_state(dict(failed.raw), [])
     view.show_summary(failed, Path())
     printed = capfd.readouterr().err

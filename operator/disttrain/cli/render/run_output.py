@@ -12,6 +12,8 @@ HEADER = "Traceback (most recent call last):"
 MAX_TRACEBACKS = 256
 MAX_TRACEBACK_LINES = 1000
 MAX_REPEAT_LENGTH = 80
+_REFUSAL = "disttrain_runtime.errors.RunChangedError: "
+"""The summary explains this error, and its frames only show where the runtime checks."""
 _PREFIX = re.compile(r"^(?:\[(?:agent|spare)\] |\[(?:default|rank)?\d+\]: ?)+")
 _OMITTED = re.compile(
     # The job's status has the progress and the cause of a failure, and is printed as well.
@@ -45,6 +47,8 @@ class OutputFilter(Generic[Source]):
             return self._open.pop(source) if len(lines) >= MAX_TRACEBACK_LINES else []
         del self._open[source]
         traceback = _normalize(lines[1:])
+        if traceback[-1].startswith(_REFUSAL):
+            return []
         if traceback not in self._shown:
             self._shown.append(traceback)
             return lines
@@ -58,10 +62,12 @@ class OutputFilter(Generic[Source]):
         return lines
 
     def has_shown(self, traceback: str) -> bool:
-        """Return whether a traceback from the job's status was printed. It may lack some of the printed frames."""
+        """Return whether a traceback from the job's status would add nothing. It may lack some printed frames."""
         lines = _normalize(traceback.rpartition(HEADER)[2].strip("\n").splitlines())
         end = next((i for i, line in enumerate(lines) if not line.startswith(" ")), None)
-        return end is not None and any(set(lines[: end + 1]) <= set(shown) for shown in self._shown)
+        if end is None:
+            return False
+        return lines[end].startswith(_REFUSAL) or any(set(lines[: end + 1]) <= set(shown) for shown in self._shown)
 
 
 def _normalize(lines: list[str]) -> tuple[str, ...]:
