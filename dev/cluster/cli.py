@@ -18,7 +18,7 @@ from dev.cluster.images import build
 from dev.cluster.images.load import load_built
 from dev.cluster.paths import Paths, current_paths
 from dev.cluster.progress import print_line, step
-from dev.cluster.provider import HostState, Provider, ProviderChoice, choose_provider
+from dev.cluster.provider import NO_CONTAINERS_EXIT_CODE, HostState, Provider, ProviderChoice, choose_provider
 from dev.cluster.versions import USER_TOOLS, VERSION_VARIABLE, choose_version
 
 app = typer.Typer(no_args_is_help=True, add_completion=False, pretty_exceptions_enable=False, help=__doc__)
@@ -56,10 +56,10 @@ def find_obstacle(paths: Paths) -> str:
 
 @app.command()
 def check() -> None:
-    """Print why containers cannot start on this machine and exit with 1, or exit with 0 if they can."""
+    """Print why containers cannot start on this machine and exit with 77, or exit with 0 if they can."""
     if obstacle := find_obstacle(current_paths()):
         print_line(obstacle)
-        raise typer.Exit(1)
+        raise typer.Exit(NO_CONTAINERS_EXIT_CODE)
 
 
 @app.command()

@@ -6,6 +6,9 @@ from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
 
+NO_CONTAINERS_EXIT_CODE = 77
+"""The exit code of `python -m dev.cluster check` where containers cannot start. Automake uses it for a skipped test."""
+
 
 class Provider(StrEnum):
     """The kinds of cluster that the commands can use."""

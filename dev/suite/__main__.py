@@ -26,6 +26,7 @@ import pytest
 
 from dev.cluster import prebuilt
 from dev.cluster.paths import REPOSITORY
+from dev.cluster.provider import NO_CONTAINERS_EXIT_CODE
 from dev.suite.parts import LAYERS, PARTS, Part, Selection
 from dev.suite.record import read_record
 
@@ -40,6 +41,7 @@ class Result:
     outcome: Literal["passed", "failed", "skipped"]
     lines: list[str] = field(default_factory=list)
     seconds: float = 0.0
+    has_skipped_tests: bool = False
 
 
 def digest_code(root: Path) -> str:
@@ -114,7 +116,8 @@ class Runner:
         finally:
             if part.stack.after:
                 self._call(part.stack.env, *MAKE, *part.stack.after, check=False)
-        if resumes and result.outcome == "passed" and not self.options:  # An option such as -k may omit tests.
+        is_complete = not result.has_skipped_tests and not self.options  # An option such as -k may omit tests.
+        if resumes and result.outcome == "passed" and is_complete:
             marker.write_text("\n".join(result.lines))
         result.seconds = time.monotonic() - start
         return result
@@ -129,15 +132,17 @@ class Runner:
     def _prepare(self, part: Part) -> str | None:
         """Provide what a part needs, or return why this machine cannot."""
         env = part.stack.env
-        if part.layer == "cluster" and (check := self._capture(*CLUSTER, "check")).returncode:
-            return check.stdout.strip() or "containers cannot start"
+        if part.layer == "cluster":
+            check = self._capture(*CLUSTER, "check")
+            if check.returncode == NO_CONTAINERS_EXIT_CODE:
+                return check.stdout.strip()
+            check.check_returncode()
         if part.stack.before:
             self._call(env, *MAKE, *part.stack.before)
         if part.layer == "server":
             # Only the tools of the local cluster include the servers, which need no containers.
             provider = {"DISTTRAIN_CLUSTER": "local"} if prebuilt.is_supported() else {}
-            if self._call({**env, **provider}, *CLUSTER, "tools", check=False):
-                return "`python -m dev.cluster tools` could not install kube-apiserver, etcd and helm"
+            self._call({**env, **provider}, *CLUSTER, "tools")
         if part.layer == "cluster":
             self._call(env, *MAKE, "install", "NODES=2")
             self._call(env, *CLUSTER, "image-build", *part.images)
@@ -147,10 +152,12 @@ class Runner:
     def _run_tests(self, part: Part, record: Path, resumes: bool) -> Result:
         offset = record.stat().st_size
         passed = [test for test, entry in read_record(record).items() if resumes and entry["outcome"] == "passed"]
+        files = {file for selection in part.selections for file in selection.files}
+        passed = [test for test in passed if self.root / test.partition("::")[0] in files]
         codes = {self._run_pytest(part, selection, record, passed) for selection in part.selections}
-        if passed or self.options:
-            codes.discard(pytest.ExitCode.NO_TESTS_COLLECTED)
         entries = read_record(record, offset).values()
+        if passed or (self.options and entries):
+            codes.discard(pytest.ExitCode.NO_TESTS_COLLECTED)
         counts = Counter(entry["outcome"] for entry in entries)
         skips = Counter(entry["reason"].removeprefix("Skipped: ") for entry in entries if entry["outcome"] == "skipped")
         lines = [
@@ -159,7 +166,7 @@ class Runner:
             *(f"skipped {count}: {reason}" for reason, count in skips.items()),
             *(f"pytest exited with {code}" for code in codes - {0, 1}),
         ]
-        return Result("failed" if any(codes) else "passed", lines)
+        return Result("failed" if any(codes) else "passed", lines, has_skipped_tests=bool(skips))
 
     def _run_pytest(self, part: Part, selection: Selection, record: Path, passed: list[str]) -> int:
         with tempfile.NamedTemporaryFile("w", dir=self.folder) as plan:

@@ -107,7 +107,7 @@ def convert_spec(spec: DistTrainJobSpec, raw_spec: Raw, job_name: str) -> Spec:
         checkpoint_settings=tuple(
             checkpoint.model_dump(by_alias=True, exclude=storage_fields, exclude_defaults=True, warnings=False)
         ),
-        resumes_always=checkpoint.resume == env.ResumePolicy.ALWAYS,
+        resumes_always=checkpoint.resume == env.ResumePolicy.ALWAYS.value,
         managed_by=spec.managed_by or None,
         avoid_unhealthy_nodes=recovery.avoid_unhealthy_nodes,
         runs_task=spec.entrypoint is not None,

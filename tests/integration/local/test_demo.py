@@ -32,5 +32,5 @@ def test_check_names_missing_capability() -> None:
     command = ["setpriv", "--bounding-set", "-net_admin", sys.executable, "-m", "dev.cluster", "check"]
     env = build_environment({"DISTTRAIN_CLUSTER": "local"})
     result = subprocess.run(command, env=env, capture_output=True, text=True, check=False)
-    assert result.returncode == 1
+    assert result.returncode == 77
     assert "root lacks CAP_NET_ADMIN" in result.stdout or "cannot store container images" in result.stdout
