@@ -88,7 +88,7 @@ def test_run_continues_after_failure_and_resumes(tmp_path: Path, monkeypatch: py
 @pytest.mark.parametrize(("ci", "outcome"), [("", "skipped"), ("true", "failed")])
 def test_missing_layer_fails_only_in_ci(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ci: str, outcome: str) -> None:
     monkeypatch.setenv("CI", ci)
-    monkeypatch.setattr("dev.suite.__main__.CLUSTER", ("sh", "-c", "echo no cgroups; exit 1"))
+    monkeypatch.setattr("dev.suite.__main__.CLUSTER", ("sh", "-c", "echo no cgroups; exit 77"))
     for _ in range(2):
         (result,) = Runner(tmp_path, tmp_path, resumes=True, jobs=0).run_parts({"cluster": LAYERS["cluster"]}).values()
         assert (result.outcome, result.lines) == (outcome, ["cannot run here: no cgroups"])
