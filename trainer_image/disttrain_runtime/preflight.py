@@ -20,8 +20,8 @@ from disttrain_contract.failures import FailureClass
 from disttrain_contract.preflight import RESULT_PREFIX, PreflightOutcome, PreflightResult
 from disttrain_runtime.config import RankInfo
 from disttrain_runtime.distributed.rendezvous import form_group, select_device
+from disttrain_runtime.distributed.reverse_lookups import disable_reverse_lookups
 from disttrain_runtime.errors import HardwareError, classify_failure
-from disttrain_runtime.system.reverse_lookups import disable_reverse_lookups
 
 MIN_REPETITIONS = 3
 MIN_SECONDS = 0.5

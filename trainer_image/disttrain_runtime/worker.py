@@ -21,13 +21,13 @@ from disttrain_contract.exits import ExitCode, from_signal
 from disttrain_contract.verification import PLAN_VARIABLE
 from disttrain_runtime.config import from_command_line, from_env
 from disttrain_runtime.distributed.rendezvous import select_device
+from disttrain_runtime.distributed.reverse_lookups import disable_reverse_lookups
 from disttrain_runtime.errors import EntrypointError, TrainingStopped, WorkerError
 from disttrain_runtime.rank.heartbeat import Heartbeat
 from disttrain_runtime.rank.reporting import configure_logging
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.rng import RngStream, reseed
 from disttrain_runtime.system.process import set_process_name
-from disttrain_runtime.system.reverse_lookups import disable_reverse_lookups
 from disttrain_runtime.task import Task
 from disttrain_runtime.trainer.entrypoint import build_task
 from disttrain_runtime.trainer.loop import TaskTrainer

@@ -85,7 +85,7 @@ def use_test_resolver(folder: Path) -> tuple[str, ...]:
 
 RENDEZVOUS = """
 import socket, torch.distributed as dist
-from disttrain_runtime.system.reverse_lookups import disable_reverse_lookups
+from disttrain_runtime.distributed.reverse_lookups import disable_reverse_lookups
 
 def create_store():
     dist.TCPStore("127.0.0.9", 0, is_master=True, wait_for_workers=False).add("here", 1)

@@ -22,15 +22,16 @@ from disttrain_runtime.agent.python_command import can_fork, parse_python_comman
 from disttrain_runtime.instrumentation import SITE_DIRECTORY
 from disttrain_runtime.rank.nccl import NCCL_RECOVERY_ENV
 from disttrain_runtime.system.allocator import DEFAULT_MMAP_THRESHOLD
+from disttrain_runtime.torch_compat.lazy import COMPILER_MODULE
 
 WORKER_MODULE = "disttrain_runtime.worker"
-PRELOAD = (WORKER_MODULE, "torch._dynamo")
+PRELOAD = (WORKER_MODULE, COMPILER_MODULE)
 """The modules that the fork server imports for a task.
 
 The first optimizer step always imports torch._dynamo, which takes half as long again as torch itself.
 """
 SCRIPT_MODULE = "disttrain_runtime.agent.forkserver.script"
-SCRIPT_PRELOAD = (SCRIPT_MODULE, "torch", "torch._dynamo")
+SCRIPT_PRELOAD = (SCRIPT_MODULE, "torch", COMPILER_MODULE)
 """The modules that it imports for a script: only those parts of torch that do not depend on when they are imported."""
 SPARE = -1
 """The rank and the local rank of a spare."""

@@ -24,6 +24,7 @@ from disttrain_runtime.checkpoint.snapshot import STRUCTURE, SharedMemory, Snaps
 from disttrain_runtime.serialization.frozen import FrozenTensors, digest_each, identify_view
 from disttrain_runtime.serialization.structure import flatten_state
 from disttrain_runtime.serialization.tensor_file import FileLayout, compute_layout
+from disttrain_runtime.torch_compat.tensors import get_version
 
 logger = logging.getLogger(__name__)
 
@@ -217,7 +218,7 @@ class Capture:
 
     def _read_versions(self) -> list[int]:
         """Return torch's in-place modification counters of the deferred tensors."""
-        return [tensor._version for _, tensor in self._deferred]
+        return [get_version(tensor) for _, tensor in self._deferred]
 
 
 class _Buffer:

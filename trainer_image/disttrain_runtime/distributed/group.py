@@ -24,6 +24,7 @@ from disttrain_runtime.distributed.results import RESULTS
 from disttrain_runtime.errors import PeerGoneError
 from disttrain_runtime.system.buffers import view_bytes
 from disttrain_runtime.system.gloo_threads import batch_scheduled_threads
+from disttrain_runtime.torch_compat.groups import get_cuda_backend, list_process_groups
 
 CHUNK = 64 * 1024 * 1024
 """Bytes per broadcast. This is large enough for full bandwidth, and small enough that no rank needs the state twice."""
@@ -302,7 +303,7 @@ def _abort_cuda_backends() -> None:
 
     Each group gets its own thread, because one abort may have to wait for another. Errors in those threads are printed.
     """
-    for group in list(dist.distributed_c10d._world.pg_map):
+    for group in list_process_groups():
         if group not in _aborts or not _aborts[group].is_alive():
             # Aborted kernels can send undefined data, so the peers must see the sockets close first.
             _aborts[group] = threading.Timer(0 if group in _aborts else 2 * MONITOR_SECONDS, _abort, (group,))
@@ -311,7 +312,7 @@ def _abort_cuda_backends() -> None:
 
 
 def _abort(group: dist.ProcessGroup) -> None:
-    group._get_backend(torch.device("cuda")).abort()  # This does nothing for gloo.
+    get_cuda_backend(group).abort()  # This does nothing for gloo.
 
 
 _left_groups: list[dist.ProcessGroup] = []
@@ -332,7 +333,7 @@ def leave_group() -> None:
         deadline = time.monotonic() + ABORT_SECONDS
         for thread in list(_aborts.values()):  # Otherwise torch would wait for the collectives being aborted.
             thread.join(max(0.0, deadline - time.monotonic()))
-        _left_groups.extend(dist.distributed_c10d._world.pg_map)
+        _left_groups.extend(list_process_groups())
         dist.destroy_process_group()
     RESULTS.reset()
 

@@ -16,6 +16,7 @@ from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import EntrypointError
 from disttrain_runtime.system.gloo_threads import batch_scheduled_threads
+from disttrain_runtime.torch_compat.groups import distinguish_mesh
 
 DATA = "data"
 STAGE = "stage"
@@ -71,11 +72,9 @@ def bind_to_rank(mesh: DeviceMesh) -> DeviceMesh:
     """Make a mesh compare unequal to the meshes that this process used with other groups or ranks, and return it.
 
     DTensor caches the result of each operation together with the first equal mesh that it saw. A process whose rank
-    or whose layout has changed would therefore use process groups that it has left. Torch includes `_thread_id` in the
-    comparison.
+    or whose layout has changed would therefore use process groups that it has left.
     """
-    mesh._thread_id = hash((dist.get_rank(), *mesh._dim_group_names))
-    mesh._hash = None
+    distinguish_mesh(mesh)
     return mesh
 
 

@@ -22,11 +22,12 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch._C._distributed_c10d import Store
 from torch.distributed import distributed_c10d
 
 from disttrain_runtime.errors import PeerGoneError
 from disttrain_runtime.system.gloo_threads import batch_scheduled_threads
+from disttrain_runtime.torch_compat.c10d import Store
+from disttrain_runtime.torch_compat.groups import load_backend_plugins, reset_group_count
 
 _POLL_SECONDS = 0.05
 
@@ -70,7 +71,7 @@ def init_default_group(
             dist.init_process_group(backend, store=store, rank=rank, world_size=world_size, timeout=timeout, **options)
     except Exception:
         # The counter is part of the store keys. torch counts a failed attempt too, and a new process starts at zero.
-        distributed_c10d._world.group_count = 0
+        reset_group_count()
         raise
     finally:
         namespace["ProcessGroupGloo"] = constructor
@@ -80,9 +81,7 @@ def init_default_group(
 @contextmanager
 def _make_nccl_cancellable(cancelled: Callable[[], bool]) -> Iterator[None]:
     """Construct NCCL backends through `_connect`. Since torch 2.15, the constructor connects."""
-    plugins = dist.Backend._plugins
-    if torch.cuda.is_available() and hasattr(dist.Backend, "_ensure_backend_registered"):
-        dist.Backend._ensure_backend_registered("nccl")
+    plugins = load_backend_plugins()
     if (plugin := plugins.get("NCCL")) is None:
         yield
         return

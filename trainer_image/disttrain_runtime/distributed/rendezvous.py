@@ -18,7 +18,6 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch._C._distributed_c10d import HashStore, PrefixStore, Store, TCPStore
 from torch.distributed.constants import default_pg_timeout
 
 from disttrain_contract.env import HEARTBEAT_FILE
@@ -28,6 +27,7 @@ from disttrain_runtime.distributed.group import Group, leave_group
 from disttrain_runtime.distributed.process_group import init_default_group
 from disttrain_runtime.errors import NoGpuError, PeerGoneError
 from disttrain_runtime.system.devices import count_visible_gpus
+from disttrain_runtime.torch_compat.c10d import HashStore, PrefixStore, Store, TCPStore
 
 TIMEOUT = default_pg_timeout
 """The limit for every collective, send and receive: 30 minutes, which torch also gives to subgroups and device meshes.

@@ -26,18 +26,22 @@ from weakref import WeakKeyDictionary
 import torch
 import torch.distributed as dist
 from torch import Tensor
-from torch._C._distributed_c10d import ProcessGroupGloo
-from torch._utils import _flatten_dense_tensors, _take_tensors, _unflatten_dense_tensors
 
 from disttrain_runtime.errors import PeerGoneError
 from disttrain_runtime.serialization.host_copy import wait_for_stream
+from disttrain_runtime.torch_compat.c10d import ProcessGroupGloo
+from disttrain_runtime.torch_compat.compiler import skip_compilation
+from disttrain_runtime.torch_compat.groups import (
+    BROADCAST_COALESCED,
+    COLLECTIVE_PREFIXES,
+    COLLECTIVES_WITHOUT_TENSORS,
+    get_sequence_number,
+    list_cuda_backends,
+    list_process_groups,
+)
+from disttrain_runtime.torch_compat.tensors import flatten_dense_tensors, take_tensors, unflatten_dense_tensors
 
 PEER_LOST = "a peer has closed its connection during a collective on the GPU"
-_COLLECTIVES = (
-    "_allgather", "_end_coalescing", "_reduce_scatter", "all_gather", "all_to_all", "allgather", "allreduce",
-    "alltoall", "barrier", "broadcast", "gather", "recv", "reduce", "scatter", "send",
-)  # fmt: skip
-"""The prefixes of the methods of `ProcessGroup`, which torch's functions call however they were imported."""
 _READS = ("item", "tolist", "__bool__", "__float__", "__int__", "__index__")
 """Printing uses these too. `to` and `cpu` stay unchanged, because tensor subclasses compare them by identity."""
 _MAX_COPIED_BYTES = 256 * 1024 * 1024
@@ -84,16 +88,18 @@ class ResultGuard:
     @contextmanager
     def protect(self, is_in_step: Callable[[], bool], has_lost_peer: Callable[[], bool]) -> Iterator[None]:
         """Apply the rules to the main thread inside the block. All ranks must do so."""
-        from torch._dynamo.eval_frame import skip_code
-
         for function in (_CheckedRead.__get__, ResultGuard._check_value):
-            skip_code(function.__code__)  # Unlike `torch.compiler.disable`, this costs nothing per call.
+            skip_compilation(function)
         self._is_in_step = is_in_step
         self._has_lost_peer = has_lost_peer
         wrappers: list[tuple[Any, str, Callable[[Function], Any]]] = [
-            (dist, "_broadcast_coalesced", self._wrap_broadcast),
+            (dist, BROADCAST_COALESCED, self._wrap_broadcast),
             (dist.Work, "wait", self._wrap_wait),
-            *((dist.ProcessGroup, n, self._wrap_start) for n in vars(dist.ProcessGroup) if n.startswith(_COLLECTIVES)),
+            *(
+                (dist.ProcessGroup, n, self._wrap_start)
+                for n in vars(dist.ProcessGroup)
+                if n.startswith(COLLECTIVE_PREFIXES)
+            ),
             *((Tensor, name, lambda read: _CheckedRead(read, self._check_value)) for name in _READS),
             (Tensor, "numpy", self._wrap_numpy),
         ]
@@ -140,7 +146,7 @@ class ResultGuard:
         """Restore the targets of DDP's unconfirmed broadcasts. Call this when the abort has completed."""
         while self._copies:
             tensors, copy = self._copies.pop()
-            for tensor, saved in zip(tensors, _unflatten_dense_tensors(copy, tensors), strict=True):  # type: ignore[no-untyped-call]
+            for tensor, saved in zip(tensors, unflatten_dense_tensors(copy, tensors), strict=True):  # type: ignore[no-untyped-call]
                 with torch.inference_mode(tensor.is_inference()):
                     tensor.data.copy_(saved)
 
@@ -170,7 +176,7 @@ class ResultGuard:
         return _exclude_from_compilation(lambda *args, **kwargs: self._check_value(read(*args, **kwargs)))
 
     def _wrap_start(self, start: Function) -> Function:
-        has_tensors = start.__name__ not in ("barrier", "_end_coalescing")
+        has_tensors = start.__name__ not in COLLECTIVES_WITHOUT_TENSORS
 
         def start_and_record(*args: Any, **kwargs: Any) -> Any:
             device = _find_gpu([*args, *kwargs.values()]) if has_tensors else _get_current_gpu()
@@ -202,10 +208,10 @@ class ResultGuard:
             if (device := _find_gpu(tensors)) is None:
                 broadcast(process_group, tensors, buffer_size, src)
                 return
-            for chunk in _take_tensors(tensors, _MAX_COPIED_BYTES):  # type: ignore[no-untyped-call]
+            for chunk in take_tensors(tensors, _MAX_COPIED_BYTES):  # type: ignore[no-untyped-call]
                 if process_group.rank() != src:
                     with torch.no_grad():
-                        flat = _flatten_dense_tensors(chunk)  # type: ignore[no-untyped-call]
+                        flat = flatten_dense_tensors(chunk)  # type: ignore[no-untyped-call]
                         self._copies.append((chunk, flat.clone() if len(chunk) == 1 else flat))
                 broadcast(process_group, chunk, buffer_size, src)
                 copied_bytes = sum(copy.nbytes for _, copy in self._copies)
@@ -228,15 +234,15 @@ def find_backend_error() -> str:
 
 def _list_gpu_backends() -> list[Any]:
     backends = []
-    for group in list(dist.distributed_c10d._world.pg_map):
-        backends += [group._get_backend(device) for device in group._device_types if device.type == "cuda"]
+    for group in list_process_groups():
+        backends += list_cuda_backends(group)
     return [backend for backend in backends if not isinstance(backend, ProcessGroupGloo)]
 
 
 def _count_collectives() -> int | None:
     """Return the number of GPU collectives, which includes those of C++ code, or None if a backend does not count."""
     try:
-        return sum(backend._get_sequence_number_for_group() for backend in _list_gpu_backends())
+        return sum(get_sequence_number(backend) for backend in _list_gpu_backends())
     except (AttributeError, RuntimeError):
         return None
 

@@ -37,6 +37,8 @@ from disttrain_runtime.instrumentation.resume import ResumeEvidence, StepRecords
 from disttrain_runtime.instrumentation.steps import PartialUpdates, StepCounter
 from disttrain_runtime.rank.connection import AgentConnection, connect, get_connection
 from disttrain_runtime.rank.features import guarded
+from disttrain_runtime.torch_compat.compiler import disable_dynamo
+from disttrain_runtime.torch_compat.optimizers import INIT_OPTIMIZER_STATE
 
 STEPS = "step counting"
 WEIGHTS = "NaN detection"
@@ -290,8 +292,8 @@ _initialized_by_empty_step: weakref.WeakSet[Optimizer] = weakref.WeakSet()
 def install() -> None:
     """Register the hooks."""
     # torch.compile would otherwise trace the hooks of a compiled optimizer, and compile again for each step number.
-    register_optimizer_step_pre_hook(torch._disable_dynamo(_before_step))  # type: ignore[attr-defined]
-    register_optimizer_step_post_hook(torch._disable_dynamo(_after_step))  # type: ignore[attr-defined]
+    register_optimizer_step_pre_hook(disable_dynamo(_before_step))
+    register_optimizer_step_post_hook(disable_dynamo(_after_step))
     Optimizer.__del__ = _before_destruction  # type: ignore[attr-defined]
     torch.nn.Module.load_state_dict = _record_calls(torch.nn.Module.load_state_dict)  # type: ignore[method-assign]
 
@@ -375,7 +377,7 @@ def _is_initializing_state(optimizer: Optimizer) -> bool:
     if optimizer.state or "torch.distributed.checkpoint.state_dict" not in sys.modules:
         return False
     frame: Any = sys._getframe()
-    while frame is not None and frame.f_code.co_name != "_init_optim_state":
+    while frame is not None and frame.f_code.co_name != INIT_OPTIMIZER_STATE:
         frame = frame.f_back
     if frame is not None:
         _initialized_by_empty_step.add(optimizer)

@@ -17,6 +17,8 @@ from torch import Tensor
 from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
+from disttrain_runtime.torch_compat.tensors import LOCAL_TENSOR
+
 
 @dataclass(frozen=True, slots=True)
 class WeightSummary:
@@ -50,7 +52,7 @@ def get_local_values(parameter: Tensor) -> Tensor | None:
     """Return this rank's values of a parameter, or None if they cannot be read, as when they are quantized or freed."""
     if is_lazy(parameter):
         return None
-    values: Tensor = getattr(parameter, "_local_tensor", parameter).detach()  # The attribute of a DTensor.
+    values: Tensor = getattr(parameter, LOCAL_TENSOR, parameter).detach()  # The attribute of a DTensor.
     is_readable = (
         type(values) is Tensor
         and values.layout is torch.strided

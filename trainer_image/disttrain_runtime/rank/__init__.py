@@ -3,7 +3,6 @@
 - `runtime`, `nccl`: form and abort process groups.
 - `connection`, `control`, `reporting`: the messages to and from the agent.
 - `heartbeat`, `exit_state`: what the agent reads from shared memory. The agent imports them, so they need no torch.
-- `flight_recorder`: the collective in which a stalled rank waits.
 - `progress`, `straggler`: the step, the loss and the speed of the group.
 - `checks`: what a recovery has verified, and what it could not restore.
 - `features`: turns an error in a feature into a logged and reported "feature off".

@@ -26,7 +26,6 @@ import mmap
 import os
 import signal
 import struct
-import sys
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -36,8 +35,9 @@ from threading import Thread, current_thread, main_thread
 from disttrain_contract.compat import IntEnum
 from disttrain_contract.env import HEARTBEAT_FILE
 from disttrain_contract.stall import Phase
-from disttrain_runtime.rank.flight_recorder import find_pending_collective
 from disttrain_runtime.system import syscalls
+from disttrain_runtime.torch_compat.flight_recorder import find_pending_collective
+from disttrain_runtime.torch_compat.lazy import find_compiler_callbacks
 
 PAGE = 8192
 RING_SIZE = 500
@@ -415,7 +415,7 @@ def track_compilation(heartbeat: Heartbeat) -> None:
 
     torch recompiles for each new shape, such as that of an epoch's last batch, which can take minutes.
     """
-    compiler = sys.modules.get("torch._dynamo.callback")
+    compiler = find_compiler_callbacks()
     if compiler is None:
         return
     previous_phases: list[Phase] = []

@@ -28,6 +28,7 @@ from disttrain_contract.exits import ExitCode
 from disttrain_contract.messages import decode_reconfigure
 from disttrain_runtime.rank.import_hooks import when_imported
 from disttrain_runtime.system.process import set_process_name
+from disttrain_runtime.torch_compat.lazy import OPEN_SAVE_FILE, call_on_cuda_init
 
 _WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_APPEND
 _FILE_EVENTS = {
@@ -40,7 +41,7 @@ _EXTERNAL_EVENTS = frozenset({
     "os.system", "socket.connect", "socket.sendmsg", "socket.sendto", "sqlite3.connect", "subprocess.Popen",
 })  # fmt: skip
 NATIVE_WRITERS = (
-    ("torch.serialization", "_open_zipfile_writer", "torch.save"),
+    ("torch.serialization", OPEN_SAVE_FILE, "torch.save"),
     ("safetensors.torch", "serialize_file", "safetensors.torch.save_file"),
     ("safetensors.numpy", "serialize_file", "safetensors.numpy.save_file"),
     ("h5py._hl.files", "make_fid", "h5py.File"),
@@ -84,7 +85,7 @@ def install() -> None:
     for module, name, action in _NATIVE_FUNCTIONS:
         when_imported(module, functools.partial(_wrap_function, name=name, action=action))
     # torch runs this callback before it creates a context, which would take memory on the GPU of the running rank.
-    when_imported("torch", lambda torch: torch.cuda._lazy_call(lambda: wait_for_promotion("initializing CUDA")))
+    when_imported("torch", lambda torch: call_on_cuda_init(torch, lambda: wait_for_promotion("initializing CUDA")))
     os.environ.__class__ = Environment
     _is_waiting = True
     sys.addaudithook(audit)

@@ -16,10 +16,9 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
-import torch.distributed as dist
-
 from disttrain_runtime.errors import StorageError, is_device_failure, is_peer_failure, unwrap_checkpoint_error
 from disttrain_runtime.system.patching import patch_attribute
+from disttrain_runtime.torch_compat.groups import get_default_store
 
 AGREEMENT_SECONDS = 10.0
 """How long a rank that has left a save waits for the others to do the same."""
@@ -76,7 +75,7 @@ def _defer_errors(
 
 def _leave_save(world_size: int, timeout: float) -> bool:
     """Return whether all ranks leave the save in time. This uses the store, as the others may be in any collective."""
-    store = dist.distributed_c10d._get_default_store()
+    store = get_default_store()
     count = store.add(_KEY, 1)
     target = math.ceil(count / world_size) * world_size  # The count includes earlier saves.
     deadline = time.monotonic() + timeout

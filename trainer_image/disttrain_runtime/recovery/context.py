@@ -31,6 +31,7 @@ from disttrain_contract.stall import Phase
 from disttrain_runtime.config import RankInfo, from_script
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.rendezvous import select_device
+from disttrain_runtime.distributed.reverse_lookups import disable_reverse_lookups
 from disttrain_runtime.errors import (
     DivergedError,
     PeerGoneError,
@@ -51,7 +52,6 @@ from disttrain_runtime.recovery.objects import ObjectState
 from disttrain_runtime.recovery.rank_local import Stateful
 from disttrain_runtime.recovery.script_group import attach_group, get_script_group
 from disttrain_runtime.recovery.state import TrainingState
-from disttrain_runtime.system.reverse_lookups import disable_reverse_lookups
 from disttrain_runtime.system.versions import describe_old_torch
 
 logger = logging.getLogger(__name__)

@@ -49,6 +49,7 @@ from disttrain_runtime.recovery.engine import RecoveryEngine
 from disttrain_runtime.recovery.rank_local import MAX_TABLE_BYTES, get_state
 from disttrain_runtime.recovery.rank_state import from_bytes, join_parts, split_parts, to_bytes
 from disttrain_runtime.recovery.rng import RngStream, derive_key, reseed
+from disttrain_runtime.torch_compat.data import LOADER_ITERATOR, get_index_sampler
 
 logger = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -465,7 +466,7 @@ def _can_skip_batches(loader: object) -> bool:
                 "ctx.batches() cannot replay an epoch. Set persistent_workers=False"
             )
         return False
-    return isinstance(loader._index_sampler, Sized) and isinstance(_find_sampler(loader), Sized)
+    return isinstance(get_index_sampler(loader), Sized) and isinstance(_find_sampler(loader), Sized)
 
 
 class _ResumableLoader:
@@ -476,12 +477,14 @@ class _ResumableLoader:
         self.loader = copy.copy(original)
         self._is_batched = original.batch_sampler is not None
         sampler_name = "batch_sampler" if self._is_batched else "sampler"
-        vars(self.loader).update({"dataset": _SeededDataset(original.dataset), "_iterator": None, sampler_name: self})
+        vars(self.loader).update(
+            {"dataset": _SeededDataset(original.dataset), LOADER_ITERATOR: None, sampler_name: self}
+        )
         self._indices: list[Any] = []
         self._seed = self._rank = self._first = 0
 
     def start_epoch(self, seed: int, rank: int, first_batch: int) -> None:
-        self._indices = list(self.original._index_sampler)
+        self._indices = list(get_index_sampler(self.original))
         self._seed = seed
         self._rank = rank
         self._first = first_batch
@@ -490,7 +493,7 @@ class _ResumableLoader:
         """Answer for the original sampler, whose batch size Accelerate asks for."""
         if name.startswith("_") or name == "original":
             raise AttributeError(name)
-        return getattr(self.original._index_sampler, name)
+        return getattr(get_index_sampler(self.original), name)
 
     def count_samples(self, batch: int) -> int:
         return len(self._indices[batch]) if self._is_batched else 0

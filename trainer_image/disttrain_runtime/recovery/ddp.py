@@ -16,15 +16,15 @@ import gc
 from collections.abc import Callable
 from typing import Any
 
-import torch
-import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from typing_extensions import override
 
 from disttrain_contract.stall import Phase
 from disttrain_runtime.errors import UsageError
+from disttrain_runtime.torch_compat.compiler import disable_dynamo
 from disttrain_runtime.torch_compat.ddp import attach_ddp, find_attach_obstacle, rebuild_buckets, release_ddp
+from disttrain_runtime.torch_compat.groups import list_process_groups
 
 
 class ReproducibleDDP(DistributedDataParallel):
@@ -79,7 +79,7 @@ class ReproducibleDDP(DistributedDataParallel):
         self._report_phase(Phase.FORWARD)
         return super()._run_ddp_forward(*inputs, **kwargs)  # type: ignore[no-untyped-call]
 
-    @torch._disable_dynamo  # type: ignore[attr-defined]
+    @disable_dynamo
     def _report_phase(self, phase: Phase) -> None:
         if self._is_released:
             raise UsageError(
@@ -91,7 +91,7 @@ class ReproducibleDDP(DistributedDataParallel):
 
 def find_wrappers() -> list[DistributedDataParallel]:
     """Return the DDP wrappers of this process that use a current process group, wherever the script keeps them."""
-    groups = dist.distributed_c10d._world.pg_map
+    groups = list_process_groups()
     # isinstance would consult proxies, which may run arbitrary code.
     wrappers = [obj for obj in gc.get_objects() if issubclass(type(obj), DistributedDataParallel)]
     return [wrapper for wrapper in wrappers if vars(wrapper).get("process_group") in groups]

@@ -13,12 +13,13 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
-from torch.utils._pytree import tree_map_only
 
 from disttrain_runtime.checkpoint.lazy import LazyTensor, read_tensors
 from disttrain_runtime.checkpoint.slices import DimSplit, compute_slice_bounds
 from disttrain_runtime.errors import RecoveryError, UsageError
 from disttrain_runtime.serialization.structure import TensorSlice, restore_layouts
+from disttrain_runtime.torch_compat.pytree import tree_map_only
+from disttrain_runtime.torch_compat.tensors import get_shard
 
 
 def is_dtensor(value: object) -> bool:
@@ -28,7 +29,7 @@ def is_dtensor(value: object) -> bool:
 
 def get_local_tensor(tensor: Any) -> Tensor:
     """Return this rank's part of a `DTensor`, or any other tensor as it is."""
-    local: Tensor = tensor._local_tensor if is_dtensor(tensor) else tensor
+    local: Tensor = get_shard(tensor) if is_dtensor(tensor) else tensor
     return local
 
 

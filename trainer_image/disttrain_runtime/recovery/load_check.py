@@ -14,6 +14,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from disttrain_runtime.serialization.digests import digest_state, find_differences, iterate_leaves, summarize_names
+from disttrain_runtime.torch_compat.modules import EXTRA_STATE_SUFFIX
 
 
 class LoadCheck:
@@ -55,7 +56,7 @@ class LoadCheck:
             # An optimizer casts its state to the dtype of the parameters, as it does in any resumed script.
             if live_dtypes.get(path, dtypes[path]) != dtypes[path]:
                 cast.append(path)
-            elif isinstance(target, nn.Module) and "._extra_state" not in path:
+            elif isinstance(target, nn.Module) and f".{EXTRA_STATE_SUFFIX}" not in path:
                 self.weights.append(path)
             elif isinstance(target, Optimizer) and path.startswith(f"{name}.state."):
                 self.optimizer_state.append(path)

@@ -62,7 +62,9 @@ from disttrain_runtime.serialization.digests import iterate_leaves, summarize_na
 from disttrain_runtime.serialization.frozen import FrozenTensors, find_frozen_parameters
 from disttrain_runtime.serialization.host_copy import HostCopy
 from disttrain_runtime.serialization.structure import collect_tensors, flatten_state
-from disttrain_runtime.torch_compat.scaler import convert_for_loading, read_state_on_device
+from disttrain_runtime.torch_compat.modules import COMPILED_MODULE
+from disttrain_runtime.torch_compat.scaler import convert_for_loading, read_state_on_device, reset_scaler_step
+from disttrain_runtime.torch_compat.tensors import get_version
 
 logger = logging.getLogger(__name__)
 
@@ -495,14 +497,14 @@ class ObjectState(TrainingState):
         return digest_tensors([dtensors.get_local_tensor(parameter) for parameter in self._parameters])[0]
 
     def _get_parameter_versions(self) -> list[int]:
-        return [parameter._version for parameter in self._parameters]
+        return [get_version(parameter) for parameter in self._parameters]
 
     def _clear_gradients(self) -> None:
         for module in self._find_modules():
             module.zero_grad()
         for obj in self._others.values():
             if isinstance(obj, torch.GradScaler) and obj.is_enabled():
-                obj._per_optimizer_states.clear()  # It would remember that the dropped gradients were unscaled.
+                reset_scaler_step(obj)  # It would remember that the dropped gradients were unscaled.
 
     def _find_modules(self) -> list[nn.Module]:
         objects = (*self._modules.values(), *self._rank_local.objects.values())
@@ -699,7 +701,9 @@ def _unwrap(obj: Any) -> Any:
     """Remove the wrappers of torch.compile and DDP, whose prefixes would be in every key of the checkpoint."""
     if isinstance(obj, DistributedDataParallel):
         return _unwrap(obj.module)
-    return _unwrap(obj._orig_mod) if isinstance(obj, nn.Module) and hasattr(obj, "_orig_mod") else obj
+    return (
+        _unwrap(getattr(obj, COMPILED_MODULE)) if isinstance(obj, nn.Module) and hasattr(obj, COMPILED_MODULE) else obj
+    )
 
 
 def _is_sharded(name: str, obj: Stateful) -> bool:

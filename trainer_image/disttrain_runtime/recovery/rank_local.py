@@ -18,6 +18,8 @@ from disttrain_runtime.distributed.state_transfer import pack_state, unpack_stat
 from disttrain_runtime.errors import TaskError, UsageError
 from disttrain_runtime.recovery.rank_state import from_bytes, to_bytes
 from disttrain_runtime.serialization.structure import restore_layouts
+from disttrain_runtime.torch_compat.data import LOADER_ITERATOR
+from disttrain_runtime.torch_compat.modules import EXTRA_STATE_SUFFIX
 
 MAX_TABLE_BYTES = 4 * 1024 * 1024
 """The most rank-local state of all ranks together that is exchanged in every step. It takes 3 ms at 10 Gbit/s."""
@@ -98,7 +100,7 @@ def get_state(obj: Stateful) -> Mapping[str, Any]:
     A `StatefulDataLoader` would start its workers to answer, and they would miss a later call of `set_epoch`.
     """
     attributes = getattr(obj, "__dict__", {})
-    if "next_iter_state" in attributes and attributes.get("_iterator") is None:
+    if "next_iter_state" in attributes and attributes.get(LOADER_ITERATOR) is None:
         return attributes["next_iter_state"] or {}
     return obj.state_dict()
 
@@ -109,7 +111,7 @@ def load_state(obj: Stateful, state: Any) -> None:
         obj.load_state_dict(restore_layouts(state))
         return
     current = obj.state_dict()  # It has the `_metadata` by which modules recognize the version of their format.
-    copied = {key for key in current if not key.endswith("_extra_state")}
+    copied = {key for key in current if not key.endswith(EXTRA_STATE_SUFFIX)}
     current.clear()
     current.update({key: value if key in copied else restore_layouts(value) for key, value in state.items()})
     obj.load_state_dict(current)

@@ -20,6 +20,7 @@ from torch import Tensor, nn
 
 from disttrain_runtime.errors import RecoveryError
 from disttrain_runtime.system.patching import patch_attribute
+from disttrain_runtime.torch_compat.modules import get_buffer_table, get_non_persistent_names
 
 _PYTHON_STATE = struct.Struct("=625Id")
 """The Mersenne Twister's words and position, and the cached normal variate or NaN."""
@@ -84,8 +85,8 @@ def export_weights(model: nn.Module) -> dict[str, Tensor]:
     buffers = {
         f"{prefix}:{name}": buffer
         for prefix, module in model.named_modules()
-        for name, buffer in module._buffers.items()
-        if buffer is not None and name not in module._non_persistent_buffers_set
+        for name, buffer in get_buffer_table(module).items()
+        if buffer is not None and name not in get_non_persistent_names(module)
     }
     return {name: tensor.data for name, tensor in (*model.named_parameters(), *buffers.items())}
 

@@ -32,20 +32,20 @@ from disttrain_runtime.config import RankInfo
 from disttrain_runtime.distributed.authentication import authenticate_peers
 from disttrain_runtime.distributed.group import Group, SoloGroup, new_p2p_group
 from disttrain_runtime.distributed.rendezvous import join_default_group
+from disttrain_runtime.distributed.reverse_lookups import disable_reverse_lookups
 from disttrain_runtime.errors import RecoveryError
 from disttrain_runtime.rank.connection import connect
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.rank.spare import wait_for_promotion
-from disttrain_runtime.system.reverse_lookups import disable_reverse_lookups
 from disttrain_runtime.system.versions import describe_old_torch
+from disttrain_runtime.torch_compat.ddp import DDP_INITIAL_SYNC
+from disttrain_runtime.torch_compat.groups import get_default_group, get_sequence_number, list_process_groups
 
 RECORDED_COLLECTIVES = (
     "barrier", "broadcast", "all_reduce", "reduce", "all_gather", "all_gather_into_tensor", "all_gather_single",
     "broadcast_object_list", "all_gather_object", "gather_object",
 )  # fmt: skip
 MAX_RECORDED_BYTES = 64 * 1024 * 1024
-_DDP_INITIAL_SYNC = ("_verify_param_shape_across_processes", "_sync_module_states")
-"""The collectives of DDP's constructor. A replacement skips them, because the survivors send it the model anyway."""
 _RECORD_BYTES = 4096
 """What a collective counts for besides its tensors, so that their number is limited too."""
 _BACKENDS = frozenset({"gloo", "nccl"})
@@ -82,7 +82,7 @@ class CollectiveLog:
                 if (function := getattr(module, name, None)) is not None:
                     self._patches.append((module, name, function, self._wrap(function)))
                     setattr(module, name, self._patches[-1][-1])
-        for name in _DDP_INITIAL_SYNC:
+        for name in DDP_INITIAL_SYNC:
             function = getattr(ddp_module, name)
             self._patches.append((ddp_module, name, function, self._wrap_initial_sync(function)))
             setattr(ddp_module, name, self._patches[-1][-1])
@@ -314,14 +314,14 @@ _get_signature = functools.cache(inspect.signature)
 def _count_collectives() -> int:
     """Return the default group's count of collectives, which includes those that C++ code makes."""
     try:
-        return int(distributed_c10d._get_default_group()._get_sequence_number_for_group())  # type: ignore[attr-defined]
+        return get_sequence_number(get_default_group())
     except RuntimeError:  # The backend does not count. No two results are equal, so nothing is taken as repeatable.
         return next(_unknown_counts)
 
 
 def _count_groups() -> int:
     """Return a number that grows with each new group, also on a rank that is not a member of it."""
-    return len(distributed_c10d._world.pg_map) + dist.get_pg_count()
+    return len(list_process_groups()) + dist.get_pg_count()
 
 
 def _count_bytes(value: Any) -> int:

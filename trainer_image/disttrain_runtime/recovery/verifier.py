@@ -27,6 +27,7 @@ from disttrain_runtime.serialization.digests import (
     summarize_names,
 )
 from disttrain_runtime.serialization.frozen import identify_view
+from disttrain_runtime.torch_compat.modules import get_non_persistent_names
 
 TRACKED_STATE = "tracked"
 _DIGESTS = "digests"
@@ -179,5 +180,5 @@ def _iterate_buffers(objects: Mapping[str, object]) -> Iterator[tuple[str, Tenso
     for name, target in objects.items():
         for path, module in target.named_modules(prefix=name) if isinstance(target, nn.Module) else ():
             for key, buffer in module.named_buffers(recurse=False):
-                if key not in module._non_persistent_buffers_set:
+                if key not in get_non_persistent_names(module):
                     yield f"{path}.{key}", buffer, module

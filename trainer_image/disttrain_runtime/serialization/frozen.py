@@ -15,6 +15,7 @@ from torch import Tensor, nn
 
 from disttrain_runtime.serialization.digests import split_into_chunks
 from disttrain_runtime.system.buffers import view_bytes
+from disttrain_runtime.torch_compat.tensors import LOCAL_TENSOR
 
 FrozenTensors = Mapping[str, Mapping[str, Tensor]]
 """Tensors by the key of their entry, and then by their path in that entry, joined with dots."""
@@ -23,7 +24,7 @@ FrozenTensors = Mapping[str, Mapping[str, Tensor]]
 def find_frozen_parameters(module: nn.Module, prefix: str = "") -> dict[str, Tensor]:
     """Return this rank's values of the parameters that need no gradient, by `prefix` and state dict name."""
     return {
-        prefix + name: getattr(value, "_local_tensor", value).detach()  # The attribute is that of a DTensor.
+        prefix + name: getattr(value, LOCAL_TENSOR, value).detach()  # The attribute is that of a DTensor.
         for name, value in module.state_dict(keep_vars=True).items()
         if isinstance(value, nn.Parameter) and not value.requires_grad and not value.is_meta
     }

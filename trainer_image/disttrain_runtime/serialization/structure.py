@@ -15,11 +15,11 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils._pytree import tree_map_only
 from torch.utils.weak import WeakIdKeyDictionary
 
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.serialization.frozen import identify_view
+from disttrain_runtime.torch_compat.pytree import tree_map_only
 
 MAX_DEPTH = 64
 """Real state nests about five levels deep. The limit guards against malicious files."""

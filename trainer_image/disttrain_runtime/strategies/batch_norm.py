@@ -10,10 +10,10 @@ from collections.abc import Sized
 from typing import Any
 
 from torch import Tensor, nn
-from torch.nn.modules.batchnorm import _BatchNorm
 
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.task import Task
+from disttrain_runtime.torch_compat.modules import BatchNormBase
 
 
 class BatchNormCheck:
@@ -23,7 +23,7 @@ class BatchNormCheck:
     """
 
     def __init__(self, model: nn.Module) -> None:
-        self._layers = [m for m in model.modules() if isinstance(m, _BatchNorm) and m.training]
+        self._layers = [m for m in model.modules() if isinstance(m, BatchNormBase) and m.training]
         self._observed = False
         self._has_scalar_channels = False
         self.has_local_statistics = any(not isinstance(layer, nn.SyncBatchNorm) for layer in self._layers)

@@ -16,6 +16,8 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 from disttrain_runtime.errors import TaskError
+from disttrain_runtime.torch_compat.autograd import is_backward_running, is_transform_active
+from disttrain_runtime.torch_compat.modules import get_buffer_table, get_non_persistent_names
 
 STAGES = "stages"
 """Name of the method by which a model that is not an `nn.Sequential` lists its layers in execution order."""
@@ -85,20 +87,20 @@ def apply_activation_checkpointing(blocks: Sequence[nn.Module]) -> None:
             (module, name)
             for module in block.modules()
             for name, _ in module.named_buffers(recurse=False)
-            if name not in module._non_persistent_buffers_set
+            if name not in get_non_persistent_names(module)
         ]
         forward = partial(_call_with_buffers, block.forward, buffers) if buffers else block.forward
         block.forward = partial(_run_checkpointed, forward)
 
 
 def is_recomputing() -> bool:
-    """Return whether this forward pass runs inside a backward pass, by the same test as `ModuleTracker.is_bw`."""
-    return torch._C._current_graph_task_id() != -1
+    """Return whether this forward pass runs inside a backward pass."""
+    return is_backward_running()
 
 
 def _run_checkpointed(forward: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     # Opacus uses functorch for layers that it has no formula for, and functorch does not support checkpointing.
-    if torch._C._are_functorch_transforms_active() or not torch.is_grad_enabled():
+    if is_transform_active() or not torch.is_grad_enabled():
         return forward(*args, **kwargs)
     if any(map(_is_cache, (*args, *kwargs.values()))):
         # The block appends to the cache, so its recomputation needs the cache as it is now. Passing none instead
@@ -122,11 +124,11 @@ def _call_with_buffers(
     originals = [(module, name, module.get_buffer(name)) for module, name in buffers]
     try:
         for module, name, value in originals:
-            module._buffers[name] = value.clone()
+            get_buffer_table(module)[name] = value.clone()
         return forward(*args, **kwargs)
     finally:
         for module, name, value in originals:
-            module._buffers[name] = value
+            get_buffer_table(module)[name] = value
 
 
 def _call_with_cache(forward: Callable[..., Any], originals: list[Any], /, *args: Any, **kwargs: Any) -> Any:

@@ -34,6 +34,7 @@ from disttrain_runtime.serialization.structure import collect_tensors
 from disttrain_runtime.strategies.parallel.dtensor import get_local_slice, select_local, to_local, to_local_value
 from disttrain_runtime.strategies.parallel.shard import ModelShard, unwrap_compiled
 from disttrain_runtime.task import Stateful
+from disttrain_runtime.torch_compat.modules import convert_own_tensors
 
 logger = logging.getLogger(__name__)
 
@@ -128,7 +129,7 @@ class ExtraState:
                 f"Task: extra_state has a {type(module).__name__} on the meta device that is not part of a copy of "
                 "the whole model, so it gets no values. Build it on the CPU"
             )
-        module._apply(lambda tensor: tensor.to(self._device), recurse=False)  # type: ignore[no-untyped-call]
+        convert_own_tensors(module, lambda tensor: tensor.to(self._device))
         for child in module.children():
             self._place_module(child)
 

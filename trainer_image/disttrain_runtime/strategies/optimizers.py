@@ -7,7 +7,6 @@ optimizer factory.
 from __future__ import annotations
 
 import inspect
-import re
 import sys
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -28,10 +27,7 @@ from disttrain_runtime.strategies.combined_optimizer import (
 )
 from disttrain_runtime.strategies.parallel.dtensor import select_local
 from disttrain_runtime.task import OWN_LOOP_ADVICE, Task
-
-_ORTHOGONALIZE = "_zeropower_via_newtonschulz"
-_STEP_COUNTERS = re.compile(r"\b(last_epoch|_step_count|_last_lr|T_cur|T_i)\b")
-"""Scheduler fields that depend on the step, even if the first step leaves them unchanged, as in `SequentialLR`."""
+from disttrain_runtime.torch_compat.optimizers import ORTHOGONALIZE, STEP_COUNTERS
 
 
 def build_optimizer(task: Task, parameters: Sequence[nn.Parameter]) -> tuple[Optimizer, LRScheduler | None]:
@@ -87,7 +83,7 @@ def gather_whole_matrices() -> Iterator[None]:
     On DTensors it would communicate in each iteration, and its partial sums in bf16 would change the result.
     """
     namespace = vars(sys.modules[Muon.__init__.__module__])  # torch.optim does not expose this module.
-    orthogonalize: Callable[..., Tensor] = namespace[_ORTHOGONALIZE]
+    orthogonalize: Callable[..., Tensor] = namespace[ORTHOGONALIZE]
 
     def orthogonalize_whole(update: Tensor, *args: Any, **kwargs: Any) -> Tensor:
         if not isinstance(update, DTensor):
@@ -97,11 +93,11 @@ def gather_whole_matrices() -> Iterator[None]:
         local = select_local(whole, update).contiguous()
         return DTensor.from_local(local, mesh, update.placements, shape=update.shape, stride=update.stride())
 
-    namespace[_ORTHOGONALIZE] = orthogonalize_whole
+    namespace[ORTHOGONALIZE] = orthogonalize_whole
     try:
         yield
     finally:
-        namespace[_ORTHOGONALIZE] = orthogonalize
+        namespace[ORTHOGONALIZE] = orthogonalize
 
 
 def _create_optimizer(task: Task, parameters: Sequence[nn.Parameter]) -> Optimizer:
@@ -158,7 +154,7 @@ def reapply_hyperparameters(
         constants = {
             key: value
             for key, value in initial.items()
-            if after_one_step.get(key) == value and not _STEP_COUNTERS.search(key)
+            if after_one_step.get(key) == value and not STEP_COUNTERS.search(key)
         }
         if all(stored.get(key) == value for key, value in constants.items()):
             return False  # All step-independent fields match.

@@ -15,6 +15,8 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from disttrain_runtime.torch_compat.scaler import GROWTH_TRACKER
+
 DTYPES = {"fp32": None, "bf16": torch.bfloat16, "fp16": torch.float16}
 SCALER_KEY = "scaler"
 _NO_AUTOCAST = nullcontext()
@@ -83,12 +85,12 @@ class Precision:
         if self._scaler is None:
             return
         state = self._scaler.state_dict()
-        state["_growth_tracker"] = 0 if overflowed else state["_growth_tracker"] + 1
+        state[GROWTH_TRACKER] = 0 if overflowed else state[GROWTH_TRACKER] + 1
         if overflowed:
             state["scale"] *= state["backoff_factor"]
-        elif state["_growth_tracker"] == state["growth_interval"]:
+        elif state[GROWTH_TRACKER] == state["growth_interval"]:
             state["scale"] *= state["growth_factor"]
-            state["_growth_tracker"] = 0
+            state[GROWTH_TRACKER] = 0
         self._scaler.load_state_dict(state)
 
     def synchronize_scale(self, all_gather: Callable[[Sequence[float]], Tensor]) -> None:
@@ -100,8 +102,8 @@ class Precision:
         if self._scaler is None:
             return
         state = self._scaler.state_dict()
-        scale, growth_tracker = all_gather([state["scale"], state["_growth_tracker"]]).amin(0).tolist()
-        self._scaler.load_state_dict({**state, "scale": scale, "_growth_tracker": int(growth_tracker)})
+        scale, growth_tracker = all_gather([state["scale"], state[GROWTH_TRACKER]]).amin(0).tolist()
+        self._scaler.load_state_dict({**state, "scale": scale, GROWTH_TRACKER: int(growth_tracker)})
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state of the loss scaler, which is empty unless the precision is fp16."""

@@ -16,6 +16,7 @@ from torch import Tensor
 
 from disttrain_runtime.serialization.frozen import identify_view
 from disttrain_runtime.serialization.structure import flatten_state
+from disttrain_runtime.torch_compat.tensors import foreach_copy_
 
 StorageKey = tuple[int, tuple[int, ...]]
 """The address and strides of a tensor. Tensors with equal keys and shapes have the same values."""
@@ -75,7 +76,7 @@ class StateSnapshot:
 
         saved = _map_leaves(state, self._state, copy_leaf)
         if targets:
-            torch._foreach_copy_(targets, sources)
+            foreach_copy_(targets, sources)
         self._state = saved
         self._borrowed = borrowed
 

@@ -24,7 +24,6 @@ from typing import Any, final
 import torch
 from torch import Tensor, nn
 from torch.distributed.tensor.experimental import implicit_replication
-from torch.utils._pytree import tree_map_only
 
 from disttrain_contract.checkpoint_files import SHARD_KEY_PREFIX
 from disttrain_contract.stall import Phase
@@ -53,6 +52,8 @@ from disttrain_runtime.strategies.sync.synchronizer import LossScope, StepInfo, 
 from disttrain_runtime.strategies.train_state import MODEL, OPTIMIZER, SCHEDULE, TrainState
 from disttrain_runtime.task.data import Batch
 from disttrain_runtime.task.sampler import BatchSlice, SampleOrder
+from disttrain_runtime.torch_compat.optimizers import HAS_STEPPED
+from disttrain_runtime.torch_compat.pytree import tree_map_only
 
 __all__ = ["DataParallelInfo", "StepLimit", "Strategy"]
 
@@ -446,7 +447,7 @@ class Strategy:
                 self.optimizer.zero_grad(set_to_none=True)
                 # A real step would run the task's optimizer hooks a second time. The flag keeps the schedule from
                 # warning that no step was taken.
-                vars(self.optimizer)["_opt_called"] = True
+                vars(self.optimizer)[HAS_STEPPED] = True
             elif not self._overflowed:
                 # The foreach kernels get DTensors and plain tensors in one list.
                 with (

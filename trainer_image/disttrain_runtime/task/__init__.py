@@ -18,10 +18,10 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
-from torch.utils._pytree import register_pytree_node, tree_leaves
 
 from disttrain_contract.messages import EVAL_LOSS
 from disttrain_runtime.errors import TaskError
+from disttrain_runtime.torch_compat.pytree import register_pytree_node, tree_leaves
 
 Loss = Callable[[Any, Any], Tensor]
 """Maps (outputs, targets) to the mean loss over the samples of a batch, like `F.cross_entropy`.

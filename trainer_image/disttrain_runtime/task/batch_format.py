@@ -16,6 +16,7 @@ from torch import Tensor, nn
 
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.task import Arguments, Task, get_model_loss
+from disttrain_runtime.torch_compat.modules import COMPILED_MODULE
 
 _TARGET_KEYS = ("labels", "label", "targets", "target")
 _SEQUENCE_ANNOTATION = re.compile(r"(<class '|[\w.]*\.)?(list|tuple|sequence|iterable)\b", re.IGNORECASE)
@@ -122,7 +123,7 @@ class BatchFormat:
 
 def _get_parameters(model: nn.Module) -> list[inspect.Parameter]:
     """Return the parameters of the model's `forward`."""
-    model = getattr(model, "_orig_mod", model)  # The wrapper of torch.compile takes anything.
+    model = getattr(model, COMPILED_MODULE, model)  # The wrapper of torch.compile takes anything.
     try:
         return list(inspect.signature(model.forward).parameters.values())
     except ValueError:  # A TorchScript method has no signature.

@@ -16,7 +16,6 @@ import torch
 from torch import Tensor
 from torch.nn.utils.rnn import PackedSequence
 from torch.utils.data import DataLoader, Dataset, TensorDataset, default_collate, get_worker_info
-from torch.utils.data._utils.pin_memory import pin_memory
 from typing_extensions import override
 
 from disttrain_runtime.errors import LoaderGoneError, SharedMemoryError, TaskError
@@ -26,6 +25,7 @@ from disttrain_runtime.task import Task
 from disttrain_runtime.task.batch_format import BatchFormat
 from disttrain_runtime.task.loss import TokenCount
 from disttrain_runtime.task.sampler import BatchSlice, SampleOrder
+from disttrain_runtime.torch_compat.data import pin_memory
 
 LoadedBatch = tuple[BatchSlice, Any, Any, Tensor | None]
 

@@ -24,6 +24,16 @@ from torch.nn import functional
 
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.task import OWN_LOOP_ADVICE, Task, call_model, zero_loss
+from disttrain_runtime.torch_compat.autograd import (
+    get_input_metadata,
+    get_saved_ignore_index,
+    get_saved_other,
+    get_saved_reduction,
+    get_saved_self_sym_numel,
+    get_saved_target,
+    get_saved_total_weight,
+    get_saved_weight,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -95,7 +105,7 @@ class _Mean:
     @property
     def ignore_index(self) -> int:
         """The label that a mean with labels skips. torch reports it as an unsigned number."""
-        return ctypes.c_int64(self.node._saved_ignore_index).value
+        return ctypes.c_int64(get_saved_ignore_index(self.node)).value
 
     def matches(self, terms: float) -> bool:
         return math.isclose(self.count, terms, rel_tol=self.tolerance)
@@ -149,7 +159,7 @@ def _check_terms(loss: Tensor, terms: float | None) -> None:
     means = list(_find_means(loss))
     if labeled := [mean for mean in means if mean.has_labels]:
         for mean in labeled:
-            expected = mean.node._saved_target.numel() if terms is None else terms
+            expected = get_saved_target(mean.node).numel() if terms is None else terms
             if not mean.matches(expected) and not (mean.is_averaged and terms is None):
                 raise _make_terms_error(mean.count, expected)
     elif terms is not None and means and not any(mean.matches(terms) for mean in means):
@@ -173,16 +183,16 @@ def _find_means(loss: Tensor) -> Iterator[_Mean]:
         node, is_divided, is_averaged = pending.pop()
         name = node.name()
         if name.startswith("NllLoss"):
-            if node._saved_reduction == 1:  # The mean.
-                yield _make_mean(node._saved_total_weight, node, has_labels=True, is_averaged=is_averaged)
+            if get_saved_reduction(node) == 1:  # The mean.
+                yield _make_mean(get_saved_total_weight(node), node, has_labels=True, is_averaged=is_averaged)
             continue
         if name == "MeanBackward0":
-            yield _Mean(node._saved_self_sym_numel, 0.0, node, has_labels=False, is_averaged=is_averaged)
-        elif name == "DivBackward0" and not getattr(divisor := node._saved_other, "requires_grad", False):
+            yield _Mean(get_saved_self_sym_numel(node), 0.0, node, has_labels=False, is_averaged=is_averaged)
+        elif name == "DivBackward0" and not getattr(divisor := get_saved_other(node), "requires_grad", False):
             yield _make_mean(divisor, node, has_labels=False, is_averaged=is_averaged)
         flags = is_divided or name.startswith("Div"), is_averaged or (is_divided and name.startswith("Add"))
         for source, index in node.next_functions:
-            if source is not None and source not in visited and not source._input_metadata[index].shape:
+            if source is not None and source not in visited and not get_input_metadata(source)[index].shape:
                 visited.add(source)
                 pending.append((source, *flags))
 
@@ -221,14 +231,14 @@ def derive_weight(task: Task, load: Callable[[int], Pair], device: torch.device)
         return convention
     labeled = [mean for mean in means if mean.has_labels]
     is_padding_usual = convention is not None or task.collate is not None
-    for mean in sorted(labeled, key=lambda mean: -mean.node._saved_target.numel()) or means:
+    for mean in sorted(labeled, key=lambda mean: -get_saved_target(mean.node).numel()) or means:
         if (count := _match_count(mean, batch)) is None:
             continue
         # Weights cost a collective in each step, so they are used only if there is a sign that they may differ.
         has_tokens = count.select(batch).dim() > 1
         if mean.has_labels:
             is_custom = count.padding != IGNORE_INDEX
-            is_uneven = count.class_weights is not None or not mean.matches(mean.node._saved_target.numel())
+            is_uneven = count.class_weights is not None or not mean.matches(get_saved_target(mean.node).numel())
             if is_uneven or (is_custom and (has_tokens or is_configured)) or (has_tokens and is_padding_usual):
                 return count
         # A plain mean may have as many terms as a mask without padding has ones, and a single label may be an index
@@ -351,7 +361,7 @@ def _match_count(mean: _Mean, batch: Pair) -> TokenCount | None:
     if not mean.has_labels:
         return next((count for count in matches if mean.count != len(count.select(batch))), None)
     # If every sample begins with padding, only the positions tell whether the labels were shifted.
-    counted = (mean.node._saved_target != mean.ignore_index).flatten().cpu()
+    counted = (get_saved_target(mean.node) != mean.ignore_index).flatten().cpu()
     aligned = (count for count in matches if any(torch.equal(mask, counted) for mask in _list_masks(count, batch)))
     return next(chain(aligned, matches), None)
 
@@ -360,7 +370,7 @@ def _list_counts(mean: _Mean, batch: Pair) -> Iterator[TokenCount]:
     for path, tensor in _find_tensors(batch):
         windows = (_SHIFTED, _WHOLE, _TRUNCATED) if tensor.dim() > 1 and tensor.shape[-1] > 1 else (_WHOLE,)
         if mean.has_labels and _is_integral(tensor):
-            weights = mean.node._saved_weight
+            weights = get_saved_weight(mean.node)
             weights = None if weights is None else weights.detach().cpu().double()
             yield from (TokenCount(path, mean.ignore_index, window, weights) for window in windows)
         if tensor.dim() > 1 and _may_mark_padding(tensor):

@@ -11,7 +11,7 @@ bit-identical to that of an undisturbed run only if the new reducer starts with 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
@@ -22,6 +22,8 @@ from torch.nn.parallel import distributed as ddp_module
 
 from disttrain_runtime.system.patching import patch_attribute
 
+DDP_INITIAL_SYNC = ("_verify_param_shape_across_processes", "_sync_module_states")
+"""The collectives of DDP's constructor. A replacement skips them, because the survivors send it the model anyway."""
 BucketLayout = list[list[int]]
 """The indices of the parameters in each bucket, in the order in which the buckets are reduced."""
 
@@ -67,7 +69,7 @@ def impose_bucket_layout(layout: Sequence[Sequence[int]] | None, *, skip_broadca
     with ExitStack() as patches:
         patches.enter_context(patch_attribute(dist, "_compute_bucket_assignment_by_size", assign_buckets))
         if skip_broadcast:
-            for name in ("_verify_param_shape_across_processes", "_sync_module_states"):
+            for name in DDP_INITIAL_SYNC:
                 patches.enter_context(patch_attribute(ddp_module, name, lambda *_, **__: None))
         yield
 
@@ -143,3 +145,8 @@ def rebuild_buckets(ddp: DistributedDataParallel, *, in_parameter_order: bool = 
 def discard_gradient_order(ddp: DistributedDataParallel) -> None:
     """Keep the next forward pass from rebuilding the buckets in the order of the last backward pass."""
     ddp.reducer._reset_state()
+
+
+def exclude_from_ddp(module: nn.Module, names: Iterable[str]) -> None:
+    """Make a later wrapper of `module` ignore these parameters and buffers."""
+    DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(module, names)  # type: ignore[no-untyped-call]

@@ -9,6 +9,9 @@ from torch import Tensor
 
 from disttrain_runtime.system.patching import patch_attribute
 
+GROWTH_TRACKER = "_growth_tracker"
+"""The key in the state dict that counts the steps since the scale last changed."""
+
 
 def read_state_on_device(owner: Any, scaler: Any) -> Any:
     """Return `owner.state_dict()`. If that is the state of a `GradScaler`, its numbers remain live tensors."""
@@ -25,6 +28,9 @@ def convert_for_loading(state: Any, scaler: Any) -> Any:
     """Return a result of `read_state_on_device` as `load_state_dict` expects it."""
     if not isinstance(scaler, torch.GradScaler):
         return state
-    return state | {
-        key: state[key].item() for key in ("scale", "_growth_tracker") if isinstance(state.get(key), Tensor)
-    }
+    return state | {key: state[key].item() for key in ("scale", GROWTH_TRACKER) if isinstance(state.get(key), Tensor)}
+
+
+def reset_scaler_step(scaler: Any) -> None:
+    """Make a scaler forget that it has unscaled gradients or found an overflow in the current step."""
+    scaler._per_optimizer_states.clear()

@@ -16,7 +16,6 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
-from torch.utils._pytree import tree_map
 from torch.utils.data import Subset
 
 from disttrain_contract.stall import Phase
@@ -29,6 +28,7 @@ from disttrain_runtime.task import LOSS, Counted, Task, call_model, dataclass_to
 from disttrain_runtime.task.data import Batch, evaluation_batches
 from disttrain_runtime.task.loss import compute_loss
 from disttrain_runtime.task.sampler import BatchSlice, evaluation_slices
+from disttrain_runtime.torch_compat.pytree import tree_map
 
 
 def check_metric(task: Task, metric: str | None) -> None:

@@ -23,6 +23,7 @@ from torch import Tensor, nn
 from disttrain_contract.export import ADAPTER_WEIGHTS, BASE_FOLDER, MODEL_WEIGHTS, PLAN_FILE, ExportPlan
 from disttrain_runtime.strategies.parallel.shard import unwrap_compiled
 from disttrain_runtime.task import Task
+from disttrain_runtime.torch_compat.modules import COMPILED_MODULE
 
 logger = logging.getLogger(__name__)
 
@@ -102,7 +103,11 @@ def _plan_model(model: nn.Module) -> ExportPlan:
         is_peft = is_instance(module, "peft", "PeftModel") or getattr(module, "_hf_peft_config_loaded", False)
         is_hub_model = is_instance(module, _MODELING, "PreTrainedModel")
         # torch.compile forwards attributes to the model that it wraps.
-        if (is_peft or is_hub_model) and not hasattr(module, "_orig_mod") and all(n.startswith(prefix) for n in names):
+        if (
+            (is_peft or is_hub_model)
+            and not hasattr(module, COMPILED_MODULE)
+            and all(n.startswith(prefix) for n in names)
+        ):
             own = {name.removeprefix(prefix): name.removeprefix(prefix) for name in names}
             plan = _plan_adapters(module) if is_peft else _plan_pretrained(module, own)
             plan.weights = {file: {k: prefix + v for k, v in keys.items()} for file, keys in plan.weights.items()}

@@ -32,6 +32,9 @@ from disttrain_runtime.rank.connection import get_connection
 from disttrain_runtime.rank.heartbeat import STEP_LISTENERS, Heartbeat
 from disttrain_runtime.rank.reporting import Reporter
 from disttrain_runtime.serialization.digests import digest_tensor, list_dense_parts
+from disttrain_runtime.torch_compat.autograd import is_backward_running
+from disttrain_runtime.torch_compat.compiler import disable_dynamo
+from disttrain_runtime.torch_compat.modules import get_non_persistent_names
 from disttrain_runtime.verification.faults import FaultTrigger
 from disttrain_runtime.verification.files import RecordFiles
 
@@ -99,7 +102,7 @@ class StepRecorder:
             return False
         # Activation checkpointing calls layers again in the backward pass. On a GPU, that happens in another thread, so
         # their inputs would count as batches only in the first step of each process.
-        if torch._C._current_graph_task_id() != -1:
+        if is_backward_running():
             return False
         if isinstance(module, DistributedDataParallel):
             module = module.module
@@ -165,7 +168,7 @@ class StepRecorder:
 
 def _exclude_from_compilation(method: Callable[..., Any]) -> Any:
     # torch sets an attribute on the function, which a bound method does not allow.
-    return torch._disable_dynamo(lambda *args: method(*args))  # type: ignore[attr-defined]
+    return disable_dynamo(lambda *args: method(*args))
 
 
 def _digest_inputs(value: object) -> Iterator[str]:
@@ -200,7 +203,7 @@ def _list_weights(root: nn.Module) -> Iterator[tuple[str, Tensor]]:
     yield from root.named_parameters(prefix=type(root).__name__)
     for prefix, module in root.named_modules(prefix=type(root).__name__):
         for name, buffer in module.named_buffers(recurse=False):
-            if name not in module._non_persistent_buffers_set:
+            if name not in get_non_persistent_names(module):
                 yield f"{prefix}.{name}", buffer
 
 

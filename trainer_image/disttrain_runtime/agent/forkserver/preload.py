@@ -29,6 +29,7 @@ from disttrain_runtime import instrumentation
 from disttrain_runtime.agent.forkserver.import_scan import Import, SetVariable, Step
 from disttrain_runtime.rank.connection import get_connection
 from disttrain_runtime.system import blas_threads, procfs
+from disttrain_runtime.torch_compat.lazy import has_default_group
 
 EXCLUDED_VARIABLE = env.PREFIX + "PRELOAD_EXCLUDED"
 """The packages that an earlier attempt of this server could not preload, separated by commas."""
@@ -239,9 +240,7 @@ def watch_imports(preloaded: Preloaded, on_conflict: Callable[[str], None]) -> N
 
 def _has_started_training() -> bool:
     """Return whether the agent or other ranks depend on this process, so that it can no longer start again."""
-    # This also runs during the import of that module, before it has defined `_world`.
-    world = getattr(sys.modules.get("torch.distributed.distributed_c10d"), "_world", None)
-    return get_connection() is not None or (world is not None and world.default_pg is not None)
+    return get_connection() is not None or has_default_group()
 
 
 def _is_program(module_globals: Mapping[str, Any] | None, preloaded: Preloaded) -> bool:

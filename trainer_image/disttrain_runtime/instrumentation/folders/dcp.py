@@ -16,7 +16,6 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
-import torch
 import torch.distributed as dist
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
@@ -27,6 +26,8 @@ from disttrain_runtime.instrumentation.file_sets.journal import read_version
 from disttrain_runtime.instrumentation.folders import saves
 from disttrain_runtime.rank.features import guard, guarded
 from disttrain_runtime.system.patching import patch_attribute
+from disttrain_runtime.torch_compat.compiler import disable_dynamo
+from disttrain_runtime.torch_compat.lazy import wrap_dcp
 
 _PACKAGE = "torch.distributed.checkpoint"
 _METADATA = ".metadata"
@@ -38,11 +39,8 @@ _first_uses: dict[Path, float] = {}
 
 def install() -> None:
     """Wrap the two functions through which all of the public ones save and load."""
-    saver: Any = sys.modules[f"{_PACKAGE}.state_dict_saver"]
-    loader: Any = sys.modules[f"{_PACKAGE}.state_dict_loader"]
-    saver._save_state_dict = _wrap_save(saver._save_state_dict)
-    loader._load_state_dict = _wrap_load(loader._load_state_dict)
-    register_optimizer_step_post_hook(torch._disable_dynamo(_record_step_time))  # type: ignore[attr-defined]
+    wrap_dcp(_wrap_save, _wrap_load)
+    register_optimizer_step_post_hook(disable_dynamo(_record_step_time))
 
 
 def _record_step_time(*_: object) -> None:

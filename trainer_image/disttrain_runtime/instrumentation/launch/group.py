@@ -91,7 +91,7 @@ def _is_compiling() -> bool:
 @guarded("the suppression of reverse DNS lookups")
 def _disable_reverse_lookups() -> None:
     """Keep torch from warning that it cannot find the host name of a pod, whose DNS record may not exist yet."""
-    from disttrain_runtime.system.reverse_lookups import disable_reverse_lookups
+    from disttrain_runtime.distributed.reverse_lookups import disable_reverse_lookups
 
     disable_reverse_lookups()
 

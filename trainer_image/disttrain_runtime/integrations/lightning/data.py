@@ -17,13 +17,11 @@ from functools import partial
 from types import ModuleType
 from typing import Any
 
-from torch.utils.data import IterableDataset
-from torch.utils.data.dataloader import _SingleProcessDataLoaderIter
-
 from disttrain_contract.stall import Phase
 from disttrain_runtime.recovery.data.attributes import LoadedStates
 from disttrain_runtime.recovery.data.recorder import DataRecorder, ResumeMethod, order_methods
 from disttrain_runtime.recovery.session import TrainingSession
+from disttrain_runtime.torch_compat.data import can_skip_batches, skip_batch
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -202,15 +200,14 @@ class DataTracker:
                 if index > position.index:
                     self._record_states(index)
                 if skips_indices and index < position.index:
-                    yield combined._iterator.iterators[0]._next_index()
+                    yield skip_batch(combined._iterator.iterators[0])
                 else:
                     yield next(combined)[0]
 
     def _can_skip_indices(self) -> bool:
         """Return whether batches can be skipped without loading them. The random state of workers depends on them."""
         iterators = self._loop._combined_loader._iterator.iterators
-        is_plain = len(iterators) == 1 and type(iterators[0]) is _SingleProcessDataLoaderIter
-        return is_plain and not isinstance(iterators[0]._dataset, IterableDataset)
+        return len(iterators) == 1 and can_skip_batches(iterators[0])
 
     def load_datamodule(self, position: BatchPosition) -> None:
         """Give the data module the state that it had at the start of the epoch."""

@@ -26,7 +26,6 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
-from torch.utils._pytree import tree_leaves
 
 from disttrain_runtime.errors import PeerGoneError, RecoveryError, StateMismatchError
 from disttrain_runtime.integrations.lightning import files, resume, snapshot, support
@@ -44,7 +43,11 @@ from disttrain_runtime.recovery.session import (
     convert_to_recovery_error,
 )
 from disttrain_runtime.system.patching import patch_attribute
+from disttrain_runtime.torch_compat.data import LOADER_ITERATOR
 from disttrain_runtime.torch_compat.ddp import find_ddp, has_hook_state, impose_bucket_layout, release_ddp, reuse_ddp
+from disttrain_runtime.torch_compat.optimizers import HAS_STEPPED
+from disttrain_runtime.torch_compat.pytree import tree_leaves
+from disttrain_runtime.torch_compat.scaler import reset_scaler_step
 
 FEATURE = "the Lightning integration"
 _MAX_RANK_BYTES = 8 * 1024 * 1024
@@ -240,7 +243,7 @@ class FitCall:
         snapshot.write_counters(trainer, self._initial_counters)
         self._initial.restore()
         if (scaler := getattr(trainer.precision_plugin, "scaler", None)) is not None and scaler.is_enabled():
-            scaler._per_optimizer_states.clear()  # An overflow in the dropped gradients would lower this rank's scale.
+            reset_scaler_step(scaler)  # An overflow in the dropped gradients would lower this rank's scale.
 
 
 class FitAttempt:
@@ -680,7 +683,7 @@ class FitAttempt:
         if loop._has_run and loop._combined_loader is not None:
             rng = capture_rng()
             for loader in loop._combined_loader.flattened:
-                if getattr(loader, "persistent_workers", False) and getattr(loader, "_iterator", None) is None:
+                if getattr(loader, "persistent_workers", False) and getattr(loader, LOADER_ITERATOR, None) is None:
                     iter(loader)
             restore_rng(rng)
 
@@ -756,7 +759,7 @@ def _hook(patches: ExitStack, owner: Any, name: str, hook: Callable[..., Any]) -
 
 
 def _run_closure(optimizer: Any, closure: Callable[[], Any], *_: Any, **__: Any) -> Any:
-    optimizer._opt_called = True  # Otherwise a scheduler warns that it steps before the optimizer.
+    setattr(optimizer, HAS_STEPPED, True)  # Otherwise a scheduler warns that it steps before the optimizer.
     return closure()
 
 

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from disttrain_runtime.errors import RecoveryError
 from disttrain_runtime.serialization.digests import summarize_names
+from disttrain_runtime.torch_compat.tensors import get_version
 
 
 def read_gradients(model: nn.Module) -> dict[str, Tensor]:
@@ -36,7 +37,7 @@ class LeftoverGradients:
     def capture(self) -> None:
         """Record the gradients at the end of a step."""
         gradients = read_gradients(self._model)
-        self._versions = {name: (weakref.ref(gradient), gradient._version) for name, gradient in gradients.items()}
+        self._versions = {name: (weakref.ref(gradient), get_version(gradient)) for name, gradient in gradients.items()}
         self._copies = {
             name: gradient.detach().clone()
             for name, gradient in gradients.items()
@@ -60,4 +61,6 @@ class LeftoverGradients:
         return {name: grad for name, grad in gradients if name in self._versions and self._versions[name][0]() is grad}
 
     def _find_changed(self) -> set[str]:
-        return {name for name, gradient in self._find_kept().items() if gradient._version != self._versions[name][1]}
+        return {
+            name for name, gradient in self._find_kept().items() if get_version(gradient) != self._versions[name][1]
+        }

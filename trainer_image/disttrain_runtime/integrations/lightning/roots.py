@@ -14,10 +14,11 @@ from typing import Any
 
 from typing_extensions import override
 
-from disttrain_runtime.recovery.snapshot.graph import HOOK_TABLES, MISSING, Scope, list_assigned_attributes
+from disttrain_runtime.recovery.snapshot.graph import MISSING, Scope, list_assigned_attributes
 from disttrain_runtime.recovery.snapshot.kinds import Adapter, Kind, copy_items, replace_items
 from disttrain_runtime.recovery.snapshot.tracker import StateRoots, build_graph
 from disttrain_runtime.recovery.snapshot.watchers import have_same_items
+from disttrain_runtime.torch_compat.modules import HOOK_TABLES
 
 _MODEL = "model"
 _TRACKED_ATTRIBUTES = {"_hparams", "_average_model", "n_averaged", "_latest_update_epoch", "_latest_update_step"}

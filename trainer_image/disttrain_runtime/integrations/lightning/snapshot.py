@@ -17,7 +17,6 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils._pytree import tree_leaves
 from typing_extensions import override
 
 from disttrain_runtime.integrations.lightning.data import BatchPosition
@@ -26,6 +25,7 @@ from disttrain_runtime.recovery.rank_state import capture_rng, from_bytes, resto
 from disttrain_runtime.recovery.snapshot.copies import SMALL_BYTES
 from disttrain_runtime.recovery.snapshot.kinds import SCALAR_TYPES
 from disttrain_runtime.serialization.host_copy import HostCopy
+from disttrain_runtime.torch_compat.pytree import tree_leaves
 from disttrain_runtime.torch_compat.scaler import convert_for_loading, read_state_on_device
 
 _UNSAVED_CHECKPOINT_FIELDS = (

@@ -40,6 +40,7 @@ from disttrain_runtime.torch_compat.ddp import (
     impose_bucket_layout,
     release_ddp,
 )
+from disttrain_runtime.torch_compat.scaler import reset_scaler_step
 
 
 class _Batches:
@@ -113,7 +114,7 @@ class ExactTrainerCall(TrainerCall):
             release_ddp(ddp)
         trainer.model.zero_grad()
         if (scaler := trainer.accelerator.scaler) is not None and scaler.is_enabled():
-            scaler._per_optimizer_states.clear()  # It would remember that the dropped gradients were unscaled.
+            reset_scaler_step(scaler)  # It would remember that the dropped gradients were unscaled.
 
     # Entering the loop
 

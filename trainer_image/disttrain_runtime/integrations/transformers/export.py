@@ -21,6 +21,7 @@ from disttrain_contract.export import (
 )
 from disttrain_runtime.checkpoint.join_shards import join_shards, remove_wrapper_names
 from disttrain_runtime.system.memory import find_memory_cgroup, read_memory_limits
+from disttrain_runtime.torch_compat.modules import FLAT_PARAMETER_SUFFIX, FSDP1_MODULE, get_non_persistent_names
 
 logger = logging.getLogger(__name__)
 
@@ -51,7 +52,7 @@ class ShardedExport:
         is_adapter = ADAPTER_WEIGHTS in self._plan.weights
         parameters = [p for p in self._trainer.model.parameters() if p.requires_grad or not is_adapter]
         count = sum(getattr(parameter, "ds_numel", parameter.numel()) for parameter in parameters)
-        if hasattr(self._trainer.model_wrapped, "_fsdp_wrapped_module"):  # FSDP1 shows only this rank's part.
+        if hasattr(self._trainer.model_wrapped, FSDP1_MODULE):  # FSDP1 shows only this rank's part.
             count *= self._trainer.args.world_size
         try:
             shards = find_shards({p.relative_to(draft).as_posix(): p.stat().st_size for p in draft.rglob("*")})
@@ -100,9 +101,9 @@ def _list_weights(model: Any) -> list[str]:
     tensors = dict(model.named_parameters(remove_duplicate=False))
     for name, buffer in model.named_buffers(remove_duplicate=False):
         path, _, leaf = name.rpartition(".")
-        if leaf not in model.get_submodule(path)._non_persistent_buffers_set:
+        if leaf not in get_non_persistent_names(model.get_submodule(path)):
             tensors[name] = buffer
-    if any(name.endswith("_flat_param") for name in tensors):
+    if any(name.endswith(FLAT_PARAMETER_SUFFIX) for name in tensors):
         return []  # FSDP1 hides the names, so all saved tensors are exported.
     tensors = {remove_wrapper_names(name): tensor for name, tensor in tensors.items()}
     export_plan.remove_tied_weights(model, tensors)

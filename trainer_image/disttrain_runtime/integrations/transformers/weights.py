@@ -29,6 +29,7 @@ from transformers import PreTrainedModel
 from disttrain_runtime.errors import InexactRecoveryError
 from disttrain_runtime.serialization.digests import summarize_names
 from disttrain_runtime.system.patching import patch_attribute
+from disttrain_runtime.torch_compat.modules import COMPILED_MODULE
 
 OMITTED_WEIGHTS_FILE = "disttrain_weights"
 """It is in the safetensors format, without the suffix by which other tools would take it for a part of the model."""
@@ -104,7 +105,7 @@ def _read_index(checkpoint: Path) -> set[str]:
 
 
 def _find_pretrained_model(model: nn.Module) -> Any:
-    model = getattr(model, "_orig_mod", model)
+    model = getattr(model, COMPILED_MODULE, model)
     return model if isinstance(model, PreTrainedModel) else None
 
 

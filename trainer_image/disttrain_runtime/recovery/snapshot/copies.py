@@ -22,6 +22,7 @@ from disttrain_runtime.recovery.snapshot.watchers import (
     view_samples,
 )
 from disttrain_runtime.serialization.digests import list_dense_parts
+from disttrain_runtime.torch_compat.tensors import foreach_copy_, get_version
 
 SMALL_BYTES = 64 * 1024
 """The size up to which copying a tensor costs less than finding out whether that is needed."""
@@ -91,7 +92,7 @@ class TensorCopies:
         """Make the copies, with one kernel for each dtype and device, and drop those that were not updated."""
         for (dtype, source_device, target_device), batch in self._batches.items():
             if dtype in _BATCHED_DTYPES and source_device == target_device:
-                torch._foreach_copy_([target for target, _ in batch], [source for _, source in batch])
+                foreach_copy_([target for target, _ in batch], [source for _, source in batch])
             else:
                 for target, source in batch:
                     target.copy_(source)
@@ -139,5 +140,5 @@ def _is_idle(copy: _Copy, part: Tensor, *, is_full: bool) -> bool:
 
 
 def _stamp(part: Tensor) -> Hashable:
-    version = 0 if part.is_inference() else part._version
+    version = 0 if part.is_inference() else get_version(part)
     return part.data_ptr(), part.shape, version, hash_bytes(view_samples(part).cpu().contiguous())

@@ -27,12 +27,18 @@ from disttrain_runtime.recovery.snapshot.kinds import (
     is_script_module,
 )
 from disttrain_runtime.torch_compat import fsdp
+from disttrain_runtime.torch_compat.modules import (
+    BUFFER_TABLE,
+    COMPILED_CALL,
+    HOOK_TABLES,
+    MODULE_TABLE,
+    PARAMETER_TABLE,
+)
 
 MISSING: Any = object()
 """The value of a variable that does not exist."""
-_MEMBER_TABLES = ("_parameters", "_buffers", "_modules")
-HOOK_TABLES = ("_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")
-_MODULE_INTERNALS = frozenset({*vars(nn.Module()), "forward", "_original_forward", "_compiled_call_impl"})
+_MEMBER_TABLES = (PARAMETER_TABLE, BUFFER_TABLE, MODULE_TABLE)
+_MODULE_INTERNALS = frozenset({*vars(nn.Module()), "forward", "_original_forward", COMPILED_CALL})
 _MAX_ITEMS = 256
 _MAX_TENSOR_ITEMS = 16_384
 _MAX_TOTAL_ITEMS = 50_000
@@ -190,7 +196,7 @@ class ObjectGraph:
             self._visited.update(map(id, module.modules()))
             yield from fsdp.list_sharded_parameters(module, path).items()
         for name in _MEMBER_TABLES:
-            is_swapped = name == "_parameters" and fsdp.is_managed(module)
+            is_swapped = name == PARAMETER_TABLE and fsdp.is_managed(module)
             if not is_swapped and isinstance(table := vars(module).get(name), dict):
                 yield from self._add_scope(Scope(f"{path}:{name}", table))
         for index, hook in enumerate(list_script_hooks(module)):

@@ -16,7 +16,6 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils._pytree import tree_leaves
 
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.state_transfer import pack_state, unpack_state
@@ -28,6 +27,7 @@ from disttrain_runtime.recovery.snapshot.tracker import StateRoots
 from disttrain_runtime.recovery.snapshot.watchers import compute_checksums
 from disttrain_runtime.serialization.digests import find_differences, list_dense_parts, summarize_names
 from disttrain_runtime.system.buffers import view_bytes
+from disttrain_runtime.torch_compat.pytree import tree_leaves
 
 RECORD_FILE = "disttrain_rank_{}"
 

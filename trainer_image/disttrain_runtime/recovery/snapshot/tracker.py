@@ -57,6 +57,8 @@ from disttrain_runtime.recovery.snapshot.watchers import (
 from disttrain_runtime.serialization.digests import flatten_to_bytes, list_dense_parts, summarize_names
 from disttrain_runtime.serialization.frozen import identify_view
 from disttrain_runtime.torch_compat.fsdp import is_fully_sharded, list_sharded_parameters
+from disttrain_runtime.torch_compat.modules import get_buffer_table, get_non_persistent_names, get_parameter_table
+from disttrain_runtime.torch_compat.optimizers import HAS_STEPPED, list_hook_tables
 
 MODES = "training modes"
 _MAX_ARRAY_BYTES = 256 * 1024 * 1024
@@ -69,7 +71,7 @@ _MAX_FIXED_DICT = 4096
 _SEPARATOR = "="
 """Joins a scope and a variable in the key of an entry."""
 _MUTABLE = frozenset({Kind.CONTAINER, Kind.OBJECT, Kind.TENSOR, Kind.ARRAY, Kind.GENERATOR, Kind.ADAPTER})
-_OPTIMIZER_INTERNALS = ("state", "param_groups", "defaults", "step", "_opt_called")
+_OPTIMIZER_INTERNALS = ("state", "param_groups", "defaults", "step", HAS_STEPPED)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -107,8 +109,8 @@ class StateRoots:
         for name, model in self.models.items():
             weights.update(list_sharded_parameters(model, name))
             for prefix, module in model.named_modules(prefix=name):
-                for key, buffer in module._buffers.items():
-                    if buffer is not None and key not in module._non_persistent_buffers_set:
+                for key, buffer in get_buffer_table(module).items():
+                    if buffer is not None and key not in get_non_persistent_names(module):
                         weights[f"{prefix}.{key}"] = buffer
         return weights
 
@@ -130,7 +132,7 @@ def build_graph(roots: StateRoots) -> ObjectGraph:
     for index, optimizer in enumerate(optimizers):  # A wrapper adds the optimizers inside it to this list.
         name = f"optimizers[{index}]"
         optimizers += [v for v in vars(optimizer).values() if isinstance(v, Optimizer) and v not in optimizers]
-        tables = [key for key in vars(optimizer) if key.startswith("_optimizer_") and key.endswith("_hooks")]
+        tables = list_hook_tables(optimizer)
         hooks = [hook for key in tables for hook in vars(optimizer)[key].values() if is_script_function(hook)]
         late[f"{name}.hooks"] = tuple(hooks)
         ignored[name] = (*_OPTIMIZER_INTERNALS, *tables)
@@ -205,7 +207,11 @@ class StateTracker:
         if roots.has_modes:
             graph.add({MODES: Modes(modules, parameters)})
         self._entries |= dict.fromkeys([*graph.by_kind[Kind.ADAPTER], *graph.by_kind[Kind.GENERATOR]])
-        members = {id(t) for module in modules for t in (*module._parameters.values(), *module._buffers.values())}
+        members = {
+            id(t)
+            for module in modules
+            for t in (*get_parameter_table(module).values(), *get_buffer_table(module).values())
+        }
         values = {
             path: value
             for path, value in (graph.by_kind[Kind.TENSOR] | graph.by_kind[Kind.ARRAY]).items()

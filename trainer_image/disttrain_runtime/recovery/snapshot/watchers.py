@@ -20,6 +20,7 @@ from disttrain_runtime.recovery.dtensors import get_local_tensor
 from disttrain_runtime.serialization.digests import digest_tensor, flatten_to_bytes, list_dense_parts, split_into_chunks
 from disttrain_runtime.serialization.host_copy import HostCopy
 from disttrain_runtime.system.buffers import view_bytes
+from disttrain_runtime.torch_compat.tensors import get_version
 
 _SAMPLES_PER_WEIGHT = 16
 _SAMPLED_BYTES = 4096
@@ -133,8 +134,8 @@ def _read_version(value: Any) -> int:
     if not isinstance(value, Tensor) or value.is_inference():
         return 0
     if type(value) in _PLAIN_TENSORS or (local := get_local_tensor(value)) is value:
-        return value._version
-    return value._version + _read_version(local)  # A DTensor and its shard count their writes separately.
+        return get_version(value)
+    return get_version(value) + _read_version(local)  # A DTensor and its shard count their writes separately.
 
 
 def list_addresses(weights: Collection[Tensor]) -> list[int]:

@@ -18,7 +18,6 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor
-from torch._C._distributed_c10d import GradBucket
 from torch.futures import Future
 from typing_extensions import override
 
@@ -35,6 +34,7 @@ from disttrain_runtime.distributed.group import all_gather_async
 from disttrain_runtime.strategies.compression.codec import Codec
 from disttrain_runtime.strategies.compression.error_feedback import RESIDUAL, ErrorFeedback
 from disttrain_runtime.strategies.compression.segments import Segment, make_segments
+from disttrain_runtime.torch_compat.c10d import GradBucket
 
 
 class Compressor:

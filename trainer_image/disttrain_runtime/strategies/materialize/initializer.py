@@ -21,8 +21,10 @@ import torch
 from torch import Tensor, nn
 
 from disttrain_runtime.errors import TaskError
-from disttrain_runtime.strategies.materialize.tensors import ModelTensor, count_storage_users, is_reference, redirect
+from disttrain_runtime.strategies.materialize.tensors import ModelTensor, is_reference, redirect
 from disttrain_runtime.strategies.parallel.dtensor import copy_from_full, copy_to_full, to_local
+from disttrain_runtime.torch_compat.modules import RESET_PARAMETERS
+from disttrain_runtime.torch_compat.tensors import count_storage_users
 
 Initializer = Callable[[nn.Module], object]
 
@@ -155,7 +157,7 @@ def _initialize_by_default(module: Any, owner: Any) -> None:
     """Repeat what the module's constructor, or that of the transformers model around it, does on a real device."""
     if owner is not None:
         owner._init_weights(module)
-    elif callable(reset := getattr(module, "reset_parameters", None) or getattr(module, "_reset_parameters", None)):
+    elif callable(reset := getattr(module, "reset_parameters", None) or getattr(module, RESET_PARAMETERS, None)):
         reset()
 
 

@@ -19,7 +19,6 @@ from typing import Any, NoReturn
 
 import torch
 from torch import Tensor, nn
-from torch.distributed._composable_state import _module_state_mapping
 from torch.distributed.fsdp import FSDPModule
 from torch.optim import Optimizer
 
@@ -30,12 +29,19 @@ from disttrain_runtime.strategies.materialize.pretrained import PretrainedTensor
 from disttrain_runtime.strategies.materialize.tensors import (
     ModelTensor,
     ModuleSnapshot,
-    count_storage_users,
     list_model_tensors,
     redirect,
 )
 from disttrain_runtime.strategies.parallel.dtensor import allocate_like, copy_from_full
 from disttrain_runtime.task import Task
+from disttrain_runtime.torch_compat.modules import convert_own_tensors
+from disttrain_runtime.torch_compat.sharding import module_state_mapping
+from disttrain_runtime.torch_compat.tensors import (
+    DisableTorchFunctionSubclass,
+    count_storage_users,
+    get_gradient_hooks,
+    has_storage,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -98,8 +104,8 @@ class Materializer:
         self.load_initial_values(Group(0, 1, cpu))
         self._built_values = {}
         for tensor in self._tensors:
-            with torch._C.DisableTorchFunctionSubclass():
-                hooks = tensor.original._backward_hooks, tensor.original._post_accumulate_grad_hooks
+            with DisableTorchFunctionSubclass():
+                hooks = get_gradient_hooks(tensor.original)
             parameter: Any = tensor.get_current()
             for hook in (hooks[0] or {}).values():
                 parameter.register_hook(hook)
@@ -113,7 +119,7 @@ class Materializer:
             self._snapshot = ModuleSnapshot(self._model.modules())
         self._snapshot.restore()
         for module in self._snapshot.modules:
-            _module_state_mapping.pop(module, None)  # FSDP refuses a module that it has seen before.
+            module_state_mapping.pop(module, None)  # FSDP refuses a module that it has seen before.
         for tensor in self._tensors:
             meta = tensor.make_meta()
             vars(meta).update({key: value for key, value in vars(tensor.original).items() if not key.startswith("_")})
@@ -137,7 +143,7 @@ class Materializer:
         for module in modules:
             if isinstance(module, FSDPModule):
                 # This makes FSDP adopt the new parameters.
-                module._apply(lambda tensor: tensor, recurse=False)  # type: ignore[no-untyped-call]
+                convert_own_tensors(module, lambda tensor: tensor)
 
     @torch.no_grad()
     def load_initial_values(self, group: Group) -> None:
@@ -288,7 +294,7 @@ def _find_aliases(values: dict[ModelTensor, Tensor]) -> list[tuple[Tensor, Model
     candidates = (
         candidate
         for candidate in (gc.get_objects() if spans else ())
-        if type(candidate) in (Tensor, nn.Parameter) and id(candidate) not in own and torch._C._has_storage(candidate)
+        if type(candidate) in (Tensor, nn.Parameter) and id(candidate) not in own and has_storage(candidate)
     )
     addresses = [(candidate, candidate.data_ptr()) for candidate in candidates]
     found = {id(c): (c, tensor) for c, address in addresses for first, end, tensor in spans if first <= address < end}

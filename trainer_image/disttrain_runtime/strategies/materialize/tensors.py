@@ -14,7 +14,9 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.utils._pytree import tree_map_only
+
+from disttrain_runtime.torch_compat.modules import get_buffer_table, get_non_persistent_names, get_parameter_table
+from disttrain_runtime.torch_compat.pytree import tree_map_only
 
 _RESOLVE = "_disttrain_resolve"
 
@@ -67,14 +69,14 @@ class ModelTensor:
         return nn.Parameter(empty, self.template.requires_grad) if self.is_parameter else empty
 
     def _get_table(self, module: nn.Module) -> Any:
-        return module._parameters if self.is_parameter else module._buffers
+        return get_parameter_table(module) if self.is_parameter else get_buffer_table(module)
 
 
 def list_model_tensors(model: nn.Module) -> list[ModelTensor]:
     """Return the model's distinct parameters and buffers."""
     found: dict[int, ModelTensor] = {}
     for path, module in model.named_modules(remove_duplicate=False):
-        tables: tuple[Mapping[str, Tensor | None], ...] = (module._parameters, module._buffers)
+        tables: tuple[Mapping[str, Tensor | None], ...] = (get_parameter_table(module), get_buffer_table(module))
         for is_parameter, table in zip((True, False), tables, strict=True):
             for key, tensor in table.items():
                 if tensor is None:
@@ -85,7 +87,7 @@ def list_model_tensors(model: nn.Module) -> list[ModelTensor]:
                 entry = found[id(tensor)]
                 entry.names.append(f"{path}.{key}" if path else key)
                 entry.slots.append((module, key))
-                entry.is_persistent |= key not in module._non_persistent_buffers_set
+                entry.is_persistent |= key not in get_non_persistent_names(module)
     return list(found.values())
 
 
@@ -153,12 +155,6 @@ def resolve(tensor: Any) -> Tensor:
     """Return the tensor that a reference stands for, or any other tensor itself."""
     target: Tensor = vars(tensor)[_RESOLVE]() if is_reference(tensor) else tensor
     return target
-
-
-def count_storage_users(tensor: Tensor) -> int:
-    """Return how many tensors use this tensor's memory, including itself."""
-    storage = tensor.untyped_storage()
-    return torch._C._storage_Use_Count(storage._cdata) - 1  # The Python object of the storage is a user too.
 
 
 @cache

@@ -12,10 +12,10 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor, Shard
-from torch.distributed.tensor.placement_types import _StridedShard
 
 from disttrain_runtime.checkpoint.slices import DimSplit, compute_slice_bounds
 from disttrain_runtime.serialization.structure import TensorSlice
+from disttrain_runtime.torch_compat.sharding import StridedShard
 
 
 def to_local(tensor: Tensor) -> Tensor:
@@ -117,6 +117,6 @@ def _get_bounds(tensor: DTensor) -> tuple[tuple[int, ...], tuple[int, ...]]:
     splits = [
         DimSplit(placement.dim, mesh.size(axis), coordinate[axis])
         for axis, placement in placements
-        if isinstance(placement, (Shard, _StridedShard))
+        if isinstance(placement, (Shard, StridedShard))
     ]
     return compute_slice_bounds(tensor.shape, splits)

@@ -26,7 +26,6 @@ import torch
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import FSDPModule, MixedPrecisionPolicy, fully_shard
-from torch.nn.modules.conv import _ConvNd
 from typing_extensions import override
 
 from disttrain_contract.strategy import NONE
@@ -49,10 +48,11 @@ from disttrain_runtime.strategies.parallel.reduce_scatter import AllToAllReduceS
 from disttrain_runtime.strategies.parallel.shard import ModelShard
 from disttrain_runtime.strategies.precision import Precision
 from disttrain_runtime.task.data import Batch
+from disttrain_runtime.torch_compat.modules import ConvBase
 
 logger = logging.getLogger(__name__)
 
-_AUTOCAST_LAYERS = (nn.Linear, _ConvNd, nn.MultiheadAttention)
+_AUTOCAST_LAYERS = (nn.Linear, ConvBase, nn.MultiheadAttention)
 """Layers whose parameters autocast converts to 16 bits."""
 
 

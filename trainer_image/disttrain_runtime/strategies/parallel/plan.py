@@ -18,7 +18,6 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
-from torch._C._distributed_c10d import GradBucket
 from torch.futures import Future
 from typing_extensions import override
 
@@ -40,6 +39,7 @@ from disttrain_runtime.system.allocator import map_large_allocations, release_fr
 from disttrain_runtime.task import Task, call_model
 from disttrain_runtime.task.data import Batch
 from disttrain_runtime.task.loss import compute_loss
+from disttrain_runtime.torch_compat.c10d import GradBucket
 
 logger = logging.getLogger(__name__)
 

@@ -12,12 +12,11 @@ from collections.abc import Callable, Sequence
 import torch
 import torch.distributed as dist
 from torch import SymInt, Tensor
-from torch._C._distributed_c10d import _create_work_from_future
-from torch.distributed.fsdp._fully_shard._fsdp_api import ReduceScatter
 from torch.futures import Future
 from typing_extensions import override
 
 from disttrain_runtime.distributed.group import require_work
+from disttrain_runtime.torch_compat.sharding import ReduceScatter, create_work_from_future
 
 
 class AllToAllReduceScatter(ReduceScatter):
@@ -70,7 +69,7 @@ class AllToAllReduceScatter(ReduceScatter):
             future.value()  # Raises if the all-to-all failed.
             return [sum_shards()]
 
-        return _create_work_from_future(work.get_future().then(on_received))
+        return create_work_from_future(work.get_future().then(on_received))
 
     def _get_buffer(self, values: Tensor) -> Tensor:
         if self._buffer is None or self._buffer.dtype != values.dtype or self._buffer.numel() < values.numel():

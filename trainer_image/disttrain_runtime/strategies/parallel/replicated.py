@@ -17,7 +17,6 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
-from torch.utils._pytree import tree_leaves
 from typing_extensions import override
 
 from disttrain_contract.stall import Phase
@@ -29,7 +28,9 @@ from disttrain_runtime.strategies.parallel.plan import DataParallelInfo, GradHoo
 from disttrain_runtime.strategies.parallel.shard import ModelShard, persistent_buffers
 from disttrain_runtime.strategies.parallel.unused import GradientCompleter
 from disttrain_runtime.task.data import Batch
-from disttrain_runtime.torch_compat.ddp import attach_ddp, discard_gradient_order, rebuild_buckets
+from disttrain_runtime.torch_compat.ddp import attach_ddp, discard_gradient_order, exclude_from_ddp, rebuild_buckets
+from disttrain_runtime.torch_compat.modules import get_non_persistent_names
+from disttrain_runtime.torch_compat.pytree import tree_leaves
 
 _MEGABYTE = 1024 * 1024
 _MAX_BUCKET_MEGABYTES = 4096
@@ -145,7 +146,7 @@ class Replicated(ParallelPlan):
             )
         module = self.model if self._completer is None else self._completer.module
         ignored = list(_find_non_persistent_buffers(module))
-        DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(module, ignored)  # type: ignore[no-untyped-call]
+        exclude_from_ddp(module, ignored)
         bucket_megabytes = self.config.synchronization.bucket_megabytes
         if self._grad_hook is not None and self._grad_hook.single_bucket:
             model_bytes = sum(param.numel() * param.element_size() for param in self.model.parameters())
@@ -224,5 +225,5 @@ def _find_non_persistent_buffers(model: nn.Module) -> set[str]:
     return {
         f"{path}.{name}" if path else name
         for path, module in model.named_modules()
-        for name in module._non_persistent_buffers_set
+        for name in get_non_persistent_names(module)
     }

@@ -25,6 +25,7 @@ from disttrain_runtime.distributed.buckets import Cast
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.mesh import TENSOR
 from disttrain_runtime.strategies.parallel.dtensor import is_sharded, to_local
+from disttrain_runtime.torch_compat.modules import COMPILED_MODULE, get_non_persistent_names
 
 
 @dataclass(kw_only=True, eq=False)
@@ -193,7 +194,7 @@ class ModelShard:
 
 def unwrap_compiled(model: nn.Module) -> nn.Module:
     """Return the module inside a `torch.compile` wrapper, whose prefix must not appear in checkpoint keys."""
-    inner = getattr(model, "_orig_mod", None)
+    inner = getattr(model, COMPILED_MODULE, None)
     return unwrap_compiled(inner) if isinstance(inner, nn.Module) else model
 
 
@@ -201,7 +202,7 @@ def persistent_buffers(model: nn.Module) -> Iterator[Tensor]:
     """Yield the buffers that belong to the model's state dict."""
     for module in model.modules():
         for name, buffer in module.named_buffers(recurse=False):
-            if name not in module._non_persistent_buffers_set:
+            if name not in get_non_persistent_names(module):
                 yield buffer
 
 

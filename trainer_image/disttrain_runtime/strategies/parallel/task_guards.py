@@ -26,6 +26,9 @@ from typing_extensions import override
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.strategies.materialize.tensors import resolve
 from disttrain_runtime.task import Counted, Task, get_model_loss
+from disttrain_runtime.torch_compat.lazy import DTENSOR_DISPATCH_MODULE
+from disttrain_runtime.torch_compat.modules import BUFFER_TABLE, MODULE_TABLE, PARAMETER_TABLE, TENSOR_TABLES
+from disttrain_runtime.torch_compat.tensors import DisableTorchFunctionSubclass, get_gradient_hooks, make_subclass
 
 _METADATA = frozenset({
     "shape", "size", "dim", "ndim", "ndimension", "numel", "nelement", "__len__", "stride", "dtype", "device", "layout",
@@ -55,7 +58,7 @@ class PartitionGuard:
     def __init__(self, model: nn.Module) -> None:
         """Raise `TaskError` if a parameter has a gradient hook."""
         for name, parameter in model.named_parameters():
-            if parameter._backward_hooks or parameter._post_accumulate_grad_hooks:
+            if any(get_gradient_hooks(parameter)):
                 raise TaskError(
                     f"Task: the model's parameter {name!r} has a gradient hook, which strategy.parallelism cannot run "
                     "on the whole gradient. Change the gradients in an optimizer pre-hook through "
@@ -116,7 +119,7 @@ def explain_missing_values() -> Iterator[None]:
     except AssertionError as error:
         # DTensor asserts, without a message, that the target of an in-place operation is a DTensor too.
         *_, (frame, _) = traceback.walk_tb(error.__traceback__)
-        if not error.args and frame.f_globals.get("__name__") == "torch.distributed.tensor._dispatch":
+        if not error.args and frame.f_globals.get("__name__") == DTENSOR_DISPATCH_MODULE:
             _refuse("writes a sharded parameter into a whole tensor", error)
         raise
     except (RuntimeError, NotImplementedError) as error:
@@ -134,12 +137,14 @@ class _RemoteModule:
         guard, prefix = attributes[_GUARD]
         if not guard.is_active or name.startswith("__"):
             return super().__getattribute__(name)
-        if name in ("_parameters", "_buffers"):
+        if name in TENSOR_TABLES:
             return {key: _hide_values(tensor, prefix + key) for key, tensor in attributes[name].items()}
-        for table in (attributes["_parameters"], attributes["_buffers"]):
+        for table in (attributes[PARAMETER_TABLE], attributes[BUFFER_TABLE]):
             if name in table:
                 return _hide_values(table[name], prefix + name)
-        is_own = name not in _MODULE_INTERNALS and name not in attributes["_modules"] and not hasattr(type(self), name)
+        is_own = (
+            name not in _MODULE_INTERNALS and name not in attributes[MODULE_TABLE] and not hasattr(type(self), name)
+        )
         if is_own and not type(self).__module__.startswith("torch.") and _is_placeholder(attributes.get(name)):
             _refuse(f"reads the model's attribute {prefix + name!r}, which a forward pass on another stage may set")
         return super().__getattribute__(name)
@@ -158,14 +163,14 @@ class _RemoteTensor(Tensor):
         for tensor in _find_used_tensors(_operation_name(func), args, kwargs or {}):
             if isinstance(tensor, _RemoteTensor):
                 _refuse_parameter(tensor.name_in_model)
-        with torch._C.DisableTorchFunctionSubclass():
+        with DisableTorchFunctionSubclass():
             return func(*args, **(kwargs or {}))
 
 
 def _hide_values(tensor: Tensor | None, name: str) -> Tensor | None:
     if tensor is None or not tensor.is_meta:
         return tensor
-    hidden = Tensor._make_subclass(_RemoteTensor, tensor, tensor.requires_grad)
+    hidden = make_subclass(_RemoteTensor, tensor, tensor.requires_grad)
     hidden.name_in_model = name
     return hidden
 

@@ -18,6 +18,7 @@ from torch.distributed.tensor import Replicate, Shard
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel
 
 from disttrain_runtime.errors import TaskError
+from disttrain_runtime.torch_compat.modules import get_module_table
 
 logger = logging.getLogger(__name__)
 
@@ -399,7 +400,7 @@ def _list_layers(model: nn.Module) -> dict[str, nn.Module]:
 
 
 def _unwrap(module: nn.Module) -> nn.Module:
-    inner = module._modules.get("base_layer")
+    inner = get_module_table(module).get("base_layer")
     return module if inner is None else _unwrap(inner)
 
 

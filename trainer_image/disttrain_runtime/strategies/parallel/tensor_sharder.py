@@ -40,6 +40,7 @@ from disttrain_runtime.strategies.parallel.trial_pass import TrialPassError, fin
 from disttrain_runtime.strategies.precision import Precision
 from disttrain_runtime.task import Task
 from disttrain_runtime.task.data import Batch
+from disttrain_runtime.torch_compat.modules import get_parameter_table
 
 logger = logging.getLogger(__name__)
 
@@ -195,7 +196,7 @@ def _transform_parameters(module: nn.Module, transform: Callable[[Tensor], Tenso
     forward = module.forward
 
     def forward_with_transform(*args: Any, **kwargs: Any) -> Any:
-        current: dict[str, Any] = module._parameters
+        current: dict[str, Any] = get_parameter_table(module)
         originals = {name: param for name, param in current.items() if param is not None and param.requires_grad}
         if torch.is_grad_enabled():
             current.update({name: transform(param) for name, param in originals.items()})

@@ -11,7 +11,6 @@ from typing import NamedTuple
 import torch
 from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule
-from torch.utils._pytree import tree_leaves, tree_map_only
 
 from disttrain_contract.failures import FailureClass
 from disttrain_runtime.errors import WorkerError, classify_failure
@@ -21,6 +20,7 @@ from disttrain_runtime.strategies.parallel.shard import ModelShard
 from disttrain_runtime.strategies.precision import Precision
 from disttrain_runtime.task import call_model, dataclass_to_dict
 from disttrain_runtime.task.data import Batch
+from disttrain_runtime.torch_compat.pytree import tree_leaves, tree_map_only
 
 _SKETCH_SIZE = 251
 """A prime, so that the rows of a matrix do not line up."""

@@ -22,7 +22,6 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule
-from torch.utils._pytree import tree_leaves
 from typing_extensions import override
 
 from disttrain_contract.stall import Phase
@@ -43,6 +42,7 @@ from disttrain_runtime.task import Task, call_model
 from disttrain_runtime.task.data import Batch, training_batches
 from disttrain_runtime.task.loss import compute_loss
 from disttrain_runtime.task.sampler import BatchSlice, SampleOrder
+from disttrain_runtime.torch_compat.pytree import tree_leaves
 
 _NORM_EPSILON = 1e-6
 """Added to a norm before dividing by it, as in Opacus."""

@@ -11,10 +11,9 @@ from collections.abc import Mapping
 import torch
 from opacus.validators import ModuleValidator
 from torch import Tensor, nn
-from torch.nn.modules.batchnorm import _BatchNorm
-from torch.nn.modules.conv import _ConvNd
 
 from disttrain_runtime.errors import TaskError
+from disttrain_runtime.torch_compat.modules import BatchNormBase, ConvBase
 
 
 def check_samples_independent(model: nn.Module) -> None:
@@ -33,7 +32,7 @@ def check_samples_independent(model: nn.Module) -> None:
             )
         # Opacus would explain this once per layer, and skips layers without trainable parameters.
         is_trained = any(param.requires_grad for param in layer.parameters(recurse=False))
-        if isinstance(layer, _BatchNorm) and (is_trained or not layer.track_running_stats):
+        if isinstance(layer, BatchNormBase) and (is_trained or not layer.track_running_stats):
             raise TaskError(
                 "Task: strategy.privacy does not support batch normalization, which makes a sample's gradient depend "
                 "on the other samples. Use layer or group normalization."
@@ -61,4 +60,4 @@ def has_approximate_gradients(layer: nn.Module) -> bool:
 
     It counts a repeated token of an EmbeddingBag once per sample, and assumes that convolutions pad with zeros.
     """
-    return isinstance(layer, nn.EmbeddingBag) or (isinstance(layer, _ConvNd) and layer.padding_mode != "zeros")
+    return isinstance(layer, nn.EmbeddingBag) or (isinstance(layer, ConvBase) and layer.padding_mode != "zeros")

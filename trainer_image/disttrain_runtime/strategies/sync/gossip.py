@@ -38,6 +38,7 @@ from disttrain_runtime.recovery.rng import permutation
 from disttrain_runtime.strategies.compression import Compressor
 from disttrain_runtime.strategies.sync.local_sgd import LocalSynchronizer
 from disttrain_runtime.strategies.sync.synchronizer import StepInfo, SyncContext
+from disttrain_runtime.torch_compat.tensors import foreach_add_, foreach_mul_
 
 _PAIRING_SEED = 0x60551
 """The pairing must be the same on all ranks and vary between steps. It may be the same in every job."""
@@ -89,8 +90,8 @@ class Gossip(LocalSynchronizer):
             self._send_and_receive(targets, sent.flat, received.flat)
         peer_values = unpack(incoming, params)
         if params and all(param.dtype == value.dtype for param, value in zip(params, peer_values, strict=True)):
-            torch._foreach_add_(params, peer_values)
-            torch._foreach_mul_(params, 0.5)
+            foreach_add_(params, peer_values)
+            foreach_mul_(params, 0.5)
             return
         # 16-bit parameters are averaged in the buckets, so that they are rounded only once.
         for param, value, peer_value in zip(params, unpack(outgoing, params), peer_values, strict=True):

@@ -13,12 +13,12 @@ from dataclasses import dataclass
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
-from torch.nn.modules.batchnorm import _BatchNorm
 
 from disttrain_contract.strategy import ALL_REDUCE, NONE, StrategyConfig
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.strategies.parallel.dtensor import to_local
 from disttrain_runtime.strategies.parallel.pipeline.segment import Segment
+from disttrain_runtime.torch_compat.modules import BatchNormBase, get_parameter_table
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +59,7 @@ class Placement:
                     "would let their copies drift apart. Use allReduce, or untie the parameter."
                 )
         for name, module in self.model.named_modules():
-            if isinstance(module, _BatchNorm) and sum(name in names for names in self.modules) > 1:
+            if isinstance(module, BatchNormBase) and sum(name in names for names in self.modules) > 1:
                 raise TaskError(
                     f"Task: several pipeline stages would hold the batch normalization {name!r}, each with statistics "
                     "of its own. Name layers in parallelism.pipeline.split that keep all its uses on one stage."
@@ -92,7 +92,7 @@ def place_tensors(model: nn.Module, segments: Sequence[Segment]) -> Placement:
     ]
     in_layers = set[str]().union(*held)
     unused = {name: module for module, name in names.items() if name not in in_layers}
-    held[-1] |= {name for name, module in unused.items() if isinstance(module, _BatchNorm)}
+    held[-1] |= {name for name, module in unused.items() if isinstance(module, BatchNormBase)}
     with_buffers = {name for name, module in unused.items() if list(module.buffers(recurse=False))} - held[-1]
     outer = [segment.outer_parameters for segment in segments]
     for modules, parameters in zip(held, outer, strict=True):
@@ -123,9 +123,9 @@ def find_ties(model: nn.Module) -> list[list[tuple[nn.Module, str]]]:
 def restore_ties(ties: Sequence[Sequence[tuple[nn.Module, str]]], local: Collection[nn.Module]) -> None:
     """Tie parameters again after FSDP has replaced them in the local modules only."""
     for tie in ties:
-        for param in [module._parameters[name] for module, name in tie if module in local][:1]:
+        for param in [get_parameter_table(module)[name] for module, name in tie if module in local][:1]:
             for module, name in tie:
-                module._parameters[name] = param
+                get_parameter_table(module)[name] = param
 
 
 def sum_tied_gradients(ranks: Mapping[nn.Parameter, Sequence[int]], group: dist.ProcessGroup) -> None:

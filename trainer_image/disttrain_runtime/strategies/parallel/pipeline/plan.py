@@ -23,7 +23,6 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule
-from torch.nn.modules.batchnorm import _BatchNorm
 from typing_extensions import override
 
 from disttrain_contract.stall import Phase
@@ -69,6 +68,7 @@ from disttrain_runtime.strategies.parallel.tensor_plan import find_stage_starts
 from disttrain_runtime.task import Task, zero_loss
 from disttrain_runtime.task.data import Batch
 from disttrain_runtime.task.loss import compute_loss
+from disttrain_runtime.torch_compat.modules import BatchNormBase
 
 logger = logging.getLogger(__name__)
 
@@ -443,7 +443,7 @@ def _sum_weighted(losses: Sequence[tuple[Tensor, float]]) -> Tensor:
 
 def _check_batch_norm(task: Task, dp_size: int, num_microbatches: int, *, warn: bool) -> None:
     """Reject batch normalization if a microbatch would have too few samples to take statistics from."""
-    if not any(isinstance(module, _BatchNorm) and module.training for module in task.model.modules()):
+    if not any(isinstance(module, BatchNormBase) and module.training for module in task.model.modules()):
         return
     if (smallest := task.smallest_batch_size // dp_size) < 2 * num_microbatches:
         raise TaskError(

@@ -17,7 +17,6 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.utils._pytree import tree_leaves, tree_unflatten
 
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.recovery.rng import RngStream, extend_key, reseed, reseed_torch
@@ -32,8 +31,9 @@ from disttrain_runtime.strategies.parallel.pipeline.trace import (
     make_order_error,
 )
 from disttrain_runtime.task import call_model, dataclass_to_dict
+from disttrain_runtime.torch_compat.modules import TENSOR_TABLES
+from disttrain_runtime.torch_compat.pytree import tree_leaves, tree_unflatten
 
-_TENSOR_TABLES = ("_parameters", "_buffers")
 _TOLERANCE = 1e-4
 """By what fraction of its largest element an output in full precision may change when the model is split."""
 
@@ -160,7 +160,7 @@ class SegmentRunner:
             self._placeholders = [
                 (module, table, name, _make_placeholder((), tensor.dtype, self._device).expand(tensor.shape))
                 for module in self._model.modules()
-                for table in _TENSOR_TABLES
+                for table in TENSOR_TABLES
                 for name, tensor in vars(module)[table].items()
                 if tensor is not None and tensor.is_meta
             ]
@@ -240,8 +240,8 @@ def _make_placeholder(shape: Sequence[int], dtype: torch.dtype, device: torch.de
 
 def _release_other_modules(model: nn.Module, names: Collection[str]) -> None:
     modules = map(model.get_submodule, names)
-    held = {id(tensor) for module in modules for table in _TENSOR_TABLES for tensor in vars(module)[table].values()}
-    for tensors in (vars(module)[table] for module in model.modules() for table in _TENSOR_TABLES):
+    held = {id(tensor) for module in modules for table in TENSOR_TABLES for tensor in vars(module)[table].values()}
+    for tensors in (vars(module)[table] for module in model.modules() for table in TENSOR_TABLES):
         tensors.update({name: t.to("meta") for name, t in tensors.items() if t is not None and id(t) not in held})
 
 

@@ -23,6 +23,7 @@ from disttrain_runtime.recovery.rng import derive_key
 from disttrain_runtime.strategies.parallel.pipeline.prefetch import Messages, RecvPrefetcher, get_tag, set_tag
 from disttrain_runtime.strategies.parallel.pipeline.segment import Segment, SegmentRunner
 from disttrain_runtime.strategies.precision import Precision
+from disttrain_runtime.torch_compat.tensors import is_view
 
 Values = tuple[Any, ...]
 
@@ -207,7 +208,7 @@ class Stage(PipelineStage):
         if backward_type == "input":
             # Before 2.16, PyTorch detaches the outputs in place, which raises for a view such as that of nn.Flatten.
             bwd_kwargs["stage_output"] = tuple(
-                output.clone() if output._is_view() else output for output in as_tuple(bwd_kwargs["stage_output"])
+                output.clone() if is_view(output) else output for output in as_tuple(bwd_kwargs["stage_output"])
             )
         gradients, groups = super().backward_maybe_with_nosync(backward_type, bwd_kwargs, last_backward)
         if backward_type == "input":  # They may be views, which cannot be sent.

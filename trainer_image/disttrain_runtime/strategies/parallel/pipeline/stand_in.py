@@ -13,12 +13,12 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.nn.modules.batchnorm import _BatchNorm
 from torch.overrides import TorchFunctionMode
 from torch.utils.dlpack import from_dlpack
 from typing_extensions import override
 
 from disttrain_runtime.errors import TaskError
+from disttrain_runtime.torch_compat.modules import BatchNormBase
 
 _PERIOD = 65521
 """The random numbers repeat after this many, which is a prime so that the rows of a matrix differ."""
@@ -62,7 +62,7 @@ def make_stand_in(structure: nn.Module, device: torch.device, *, training: bool)
     model = _copy_model(structure, make_parameter, make_buffer)
     model.train(training)
     for module in model.modules():
-        if isinstance(module, _BatchNorm):  # In training mode, it would reject a single sample.
+        if isinstance(module, BatchNormBase):  # In training mode, it would reject a single sample.
             module.eval()
     return model
 

@@ -16,8 +16,6 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
-from torch.utils._pytree import TreeSpec, tree_flatten, tree_leaves, tree_map_only, tree_unflatten
 from torch.utils.weak import WeakIdKeyDictionary
 from typing_extensions import override
 
@@ -28,6 +26,8 @@ from disttrain_runtime.strategies.parallel.pipeline.stand_in import copy_structu
 from disttrain_runtime.strategies.precision import Precision
 from disttrain_runtime.task import dataclass_to_dict
 from disttrain_runtime.task.data import replace_items
+from disttrain_runtime.torch_compat.dispatch import TorchDispatchMode, disable_current_modes
+from disttrain_runtime.torch_compat.pytree import TreeSpec, tree_flatten, tree_leaves, tree_map_only, tree_unflatten
 
 Activation = tuple[int, int]
 """An output of a layer: the position of the call in its trace, and that of the tensor among the flattened outputs."""
@@ -160,7 +160,7 @@ class Tracer:
             index = self._indices.setdefault(key, len(calls)) if is_first else self._indices.get(key, -1)
             if index <= (calls[-1].index if calls else -1):
                 raise make_order_error(name)
-            with _disable_current_modes():
+            with disable_current_modes():
                 leaves, structure = tree_flatten(layer(*args, **kwargs))
                 torch.clear_autocast_cache()  # It would collect a 16-bit copy of all weights.
                 leaves = [_copy_without_graph(leaf) if isinstance(leaf, Tensor) else leaf for leaf in leaves]

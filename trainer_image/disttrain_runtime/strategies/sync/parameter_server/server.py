@@ -15,12 +15,13 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
-from torch.utils._pytree import tree_map_only
 
 from disttrain_runtime.strategies.optimizers import build_optimizer
 from disttrain_runtime.strategies.parallel.dtensor import to_local
 from disttrain_runtime.strategies.parallel.task_guards import make_server_update_guard
 from disttrain_runtime.task import Task
+from disttrain_runtime.torch_compat.optimizers import has_step_hooks
+from disttrain_runtime.torch_compat.pytree import tree_map_only
 
 _CLIP_EPSILON = 1e-6
 """The value that `torch.nn.utils.clip_grad_norm_` adds to the norm."""
@@ -142,7 +143,7 @@ def get_common_dtype(tensors: Sequence[Tensor]) -> torch.dtype:
 
 
 def _runs_task_code(optimizer: Optimizer) -> bool:
-    hooks = optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks
+    hooks = has_step_hooks(optimizer)
     return bool(hooks) or not type(optimizer).__module__.startswith("torch.optim.")
 
 

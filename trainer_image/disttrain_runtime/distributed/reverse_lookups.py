@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 
-from torch._C._distributed_c10d import TCPStore
+from disttrain_runtime.torch_compat.c10d import TCPStore
 
 _UNNAMED_ADDRESS = "127.0.0.254"
 """A loopback address that is not in /etc/hosts."""

@@ -1,0 +1,64 @@
+"""The private names of torch are in `torch_compat`, and those of a framework are in the table of its integration."""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+RUNTIME = Path(__file__).resolve().parents[3] / "trainer_image/disttrain_runtime"
+PRIVATE = re.compile(r"\b_(?!disttrain|DISTTRAIN)[A-Za-z]\w*")
+OTHER_NAMES = {
+    "Python": "_abc_ _asdict _collections_abc _current_frames _exit _fields _getframe _initializing _io _replace "
+    "_run_exitfuncs _run_module_as_main _shutdown",
+    "accelerate": "_custom_objects _models _optimizers _original_forward _schedulers _set_sync_gradients _shared_state",
+    "Lightning": "_AcceleratorConnector _Connector _atomic_save _average_model _data_source "
+    "_defer_save_until_validation _early_exit _forward_cache _get_next_version _get_rank _hparams _iterator "
+    "_last_checkpoint_saved _last_global_step_saved _latest_update_epoch _latest_update_step _run "
+    "_broadcast_sigterm_tensor",
+    "transformers": "_auto_class _checkpoint_conversion_mapping _commit_hash _from_model_config "
+    "_hf_peft_config_loaded _init_weights _initial_global_step _is_hf_initialized _keys_to_ignore_on_save "
+    "_peft_config _pp_plan _tp_plan _weight_conversions",
+    "datasets, DeepSpeed, h5py and Opacus": "_indices _load_checkpoint _hl _current_grad_sample",
+    "suffixes": "_CACHE _CACHE_DIR _CACHE_HOME _like _per_second _preparation_time _runtime",
+}
+"""What is not torch's, and is optional or cannot be reached from a trainer before it runs."""
+
+
+def is_own_attribute(node: ast.AST) -> bool:
+    return isinstance(node, ast.Attribute) and ast.unparse(node.value) in ("self", "cls", "super()")
+
+
+def list_names(node: ast.AST) -> Iterator[str]:
+    if isinstance(node, ast.Attribute) and node.attr.startswith("_") and not is_own_attribute(node):
+        yield node.attr
+    elif isinstance(node, ast.Import | ast.ImportFrom) and (line := ast.unparse(node)).split()[1].startswith("torch"):
+        yield line
+    elif isinstance(node, ast.Constant) and isinstance(node.value, str) and re.fullmatch(r"[\w.]+", node.value):
+        yield node.value
+
+
+def find_private_names(source: str) -> set[str]:
+    """Return the private names that a module uses and does not define."""
+    nodes = list(ast.walk(ast.parse(source)))
+    used = {name for node in nodes for text in list_names(node) for name in PRIVATE.findall(text)}
+    return used - set(re.findall(r"(?:def |self\.)(\w+)", source))
+
+
+@pytest.mark.parametrize("source", ["from torch._x import y", "import torch._x", "tensor._x", "getattr(tensor, '_x')"])
+def test_private_name_is_found(source):
+    assert find_private_names(source) == {"_x"}
+
+
+def test_private_names_are_declared():
+    others = set(" ".join(OTHER_NAMES.values()).split())
+    found = {}
+    for path in RUNTIME.rglob("*.py"):
+        table = path.with_name("private_api.py")
+        declared = others | (find_private_names(table.read_text()) if table.exists() else set())
+        if path.parent.name != "torch_compat" and (names := find_private_names(path.read_text()) - declared):
+            found[str(path.relative_to(RUNTIME))] = names
+    assert not found, "Move torch's names to torch_compat, and add others to private_api.py or OTHER_NAMES"

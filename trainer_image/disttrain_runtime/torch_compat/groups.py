@@ -1,0 +1,66 @@
+"""The process groups that torch has registered, and their backends."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.distributed import distributed_c10d
+
+COLLECTIVE_PREFIXES = (
+    "_allgather", "_end_coalescing", "_reduce_scatter", "all_gather", "all_to_all", "allgather", "allreduce",
+    "alltoall", "barrier", "broadcast", "gather", "recv", "reduce", "scatter", "send",
+)  # fmt: skip
+"""The prefixes of the methods of `ProcessGroup`, which torch's functions call however they were imported."""
+COLLECTIVES_WITHOUT_TENSORS = ("barrier", "_end_coalescing")
+BROADCAST_COALESCED = "_broadcast_coalesced"
+"""The function of `torch.distributed` with which DDP broadcasts buffers."""
+
+
+def list_process_groups() -> list[dist.ProcessGroup]:
+    """Return the groups that have not been destroyed."""
+    return list(distributed_c10d._world.pg_map)
+
+
+def reset_group_count() -> None:
+    """Number the next group as a new process would."""
+    distributed_c10d._world.group_count = 0
+
+
+def get_default_group() -> dist.ProcessGroup:
+    """Return the default group. Raises ValueError if there is none."""
+    return distributed_c10d._get_default_group()
+
+
+def get_default_store() -> dist.Store:
+    """Return the store of the default group."""
+    return distributed_c10d._get_default_store()
+
+
+def get_cuda_backend(group: dist.ProcessGroup) -> Any:
+    """Return the group's backend for CUDA tensors. Raises RuntimeError if it has none."""
+    return group._get_backend(torch.device("cuda"))
+
+
+def list_cuda_backends(group: dist.ProcessGroup) -> list[Any]:
+    """Return the group's backends for CUDA tensors, if any."""
+    return [group._get_backend(device) for device in group._device_types if device.type == "cuda"]
+
+
+def get_sequence_number(group: Any) -> int:
+    """Return how many collectives a group or a backend has started."""
+    return int(group._get_sequence_number_for_group())
+
+
+def load_backend_plugins() -> dict[str, Any]:
+    """Return the live table of backend constructors, including NCCL's where torch registers it on demand."""
+    if torch.cuda.is_available() and hasattr(dist.Backend, "_ensure_backend_registered"):
+        dist.Backend._ensure_backend_registered("nccl")
+    return dist.Backend._plugins
+
+
+def distinguish_mesh(mesh: Any) -> None:
+    """Make a device mesh unequal to those of other ranks and groups. torch compares `_thread_id` too."""
+    mesh._thread_id = hash((dist.get_rank(), *mesh._dim_group_names))
+    mesh._hash = None

@@ -1,0 +1,36 @@
+"""What the agent and the import hooks know about torch. This module does not import it."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from typing import Any
+
+COMPILER_MODULE = "torch._dynamo"
+DTENSOR_DISPATCH_MODULE = "torch.distributed.tensor._dispatch"
+OPEN_SAVE_FILE = "_open_zipfile_writer"
+"""The function of `torch.serialization` that opens a file in native code."""
+
+
+def has_default_group() -> bool:
+    """Return whether a default process group exists. This also works while torch is being imported."""
+    world = getattr(sys.modules.get("torch.distributed.distributed_c10d"), "_world", None)
+    return world is not None and world.default_pg is not None
+
+
+def find_compiler_callbacks() -> Any:
+    """Return the module with the callbacks of torch.compile, or None if it has not been imported."""
+    return sys.modules.get("torch._dynamo.callback")
+
+
+def call_on_cuda_init(torch: Any, callback: Callable[[], object]) -> None:
+    """Run `callback` when CUDA is initialized."""
+    torch.cuda._lazy_call(callback)
+
+
+def wrap_dcp(wrap_save: Callable[[Any], Any], wrap_load: Callable[[Any], Any]) -> None:
+    """Wrap the two functions through which `torch.distributed.checkpoint`, once imported, saves and loads."""
+    saver: Any = sys.modules["torch.distributed.checkpoint.state_dict_saver"]
+    loader: Any = sys.modules["torch.distributed.checkpoint.state_dict_loader"]
+    saver._save_state_dict = wrap_save(saver._save_state_dict)
+    loader._load_state_dict = wrap_load(loader._load_state_dict)

@@ -1,0 +1,38 @@
+"""The internals of tensors. What runs for each tensor in each step is an alias, which adds no Python call."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from operator import attrgetter
+from typing import Any
+
+import torch
+from torch import Tensor, _utils
+
+get_version: Callable[[Tensor], int] = attrgetter("_version")
+"""Returns the counter of in-place writes. Inference tensors have none."""
+get_shard: Callable[[Tensor], Tensor] = attrgetter("_local_tensor")
+"""Returns the shard of a DTensor without involving autograd."""
+LOCAL_TENSOR = "_local_tensor"
+
+foreach_add_ = torch._foreach_add_
+foreach_copy_ = torch._foreach_copy_
+foreach_mul_ = torch._foreach_mul_
+flatten_dense_tensors = _utils._flatten_dense_tensors
+unflatten_dense_tensors = _utils._unflatten_dense_tensors
+take_tensors = _utils._take_tensors
+has_storage = torch._C._has_storage
+is_view = Tensor._is_view
+make_subclass = Tensor._make_subclass
+DisableTorchFunctionSubclass = torch._C.DisableTorchFunctionSubclass
+
+
+def count_storage_users(tensor: Tensor) -> int:
+    """Return how many tensors use this tensor's memory, including itself."""
+    storage = tensor.untyped_storage()
+    return torch._C._storage_Use_Count(storage._cdata) - 1  # The Python object of the storage is a user too.
+
+
+def get_gradient_hooks(tensor: Tensor) -> tuple[Any, Any]:
+    """Return the hooks that run before and after a gradient is accumulated, each as a dict or None."""
+    return tensor._backward_hooks, tensor._post_accumulate_grad_hooks
