@@ -13,8 +13,6 @@ from importlib.machinery import ModuleSpec, PathFinder
 
 ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.dirname(__file__))))  # Importing pathlib takes 5 ms.
 """The bundle's directory, if this module is part of one."""
-PACKAGES_SITE_DIRECTORY = os.path.join(os.path.dirname(os.path.dirname(__file__)), "agent", "preparation", "site")
-"""Contains the `sitecustomize` module that adds the packages of `spec.pip`."""
 _IS_BUNDLED = os.path.exists(os.path.join(ROOT, "bin", "check_python.py"))
 
 

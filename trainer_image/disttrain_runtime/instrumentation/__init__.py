@@ -77,7 +77,7 @@ def install() -> None:
     """Attach each feature as soon as its trigger is imported, or at once if it already is. Only the first call acts."""
     global _is_installed
     level = os.environ.get(LEVEL_VARIABLE)
-    if _is_installed or level is None:
+    if _is_installed or not level:
         return
     _is_installed = True
     if VERIFY_VARIABLE in os.environ:

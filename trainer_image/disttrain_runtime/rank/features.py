@@ -30,11 +30,6 @@ def switch_off(feature: str, reason: str) -> None:
         listener()
 
 
-def is_off(feature: str) -> bool:
-    """Return whether a feature has been switched off."""
-    return feature in _reasons
-
-
 def describe_features_off() -> list[str]:
     """Return one sentence for each feature that is off."""
     return [f"{feature} is off: {reason}" for feature, reason in _reasons.items()]

@@ -9,8 +9,6 @@ from contextlib import suppress
 
 from disttrain_runtime.system.wording import choose_wording
 
-MIN_OBSERVED_TORCH = (2, 8)
-"""The oldest torch whose programs are launched, observed and restarted."""
 MIN_RECOVERY_TORCH = (2, 14)
 """The oldest torch for in-process recovery, `TrainingContext` and `Task`. It can change the timeout of a group."""
 

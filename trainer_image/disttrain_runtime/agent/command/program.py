@@ -190,5 +190,7 @@ def _clean_environment(command: Program, environment: Mapping[str, str]) -> dict
     """Return a launcher's environment without what the agent has set for the command's own process."""
     inherited = {name for name in environment if name.startswith(env.PREFIX) and name not in command.environment}
     cleaned = {k: v for k, v in environment.items() if k not in env.RESERVED | inherited | {"NODE_RANK"}}
-    path = [entry for entry in cleaned.pop("PYTHONPATH", "").split(":") if entry != SITE_DIRECTORY]
+    path = cleaned.pop("PYTHONPATH", "").split(":")
+    if SITE_DIRECTORY in path:
+        path.remove(SITE_DIRECTORY)  # A second entry is that of `spec.pip`, which the ranks keep.
     return cleaned | ({"PYTHONPATH": ":".join(path)} if any(path) else {})

@@ -14,7 +14,6 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from disttrain_contract.env import PACKAGES_PATH
-from disttrain_runtime.bundle.packages import PACKAGES_SITE_DIRECTORY
 from disttrain_runtime.instrumentation import SITE_DIRECTORY
 
 _PROGRAMS = ("torchrun", "accelerate", "deepspeed", "python", "python3", f"python3.{sys.version_info.minor}")
@@ -39,7 +38,7 @@ def create_shims(directory: Path, environment: Mapping[str, str]) -> dict[str, s
         return {}
     runtime = str(Path(SITE_DIRECTORY).parents[2])
     present = environment.get("PYTHONPATH", "").split(":")
-    entries = shlex.join([*(entry for entry in (runtime, PACKAGES_SITE_DIRECTORY) if entry in present), SITE_DIRECTORY])
+    entries = shlex.join([runtime, SITE_DIRECTORY] if runtime in present else [SITE_DIRECTORY])
     directory.mkdir()
     for name in {*_PROGRAMS, *_list_console_scripts(environment)}:
         if shutil.which(name, path=path):

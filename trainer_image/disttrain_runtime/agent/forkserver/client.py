@@ -238,7 +238,8 @@ class ForkServerClient:
 
     def _execute(self, control: int, output: int) -> int:
         # Each rank installs the instrumentation itself, because it depends on the rank's environment.
-        environment = {name: value for name, value in self._environment.items() if name != env.INSTRUMENTATION}
+        # With an empty level, `sitecustomize` only makes the runtime importable.
+        environment = {name: "" if name == env.INSTRUMENTATION else value for name, value in self._environment.items()}
         return detach_popen(
             subprocess.Popen(
                 [self._interpreter, "-m", SERVER_MODULE, str(control)],

@@ -31,7 +31,8 @@ from disttrain_runtime.agent.preparation.errors import PackageError
 from disttrain_runtime.agent.preparation.files import sync_tree
 from disttrain_runtime.agent.preparation.process import run_program
 from disttrain_runtime.agent.preparation.records import read_record, write_record
-from disttrain_runtime.bundle.packages import PACKAGES_SITE_DIRECTORY, ROOT
+from disttrain_runtime.bundle.packages import ROOT
+from disttrain_runtime.instrumentation import SITE_DIRECTORY
 from disttrain_runtime.system.wording import choose_wording
 
 logger = logging.getLogger(__name__)
@@ -219,7 +220,7 @@ def build_package_environment(job_dir: Path, record: PackageRecord, base: Mappin
         env.PACKAGES_DIGEST: record.digest,
         env.PACKAGES_PATH: os.pathsep.join(map(str, directories)),
         env.PACKAGES_PYTHON_PREFIX: sys.prefix,
-        "PYTHONPATH": os.pathsep.join(filter(None, [PACKAGES_SITE_DIRECTORY, base.get("PYTHONPATH")])),
+        "PYTHONPATH": os.pathsep.join(filter(None, [SITE_DIRECTORY, base.get("PYTHONPATH")])),
         "PATH": os.pathsep.join([str(prefix / "bin"), base.get("PATH", os.defpath)]),
     }
 

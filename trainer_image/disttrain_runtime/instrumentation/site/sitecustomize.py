@@ -1,17 +1,21 @@
-"""Attaches disttrain to each Python process of a job's command. The agent puts this directory on PYTHONPATH.
+"""Prepares each Python process of a job. The agent puts this directory on PYTHONPATH.
 
-The command may start any interpreter, so this file uses no recent syntax and does nothing on an unsupported version.
-It hides the `sitecustomize` module of the image, and therefore runs that one first.
+1. Run the `sitecustomize` module that this one hides.
+2. Put the packages of `spec.pip` before those of the image.
+3. Attach the instrumentation, if the job has any.
+
+The command may start any interpreter, so this file uses no recent syntax.
 """
 
 import os
+import site
 import sys
 
-_DIRECTORY = os.path.dirname(os.path.abspath(__file__))  # noqa: PTH100, PTH120 - pathlib is slow to import
+_DIRECTORY = os.path.dirname(os.path.abspath(__file__))
 
 
 def _run_next_sitecustomize():  # type: ignore[no-untyped-def]
-    sys.path[:] = [entry for entry in sys.path if os.path.abspath(entry) != _DIRECTORY]  # noqa: PTH100
+    sys.path[:] = [entry for entry in sys.path if os.path.abspath(entry) != _DIRECTORY]
     this = sys.modules.pop("sitecustomize")
     try:
         __import__("sitecustomize")
@@ -22,8 +26,21 @@ def _run_next_sitecustomize():  # type: ignore[no-untyped-def]
         sys.modules.setdefault("sitecustomize", this)
 
 
+def _add_packages():  # type: ignore[no-untyped-def]
+    """On PYTHONPATH, they would hide the standard library, lose their .pth files and reach other environments."""
+    if os.path.realpath(sys.prefix) != os.path.realpath(os.environ.get("DISTTRAIN_PACKAGES_PYTHON_PREFIX", os.devnull)):
+        return
+    before = list(sys.path)
+    for directory in filter(None, os.environ.get("DISTTRAIN_PACKAGES_PATH", "").split(os.pathsep)):
+        site.addsitedir(directory)
+    added = [entry for entry in sys.path if entry not in before]
+    image_directories = [*site.getsitepackages(), site.getusersitepackages()]
+    position = next((i for i, entry in enumerate(before) if entry in image_directories), len(before))
+    sys.path[:] = before[:position] + added + before[position:]
+
+
 def _install():  # type: ignore[no-untyped-def]
-    if sys.version_info < (3, 10):  # noqa: UP036
+    if sys.version_info < (3, 10) or "DISTTRAIN_INSTRUMENTATION" not in os.environ:
         return
     try:
         try:
@@ -40,4 +57,5 @@ def _install():  # type: ignore[no-untyped-def]
 try:
     _run_next_sitecustomize()  # type: ignore[no-untyped-call]
 finally:
+    _add_packages()  # type: ignore[no-untyped-call]
     _install()  # type: ignore[no-untyped-call]
