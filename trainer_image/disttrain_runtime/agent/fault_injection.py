@@ -105,7 +105,8 @@ def find_ranks(agent: int) -> Iterator[RunningRank]:
         if not folder.name.isdecimal():
             continue
         with suppress(OSError):  # The process has exited.
-            pid, fields = int(folder.name), read_stat_fields(folder / "stat")
+            pid = int(folder.name)
+            fields = read_stat_fields(folder / "stat")
             if int(fields[_PARENT]) == agent and int(fields[_SESSION]) == pid:
                 environment = _read_environment(folder)
                 rank = identify_rank((folder / "comm").read_text(errors="replace").strip(), environment)

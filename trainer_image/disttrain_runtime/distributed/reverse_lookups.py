@@ -46,7 +46,8 @@ def _provoke_failed_lookup() -> None:
         libc.__res_state.restype = ctypes.POINTER(_ResolverState)
         libc.__res_state().contents.retry = 0
         with socket.create_server((_UNNAMED_ADDRESS, 0)) as server:
-            port, fd = server.getsockname()[1], server.detach()
+            port = server.getsockname()[1]
+            fd = server.detach()
         TCPStore(
             _UNNAMED_ADDRESS, port, is_master=True, timeout=_STORE_TIMEOUT, wait_for_workers=False, master_listen_fd=fd
         )

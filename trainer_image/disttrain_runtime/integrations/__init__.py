@@ -2,4 +2,6 @@
 
 - `transformers`, `lightning`: attach to the framework and drive a `TrainingSession` from its loop.
 - `data_fingerprint`: tells the training calls of a script apart by their data.
+
+docs/guides/integrations.md shows how to add another framework.
 """

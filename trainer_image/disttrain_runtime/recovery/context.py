@@ -126,7 +126,7 @@ class TrainingContext:
                 peers in every step if it is small. With any such object, the number of ranks must not change.
             total_steps: The step at which `epochs` and `batches` end. It also gives the job's status an ETA.
             checkpoint_dir: Where to keep checkpoints outside a job. In a job, `spec.checkpoint` decides.
-            checkpoint_every_steps: The checkpoint interval outside a job. The default is once a minute.
+            checkpoint_every_steps: The steps between checkpoints outside a job. The default is once a minute.
             resume: Outside a job, "Always" resumes even if the script's arguments have changed.
             snapshot: Whether to copy all state after every step, so that a step can be rolled back even after an
                 optimizer has stepped. The default is True with several optimizers, or with rank-local objects
@@ -187,7 +187,11 @@ class TrainingContext:
 
     @property
     def completed_steps(self) -> int:
-        """The number of steps completed since the start of the run, which is also the index of the next step."""
+        """The number of steps completed since the start of the run, which is also the index of the next step.
+
+        Raises:
+            UsageError: It is read before `run`.
+        """
         if not self._has_run:
             raise UsageError("ctx.completed_steps is not known before ctx.run(). Read it inside the train function")
         self._position.is_observed = True
@@ -201,9 +205,12 @@ class TrainingContext:
         group remains. Otherwise this creates the group and destroys it at the end, and `train` must create everything
         that depends on it, such as DDP wrappers and distributed samplers.
 
+        Args:
+            train: The training loop. It gets this context, and its result is ignored.
+
         Raises:
             TrainingStopped: A `SystemExit` that is raised when SIGTERM has stopped training, after a checkpoint.
-            UsageError: The loop would not resume correctly.
+            UsageError: The loop would not resume correctly, or this is the second call.
             Exception: Whatever `train` raises, unless a peer caused it and can be replaced.
         """
         if self._has_run:
@@ -244,6 +251,10 @@ class TrainingContext:
         the block fails because of a peer, its changes are undone and the step is repeated.
 
         A step in which no optimizer steps only accumulates gradients, and is repeated together with the next one.
+
+        Raises:
+            UsageError: It is called outside the train function, inside another step or after `total_steps`.
+            TrainingStopped: SIGTERM has stopped training.
         """
         self._require_training("step")
         return self._step_scope
@@ -257,6 +268,12 @@ class TrainingContext:
         Args:
             module: A registered module, or one whose parameters all belong to registered modules.
             **options: Passed to `DistributedDataParallel`.
+
+        Returns:
+            A wrapper that is valid until this call of the train function ends.
+
+        Raises:
+            UsageError: It is called outside the train function, or with `static_graph`.
         """
         self._require_training("ddp")
         if self._objects is not None:
@@ -265,7 +282,14 @@ class TrainingContext:
         return self._wrappers[-1]
 
     def epochs(self, count: int) -> Iterator[int]:
-        """Yield the incomplete epochs below `count`, like a `range(count)` that resumes. Call this only once."""
+        """Yield the incomplete epochs below `count`, like a `range(count)` that resumes. Call this only once.
+
+        Args:
+            count: The number of epochs of the whole run.
+
+        Raises:
+            UsageError: It is called outside the train function, or twice.
+        """
         return self._require_data("epochs").iterate_epochs(count)
 
     def batches(self, loader: Iterable[T]) -> Iterator[T]:
@@ -273,6 +297,12 @@ class TrainingContext:
 
         It calls `set_epoch` on the sampler and seeds shuffling and augmentation. A `DataLoader` over a map-style
         dataset skips consumed batches without loading them. Any other iterable is replayed from the epoch's start.
+
+        Args:
+            loader: This rank's batches. It must yield the same ones when it is iterated again.
+
+        Raises:
+            UsageError: It is not called once in each of `epochs`, or the loader's position cannot be restored.
         """
         return self._require_data("batches").iterate_batches(loader)
 
@@ -282,8 +312,8 @@ class TrainingContext:
         A value on a GPU can therefore appear one step later.
 
         Args:
-            loss: Reported as the mean over all ranks and all calls since the last report.
-            **metrics: Reported as the latest values of rank zero.
+            loss: A number or a tensor of shape (). Reported as the mean over all ranks and all calls since the last report.
+            **metrics: Numbers or tensors of shape (). Reported as the latest values of rank zero.
         """
         self._require_training("log")
         if loss is not None:

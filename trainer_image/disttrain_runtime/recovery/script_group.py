@@ -216,7 +216,8 @@ class ScriptGroup:
 
     def _connect(self) -> None:
         self._runtime.form_group(self._form)
-        self._world, self._num_groups = weakref.ref(dist.group.WORLD), _count_groups()
+        self._world = weakref.ref(dist.group.WORLD)
+        self._num_groups = _count_groups()
 
     def _form(self, rank_info: RankInfo, is_cancelled: Callable[[], bool]) -> Group:
         join_default_group(rank_info, is_cancelled, **self._options)

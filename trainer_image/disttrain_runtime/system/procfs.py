@@ -168,7 +168,8 @@ def read_tree_cpu_seconds(roots: Collection[int]) -> dict[int, float]:
     for entry in Path("/proc").iterdir():
         if entry.name.isdecimal():
             with suppress(OSError):  # The process has exited.
-                fields, pid = read_stat_fields(entry / "stat"), int(entry.name)
+                fields = read_stat_fields(entry / "stat")
+                pid = int(entry.name)
                 parents[pid] = int(fields[_PARENT])
                 used[pid] = sum(map(int, fields[_TIMES_WITH_REAPED_CHILDREN])) / _TICKS_PER_SECOND
     totals = dict.fromkeys(roots, 0.0)

@@ -26,7 +26,7 @@ from disttrain_runtime.torch_compat.pytree import register_pytree_node, tree_lea
 Loss = Callable[[Any, Any], Tensor]
 """Maps (outputs, targets) to the mean loss over the samples of a batch, like `F.cross_entropy`.
 
-It may also average over the tokens that are not padding. See `Task.weight`.
+The result has the shape (). It may also average over the tokens that are not padding. See `Task.weight`.
 """
 
 Weight = Callable[[Any], Tensor]
@@ -35,7 +35,7 @@ Weight = Callable[[Any], Tensor]
 LOSS = EVAL_LOSS
 """The name of the metric that every task has."""
 Metric = Callable[[Any, Any], Tensor]
-"""Maps (outputs, targets) to one value per sample or token. The runtime averages them over all ranks."""
+"""Maps (outputs, targets) to one value per sample or token, of shape (samples, ...), which the runtime averages."""
 
 
 OWN_LOOP_ADVICE = (
@@ -116,7 +116,14 @@ class TaskEvent:
 
 @dataclass(frozen=True, kw_only=True)
 class Task:
-    """Everything that is specific to one training run. Invalid fields raise `TaskError` at construction."""
+    """Everything that is specific to one training run.
+
+    Example:
+        Task(model=model, train_data=dataset, loss=F.cross_entropy, optimizer=AdamW, batch_size=64, epochs=3)
+
+    Raises:
+        TaskError: A field is invalid. The message names it.
+    """
 
     model: nn.Module
     """The model, on the CPU or the meta device. All ranks build the same one, because they are seeded alike.
@@ -138,9 +145,9 @@ class Task:
     It may return a list of optimizers over disjoint parameters, such as Muon and AdamW. All of them step in each step.
     """
     batch_size: int
-    """The global batch size. More workers make a step faster but do not change it."""
+    """The samples in one step, over all ranks. More workers make a step faster but do not change it."""
     steps: int | None = None
-    """The number of steps to train. Set either this or `epochs`."""
+    """The number of optimizer steps to train. Set either this or `epochs`."""
     epochs: int | None = None
     """The number of passes over `train_data`, which must have a length."""
     weight: Weight | None = None

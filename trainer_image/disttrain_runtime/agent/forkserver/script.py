@@ -48,7 +48,8 @@ _preloaded = Preloaded()
 def preload(required: Sequence[str]) -> None:
     """Import the packages of the job's script and the `required` modules. This runs in the fork server."""
     global _preloaded
-    environment, run = dict(os.environ), env.run_from_json(os.environ.get(env.RUN, "{}"))
+    environment = dict(os.environ)
+    run = env.run_from_json(os.environ.get(env.RUN, "{}"))
     program = parse_python_command(build_rank_command(run))
     sys.path[0] = os.devnull  # The working directory may hold the user's modules.
     steps = []

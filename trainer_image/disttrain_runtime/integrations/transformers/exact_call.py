@@ -137,7 +137,8 @@ class ExactTrainerCall(TrainerCall):
         )
         if self._saved is not None:
             snapshot = self._saved.snapshot
-            self._loop.position, old = DataPosition(**snapshot["position"]), Batching(**snapshot["batching"])
+            self._loop.position = DataPosition(**snapshot["position"])
+            old = Batching(**snapshot["batching"])
             has_changed = replace(old, batches_per_epoch=batches_per_epoch) != self._loop.batching
             self._loop.is_resized = snapshot["is_resized"] or has_changed
             self._has_new_batching = has_changed

@@ -46,6 +46,9 @@ def ignore_state(*objects: object) -> None:
     """Declare that objects belong to their process, so that a recovery neither restores nor reports them.
 
     Use this for what cannot affect the result, such as a timer or the client of a service. Call it before training.
+
+    Args:
+        *objects: The objects themselves, and not their names.
     """
     _ignored.extend(objects)
 

@@ -170,7 +170,8 @@ class Pipeline(ShardedPlan):
 
     def _set_layer_order(self, names: Sequence[str]) -> None:
         """Find where stages may begin, and check the job's split points."""
-        self._layer_names, self._allowed_starts = list(names), list(range(len(names)))
+        self._layer_names = list(names)
+        self._allowed_starts = list(range(len(names)))
         if self.tensor_sharder is not None:
             self._allowed_starts = find_stage_starts(self.tensor_sharder.plan, self._add_prefix(names))
         if self._options.split:
@@ -373,7 +374,8 @@ class Pipeline(ShardedPlan):
                 len(own[0].received) <= 1 and len(own[0].sent) <= 1 and not self._placement.outer_parameters[index]
             )
             chunk.step_state = StepState(inputs, own, seed, loss, weights, allow_split_backward and can_split)
-        self._losses, self._loss_function = [], loss_function or self._compute_task_loss
+        self._losses = []
+        self._loss_function = loss_function or self._compute_task_loss
         schedule.step(arg_mbs=[()] * self.num_microbatches, target_mbs=microbatches, return_outputs=False)
 
     def _compute_microbatch_loss(self, microbatches: Sequence[PaddedMicrobatch], outputs: Any, index: int) -> Tensor:
