@@ -147,6 +147,7 @@ nav:
       - Security: repository/SECURITY.md
       - Contributing: repository/CONTRIBUTING.md
       - guides/local-cluster.md
+      - guides/integrations.md
       - guides/simulated-gpu.md
       - guides/releasing.md
       - Changelog: repository/CHANGELOG.md

@@ -1,0 +1,23 @@
+"""The integration of docs/guides/integrations.md, whose framework the runtime does not know."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.harness.local_run import LocalRun, find_condition, reference_digests, with_fault
+
+pytestmark = [pytest.mark.torch, pytest.mark.more]
+
+
+@pytest.mark.parametrize("ranks", [2, 1], ids=["survivor", "checkpoint"])
+def test_killed_rank_ends_with_weights_of_torchrun(tmp_path, ranks):
+    command = with_fault("kill", ranks - 1, 13, "toy_integration.py")
+    with LocalRun(tmp_path, command, workers=1, processesPerWorker=ranks, checkpoint={"everySteps": 5}) as run:
+        job = run.wait()
+
+    assert job["status"]["state"] == "Succeeded"
+    assert job["status"]["instrumentation"]["integration"] == "Toy"
+    assert ("with the state of a surviving" in run.log) == (ranks == 2)
+    assert find_condition(job, "RecoveryExact")["status"] == "True"
+    assert len(run.digests) == ranks
+    assert run.digests == reference_digests("toy_integration.py", ranks=ranks)

@@ -1,0 +1,123 @@
+"""A toy framework, its integration and a script that uses them. docs/guides/integrations.md shows the first two."""
+
+import hashlib
+
+import torch
+import torch.distributed as dist
+
+from disttrain_runtime.checkpoint.framework.calls import CallIdentity, hash_description
+from disttrain_runtime.recovery import script_group
+from disttrain_runtime.recovery.rank_state import capture_rng, from_bytes, restore_rng, to_bytes
+from disttrain_runtime.recovery.session import TrainingSession, connect_for_training, read_state_file, write_state_file
+from disttrain_runtime.recovery.snapshot.tracker import StateRoots
+
+
+class ToyTrainer:
+    def __init__(self, model, optimizer, get_batch, steps):
+        self.model = model
+        self.optimizer = optimizer
+        self.get_batch = get_batch
+        self.steps = steps
+
+    def compute_gradients(self, step):
+        inputs, targets = self.get_batch(step)
+        self.optimizer.zero_grad()
+        loss = torch.nn.functional.mse_loss(self.model(inputs), targets)
+        (loss / dist.get_world_size()).backward()
+        for parameter in self.model.parameters():
+            dist.all_reduce(parameter.grad)
+        return loss.detach()
+
+    def fit(self):
+        for step in range(self.steps):
+            self.compute_gradients(step)
+            self.optimizer.step()
+
+
+class ToyClient:
+    def __init__(self, trainer, session):
+        self.trainer = trainer
+        self.session = session
+        self.is_tracked = False
+
+    def parameters(self):
+        return list(self.trainer.model.parameters())
+
+    def release_group(self):
+        self.trainer.optimizer.zero_grad()
+
+    def train(self, start):
+        trainer = self.trainer
+        session = self.session
+        if not self.is_tracked:
+            session.track_state(StateRoots(models={"model": trainer.model}, get_optimizers=lambda: [trainer.optimizer]))
+            self.is_tracked = True
+        self.restore(start)
+        session.confirm_restore()
+        for step in range(start.step, trainer.steps):
+            session.begin_step()
+            session.progress.add_loss(trainer.compute_gradients(step), weight=1)
+            session.before_update(capture_rng)
+            trainer.optimizer.step()
+            session.end_step(step + 1, snapshot={})
+            flags = session.run_sync_point()
+            if flags.save or flags.stop or session.step == trainer.steps:
+                self.save()
+            if flags.stop:
+                session.stop()
+
+    def get_state(self):
+        return {"model": self.trainer.model.state_dict(), "optimizer": self.trainer.optimizer.state_dict()}
+
+    def restore(self, start):
+        state = None
+        if start.snapshot is not None:  # The state is in a survivor's memory.
+            state = self.session.transfer_state(self.get_state)
+            restore_rng(start.local)
+        elif start.checkpoint.path is not None:
+            state = read_state_file(start.checkpoint.path)
+            restore_rng(to_bytes(state["rng"][dist.get_rank()]))
+        if state is not None:
+            self.trainer.model.load_state_dict(state["model"])
+            self.trainer.optimizer.load_state_dict(state["optimizer"])
+
+    def save(self):
+        session = self.session
+        rng = [from_bytes(state) for state in session.group.all_gather_bytes(capture_rng(), "rng")]
+        with session.save(is_finished=session.step == self.trainer.steps) as directory:
+            if directory is not None and session.group.is_rank_zero:
+                write_state_file(directory, {**self.get_state(), "rng": rng})
+
+
+def install():
+    original = ToyTrainer.fit
+
+    def fit(trainer):
+        if connect_for_training(dist.get_world_size()) is None:
+            return original(trainer)
+        shapes = {name: list(value.shape) for name, value in trainer.model.state_dict().items()}
+        settings = {"steps": str(trainer.steps)}
+        identity = CallIdentity(framework="Toy", model=hash_description(shapes), settings=settings, output_dir="")
+        session = TrainingSession("Toy", identity)
+        session.total_steps = trainer.steps
+        return session.run(ToyClient(trainer, session))
+
+    ToyTrainer.fit = fit
+    script_group.install()
+
+
+def get_batch(step):
+    inputs = torch.randn(16, 8, generator=torch.Generator().manual_seed(1000 * step + dist.get_rank()))
+    return inputs, inputs.sum(1, keepdim=True)
+
+
+if __name__ == "__main__":
+    install()
+    dist.init_process_group("gloo")
+    torch.manual_seed(0)
+    model = torch.nn.Sequential(torch.nn.Linear(8, 16), torch.nn.Dropout(0.2), torch.nn.Linear(16, 1))
+    torch.manual_seed(dist.get_rank())
+    ToyTrainer(model, torch.optim.Adam(model.parameters()), get_batch, steps=20).fit()
+    digest = hashlib.sha256(str([parameter.tolist() for parameter in model.parameters()]).encode()).hexdigest()
+    print(f"final rank={dist.get_rank()} world={dist.get_world_size()} step=20 digest={digest} ", flush=True)
+    dist.destroy_process_group()
