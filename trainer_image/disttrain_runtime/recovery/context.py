@@ -312,7 +312,7 @@ class TrainingContext:
         A value on a GPU can therefore appear one step later.
 
         Args:
-            loss: A number or a tensor of shape (). Reported as the mean over all ranks and all calls since the last report.
+            loss: A number or a tensor of shape (). Reported as the mean over ranks and calls since the last report.
             **metrics: Numbers or tensors of shape (). Reported as the latest values of rank zero.
         """
         self._require_training("log")
