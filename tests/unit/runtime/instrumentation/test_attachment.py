@@ -32,7 +32,8 @@ for _ in range(2):
 
 
 def run(code: str, folder: Path, variables: dict[str, str] | None = None, fds: tuple[int, ...] = ()) -> tuple[str, str]:
-    path = os.pathsep.join([instrumentation.SITE_DIRECTORY, str(folder)])
+    runtime = Path(instrumentation.SITE_DIRECTORY).parents[2]
+    path = os.pathsep.join([instrumentation.SITE_DIRECTORY, str(folder), str(runtime)])
     environment = {**os.environ, "PYTHONPATH": path, env.INSTRUMENTATION: "Full", **(variables or {})}
     command = [sys.executable, "-c", code]
     result = subprocess.run(command, env=environment, cwd="/", capture_output=True, text=True, check=True, pass_fds=fds)
