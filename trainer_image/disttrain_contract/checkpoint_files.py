@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from itertools import product
 from math import prod
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from disttrain_contract.paths import MANIFEST
 
@@ -83,6 +83,27 @@ class TensorLocation:
     dtype: str
     shape: Shape
     start: int
+
+
+def encode_header(
+    tensors: Iterable[tuple[str, str, Shape]], alignment: int = 8, metadata: Mapping[str, str] | None = None
+) -> bytes:
+    """Return what precedes the data in a safetensors file.
+
+    Args:
+        tensors: The name, safetensors dtype and shape of each tensor, in the order of the data.
+        alignment: The result is padded to a multiple of this many bytes.
+        metadata: The file's `__metadata__`.
+    """
+    fields: dict[str, object] = {"__metadata__": dict(metadata)} if metadata else {}
+    begin = 0
+    for name, dtype, shape in tensors:
+        end = begin + prod(shape) * ELEMENT_BYTES[dtype]
+        fields[name] = {"dtype": dtype, "shape": shape, "data_offsets": (begin, end)}
+        begin = end
+    text = json.dumps(fields, separators=(",", ":")).encode()
+    text += b" " * (-(8 + len(text)) % alignment)
+    return len(text).to_bytes(8, "little") + text
 
 
 def read_header(read: Callable[[int, int], bytes], file_size: int) -> dict[str, TensorLocation]:
@@ -163,6 +184,13 @@ class StoredTensor:
         return prod(self.shape) * ELEMENT_BYTES[self.dtype]
 
 
+class ManifestFile(NamedTuple):
+    """The size in bytes and the SHA-256 digest that a file had when its checkpoint was committed."""
+
+    size: int
+    sha256: str
+
+
 class StoredCheckpoint:
     """Reads the model of a checkpoint folder, one tensor at a time.
 
@@ -177,20 +205,15 @@ class StoredCheckpoint:
     def __init__(self, folder: Path, manifest: Mapping[str, Any]) -> None:
         self._folder = folder
         self.manifest = manifest
-        self.files: dict[str, tuple[int, str]] = {f["name"]: (f["bytes"], f["sha256"]) for f in manifest["files"]}
+        self.files = list_manifest_files(manifest)
         self._verified: set[str] = set()
         self._headers: dict[str, dict[str, TensorLocation]] = {}
 
     @classmethod
     def open(cls, folder: Path) -> StoredCheckpoint:
         """Read the manifest of a folder such as `step-00000040`."""
-        with _convert_errors("its manifest cannot be read"):
-            manifest = json.loads((folder / MANIFEST).read_bytes())
-            digest = manifest.pop("digest")
-            checkpoint = cls(folder, manifest)
-        if digest != digest_manifest(manifest):
-            raise ValueError("its manifest does not match its own digest")
-        return checkpoint
+        manifest, _ = parse_manifest((folder / MANIFEST).read_bytes())
+        return cls(folder, manifest)
 
     def list_tensors(self) -> dict[str, StoredTensor]:
         """Return the model's tensors in the order of its state dict. This reads only the index files."""
@@ -264,7 +287,7 @@ class StoredCheckpoint:
                     file.seek(offset)
                     return file.read(size)
 
-                self._headers[name] = read_header(read, self.files[name][0])
+                self._headers[name] = read_header(read, self.files[name].size)
         return self._headers[name]
 
     def _list_slices(self) -> dict[str, list[StoredSlice]]:
@@ -285,6 +308,23 @@ class StoredCheckpoint:
                     file = name_frozen_file(key) if reference["tensor"] in frozen else key + TENSORS_SUFFIX
                     slices.setdefault(name, []).append(StoredSlice(file, reference["tensor"], _parse_shape(offsets)))
         return slices
+
+
+def parse_manifest(data: bytes) -> tuple[dict[str, Any], str]:
+    """Return the fields of manifest.json and their digest. Raises ValueError if it is damaged."""
+    with _convert_errors("its manifest cannot be read"):
+        body = json.loads(data)
+        digest = body.pop("digest", None)
+        is_intact = digest == digest_manifest(body)
+    if not is_intact:
+        raise ValueError("its manifest does not match its own digest")
+    return body, digest
+
+
+def list_manifest_files(body: Mapping[str, Any]) -> dict[str, ManifestFile]:
+    """Return the files of a parsed manifest by name. The caller must check the names. Raises ValueError."""
+    with _convert_errors("its manifest cannot be read"):
+        return {str(file["name"]): ManifestFile(int(file["bytes"]), str(file["sha256"])) for file in body["files"]}
 
 
 def digest_manifest(body: Mapping[str, Any]) -> str:
@@ -312,5 +352,5 @@ def _convert_errors(problem: str) -> Iterator[None]:
     """Turn the errors that malformed JSON can cause into a ValueError."""
     try:
         yield
-    except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
+    except (ValueError, KeyError, TypeError, AttributeError, OverflowError, RecursionError) as error:
         raise ValueError(f"{problem} ({type(error).__name__}: {str(error)[:200]})") from error

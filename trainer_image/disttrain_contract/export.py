@@ -13,7 +13,7 @@ import zipfile
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 
-from disttrain_contract.checkpoint_files import ELEMENT_BYTES, StoredTensor
+from disttrain_contract.checkpoint_files import ELEMENT_BYTES, StoredTensor, encode_header
 
 PLAN_FILE = "export.zip"
 """The name of the plan among the static files of a checkpoint."""
@@ -96,14 +96,6 @@ def encode_safetensors(
 ) -> Iterator[bytes | bytearray]:
     """Yield the header and then each tensor. Larger elements come first, so that every tensor is aligned."""
     names = sorted(tensors, key=lambda name: (-ELEMENT_BYTES[tensors[name].dtype], name))
-    fields: dict[str, object] = {"__metadata__": {"format": "pt"}}
-    end = 0
-    for name in names:
-        tensor = tensors[name]
-        fields[name] = {"dtype": tensor.dtype, "shape": tensor.shape, "data_offsets": (end, end + tensor.nbytes)}
-        end += tensor.nbytes
-    header = json.dumps(fields, separators=(",", ":")).encode()
-    header += b" " * (-len(header) % 8)
-    yield len(header).to_bytes(8, "little") + header
+    yield encode_header(((name, tensors[name].dtype, tensors[name].shape) for name in names), metadata={"format": "pt"})
     for name in names:
         yield read(name)

@@ -18,6 +18,7 @@ from disttrain.sdk.merging import MergedStream
 from disttrain.sdk.run.options import JobOptions
 from disttrain.sdk.run.starter import RunStarter
 from disttrain.sdk.updates import JobDeleted, JobUpdated, Update
+from disttrain_contract.sizes import format_size
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -88,7 +89,7 @@ def print_manifest(
 def list_files(options: JobOptions) -> int:
     """Print the files that a run would upload on stdout, and those that it leaves out on stderr."""
     from disttrain.sdk.escape import escape_control_chars
-    from disttrain.sdk.run.archive import check_size, format_size
+    from disttrain.sdk.run.archive import check_size
     from disttrain.sdk.run.files import select_files
 
     selection = select_files(options.directory, include=options.include, exclude=options.exclude)

@@ -13,6 +13,7 @@ import typer
 
 from disttrain.cli import options, session
 from disttrain.cli.exits import CliExitCode
+from disttrain_contract.sizes import format_size
 
 if TYPE_CHECKING:
     from disttrain.sdk import CheckpointInfo, Downloaded, Exported, FileInfo
@@ -230,7 +231,7 @@ def _print_export(result: Exported) -> None:
 
     for warning in result.warnings:
         session.note(escape_control_chars(f"warning: {warning}"))
-    amount = f"{pluralize(len(result.files), 'file')}, {_format_size(result.size)}"
+    amount = f"{pluralize(len(result.files), 'file')}, {format_size(result.size)}"
     if "adapter_config.json" in result.files:
         advice = "load it with peft's PeftModel.from_pretrained"
         if BASE_FOLDER + MODEL_WEIGHTS in result.files:
@@ -294,7 +295,7 @@ def _print_rows(
 def _format_file(file: FileInfo) -> Sequence[str]:
     from disttrain.cli.render.formatting import NONE, format_age
 
-    size = _format_size(file.size) if file.size is not None else NONE
+    size = format_size(file.size) if file.size is not None else NONE
     return size, format_age(file.modified, session.now()), file.path + ("/" if file.kind == "directory" else "")
 
 
@@ -303,21 +304,16 @@ def _format_checkpoint(checkpoint: CheckpointInfo) -> Sequence[str]:
 
     step = NONE if checkpoint.step is None else str(checkpoint.step)
     age = format_age(checkpoint.created, session.now())
-    return step, checkpoint.format or NONE, _format_size(checkpoint.size), age, checkpoint.integrity, checkpoint.path
-
-
-def _format_size(size: int) -> str:
-    power = min(4, max(0, size.bit_length() - 1) // 10)
-    return f"{size / 1024**power:.1f} {'KMGT'[power - 1]}iB" if power else f"{size} B"
+    return step, checkpoint.format or NONE, format_size(checkpoint.size), age, checkpoint.integrity, checkpoint.path
 
 
 def _summarize(result: Downloaded) -> str:
     from disttrain.cli.render.formatting import pluralize
     from disttrain.sdk.escape import escape_control_chars
 
-    amount = f"{pluralize(result.files, 'file')}, {_format_size(result.size)}"
+    amount = f"{pluralize(result.files, 'file')}, {format_size(result.size)}"
     if result.transferred < result.size:
-        amount += f", of which {_format_size(result.size - result.transferred)} was already here"
+        amount += f", of which {format_size(result.size - result.transferred)} was already here"
     manifest = f", {result.in_manifest} against the checkpoint's manifest" if result.in_manifest else ""
     return escape_control_chars(f"copied {result.source} to {result.path} ({amount}); digests verified{manifest}")
 

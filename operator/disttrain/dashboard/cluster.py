@@ -31,7 +31,8 @@ T = TypeVar("T")
 
 IDLE_SECONDS = 20.0
 """How long a volume stays open without a request. Its pod uses quota, and may tie the volume to a node."""
-FIRST_RETRY_SECONDS, MAX_RETRY_SECONDS = 10.0, 600.0
+FIRST_RETRY_SECONDS = 10.0
+MAX_RETRY_SECONDS = 600.0
 """The back-off after a volume could not be read, without which each poll would start another pod."""
 _JOB_ID = re.compile(r"([a-z0-9][-a-z0-9]*)/([a-z0-9][-a-z0-9]*)")
 

@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import Any
 
 from disttrain.sdk.errors import BadInput
+from disttrain.sdk.locks import try_lock
 
 DEFAULT_PARENT = Path("disttrain-runs")
 STATE = ".disttrain"
@@ -99,22 +100,16 @@ class OutputDirectory:
             raise _describe_write_error(path, error) from error
 
     def _acquire_lock(self) -> None:
-        import fcntl  # Windows has none, and the dashboard imports this module there.
-
         deadline = time.monotonic() + LOCK_WAIT_SECONDS
-        while True:
-            try:
-                fcntl.flock(self.lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                break
-            except BlockingIOError:
-                if time.monotonic() > deadline:
-                    holder = os.pread(self.lock, 32, 0).decode(errors="replace").strip()
-                    os.close(self.lock)
-                    raise BadInput(
-                        f"another run (process {holder or 'unknown'}) is using the output directory {self.path}",
-                        hint="wait until it has ended, or choose another --output-dir",
-                    ) from None
-                time.sleep(0.05)
+        while not try_lock(self.lock):
+            if time.monotonic() > deadline:
+                holder = os.pread(self.lock, 32, 0).decode(errors="replace").strip()
+                os.close(self.lock)
+                raise BadInput(
+                    f"another run (process {holder or 'unknown'}) is using the output directory {self.path}",
+                    hint="wait until it has ended, or choose another --output-dir",
+                )
+            time.sleep(0.05)
         os.ftruncate(self.lock, 0)
         os.pwrite(self.lock, f"{os.getpid()}\n".encode(), 0)
 
@@ -157,14 +152,11 @@ def has_job(output_dir: Path) -> bool:
 
 def is_in_use(output_dir: Path) -> bool:
     """Return whether any process of the latest run in a directory still exists."""
-    import fcntl
-
     try:
         with (output_dir / STATE / LOCK_FILE).open() as file:
-            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)  # A run that starts at this moment tries again.
-    except OSError as error:
-        return isinstance(error, BlockingIOError)
-    return False
+            return not try_lock(file.fileno(), shared=True)  # A run that starts at this moment tries again.
+    except OSError:
+        return False
 
 
 def read_job(output_dir: Path) -> dict[str, Any] | None:

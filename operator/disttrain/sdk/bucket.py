@@ -1,8 +1,10 @@
-"""`Bucket` says where a deleted job has its files."""
+"""Says where a job without a volume has its files."""
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import Any
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,3 +20,9 @@ class Bucket:
     url: str
     secrets: tuple[str, ...] = ()
     service_account: str | None = None
+
+
+def get_bucket(spec: Mapping[str, Any]) -> str:
+    """Return `spec.checkpoint.remote` if the job has only a bucket, and otherwise an empty string."""
+    checkpoint = spec.get("checkpoint") or {}
+    return "" if checkpoint.get("volume") else str(checkpoint.get("remote") or "").rstrip("/")

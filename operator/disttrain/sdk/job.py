@@ -12,6 +12,7 @@ from functools import cached_property
 from typing import Any
 
 from disttrain.api.status import Condition, DistTrainJobStatus
+from disttrain.sdk.bucket import get_bucket
 from disttrain.sdk.escape import escape_control_chars, escape_strings
 from disttrain_contract import labels, names
 from disttrain_contract.launch_line import count_line_processes
@@ -158,10 +159,8 @@ class Job:
     @property
     def storage_url(self) -> str:
         """The URL of the job's folder if it has only a bucket, and otherwise an empty string."""
-        checkpoint = self.spec.get("checkpoint") or {}
-        if checkpoint.get("volume") or not checkpoint.get("remote"):
-            return ""
-        return f"{checkpoint['remote'].rstrip('/')}/{self.namespace}/{self.name}"
+        bucket = get_bucket(self.spec)
+        return f"{bucket}/{self.namespace}/{self.name}" if bucket else ""
 
     @property
     def members(self) -> tuple[int, ...]:

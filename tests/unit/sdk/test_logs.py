@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import threading
 import time
-from contextlib import suppress
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from disttrain.sdk import BadInput, Client, LogLine, Unreachable, log_lines, logs
+from disttrain.sdk import BadInput, Client, LogLine, log_lines, logs
 from support.api_objects import condition, job, pod
 from support.fakes.api import JOBS, FakeApi, Log, until
+
+Follow = Callable[..., threading.Thread]
 
 
 def texts(lines: list[LogLine]) -> list[tuple[int | None, str]]:
@@ -97,22 +99,31 @@ def test_missing_previous_container_yields_note(running: FakeApi, client: Client
     assert "previous terminated container" in found[0].text
 
 
-def follow(client: Client, into: list[LogLine], **options: Any) -> threading.Thread:
-    """Follow the logs in a background thread, appending each line to `into`."""
+@pytest.fixture
+def follow(running: FakeApi, client: Client, monkeypatch: pytest.MonkeyPatch) -> Iterator[Follow]:
+    """Return a function that follows the logs in a thread, appending each line to a list, until the test ends."""
+    threads: list[threading.Thread] = []
 
-    def run() -> None:
-        with suppress(Unreachable):  # The fake server stops first at the end of a test.
+    def start(into: list[LogLine], **options: Any) -> threading.Thread:
+        def run() -> None:
             for line in client._cluster.read_logs("mnist", follow=True, **options):
                 into.append(line)
 
-    thread = threading.Thread(target=run, daemon=True)
-    thread.start()
-    return thread
+        threads.append(threading.Thread(target=run, daemon=True))
+        threads[-1].start()
+        return threads[-1]
+
+    yield start
+    monkeypatch.setattr(logs, "DRAIN_SECONDS", 0.0)
+    running.remove(JOBS, "mnist")
+    for thread in threads:
+        thread.join(30)
+        assert not thread.is_alive()
 
 
-def test_reconnect_yields_each_line_once(running: FakeApi, client: Client) -> None:
+def test_reconnect_yields_each_line_once(running: FakeApi, follow: Follow) -> None:
     seen: list[LogLine] = []
-    follow(client, seen)
+    follow(seen)
     for n in range(6):
         running.print("mnist-0", f"[rank 0] {n}")
         running.print("mnist-1", f"[rank 2] {n}")
@@ -122,9 +133,9 @@ def test_reconnect_yields_each_line_once(running: FakeApi, client: Client) -> No
     assert [line.text for line in seen if line.rank == 2] == [str(n) for n in range(6)]
 
 
-def test_reconnect_uses_since_time(running: FakeApi, client: Client) -> None:
+def test_reconnect_uses_since_time(running: FakeApi, follow: Follow) -> None:
     seen: list[LogLine] = []
-    follow(client, seen)
+    follow(seen)
     running.print("mnist-0", "[rank 0] a")
     until(lambda: seen)
     running.disconnect()
@@ -134,9 +145,9 @@ def test_reconnect_uses_since_time(running: FakeApi, client: Client) -> None:
     assert asked[0] is None and asked[-1] == seen[0].time
 
 
-def test_pod_update_does_not_reopen_stream(running: FakeApi, client: Client) -> None:
+def test_pod_update_does_not_reopen_stream(running: FakeApi, follow: Follow) -> None:
     seen: list[LogLine] = []
-    follow(client, seen)
+    follow(seen)
     running.print("mnist-0", "[rank 0] a")
     until(lambda: seen)
     running.put("pods", pod("mnist", 0, uid="first-0", podIP="10.0.0.1"))
@@ -147,9 +158,9 @@ def test_pod_update_does_not_reopen_stream(running: FakeApi, client: Client) -> 
     assert [line.pod for line in seen if line.note] == ["mnist-1"]
 
 
-def test_follow_continues_in_replacement_pod(running: FakeApi, client: Client) -> None:
+def test_follow_continues_in_replacement_pod(running: FakeApi, follow: Follow) -> None:
     seen: list[LogLine] = []
-    follow(client, seen)
+    follow(seen)
     running.print("mnist-1", "[rank 2] before")
     until(lambda: seen)
     running.end_log("mnist-1")
@@ -165,10 +176,10 @@ def test_follow_continues_in_replacement_pod(running: FakeApi, client: Client) -
     ]
 
 
-def test_stream_is_reopened_while_container_runs(running: FakeApi, client: Client) -> None:
+def test_stream_is_reopened_while_container_runs(running: FakeApi, follow: Follow) -> None:
     """When the API server loses the kubelet, for example during an upgrade, it ends the response normally."""
     seen: list[LogLine] = []
-    follow(client, seen)
+    follow(seen)
     running.print("mnist-0", "[rank 0] before")
     until(lambda: seen)
     running.end_log("mnist-0")
@@ -179,11 +190,11 @@ def test_stream_is_reopened_while_container_runs(running: FakeApi, client: Clien
     assert texts(seen) == [(0, "before"), (0, "after")]
 
 
-def test_tail_does_not_apply_to_replacement_pod(running: FakeApi, client: Client) -> None:
+def test_tail_does_not_apply_to_replacement_pod(running: FakeApi, follow: Follow) -> None:
     running.print("mnist-0", *(f"[rank 0] old {n}" for n in range(5)))
     running.print("mnist-1", *(f"[rank 2] old {n}" for n in range(5)))
     seen: list[LogLine] = []
-    follow(client, seen, tail=1)
+    follow(seen, tail=1)
     until(lambda: len(seen) == 2)
     running.end_log("mnist-1")
     running.remove("pods", "mnist-1")
@@ -194,10 +205,10 @@ def test_tail_does_not_apply_to_replacement_pod(running: FakeApi, client: Client
     assert [line.text for line in seen if not line.note] == ["old 4", "old 4", *(f"new {n}" for n in range(5))]
 
 
-def test_follow_tracks_rank_after_shrink(running: FakeApi, client: Client) -> None:
+def test_follow_tracks_rank_after_shrink(running: FakeApi, follow: Follow) -> None:
     running.print("mnist-0", "[rank 0] before")
     seen: list[LogLine] = []
-    follow(client, seen, ranks=frozenset({0}))
+    follow(seen, ranks=frozenset({0}))
     until(lambda: seen)
     running.status("mnist", members=[1])
     running.print("mnist-1", "[rank 2] of before", "[rank 0] after")
@@ -205,10 +216,10 @@ def test_follow_tracks_rank_after_shrink(running: FakeApi, client: Client) -> No
     assert texts(seen) == [(0, "before"), (0, "after")]
 
 
-def test_kubelet_error_is_noted_once(running: FakeApi, client: Client) -> None:
+def test_kubelet_error_is_noted_once(running: FakeApi, follow: Follow) -> None:
     """Without inotify, the kubelet appends this error to every response."""
     seen: list[LogLine] = []
-    follow(client, seen)
+    follow(seen)
     running.print("mnist-0", "[rank 0] before")
     running.print("mnist-0", "to create fsnotify watcher: too many open files", at="failed")
     until(lambda: len(seen) == 2)
@@ -234,11 +245,11 @@ def test_slow_reader_gets_all_lines(running: FakeApi, client: Client, monkeypatc
     assert seen == ["0", "1", "2", "3"]
 
 
-def test_unrelated_shrink_opens_no_streams(running: FakeApi, client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unrelated_shrink_opens_no_streams(running: FakeApi, follow: Follow, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(logs, "DRAIN_SECONDS", 1.0)
     monkeypatch.setattr(logs, "MAX_STREAMS", 1)
     seen: list[LogLine] = []
-    thread = follow(client, seen, ranks=frozenset({0}))
+    thread = follow(seen, ranks=frozenset({0}))
     running.print("mnist-0", "[rank 0] before")
     until(lambda: seen)
     running.status("mnist", members=[0])
@@ -249,11 +260,11 @@ def test_unrelated_shrink_opens_no_streams(running: FakeApi, client: Client, mon
 
 
 def test_follow_drains_output_after_job_finishes(
-    running: FakeApi, client: Client, monkeypatch: pytest.MonkeyPatch
+    running: FakeApi, follow: Follow, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(logs, "DRAIN_SECONDS", 2.0)
     seen: list[LogLine] = []
-    thread = follow(client, seen)
+    thread = follow(seen)
     running.print("mnist-0", "[rank 0] a")
     until(lambda: seen)
     running.status("mnist", conditions=[condition("Succeeded", "True")])

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from disttrain_contract.checkpoint_files import digest_manifest
+from disttrain_contract.checkpoint_files import digest_manifest, parse_manifest
 from disttrain_contract.paths import MANIFEST
 
 FORMAT = 2
@@ -145,14 +145,12 @@ def decode(data: bytes) -> tuple[Manifest, str]:
         RejectedError: `encode` could not have produced the data.
     """
     try:
-        body = json.loads(data)
-        if not isinstance(body, dict):
-            raise RejectedError("its manifest is not a JSON object")
-        digest = body.pop("digest", None)
-        if digest != digest_manifest(body):
-            raise RejectedError("its manifest does not match its own digest")
-        if body.get("format") not in (1, FORMAT):
-            raise ForeignError(f"it uses format {body.get('format')}, but this runtime reads 1 to {FORMAT}")
+        body, digest = parse_manifest(data)
+    except ValueError as error:
+        raise RejectedError(str(error)) from error
+    if body.get("format") not in (1, FORMAT):
+        raise ForeignError(f"it uses format {body.get('format')}, but this runtime reads 1 to {FORMAT}")
+    try:
         manifest = _build_manifest(body)
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
         raise RejectedError(f"its manifest cannot be read ({type(error).__name__}: {str(error)[:200]})") from error

@@ -38,7 +38,7 @@ from disttrain_runtime.recovery.memory_budget import (
     START_FRACTION,
     RankMemory,
     describe_shortage,
-    format_size,
+    format_quantity,
 )
 from disttrain_runtime.recovery.shard_buffer import Label, PackedShard, Shard, ShardBuffer
 from disttrain_runtime.system.memory import MemoryLimit, find_memory_cgroup, read_bytes_below_peak, read_memory_limits
@@ -407,7 +407,7 @@ class BuddyCopies:
         if os.environ.get(env.WAS_OOM_KILLED) == "1":
             problem = (
                 "a process of this job was killed for lack of memory, and the copies take "
-                f"{format_size(self._shard_bytes * (1 if self.has_replicas else 2))} per rank"
+                f"{format_quantity(self._shard_bytes * (1 if self.has_replicas else 2))} per rank"
             )
         own = [self._shard_bytes, problem, allocated, reserve, list(map(astuple, read_memory_limits(self._cgroup)))]
         rows = [json.loads(row) for row in self._group.all_gather_bytes(json.dumps(own).encode())]

@@ -48,13 +48,13 @@ def describe_shortage(ranks: Sequence[RankMemory], fraction: float, first_rank: 
         if peak > fraction * limit.size:
             fix = choose_wording(cluster=" (spec.resources.limits.memory)", local="") if limit.is_container else ""
             return (
-                f"the copies take {format_size(sum(each.wanted for each in sharing))} in the "
+                f"the copies take {format_quantity(sum(each.wanted for each in sharing))} in the "
                 f"{'container' if limit.is_container else 'machine'} of rank {first_rank + rank}, which has "
-                f"{format_size(limit.size)} of memory and would need {format_size(peak / START_FRACTION)}{fix}"
+                f"{format_quantity(limit.size)} of memory and would need {format_quantity(peak / START_FRACTION)}{fix}"
             )
     return ""
 
 
-def format_size(size: float) -> str:
+def format_quantity(size: float) -> str:
     """Return a number of bytes as a Kubernetes quantity, rounded up."""
     return f"{math.ceil(size / 2**20)}Mi"

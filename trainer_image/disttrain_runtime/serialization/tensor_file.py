@@ -7,8 +7,6 @@ position in a buffer that is then passed to the kernel.
 
 from __future__ import annotations
 
-import json
-import struct
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from math import prod
@@ -19,7 +17,14 @@ import torch
 from safetensors.torch import load
 from torch import Tensor
 
-from disttrain_contract.checkpoint_files import DTYPES, MODEL_KEY, TENSORS_SUFFIX, StoredCheckpoint, is_shared_file
+from disttrain_contract.checkpoint_files import (
+    DTYPES,
+    MODEL_KEY,
+    TENSORS_SUFFIX,
+    StoredCheckpoint,
+    encode_header,
+    is_shared_file,
+)
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.system.durable import LARGE_BYTES, PAGE_BYTES, replace_file_from
 
@@ -70,7 +75,9 @@ def compute_layout(tensors: Mapping[str, Tensor]) -> FileLayout:
         size = prod(tensor.shape) * tensor.element_size()
         entries.append(TensorEntry(name, tensor.dtype, tuple(tensor.shape), end, size))
         end += size
-    return FileLayout(_encode_header(entries, PAGE_BYTES if end >= LARGE_BYTES else ALIGNMENT), tuple(entries), end)
+    alignment = PAGE_BYTES if end >= LARGE_BYTES else ALIGNMENT
+    header = encode_header(((entry.name, DTYPE_NAMES[entry.dtype], entry.shape) for entry in entries), alignment)
+    return FileLayout(header, tuple(entries), end)
 
 
 def write_full_model(checkpoint: Path, on_tensor: Callable[[], None] = lambda: None) -> None:
@@ -111,13 +118,3 @@ def parse(data: bytes) -> dict[str, Tensor]:
     except (safetensors.SafetensorError, KeyError, TypeError, RuntimeError, OverflowError) as error:
         raise ValueError(f"not a safetensors file ({str(error)[:200]})") from error
     return tensors
-
-
-def _encode_header(entries: list[TensorEntry], alignment: int) -> bytes:
-    fields = {
-        s.name: {"dtype": DTYPE_NAMES[s.dtype], "shape": s.shape, "data_offsets": (s.offset, s.offset + s.bytes)}
-        for s in entries
-    }
-    text = json.dumps(fields, separators=(",", ":")).encode()
-    text += b" " * (-(8 + len(text)) % alignment)
-    return struct.pack("<Q", len(text)) + text

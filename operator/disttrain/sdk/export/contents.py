@@ -115,7 +115,9 @@ def _list_copied(folder: Path, checkpoint: StoredCheckpoint, *, with_base: bool)
             needed = {name for name in checkpoint.files if name.startswith(f"{shards}/")}
     elif not any(map(TRAINER_WEIGHTS.fullmatch, copied)):
         raise NoModelError("the Trainer has saved its weights in an unknown format")
-    files |= {path: partial(_read_verified, folder, name, checkpoint.files[name][1]) for path, name in copied.items()}
+    files |= {
+        path: partial(_read_verified, folder, name, checkpoint.files[name].sha256) for path, name in copied.items()
+    }
     warning = (
         "this is a checkpoint of the Trainer. A model that the script saves after training may differ from it, as with "
         "load_best_model_at_end. Use disttrain cp for that one"
@@ -144,7 +146,7 @@ def verify_files(folder: Path, names: frozenset[str]) -> None:
     files = StoredCheckpoint.open(folder).files
     for name in names:
         check_name(name)
-        for _ in _read_verified(folder, name, files[name][1]):
+        for _ in _read_verified(folder, name, files[name].sha256):
             pass
 
 

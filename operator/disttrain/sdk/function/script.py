@@ -219,7 +219,8 @@ class ScriptBuilder:
             required = definition.list_required_names()
         except SyntaxError:
             raise use.refuse("it assigns to a variable of an enclosing function (nonlocal)") from None
-        block.text, block.needs = definition.text, definition.list_immediate_names()
+        block.text = definition.text
+        block.needs = definition.list_immediate_names()
         self._has_lazy_annotations |= definition.has_lazy_annotations
         if self._has_lazy_annotations:
             block.needs &= required

@@ -29,6 +29,7 @@ from disttrain.sdk.run.files import (
     FileSelection,
     describe_read_error,
 )
+from disttrain_contract.sizes import format_size
 
 _MODIFICATION_TIME = 946_684_800
 """The year 2000. A wheel cannot be built from files that are older than 1980."""
@@ -106,14 +107,6 @@ def check_size(selection: FileSelection, limit: int) -> None:
         hint=f"list what the job does not need in {IGNORE_FILE}, put data on a claim (--volume), or raise "
         "--max-upload-size",
     )
-
-
-def format_size(size: float) -> str:
-    """Format a number of bytes, as in `12.5 MiB`."""
-    for unit, factor in (("GiB", 2**30), ("MiB", 2**20), ("KiB", 2**10)):
-        if size >= factor:
-            return f"{size / factor:.1f} {unit}"
-    return f"{size:.0f} B"
 
 
 def check_program(spec: Mapping[str, Any], selection: FileSelection, directory: Path | None) -> None:

@@ -176,7 +176,8 @@ class _Walker:
         name = path.relative_to(self._root).as_posix()
         text = path.as_posix()
         # os.path does not raise for a link whose target is unreadable or a loop.
-        is_link, is_directory = path.is_symlink(), os.path.isdir(path)  # noqa: PTH112
+        is_link = path.is_symlink()
+        is_directory = os.path.isdir(path)  # noqa: PTH112
         if rule := find_last_match(self._exclude, text, is_directory=is_directory):
             self.left_out[name] = f"it matches {rule.description}"
             return

@@ -14,6 +14,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO, Self
 
+from disttrain.sdk.locks import try_lock
+
 
 class PendingUpload:
     """The record of one upload. Use it as a context manager, which releases the lock and keeps the record.
@@ -62,11 +64,10 @@ class PendingUpload:
     def _lock(self, path: Path, *, create: bool) -> bool:
         if sys.platform == "win32":
             return False
-        import fcntl
-
         try:
             self._file = path.open("ab") if create else path.open("r+b")
-            fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            if not try_lock(self._file.fileno()):
+                self._release()
             path.stat()  # Its owner may have deleted it just before it released the lock.
         except OSError:
             self._release()

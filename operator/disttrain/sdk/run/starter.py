@@ -17,12 +17,13 @@ from pathlib import Path, PurePosixPath
 from typing import Any
 
 from disttrain.sdk import errors
+from disttrain.sdk.bucket import get_bucket
 from disttrain.sdk.cluster import ClusterClient
 from disttrain.sdk.helper_pods import add_job_labels
 from disttrain.sdk.installation import Installation, find_installation
 from disttrain.sdk.job import Job
 from disttrain.sdk.run import storage
-from disttrain.sdk.run.archive import Archive, format_size, pack_files
+from disttrain.sdk.run.archive import Archive, pack_files
 from disttrain.sdk.run.draft import (
     IMAGE_VARIABLE,
     Draft,
@@ -41,10 +42,11 @@ from disttrain.sdk.run.secret_keys import list_secret_keys
 from disttrain.sdk.run.storage import Claims, StorageChoice
 from disttrain.sdk.runtimes import check_runtime
 from disttrain.sdk.volume.access import Volume
-from disttrain.sdk.volume.manifest import build_bucket_request, count_required_workers, get_bucket
+from disttrain.sdk.volume.manifest import build_bucket_request, count_required_workers
 from disttrain.sdk.volume.pod import AccessPod
 from disttrain_contract import names, paths
 from disttrain_contract.failures import FailureClass
+from disttrain_contract.sizes import format_size
 from disttrain_operator.core.scheduling import ONE_NODE_FIXES, describe_node_shortage
 from disttrain_operator.manifests import quantity
 from disttrain_operator.manifests.runtime import apply_runtime, parse_ref

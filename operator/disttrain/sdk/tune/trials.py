@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 import warnings
 from collections.abc import Mapping, Sequence
@@ -18,6 +17,7 @@ from optuna.storages.journal import JournalFileBackend
 from optuna.trial import FrozenTrial, TrialState
 
 from disttrain.sdk.errors import BadInput
+from disttrain.sdk.locks import try_lock
 from disttrain.sdk.tune.search import Choices, Range, Search, Value
 
 SUBMITTED = "submitted"
@@ -212,9 +212,7 @@ def _distribution(parameter: Range | Choices) -> BaseDistribution:
 def _lock(path: Path) -> int:
     """Lock PATH.tuner and return the file descriptor. PATH.lock is taken, as Optuna uses it for its own writes."""
     fd = os.open(f"{path}.tuner", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
-    try:
-        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
+    if not try_lock(fd):
         os.close(fd)
-        raise BadInput(f"another tuner is using {path}", hint="stop it, or choose another file with --study") from None
+        raise BadInput(f"another tuner is using {path}", hint="stop it, or choose another file with --study")
     return fd

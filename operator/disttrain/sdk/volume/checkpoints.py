@@ -1,13 +1,7 @@
-"""Finds a job's checkpoints on its volume, and reads their manifests.
-
-The SDK must not import the runtime, so this module reads only what it needs of the format that
-`disttrain_runtime.checkpoint.manifest` defines. A test keeps the two in agreement.
-"""
+"""Finds a job's checkpoints on its volume, and reads their manifests."""
 
 from __future__ import annotations
 
-import hashlib
-import json
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -18,6 +12,7 @@ from disttrain.sdk import errors
 from disttrain.sdk.volume.access import Volume
 from disttrain.sdk.volume.protocol import Entry
 from disttrain_contract import paths
+from disttrain_contract.checkpoint_files import ManifestFile, list_manifest_files, parse_manifest
 
 MAX_MANIFEST_BYTES = 16 * 1024 * 1024
 STEP_DIRECTORY = rf"{paths.CHECKPOINTS}/(?:{paths.CALL_PREFIX}(\d+)/)?step-(\d{{8,18}})"
@@ -26,14 +21,6 @@ _TRAINER_DIRECTORY = r"(?:^|/)checkpoint-(\d+)"
 _TRAINER_STATE = "trainer_state.json"
 _INTERNAL = (paths.LOGS, paths.PACKAGES, paths.SOURCES, paths.PREVIOUS_RUNS)
 _NOT_SEARCHED = rf"^({'|'.join(_INTERNAL)})$|(^|/)\."
-
-
-@dataclass(frozen=True, slots=True)
-class ManifestFile:
-    """The size and SHA-256 digest that a file had when its checkpoint was committed."""
-
-    size: int
-    sha256: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -60,20 +47,6 @@ class CheckpointInfo:
     created: datetime
     integrity: Literal["Committed", "Verified", "Damaged", "NoManifest"]
     problem: str | None = None
-
-
-def parse_manifest(data: bytes) -> tuple[str, Mapping[str, ManifestFile]]:
-    """Return a checkpoint's format and its files by name. Raises ValueError if the manifest is damaged."""
-    try:
-        body = json.loads(data)
-        digest = body.pop("digest")
-        canonical = json.dumps(body, sort_keys=True, separators=(",", ":")).encode()
-        files = {str(file["name"]): ManifestFile(int(file["bytes"]), str(file["sha256"])) for file in body["files"]}
-    except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
-        raise ValueError("its manifest cannot be read") from error
-    if digest != f"sha256:{hashlib.sha256(canonical).hexdigest()}":
-        raise ValueError("its manifest does not match its own digest")
-    return str(body.get("framework") or "disttrain"), files
 
 
 def find_size_problem(files: Mapping[str, ManifestFile], sizes: Mapping[str, int]) -> str | None:
@@ -121,8 +94,9 @@ def _inspect(volume: Volume, folder: str, entry: Entry, sizes: Mapping[str, int]
         size=sum(sizes.values()), created=to_datetime(entry.mtime_ns), integrity="Damaged",
     )  # fmt: skip
     try:
-        kind, files = parse_manifest(volume.read(f"{directory}/{paths.MANIFEST}", limit=MAX_MANIFEST_BYTES))
-        found = replace(found, format=kind)
+        manifest, _ = parse_manifest(volume.read(f"{directory}/{paths.MANIFEST}", limit=MAX_MANIFEST_BYTES))
+        files = list_manifest_files(manifest)
+        found = replace(found, format=str(manifest.get("framework") or "disttrain"))
         # The scan leaves out hidden files, which a framework's checkpoint may have.
         hidden = {name: volume.describe(f"{directory}/{name}").size for name in files if re.search(r"(^|/)\.", name)}
         if problem := find_size_problem(files, {**sizes, **hidden}):

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from disttrain.sdk import errors
+from disttrain.sdk.locks import try_lock
 from disttrain.sdk.volume.protocol import Entry
 from disttrain_contract.paths import MANIFEST
 
@@ -63,7 +64,10 @@ class Destination:
         is_new = not self._staging.parent.exists()
         self._staging.mkdir(parents=True, exist_ok=True)
         with os.fdopen(_open_private(self._staging / _LOCK, 0o600), "r+b") as lock:
-            if not _try_lock(lock):
+            is_busy = False
+            with suppress(OSError):  # A download also works where there are no locks.
+                is_busy = not try_lock(lock.fileno())
+            if is_busy:
                 raise errors.BadInput(f"another download to {self.target} is running")
             try:
                 yield
@@ -135,15 +139,3 @@ def _hash_name(name: str) -> str:
 
 def _open_private(path: Path, mode: int) -> int:
     return os.open(path, os.O_RDWR | os.O_CREAT | getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_BINARY", 0), mode)
-
-
-def _try_lock(file: BinaryIO) -> bool:
-    """Return False if another process has locked the file. Where locks are not supported, return True."""
-    with suppress(ImportError, OSError):
-        import fcntl
-
-        try:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            return False
-    return True

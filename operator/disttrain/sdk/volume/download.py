@@ -21,13 +21,12 @@ from disttrain.sdk.volume.access import Progress, read_file
 from disttrain.sdk.volume.checkpoints import (
     MAX_MANIFEST_BYTES,
     STEP_DIRECTORY,
-    ManifestFile,
     find_size_problem,
-    parse_manifest,
 )
 from disttrain.sdk.volume.destination import Destination
 from disttrain.sdk.volume.protocol import Entry, Session
 from disttrain_contract import paths
+from disttrain_contract.checkpoint_files import ManifestFile, list_manifest_files, parse_manifest
 
 BATCH_FILES = 256
 """The number of files per request, so that small files do not cost a round trip each."""
@@ -157,7 +156,8 @@ class Download:
         expected: dict[str, ManifestFile] = {}
         for directory in sorted(filter(None, checkpoints)):
             try:
-                listed = parse_manifest(read_file(session, f"{directory}/{paths.MANIFEST}", 0, MAX_MANIFEST_BYTES))[1]
+                manifest, _ = parse_manifest(read_file(session, f"{directory}/{paths.MANIFEST}", 0, MAX_MANIFEST_BYTES))
+                listed = list_manifest_files(manifest)
             except (errors.NoSuchFile, ValueError) as error:
                 problem = str(error) if isinstance(error, ValueError) else "its manifest is missing"
                 raise _explain_damage(session, directory, problem) from error

@@ -14,7 +14,7 @@ from datetime import datetime
 from typing import Any, Literal, Self
 
 from disttrain.sdk import errors, paths
-from disttrain.sdk.bucket import Bucket
+from disttrain.sdk.bucket import Bucket, get_bucket
 from disttrain.sdk.helper_pods import add_job_labels
 from disttrain.sdk.installation import find_installation
 from disttrain.sdk.job import Job
@@ -25,7 +25,7 @@ from disttrain.sdk.volume.access import Progress, Volume
 from disttrain.sdk.volume.checkpoints import CheckpointInfo, find_latest, list_checkpoints, to_datetime
 from disttrain.sdk.volume.destination import Destination, choose_target
 from disttrain.sdk.volume.download import TEMPORARY, Download, Downloaded
-from disttrain.sdk.volume.manifest import AccessRequest, build_bucket_request, get_bucket, is_bound
+from disttrain.sdk.volume.manifest import AccessRequest, build_bucket_request, is_bound
 from disttrain.sdk.volume.pod import START_SECONDS, AccessPod
 from disttrain.sdk.volume.protocol import Entry
 from disttrain.sdk.volume.stored_logs import read_stored_logs

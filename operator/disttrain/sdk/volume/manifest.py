@@ -71,12 +71,6 @@ def build_bucket_request(storage: str, namespace: str, job: str, spec: Raw) -> A
     return AccessRequest(url=f"{storage.rstrip('/')}/{namespace}/{job}", spec=spec, folder=job)
 
 
-def get_bucket(spec: Raw) -> str:
-    """Return `spec.checkpoint.remote` if the job has only a bucket, and otherwise an empty string."""
-    checkpoint = raw.obj(spec, "checkpoint")
-    return "" if checkpoint.get("volume") else (raw.text(checkpoint, "remote") or "").rstrip("/")
-
-
 def build_access_pod(
     request: AccessRequest, claim: Raw, holders: Sequence[Raw], image: RuntimeImage, *, assigned_user_ids: bool = False
 ) -> dict[str, Any]:

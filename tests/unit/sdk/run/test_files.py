@@ -124,7 +124,7 @@ def test_digest_depends_only_on_content(tmp_path: Path) -> None:
 def test_size_limit_names_largest_files(tmp_path: Path) -> None:
     selection = select_files(write(tmp_path, {"train.py": "x", "data/a": "x" * 2048, "model.pt": "x" * 4096}))
     check_size(selection, 6145)
-    with pytest.raises(BadInput, match=r"files are model.pt \(4.0 KiB\), data/a .* directories are data/ \(2.0 KiB\)"):
+    with pytest.raises(BadInput, match=r"files are model.pt \(4 KiB\), data/a .* directories are data/ \(2 KiB\)"):
         check_size(selection, 6144)
 
 

@@ -13,6 +13,7 @@ from dataclasses import dataclass, replace
 from disttrain_contract.exits import ExitCode, describe, from_signal
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Failure
+from disttrain_contract.sizes import format_size
 from disttrain_runtime.agent.diagnosis.environment import explain_failure
 from disttrain_runtime.agent.diagnosis.torchrun import PEER_FAILURE, find_first_failure
 from disttrain_runtime.agent.diagnosis.tracebacks import ParsedTraceback, find_last_traceback, strip_progress_bars
@@ -192,7 +193,7 @@ def _is_oom_kill(rank_exit: RankExit, last_line: str) -> bool:
 
 
 def _build_oom_failure(rank_exit: RankExit, code: int, traceback: str) -> Failure:
-    limit = f" at the container's limit of {_format_size(rank_exit.memory_limit)}" if rank_exit.memory_limit else ""
+    limit = f" at the container's limit of {format_size(rank_exit.memory_limit)}" if rank_exit.memory_limit else ""
     message = "out of memory: killed by the kernel" + choose_wording(
         cluster=f"{limit}; raise spec.resources.limits.memory (run --memory) or reduce memory use",
         local="; use fewer workers or reduce memory use",
@@ -231,10 +232,3 @@ def _exit_code(status: int) -> int:
 
 def _last_line(stderr: str) -> str:
     return next((line.strip() for line in reversed(stderr.splitlines()) if line.strip()), "")
-
-
-def _format_size(count: int) -> str:
-    for unit, factor in (("GiB", 2**30), ("MiB", 2**20), ("KiB", 2**10)):
-        if count >= factor:
-            return f"{count / factor:.4g} {unit}"
-    return f"{count} B"
