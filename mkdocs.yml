@@ -130,6 +130,7 @@ nav:
       - reference/crd.md
       - reference/trainruntime.md
       - reference/sdk.md
+      - reference/functions.md
       - reference/runtime.md
       - reference/chart.md
       - reference/metrics.md

@@ -64,5 +64,5 @@ assert labels.API_VERSION == "disttrain.dev/v1alpha1" and labels.KIND == "DistTr
 
 
 def to_wire(model: BaseModel) -> dict[str, Any]:
-    """Serialize a model for the API server, with camelCase keys and without None values."""
+    """Return `model` as JSON for the API server, with camelCase keys and without None values."""
     return model.model_dump(by_alias=True, exclude_none=True, mode="json")

@@ -47,6 +47,7 @@ class Client:
     """A client for the DistTrainJobs of one cluster.
 
     `Client()` connects as kubectl would: with the given kubeconfig, KUBECONFIG, ~/.kube/config or the pod's account.
+    Besides the errors that it lists, every method can raise `Unreachable`, `NotAllowed` or `Busy`.
 
     Args:
         transport: A connection to use instead.
@@ -162,6 +163,9 @@ class Client:
             dry_run: Return the validated job without uploading or creating anything.
             on_progress: Called with each message for the user, such as which storage was chosen.
 
+        Returns:
+            The job, and the manifest that was submitted.
+
         Raises:
             BadInput: If an option is invalid, the files exceed the size limit, or the program is not among them.
             Invalid: If the API server rejects the job.
@@ -188,6 +192,9 @@ class Client:
             fresh: Set `spec.checkpoint.resume: Never`, so that training starts from step 0. A script that loads its
                 own checkpoints is not affected.
 
+        Returns:
+            The job as the API server has accepted it, and whether it was created or changed.
+
         Raises:
             Invalid: If the API server or the check of the launch line rejects the job. It lists the invalid fields.
             BadInput: If the manifest is not a DistTrainJob.
@@ -196,11 +203,24 @@ class Client:
         return self._cluster.submit(job, dry_run=dry_run, force_conflicts=force_conflicts, fresh=fresh)
 
     def get_job(self, name: str, namespace: str | None = None) -> Job:
-        """Return a job by name. Raises NotFound if it does not exist."""
+        """Return the current state of a job.
+
+        Args:
+            name: The job's name.
+            namespace: Defaults to the client's namespace.
+
+        Raises:
+            NotFound: If the job does not exist.
+            BadInput: If the name is empty.
+        """
         return self._cluster.get_job(name, namespace)
 
     def list_jobs(self, *, all_namespaces: bool = False) -> Sequence[Job]:
-        """Return the jobs, sorted by namespace and name."""
+        """Return the jobs, sorted by namespace and name.
+
+        Args:
+            all_namespaces: List the jobs of the whole cluster instead of those in the client's namespace.
+        """
         return self._cluster.list_jobs(all_namespaces=all_namespaces)
 
     def wait_for_job_status(
@@ -213,7 +233,12 @@ class Client:
             status: One or several of Created, Running, Suspended, Complete (or Succeeded) and Failed.
             timeout: The most seconds to wait. By default, there is no limit.
 
+        Returns:
+            The job at the time that it reached the status.
+
         Raises:
+            NotFound: If the job does not exist.
+            BadInput: If a status is unknown.
             JobFailed: If the job ends in another way or is deleted. The message has the cause and the traceback.
             TimedOut: If `timeout` seconds pass first. The job keeps running.
         """
@@ -232,11 +257,21 @@ class Client:
         Args:
             name: The job's name.
             tick: Seconds without an update after which a `Tick` is yielded.
+
+        Raises:
+            NotFound: If the job does not exist.
         """
         return self._cluster.watch(name, tick=tick)
 
     def get_job_events(self, name: str) -> Sequence[Event]:
-        """Return a job's events and the warnings about its pods, oldest first."""
+        """Return a job's events and the warnings about its pods, oldest first.
+
+        Args:
+            name: The job's name.
+
+        Raises:
+            NotFound: If the job does not exist.
+        """
         return self._cluster.list_events(self.get_job(name))
 
     def get_job_logs(self, name: str, step: str | None = "node-0", follow: bool = False) -> Iterator[str]:
@@ -246,6 +281,10 @@ class Client:
             name: The job's name.
             step: `node-N` for the ranks of worker N, as in Kubeflow, or None for all ranks and agents.
             follow: Stream lines until the job finishes.
+
+        Raises:
+            NotFound: If neither the job nor its files exist.
+            BadInput: If `step` has another form.
         """
         from disttrain.sdk.training import parse_step
 
@@ -257,7 +296,15 @@ class Client:
         """Return the `(step, value)` pairs of each metric, such as `loss`, from the job's volume.
 
         Steps that a recovery has undone are left out, and a long history is downsampled. For a script that calls
-        `train` or `fit` several times, these are the metrics of the latest call. See `open_files` for `claim`.
+        `train` or `fit` several times, these are the metrics of the latest call.
+
+        Args:
+            name: The job's name.
+            claim: See `open_files`.
+
+        Raises:
+            NotFound: If neither the job nor its files exist.
+            VolumeError: If the volume cannot be read.
         """
         from disttrain_contract.history import build_curves
 
@@ -268,7 +315,12 @@ class Client:
         return {}
 
     def get_runtime(self, name: str, kind: str | None = None, namespace: str | None = None) -> Mapping[str, Any]:
-        """Return a runtime as raw JSON. Without `kind`, a TrainRuntime takes precedence over a ClusterTrainRuntime.
+        """Return a runtime as raw JSON.
+
+        Args:
+            name: The runtime's name.
+            kind: `TrainRuntime` or `ClusterTrainRuntime`. By default, they are tried in this order.
+            namespace: Defaults to the client's namespace.
 
         Raises:
             BadInput: If there is no such runtime.
@@ -276,19 +328,50 @@ class Client:
         return self._cluster.get_runtime(name, kind, namespace)
 
     def suspend(self, name: str) -> Job:
-        """Request that the job's workers save a checkpoint and stop. Returns without waiting."""
+        """Request that the job's workers save a checkpoint and stop. Returns without waiting.
+
+        Args:
+            name: The job's name.
+
+        Returns:
+            The job with its new spec. Its status changes later.
+
+        Raises:
+            NotFound: If the job does not exist.
+        """
         return self._cluster.suspend(name)
 
     def resume(self, name: str) -> Job:
-        """Request that a suspended job continue from its checkpoint. Returns without waiting."""
+        """Request that a suspended job continue from its checkpoint. Returns without waiting.
+
+        Args:
+            name: The job's name.
+
+        Returns:
+            The job with its new spec. Its status changes later.
+
+        Raises:
+            NotFound: If the job does not exist.
+        """
         return self._cluster.resume(name)
 
     def delete_job(
         self, name: str, *, wait: bool = False, timeout: float | None = None, with_claim: bool = False
     ) -> Job:
-        """Delete a job and its pods. With `wait`, block until the pods are gone.
+        """Delete a job and its pods. By default, its checkpoints and other files are kept.
 
-        The checkpoints are kept, unless `with_claim` is set and the claim was created for this job.
+        Args:
+            name: The job's name.
+            wait: Block until the pods are gone.
+            timeout: The most seconds to wait. By default, there is no limit.
+            with_claim: Also delete the claim with all of its files, if it was created for this job.
+
+        Returns:
+            The job as it was before the deletion.
+
+        Raises:
+            NotFound: If the job does not exist.
+            TimedOut: If `timeout` seconds pass first. The deletion continues.
         """
         return self._cluster.delete_job(name, wait=wait, timeout=timeout, with_claim=with_claim)
 
@@ -322,7 +405,19 @@ class Client:
     def list_files(
         self, name: str, path: str = "", *, recursive: bool = False, claim: str | None = None
     ) -> Sequence[FileInfo]:
-        """List a directory of a job, by default its working directory and its folder. `JobFiles` explains the paths."""
+        """Return the contents of a job's directory, by default of its working directory and its folder.
+
+        Args:
+            name: The job's name.
+            path: A directory or a file. `JobFiles` explains the paths.
+            recursive: Include the contents of subdirectories.
+            claim: See `open_files`.
+
+        Raises:
+            NotFound: If neither the job nor its files exist.
+            NoSuchFile: If the path does not exist.
+            VolumeError: If the volume cannot be read.
+        """
         with self.open_files(name, claim=claim) as files:
             return files.list(path, recursive=recursive)
 
@@ -338,6 +433,9 @@ class Client:
                 on the volume, and `@latest` is the newest checkpoint.
             dest: The local path of the copy. With `.` or a trailing slash, the copy is put into that directory.
             claim: See `open_files`.
+
+        Returns:
+            The local path, the number of files and their size in bytes.
 
         Raises:
             NoSuchFile: The path does not exist.
@@ -372,6 +470,9 @@ class Client:
                 deepspeed for ZeRO. It unpickles the shards, which can run code, so the job must be trusted.
             claim: See `open_files`.
 
+        Returns:
+            The files that were written, and warnings about what the folder lacks.
+
         Raises:
             NoSuchFile: There is no such checkpoint.
             DigestMismatch: The checkpoint is damaged.
@@ -386,6 +487,16 @@ class Client:
             )
 
     def checkpoints(self, name: str, *, verify: bool = False, claim: str | None = None) -> Sequence[CheckpointInfo]:
-        """List the checkpoints on a job's volume. With `verify`, compare their files with their digests."""
+        """Return a job's committed checkpoints, oldest first, followed by those that its script has saved itself.
+
+        Args:
+            name: The job's name.
+            verify: Read all files, and compare them with their digests. Damage is reported in `integrity`.
+            claim: See `open_files`.
+
+        Raises:
+            NotFound: If neither the job nor its files exist.
+            VolumeError: If the volume cannot be read.
+        """
         with self.open_files(name, claim=claim) as files:
             return files.checkpoints(verify=verify)

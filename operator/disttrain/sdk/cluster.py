@@ -39,12 +39,17 @@ WRITE_QUERY = {"fieldManager": MANAGER, "fieldValidation": "Strict"}
 
 @dataclass(frozen=True, slots=True)
 class Submitted:
-    """The result of `Client.submit`."""
+    """The result of `Client.submit`.
+
+    Attributes:
+        job: The job, with the API server's defaults.
+        created: Whether no job of this name existed.
+        changed: Whether the job was created or its spec was modified.
+    """
 
     job: Job
     created: bool
     changed: bool
-    """Whether the job was created or its spec was modified."""
 
 
 class ClusterClient:

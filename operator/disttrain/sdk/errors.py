@@ -30,7 +30,7 @@ from disttrain.sdk.permissions import Permission, find_role, parse_denial
 
 
 class DisttrainError(Exception):
-    """Base class of all SDK errors. `hint` suggests a fix and may be empty."""
+    """Base class of all SDK errors. `message` gives the cause. `hint` suggests a fix and may be empty."""
 
     def __init__(self, message: str, *, hint: str = "") -> None:
         super().__init__(message)
@@ -64,7 +64,12 @@ class JobFailed(DisttrainError, RuntimeError):
 
 
 class VolumeError(DisttrainError):
-    """A claim cannot be mounted, or a file on it cannot be used. Then `path` names it, and `code` is an `errno`."""
+    """A claim cannot be mounted, or a file on it cannot be used. Then `path` names it, and `code` is an `errno`.
+
+    Args:
+        message: The cause.
+        hint: A suggested fix.
+    """
 
     def __init__(self, message: str, *, code: int | None = None, path: str = "", hint: str = "") -> None:
         super().__init__(message, hint=hint)
@@ -87,14 +92,24 @@ class DigestMismatch(VolumeError):
 
 @dataclass(frozen=True, slots=True)
 class FieldError:
-    """A validation error for one field."""
+    """A validation error for one field.
+
+    Attributes:
+        field: Its path, such as `spec.workers`, or an empty string for the whole job.
+        message: What is wrong with it.
+    """
 
     field: str
     message: str
 
 
 class Refused(DisttrainError):
-    """The API server returned an error, with the HTTP code in `status` and any field errors in `fields`."""
+    """The API server returned an error, with the HTTP code in `status` and any field errors in `fields`.
+
+    Args:
+        message: The cause.
+        hint: A suggested fix.
+    """
 
     def __init__(self, message: str, *, status: int, fields: tuple[FieldError, ...] = (), hint: str = "") -> None:
         super().__init__(message, hint=hint)

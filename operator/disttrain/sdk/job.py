@@ -25,7 +25,11 @@ GPU_SUFFIX = "/gpu"
 
 @dataclass(frozen=True)
 class Job:
-    """A DistTrainJob at one point in time."""
+    """A DistTrainJob at one point in time.
+
+    Attributes:
+        raw: The object as the API server has returned it.
+    """
 
     raw: Raw
 
@@ -78,11 +82,11 @@ class Job:
         return "Deleting" if self.deleting else self.status.state or "Pending"
 
     def condition(self, kind: str) -> Condition | None:
-        """Return the condition of the given type, if present."""
+        """Return the condition of type `kind`, such as `Running`, or None if the job has none."""
         return next((c for c in self.status.conditions or () if c.type == kind), None)
 
     def is_condition_true(self, kind: str) -> bool:
-        """Return whether the condition of the given type is present and True."""
+        """Return whether the condition of type `kind` is present and True."""
         condition = self.condition(kind)
         return condition is not None and condition.status == "True"
 
@@ -180,7 +184,7 @@ class Job:
         return max(1, gpus)
 
     def can_have_run(self, worker: int, rank: int) -> bool:
-        """Return whether the log of a worker may contain lines of a rank.
+        """Return whether the log of the pod with the index `worker` may contain lines of the global rank `rank`.
 
         Ranks move between pods when a standby is promoted or the group shrinks. In such jobs any pod may qualify.
         """
@@ -269,7 +273,11 @@ def _unschedulable_reason(status: Raw) -> str:
 
 @dataclass(frozen=True)
 class Event:
-    """A Kubernetes Event about the job or one of its pods."""
+    """A Kubernetes Event about the job or one of its pods.
+
+    Attributes:
+        raw: The object as the API server has returned it.
+    """
 
     raw: Raw
 

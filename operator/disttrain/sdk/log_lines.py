@@ -18,13 +18,17 @@ MAX_RANK = 1024 * 64
 class LogLine:
     """One line of a worker's log.
 
-    `rank` is None for lines that do not come from a rank. `note` marks a message from the SDK or the kubelet.
+    Attributes:
+        pod: The name of the worker's pod.
+        rank: The global rank, or None if the line does not come from a rank.
+        time: RFC 3339 with nanoseconds, from the node's clock. Timestamps can be compared as strings.
+        text: The line without its time and rank.
+        note: Whether it is a message from the SDK or the kubelet.
     """
 
     pod: str
     rank: int | None
     time: str
-    """RFC 3339 with nanoseconds, from the node's clock. Timestamps can be compared as strings."""
     text: str
     note: bool = False
 

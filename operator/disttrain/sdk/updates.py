@@ -16,21 +16,33 @@ from disttrain.sdk.watching import Change, Watch, WatchEvent
 
 @dataclass(frozen=True, slots=True)
 class JobUpdated:
-    """The current state of the job, sent at the start and after each change."""
+    """The current state of the job, sent at the start and after each change.
+
+    Attributes:
+        job: The new state.
+    """
 
     job: Job
 
 
 @dataclass(frozen=True, slots=True)
 class JobDeleted:
-    """The job was deleted. This is the last update."""
+    """The job was deleted. This is the last update.
+
+    Attributes:
+        job: Its last known state.
+    """
 
     job: Job
 
 
 @dataclass(frozen=True, slots=True)
 class EventOccurred:
-    """An event about the job, or a warning about one of its pods."""
+    """An event about the job, or a warning about one of its pods.
+
+    Attributes:
+        event: The Kubernetes Event.
+    """
 
     event: Event
 

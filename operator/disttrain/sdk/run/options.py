@@ -39,6 +39,8 @@ class JobOptions:
         name: The job's name. By default, it is `name_prefix` and a random suffix.
         name_prefix: The start of a generated name. Defaults to the name of the script.
         image: The workers' image. Defaults to the cluster's default image.
+        workers: The number of worker pods.
+        processes_per_worker: Ranks in each worker. Defaults to one per GPU, or one.
         gpus: NVIDIA GPUs of each worker.
         cpus: CPUs that each worker requests, as a Kubernetes quantity.
         memory: Memory of each worker, as a Kubernetes quantity.
@@ -54,12 +56,16 @@ class JobOptions:
         include: Patterns of files to upload although a rule leaves them out, in the syntax of .gitignore.
         exclude: Patterns of further files to leave out.
         max_upload_bytes: The limit on the total size of the files, before compression.
-        storage_size: The size of the claim that is created for the job.
+        storage_size: The size of the claim that is created for the job, such as `100Gi`.
         storage_class: The StorageClass of that claim.
         access_mode: The access mode of that claim. By default, it is ReadWriteMany if the cluster has it.
         claim: An existing claim to use instead.
         storage: The URL of a bucket that holds all of the job's files, so that the job needs no claim.
         remote: The URL of remote storage for checkpoints.
+        seed: The seed of a Task.
+        every_steps: Steps between checkpoints.
+        every_seconds: Seconds between checkpoints.
+        keep: The number of checkpoints to keep.
         resume_job: An earlier job whose name, folder and checkpoints this run takes over.
         resume: The value of `spec.checkpoint.resume`.
         require_exact: Whether the job fails if a recovery does not restore some state.

@@ -148,6 +148,9 @@ class Search(ApiModel):
 def read(path: str | Path) -> Search:
     """Read and validate a search file. Its `job` is a manifest, or a path relative to the search file.
 
+    Args:
+        path: The search file, in YAML.
+
     Raises:
         BadInput: If the file cannot be read or is invalid.
     """

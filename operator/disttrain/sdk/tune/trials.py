@@ -29,18 +29,26 @@ OBJECTIVE = "measure"
 
 @dataclass(frozen=True, slots=True)
 class TrialRecord:
-    """The recorded state of one trial."""
+    """The recorded state of one trial.
+
+    Attributes:
+        number: Its position in the study, from 0.
+        state: One of running, complete, pruned and failed.
+        parameters: The value of each hyperparameter.
+        value: The value of the metric, if there is one.
+        step: The step of the latest recorded evaluation.
+        submitted: Whether its job has been submitted.
+        reason: The reason for a failure.
+        values_by_step: The metric at each recorded evaluation.
+    """
 
     number: int
     state: str
-    """One of running, complete, pruned and failed."""
     parameters: Mapping[str, Value]
     value: float | None = None
     step: int | None = None
-    """The step of the latest recorded evaluation."""
     submitted: bool = False
     reason: str = ""
-    """The reason for a failure."""
     values_by_step: Mapping[int, float] = field(default_factory=dict)
 
     @property
@@ -58,7 +66,15 @@ _STATES = {
 
 
 class Trials:
-    """An Optuna study in a file. A lock ensures that only one tuner has it open."""
+    """An Optuna study in a file. A lock ensures that only one tuner has it open.
+
+    Args:
+        path: The file, which is created if it does not exist.
+        search: The search whose trials it records.
+
+    Raises:
+        BadInput: If another tuner is using the file, or the study has another objective.
+    """
 
     def __init__(self, path: Path, search: Search) -> None:
         optuna.logging.set_verbosity(optuna.logging.WARNING)
@@ -108,7 +124,7 @@ class Trials:
         return self._study.user_attrs.get(LOCATION)
 
     def set_location(self, location: str) -> None:
-        """Record where the trials' jobs run."""
+        """Record where the trials' jobs run, given the `location` of the client."""
         if location != self.location:
             self._study.set_user_attr(LOCATION, location)
 
@@ -135,11 +151,11 @@ class Trials:
         return _to_record(self._frozen(trial.number))
 
     def mark_submitted(self, number: int) -> None:
-        """Record that the trial's job has been submitted."""
+        """Record that the job of trial `number` has been submitted."""
         self._trial(number).set_user_attr(SUBMITTED, True)
 
     def report_metric(self, number: int, step: int, value: float) -> bool:
-        """Record the metric observed at `step`, and return whether the trial should be pruned.
+        """Record the metric's `value` at `step`, and return whether trial `number` should be pruned.
 
         Trials are compared at multiples of the evaluation interval. Evaluations that were missed between two polls get
         the previous value. With the new value, a long pause of the tuner would credit early steps with a late result,
@@ -160,15 +176,15 @@ class Trials:
         return trial.should_prune()
 
     def complete(self, number: int, value: float) -> None:
-        """Record the final value of a trial."""
+        """Record the final `value` of trial `number`."""
         self._study.tell(number, value)
 
     def prune(self, number: int) -> None:
-        """Record that a trial was pruned."""
+        """Record that trial `number` was pruned."""
         self._study.tell(number, state=TrialState.PRUNED)
 
     def fail(self, number: int, reason: str) -> None:
-        """Record that a trial failed without a value."""
+        """Record that trial `number` failed without a value, with a `reason` for the user."""
         self._trial(number).set_user_attr(REASON, reason)
         self._study.tell(number, state=TrialState.FAIL)
 

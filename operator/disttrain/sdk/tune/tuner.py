@@ -26,7 +26,17 @@ _STARTUP_REASONS = ("WaitingForWorkers", "Shrunk")
 
 
 class Tuner:
-    """Runs a search by submitting, monitoring and pruning its trials."""
+    """Runs a search by submitting, monitoring and pruning its trials.
+
+    Args:
+        client: The client in whose namespace the jobs run.
+        search: The search, from `read`.
+        trials: The study that records the results.
+        sleep: Waits for a number of seconds between polls.
+
+    Raises:
+        BadInput: If the search's job is for another namespace than the client's.
+    """
 
     def __init__(
         self, client: Client, search: Search, trials: Trials, sleep: Callable[[float], object] = time.sleep

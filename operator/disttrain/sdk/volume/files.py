@@ -62,6 +62,12 @@ class JobFiles:
     A relative path, such as `out/model`, starts in the job's working directory, or else in the job's folder on the
     volume. An absolute path, such as `/logs`, starts in that folder, or else is a path in the job's pods. `@latest`
     stands for the newest checkpoint. Methods raise `NoSuchFile` if a path does not exist, and are thread-safe.
+
+    Args:
+        name: The job's name.
+        job: The job, or None if it was deleted.
+        volume: The storage that has the job's folder.
+        make_volume: Opens another claim that the job mounts, given its name.
     """
 
     def __init__(self, name: str, job: Job | None, volume: Volume, make_volume: Callable[[str], Volume]) -> None:
@@ -88,6 +94,10 @@ class JobFiles:
         """Return the contents of a directory, or one file.
 
         Without a path, return the contents of the working directory, followed by the rest of the job's folder.
+
+        Args:
+            path: A directory or a file.
+            recursive: Include the contents of subdirectories.
         """
         if path:
             return self._list(path, *self._resolve(path), recursive=recursive)
@@ -101,7 +111,13 @@ class JobFiles:
         return [*found, *self._list("/", *folder, recursive=recursive, skip=skip)]
 
     def read(self, path: str, offset: int = 0, limit: int | None = None) -> bytes:
-        """Return the contents of a file from `offset`, or at most `limit` bytes of them."""
+        """Return the contents of a file.
+
+        Args:
+            path: The file.
+            offset: The number of bytes to skip.
+            limit: The most bytes to return. By default, there is no limit.
+        """
         volume, entry = self._resolve(path)
         return volume.read(entry.name, offset, limit)
 
@@ -137,9 +153,13 @@ class JobFiles:
         select: Callable[[str], bool] = lambda name: True,
         on_progress: Progress = lambda done, total: None,
     ) -> Downloaded:
-        """Copy a file or directory to the local disk. See `Client.download`.
+        """Copy a file or directory to the local disk. See `Client.download` for the result and the errors.
 
-        With `select`, only the files of a directory for whose relative path it returns True are copied.
+        Args:
+            path: The file or directory.
+            dest: The local path of the copy. With `.` or a trailing slash, the copy is put into that directory.
+            select: Given the relative path of a file in the directory, returns whether to copy it.
+            on_progress: Called with the number of bytes so far and in total.
         """
         restarts = 0
         while True:
