@@ -80,7 +80,10 @@ def test_wait_for_running_fails_if_job_fails(api_with_job: FakeApi, cli: Cli) ->
 
 
 def test_suspend_reports_job_that_fails_instead(api_with_job: FakeApi, cli: Cli) -> None:
-    later(lambda: api_with_job.status("mnist", state="Failed", conditions=[condition("Failed", "True", "CodeError")]))
+    when_watched(
+        api_with_job,
+        lambda: api_with_job.status("mnist", state="Failed", conditions=[condition("Failed", "True", "CodeError")]),
+    )
     done = cli("suspend", "mnist", "--wait")
     assert (done.code, done.out) == (2, "") and "failed before it was suspended" in done.err
     done = cli("resume", "mnist")
