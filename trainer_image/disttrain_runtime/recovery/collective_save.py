@@ -76,7 +76,7 @@ def _defer_errors(
 def _leave_save(world_size: int, timeout: float) -> bool:
     """Return whether all ranks leave the save in time. This uses the store, as the others may be in any collective."""
     store = get_default_store()
-    count = store.add(_KEY, 1)
+    count: int = store.add(_KEY, 1)
     target = math.ceil(count / world_size) * world_size  # The count includes earlier saves.
     deadline = time.monotonic() + timeout
     while count < target and time.monotonic() < deadline:

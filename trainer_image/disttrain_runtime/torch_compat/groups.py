@@ -33,7 +33,7 @@ def get_default_group() -> dist.ProcessGroup:
     return distributed_c10d._get_default_group()
 
 
-def get_default_store() -> dist.Store:
+def get_default_store() -> Any:
     """Return the store of the default group."""
     return distributed_c10d._get_default_store()
 
