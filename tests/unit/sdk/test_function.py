@@ -240,6 +240,10 @@ def test_script_does_not_depend_on_cell_order(monkeypatch: pytest.MonkeyPatch) -
         ("import os\ndef f():\n r = os.getenv('RANK')\n def train(): r\n return train\ntrain = f()", "this machine"),
         ("import random\nrandom.seed(0)\ndef train(): random.random()", r"`random.seed\(0\)` is outside train"),
         ("def train(): pass\ndef main(client):\n set_seed(0)\n client.train(train)", r"`set_seed\(0\)` is outside"),
+        (
+            "import random\ndef a(): random.seed(0)\ndef setup(): a()\nsetup()\ndef train(): pass",
+            r"`random.seed\(0\)` is outside",
+        ),
         ("f = lambda: 1\ndef train(): f()", "it is a lambda"),
         ("train = lambda: 1", "not a lambda"),
         ("import functools\ntrain = functools.partial(print)", "not an object of type functools.partial"),

@@ -49,7 +49,7 @@ def check_settings(function: FunctionType, script: str, paths: Collection[str], 
     for namespace in namespaces:
         source = ModuleSource(namespace)
         own_names = set(_list_imported_names(source.imports, packages))
-        statements = _list_statements([s for tree in source.trees for s in tree.body], function.__name__)
+        statements = _list_reached_statements(source, function.__name__)
         for statement, target in ((s, t) for s in statements for t in _list_targets(s) if t not in sent):
             root = re.split(r"\W", target)[0]
             is_call = isinstance(statement, ast.Expr)
@@ -79,6 +79,19 @@ def list_assigned_attributes(source: ModuleSource, owner: str) -> set[str]:
     statements = _list_statements([statement for tree in source.trees for statement in tree.body], "")
     targets = (target for s in statements if not isinstance(s, ast.Expr) for target in _list_targets(s))
     return {match[1] for target in targets if (match := re.match(rf"{owner}\.(\w+)", target))}
+
+
+def _list_reached_statements(source: ModuleSource, function_name: str) -> Iterator[ast.stmt]:
+    """Yield what `_list_statements` does, and the statements of the source's other functions that these call."""
+    pending = list(_list_statements([statement for tree in source.trees for statement in tree.body], function_name))
+    helpers = {s.name: s for s in pending if isinstance(s, ast.FunctionDef) and s.name != function_name}
+    while pending:
+        statement = pending.pop(0)
+        yield statement
+        if not isinstance(statement, ast.FunctionDef | ast.ClassDef):
+            for node in ast.walk(statement):
+                if isinstance(node, ast.Call) and (helper := helpers.pop(ast.unparse(node.func), None)):
+                    pending += _list_statements(helper.body, function_name)
 
 
 def _list_statements(body: Sequence[ast.stmt], function_name: str) -> Iterator[ast.stmt]:
