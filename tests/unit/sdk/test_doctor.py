@@ -60,7 +60,7 @@ HEALTHY = ClusterState(
     api_versions=["v1alpha1"],
     schema=SCHEMA,
     installation=Installation(
-        image="operator", pull_policy="", pull_secrets=(), version="0.1.0", operator_namespace="system",
+        image="operator", pull_policy="", pull_secrets=(), version="0.2.0", operator_namespace="system",
         operator_name="disttrain", lease_name="disttrain", default_image="trainer",
     ),
     operators=[operator()],
