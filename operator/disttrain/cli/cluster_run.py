@@ -123,15 +123,17 @@ def _stream(
     merged.add(_FiniteSource(_watch_until_finished(client, job)), lambda update: update)
     merged.add(_FiniteSource(_follow_logs(client, job)), lambda line: line)
     is_deleted = False
-    for item in merged.read(tick=1.0):  # Without a tick, Windows would not deliver Ctrl-C.
-        if isinstance(item, LogLine):
-            for text in [item.text] if item.note else output_filter.feed((item.pod, item.rank), item.text):
-                _show_line(replace(item, text=text), log_console)
-        elif item is not None:
-            view.show(item)
-            is_deleted = isinstance(item, JobDeleted)
-    for (pod, rank), text in output_filter.flush():
-        _show_line(LogLine(pod, rank, "", text), log_console)
+    try:
+        for item in merged.read(tick=1.0):  # Without a tick, Windows would not deliver Ctrl-C.
+            if isinstance(item, LogLine):
+                for text in [item.text] if item.note else output_filter.feed((item.pod, item.rank), item.text):
+                    _show_line(replace(item, text=text), log_console)
+            elif item is not None:
+                view.show(item)
+                is_deleted = isinstance(item, JobDeleted)
+    finally:
+        for (pod, rank), text in output_filter.flush():
+            _show_line(LogLine(pod, rank, "", text), log_console)
     return None if is_deleted else view.job
 
 

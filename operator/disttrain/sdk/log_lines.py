@@ -79,6 +79,7 @@ _ERROR_LINE = re.compile(
     r"|: No module named |: can't (open file|find '__main__' module) |: (command )?not found$|^exec \S+: "
     r"|: (No such file or directory|Permission denied)$|error while loading shared libraries"
     r"|^\[agent\] (rank \d+ failed|the agent failed|the image cannot run|the worker pod is misconfigured)"
+    r"|^\[agent\] rank \d+ has a communication error"
 )
 _INNER_PREFIX = re.compile(r"^(?:\[(?:agent|spare)\] |\[(?:default|rank)\d+\]: ?)+")
 """Prefixes that torch, torchrun and the agent add to each line of a traceback."""

@@ -51,6 +51,19 @@ def test_different_and_unfinished_tracebacks_are_printed() -> None:
     assert filter_lines(lines) == lines
 
 
+def test_text_around_a_repeated_traceback_is_kept() -> None:
+    repeated = filter_lines([*TRACEBACK, f"shard 2: {HEADER}", *TRACEBACK[1:]])
+    assert repeated[-1] == "shard 2: KeyError: 'lr' (same traceback as above)"
+    prefixed = [f"E {line}" for line in TRACEBACK * 2]
+    assert filter_lines(prefixed) == prefixed
+
+
+def test_exception_group_is_not_held_back() -> None:
+    output: OutputFilter[int] = OutputFilter()
+    for line in (f"  + Exception Group {HEADER}", *(f"    | {line}" for line in TRACEBACK)):
+        assert output.feed(0, line) == [line]
+
+
 def test_lines_that_the_status_repeats_are_omitted() -> None:
     own = ["step 3/9  loss 0.5  1.0 s", "rank 1 failed: no"]
     repeated = ["step 3/9  epoch 0  mean loss 0.5  4 samples/s", "[agent] rank 1 failed: out of memory", "[spare] up"]

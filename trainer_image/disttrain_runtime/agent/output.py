@@ -116,15 +116,14 @@ def collapse_progress_bars(lines: list[bytes]) -> list[bytes]:
             continue
         # A nested bar writes a line for each update, and then moves the cursor up to overwrite it.
         states = [state for state in line.split(b"\r") if state.strip() and not state.endswith(b"\x1b[A")]
-        collapsed += states[-1:]
+        collapsed += [state.replace(b"\x1b[A", b"") for state in states[-1:]]
     return collapsed
 
 
 def log_failure(failure: Failure) -> None:
-    """Log the failure of a rank, without blaming one that has only lost its peers."""
+    """Log the failure of a rank, without blaming one that may only have lost its peers."""
     if failure.failure_class is FailureClass.NETWORK:
-        logger.info("rank %d lost contact with another rank", failure.rank)
-        logger.debug("%s", failure.message)
+        logger.info("rank %d has a communication error: %s", failure.rank, failure.message)
     else:
         logger.error("rank %d failed: %s", failure.rank, failure.message)
 

@@ -280,7 +280,7 @@ class Supervisor:
         status = self._reap_rank(spare)
         if spare.signalled:
             return
-        logger.debug("a spare exited with status %d, so the next recovery starts a new process", status)
+        logger.info("a spare exited with status %d, so the next recovery starts a new process", status)
         if status == -signal.SIGKILL and self._fork_server is not None:
             self._fork_server.on_killed()
 

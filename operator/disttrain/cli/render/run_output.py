@@ -18,6 +18,7 @@ _PREFIX = re.compile(r"^(?:\[(?:agent|spare)\] |\[(?:default|rank)?\d+\]: ?)+")
 _OMITTED = re.compile(
     # The job's status has the progress and the cause of a failure, and is printed as well.
     r"step \d+(/\d+)?(  epoch \d+)?  (mean loss \S+|[\d.]+ samples/s)(  |$)|\[agent\] rank \d+ failed: "
+    r"|\[agent\] rank \d+ has a communication error: "
     # A spare repeats what the ranks printed when they started.
     r"|\[spare\] |this rank was started in advance as a spare"
 )
@@ -35,12 +36,15 @@ class OutputFilter(Generic[Source]):
 
     def feed(self, source: Source, line: str) -> list[str]:
         """Add a line without its `[rank N]` prefix, and return the lines of this source to print now."""
-        if line.endswith(HEADER):  # An unfinished progress bar may precede it.
+        if _OMITTED.match(line):
+            return []
+        # An unfinished progress bar may precede the header. An exception group is indented up to its last line.
+        if line.endswith(HEADER) and not line.endswith((f"| {HEADER}", f"Exception Group {HEADER}")):
             unfinished = self._open.pop(source, [])
             self._open[source] = [line]
             return unfinished
         if source not in self._open:
-            return [] if _OMITTED.match(line) else [line]
+            return [line]
         lines = self._open[source]
         lines.append(line)
         if _PREFIX.sub("", line).startswith(" "):
@@ -49,11 +53,14 @@ class OutputFilter(Generic[Source]):
         traceback = _normalize(lines[1:])
         if traceback[-1].startswith(_REFUSAL):
             return []
+        if len(traceback) == 1:  # Each line has a prefix of the script's own, so this is only the first frame.
+            return lines
         if traceback not in self._shown:
             self._shown.append(traceback)
             return lines
         error = line if len(line) <= MAX_REPEAT_LENGTH else f"{line[:MAX_REPEAT_LENGTH]}…"
-        return [f"{error} (same traceback as above)"]
+        before = _PREFIX.sub("", lines[0]).removesuffix(HEADER)
+        return [f"{before}{error} (same traceback as above)"]
 
     def flush(self) -> list[tuple[Source, str]]:
         """Return the lines of the tracebacks that were never completed."""

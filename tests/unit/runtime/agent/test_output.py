@@ -45,9 +45,10 @@ def test_survivor_is_not_blamed_and_debug_goes_to_file(
     pod = output.PodOutput(PurePosixPath(tmp_path), 0, lambda: None)
     pod.capture_logging()
     output.log_failure(Failure(rank=0, local_rank=0, exit_code=1, failure_class=FailureClass.NETWORK, message="reset"))
+    output.logger.debug("an internal detail")
     pod.drain(10)
-    assert capfd.readouterr().out == "[agent] rank 0 lost contact with another rank\n"
-    assert "reset" in next(tmp_path.rglob("*.log")).read_text()
+    assert capfd.readouterr().out == "[agent] rank 0 has a communication error: reset\n"
+    assert "an internal detail" in next(tmp_path.rglob("*.log")).read_text()
 
 
 def test_blocked_write_does_not_block_caller() -> None:
