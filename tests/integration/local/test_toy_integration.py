@@ -18,6 +18,8 @@ def test_killed_rank_ends_with_weights_of_torchrun(tmp_path, ranks):
     assert job["status"]["state"] == "Succeeded"
     assert job["status"]["instrumentation"]["integration"] == "Toy"
     assert ("with the state of a surviving" in run.log) == (ranks == 2)
-    assert find_condition(job, "RecoveryExact")["status"] == "True"
+    exact = find_condition(job, "RecoveryExact")
+    assert exact["status"] == "Unknown"
+    assert "the data position and the other state that the integration restores itself" in exact["message"]
     assert len(run.digests) == ranks
     assert run.digests == reference_digests("toy_integration.py", ranks=ranks)

@@ -74,6 +74,10 @@ class RecoveryChecks:
         """Record that the live state equals what was recorded before the failure."""
         self._checked.append(check.value)
 
+    def remove_passed(self, check: Check) -> None:
+        """Withdraw a check that has failed when it was repeated."""
+        self._checked = [passed for passed in self._checked if passed != check.value]
+
     def add_not_restored(self, description: str) -> None:
         """Record state that differs from an undisturbed run, as a noun phrase such as "the data position"."""
         self._not_restored.append(description)
@@ -104,7 +108,7 @@ class RecoveryChecks:
         if report.not_restored and self._require_exact:
             raise InexactRecoveryError(
                 f"the recovery at step {self._step} did not restore {'; '.join(report.not_restored)}. The job fails "
-                "because spec.recovery.requireExact is set. Register that state, or remove the field to continue"
+                "because spec.recovery.requireExact is set. Register that state, or turn that option off"
             )
 
 

@@ -185,6 +185,7 @@ class TrainingSession:
         write_without_group: Set by a client that can write a checkpoint into a directory without communicating, given
             its last snapshot and what each rank passed to `before_update`.
         shards: Set before `run` by a client whose shards can be recovered from memory.
+        checks_data_position: Set by a client that adds the outcome of that check to `checks`.
         group: The current process group. Like `progress`, it is replaced for each group.
     """
 
@@ -242,6 +243,7 @@ class TrainingSession:
         self._flags = ControlFlags()
         self._write_error: Exception | None = None
         self.step = 0
+        self.checks_data_position = False
         self.total_steps: int | None = None
         self.epoch: int | None = None
         self.metrics: dict[str, float] = {}
@@ -834,6 +836,7 @@ class TrainingSession:
         if self._state.are_replicas_equal:
             self.checks.add_passed(Check.REPLICAS)
             return
+        self.checks.remove_passed(Check.REPLICAS)
         self.disable_snapshots("the weights differ between the ranks")
         if were_equal and self.checks.is_pending and self._start.checkpoint is None:
             raise RecoveryError("the weights differ between the ranks after the first new step")
@@ -843,6 +846,8 @@ class TrainingSession:
     def _publish_checks(self) -> None:
         if not self._is_restore_confirmed:
             self.checks.add_unchecked("the state in a checkpoint that has no digests")
+        if not self.checks_data_position:
+            self.checks.add_unchecked("the data position and the other state that the integration restores itself")
         self.checks.publish(self.group)
 
     def report_metrics(self, step: int, values: Mapping[str, float]) -> None:

@@ -98,6 +98,8 @@ def _local_suggestions(job: Job, output_dir: Path) -> list[str]:
         return []  # The message names both ways forward.
     if failed is not None and failed.reason == FailureClass.LAUNCH:
         return [LAUNCH_ADVICE, logs]
+    if job.failed and job.status.progress is None and job.status.checkpoint is None:
+        return [logs]
     action = "after fixing the cause" if job.failed else "to continue"
     repeat = f"run the command again with --output-dir {directory} directly after --local"
     return [logs, f"{action}: {repeat}"]

@@ -313,9 +313,11 @@ def check(snapshot: JobSnapshot, decision: Plan) -> None:
         assert decision.actions == (), "a plan that changes the incarnation has no actions"
     else:
         assert new.members == old.members, "members change only with the incarnation"
+    has_failed = new.state == "Failed"  # The failure that ends a job is recorded, but is no recovery.
     if new.attempts != old.attempts:
-        assert new.recoveries > old.recoveries and new.last_recovery.pod in {f"mnist-{i}" for i in old.members}
-    if new.recoveries == old.recoveries:
+        assert new.recoveries > old.recoveries or has_failed
+        assert new.last_recovery.pod in {f"mnist-{i}" for i in old.members}
+    if new.recoveries == old.recoveries and not has_failed:
         assert (new.last_recovery is None) == (old.last_recovery is None) and len(new.charges) <= len(old.charges)
     check_members(snapshot, new)
     for action in decision.actions:

@@ -65,7 +65,7 @@ def explain_failure(failure: Failure) -> Failure:
         kind = FailureClass.UNUSABLE_IMAGE
         if is_local_run():
             variable = "PYTHONPATH" if match.re is _MISSING_MODULE else "LD_LIBRARY_PATH"
-            advice = f"install {match[1]} for the command's Python, or add its directory to {variable}"
+            advice = f"install the package with {match[1]} for the command's Python, or add its directory to {variable}"
             kind = FailureClass.ENTRYPOINT
         return replace(failure, failure_class=kind, message=f"{failure.message}; {advice}")
     if _MISSING_FILE.search(failure.message) and env.has_private_job_dir(os.environ):

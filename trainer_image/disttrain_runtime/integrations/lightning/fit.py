@@ -73,6 +73,7 @@ def run_fit(
     trainer.strategy.setup_environment()  # This creates the process group, which the session needs first.
     limitation = support.find_in_process_obstacle(package, trainer)
     session = TrainingSession(support.NAME, identity, limitation, device=trainer.strategy.root_device)
+    session.checks_data_position = True
     if not support.is_replicated(package, trainer.strategy):
         session.disable_snapshots(support.find_snapshot_obstacle(package, trainer))
     named = files.to_local_path(ckpt_path)

@@ -41,6 +41,7 @@ def create_call(trainer: Any, train: Callable[..., Any], arguments: Mapping[str,
     sharding = "the model is sharded by FSDP, DeepSpeed or another form of parallelism" if is_sharded(trainer) else ""
     identity = _describe_call(trainer)
     session = TrainingSession(INTEGRATION, identity, unknown_loop, trainer.args.device)
+    session.checks_data_position = True
     if uses_fsdp2(trainer) and not unknown_loop:
         session.shards = TrainerShards(trainer)
     elif sharding:

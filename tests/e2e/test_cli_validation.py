@@ -17,7 +17,7 @@ from disttrain.sdk.connection import connect
 from disttrain.sdk.transport import Request
 from support.cli import Cli, CliResult, run_cli
 
-pytestmark = [pytest.mark.server, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
 
 IMAGE = "nowhere.invalid/trainer:dev"
 """Never pulled, because no pod is started."""
