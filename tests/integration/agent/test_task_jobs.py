@@ -26,7 +26,7 @@ from tests.support.harness.agent_server import Rig
 async def test_task_ranks_are_forked(standalone_agent: Callable[[RunConfig], AgentProcess]) -> None:
     agent = start_task(standalone_agent, "import os; print('child of', os.getppid(), os.environ['LOCAL_RANK'])")
     assert await agent.wait_for_exit() == 0, agent.output
-    assert "imported tests.support.fakes.rank in " in agent.output and "executed" not in agent.output
+    assert "imported the program's libraries in " in agent.output and "executed" not in agent.output
     assert f"[rank 0] child of {agent.pid} 0\n" in agent.output and f"[rank 1] child of {agent.pid} 1\n" in agent.output
 
 

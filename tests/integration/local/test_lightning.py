@@ -160,23 +160,29 @@ def test_recovers_without_a_volume(tmp_path):
     assert run.digests == expect_plain_digests()
 
 
-def test_sigterm_saves_and_a_damaged_checkpoint_is_skipped(tmp_path):
-    command = with_fault("none", 0, 0, "lightning_fit.py", *TWO_NODES, "--resume")
-    with LocalRun(tmp_path, command, env={"STEP_SECONDS": "0.2"}, workers=2) as run:
+@pytest.mark.parametrize("workers", [1, 2])
+@pytest.mark.matrix
+def test_sigterm_saves_and_a_damaged_checkpoint_is_skipped(tmp_path, workers):
+    """If there are two workers, one is evicted first."""
+    size = {"workers": workers, "processesPerWorker": 2 // workers}
+    layout = TWO_NODES if workers == 2 else ("--devices", "2")
+    command = with_fault("none", 0, 0, "lightning_fit.py", *layout, "--resume")
+    with LocalRun(tmp_path, command, env={"STEP_SECONDS": "0.2"}, **size) as run:
         run.wait_for_log("step 10 loss")
-        run.kill_worker(1, number=signal.SIGTERM)
+        if workers == 2:
+            run.kill_worker(1, number=signal.SIGTERM)
         run.wait_for_log("step 20 loss")
         run.wait_for_step(21)
         run.terminate()
         run.wait()
     assert not run.digests
-    assert [restore.split()[0] for restore in list_restores(run)] == ["memory"]
+    assert [restore.split()[0] for restore in list_restores(run)] == ["memory"] * (workers - 1)
     *_, previous, newest = sorted(run.job_dir.glob("checkpoints/call-0001/step-*"))
     assert f"stopped at step {int(newest.name[5:])} after SIGTERM" in run.log
 
     for path in (newest / "model.ckpt", run.job_dir / "out/last.ckpt"):
         path.write_bytes(path.read_bytes()[:1000])
-    with LocalRun(tmp_path, command, workers=2) as rerun:
+    with LocalRun(tmp_path, command, **size) as rerun:
         assert rerun.wait()["status"]["state"] == "Succeeded"
     assert list_restores(rerun) == [f"checkpoint {int(previous.name[5:])}"]
     assert "model.ckpt has 1000 bytes" in rerun.log

@@ -218,7 +218,7 @@ def test_sigterm_saves_checkpoint(tmp_path, reruns_finished_job):
     assert not (run.job_dir / "out" / "final").exists()
 
     for step in (stopped_at, 40) if reruns_finished_job else (stopped_at,):
-        with LocalRun(tmp_path, command, workers=2) as run:
+        with LocalRun(tmp_path, command, workers=1, processesPerWorker=2) as run:
             assert run.wait()["status"]["state"] == "Succeeded"
         assert list_restores(run) == [f"checkpoint {step}"]
         assert run.digests == reference_digests("hf_trainer.py")

@@ -52,6 +52,6 @@ def render(run_helm: Callable[..., subprocess.CompletedProcess[str]]) -> Render:
 
     def objects(**values: Any) -> Objects:
         sets = [flag for name, value in values.items() for flag in ("--set-json", f"{name}={json.dumps(value)}")]
-        return [obj for obj in yaml.safe_load_all(text(*sets)) if obj]
+        return [obj for obj in yaml.load_all(text(*sets), yaml.CSafeLoader) if obj]
 
     return objects

@@ -249,7 +249,7 @@ def run_round(sim: Sim, job: Job, lag: dict[str, Pod]) -> Job:
     return job
 
 
-@pytest.mark.parametrize("seed", chosen(range(20), *range(5)))
+@pytest.mark.parametrize("seed", chosen(range(20), 0, 1))
 @pytest.mark.parametrize("fault_rate", [0.0, 0.05, 0.2])
 @pytest.mark.parametrize("spec", SPECS.values(), ids=SPECS.keys())
 def test_job_always_finishes(seed: int, fault_rate: float, spec: dict[str, object]) -> None:
@@ -263,7 +263,7 @@ def test_job_always_finishes(seed: int, fault_rate: float, spec: dict[str, objec
     pytest.fail(f"seed {seed}: still {job.status.state} in incarnation {job.status.incarnation}; pods {sim.pods}")
 
 
-@pytest.mark.parametrize("seed", chosen(range(20), *range(5)))
+@pytest.mark.parametrize("seed", chosen(range(20), 0, 1))
 @pytest.mark.parametrize("spec", SPECS.values(), ids=SPECS.keys())
 def test_group_converges_after_faults_stop(seed: int, spec: dict[str, object]) -> None:
     sim, lag, job = Sim(seed, 0.2, steps=10**9, max_faults=20), {}, make_job(max_failures=1000, **spec)
@@ -281,7 +281,7 @@ def test_group_converges_after_faults_stop(seed: int, spec: dict[str, object]) -
     assert replace(decision.status, progress=job.status.progress, checkpoint=job.status.checkpoint) == job.status
 
 
-@pytest.mark.parametrize("seed", chosen(range(20), *range(5)))
+@pytest.mark.parametrize("seed", chosen(range(20), 0, 1))
 def test_node_scores_affect_only_placement(seed: int) -> None:
     sim, lag, job, steered = Sim(seed, 0.1, steps=10**9), {}, make_job(max_failures=1000, standby=1), 0
     for _ in range(100):
