@@ -55,7 +55,7 @@ def test_packaged_chart_renders_crd(run_helm: RunHelm, tmp_path: Path) -> None:
     assert "name: disttrainjobs.disttrain.dev" in process.stdout
 
 
-class StrictLoader(yaml.SafeLoader):
+class StrictLoader(yaml.CSafeLoader):
     """Rejects duplicate keys, which PyYAML accepts but Helm 4's server-side apply does not."""
 
     def construct_mapping(self, node: yaml.MappingNode, deep: bool = False) -> dict[Any, Any]:
@@ -70,7 +70,7 @@ class StrictLoader(yaml.SafeLoader):
 def test_no_duplicate_keys_objects_or_variables(
     run_helm: RunHelm, render: Render, values: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(yaml, "safe_load_all", lambda text: list(yaml.load_all(text, Loader=StrictLoader)))
+    monkeypatch.setattr(yaml, "CSafeLoader", StrictLoader)
     objects = render(**values)
     names = Counter(
         (o["apiVersion"], o["kind"], o["metadata"].get("namespace"), o["metadata"]["name"]) for o in objects
