@@ -79,18 +79,21 @@ RUN --mount=type=secret,id=packages --mount=type=secret,id=certificates \
 
 FROM torch-${TORCH_VARIANT} AS torch
 
-# ---------------------------------------------------------------- demo: torch and the digits example, and nothing else
+# ---------------------------------------------------------------- demo: torch and the digits example, without the frameworks
 # Importing the example compiles only the modules that it uses, which are a fraction of all.
 FROM torch AS demo
 COPY --from=requirements /tmp/constraints.txt /tmp/
 COPY examples/digits /opt/disttrain/digits
+# As in the trainer image, this copy lends the job its bytecode.
+COPY trainer_image /opt/disttrain
 RUN --mount=type=secret,id=packages --mount=type=secret,id=certificates \
     if [ -f /run/secrets/packages ]; then . /run/secrets/packages; fi \
  && unset PYTHONDONTWRITEBYTECODE \
- && { python -W ignore -c 'import torch._dynamo, torch.distributed.tensor' & torch=$!; } \
+ && { python -W ignore -c 'import torch._dynamo, torch.distributed.tensor; torch.optim.AdamW([torch.ones(1)]).step()' & torch=$!; } \
  && grep -v '^numpy==' /tmp/constraints.txt > /tmp/others.txt \
  && uv pip install --quiet --constraints /tmp/others.txt scikit-learn \
  && python -c 'import sklearn.datasets, asyncio, ssl' \
+ && python -m compileall -q --invalidation-mode checked-hash /opt/disttrain \
  && wait $torch
 ENV HOME=/home/disttrain
 USER 1000:1000

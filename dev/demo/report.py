@@ -100,7 +100,7 @@ def _format_next_steps(job: Job, namespace: str) -> str:
             f"  kubectl get dtj -n {namespace} -o wide",
             f"  disttrain describe {job.name} -n {namespace}",
             f"  disttrain logs {job.name} -n {namespace} --rank 0",
-            "  make install    # adds the image that the other examples and `disttrain run` use",
+            "  make install    # adds the image for the other examples and your scripts",
             "  make cluster-down",
         ]
     )

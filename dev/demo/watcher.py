@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -73,7 +74,7 @@ class JobWatcher:
         """Watch until the job finishes, is deleted or cannot start. Raises SystemExit on a timeout."""
         started = time.monotonic()
         with (
-            Live(self._bar, console=self._console, refresh_per_second=4) if self._console.is_terminal else self._console
+            Live(self._bar, console=self._console, refresh_per_second=4) if self._console.is_terminal else nullcontext()
         ):
             for update in self._client.watch(self._name):
                 if isinstance(update, EventOccurred) and UNBOUND_CLAIM_MESSAGE not in update.event.message:

@@ -49,10 +49,9 @@ def make(buildah: list[str], image: str, scratch: Path) -> None:
     """Bootstrap the suite and commit it as an image."""
     suite = parse_suite(image)
     archive = scratch / "base-image.tar"
-    listing = run(
-        ["apt-get", "indextargets", "--format", "$(REPO_URI) $(CODENAME)", "Created-By: Packages"], check=False
-    )
-    mirror = find_mirror(listing, suite)
+    # The code name is needed only for a source that says "stable", and reading it can take seconds.
+    mirror = find_mirror(_list_sources("RELEASE", "--no-release-info"), suite)
+    mirror = mirror or find_mirror(_list_sources("CODENAME"), suite)
     sources = [f"deb {mirror} {name} main" for name in (suite, f"{suite}-updates")] if mirror else []
     with step(f"base image: Debian {suite}") as current:
         argv = ["mmdebstrap", "--variant=apt", f"--keyring={KEYRING}", *OPTIONS, suite, str(archive), *sources]
@@ -61,6 +60,11 @@ def make(buildah: list[str], image: str, scratch: Path) -> None:
         _commit(buildah, archive, image)
         archive.unlink()
         current.note = image
+
+
+def _list_sources(field: str, *options: str) -> str:
+    argv = ["apt-get", "indextargets", *options, "--format", f"$(REPO_URI) $({field})", "Created-By: Packages"]
+    return run(argv, check=False)
 
 
 def _commit(buildah: list[str], archive: Path, image: str) -> None:
