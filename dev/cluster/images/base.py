@@ -49,9 +49,10 @@ def make(buildah: list[str], image: str, scratch: Path) -> None:
     """Bootstrap the suite and commit it as an image."""
     suite = parse_suite(image)
     archive = scratch / "base-image.tar"
-    # The code name is needed only for a source that says "stable", and reading it can take seconds.
-    mirror = find_mirror(_list_sources("RELEASE", "--no-release-info"), suite)
-    mirror = mirror or find_mirror(_list_sources("CODENAME"), suite)
+    listing = run(
+        ["apt-get", "indextargets", "--format", "$(REPO_URI) $(CODENAME)", "Created-By: Packages"], check=False
+    )
+    mirror = find_mirror(listing, suite)
     sources = [f"deb {mirror} {name} main" for name in (suite, f"{suite}-updates")] if mirror else []
     with step(f"base image: Debian {suite}") as current:
         argv = ["mmdebstrap", "--variant=apt", f"--keyring={KEYRING}", *OPTIONS, suite, str(archive), *sources]
@@ -60,11 +61,6 @@ def make(buildah: list[str], image: str, scratch: Path) -> None:
         _commit(buildah, archive, image)
         archive.unlink()
         current.note = image
-
-
-def _list_sources(field: str, *options: str) -> str:
-    argv = ["apt-get", "indextargets", *options, "--format", f"$(REPO_URI) $({field})", "Created-By: Packages"]
-    return run(argv, check=False)
 
 
 def _commit(buildah: list[str], archive: Path, image: str) -> None:
