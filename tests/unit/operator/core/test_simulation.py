@@ -76,6 +76,7 @@ class SimPod:
 class Sim:
     def __init__(self, seed: int, fault_rate: float, steps: int = STEPS, max_faults: int = 40) -> None:
         self.random, self.fault_rate, self.steps, self.max_faults = random.Random(seed), fault_rate, steps, max_faults
+        self.had_oom_kill = False
         self.sizes: dict[int, int] = {}
         self.pods: dict[str, SimPod] = {}
         self.now, self.serial, self.service = NOW, 0, False
@@ -156,7 +157,11 @@ class Sim:
 
     def _fault(self, pod: SimPod) -> None:
         self.faults += 1
-        match self.random.choice(["process", "container", "oom", "vanish", "deleted"]):
+        fault = self.random.choice(["process", "container", "oom", "vanish", "deleted"])
+        if fault == "oom":  # These faults are transient, but repeated OOM kills without progress rightly fail a job.
+            fault = "container" if self.had_oom_kill else fault
+            self.had_oom_kill = True
+        match fault:
             case "process" if pod.state is AgentState.RUNNING:
                 pod.state = AgentState.FAILED
                 pod.failure = Failure(
@@ -313,11 +318,10 @@ def check(snapshot: JobSnapshot, decision: Plan) -> None:
         assert decision.actions == (), "a plan that changes the incarnation has no actions"
     else:
         assert new.members == old.members, "members change only with the incarnation"
-    has_failed = new.state == "Failed"  # The failure that ends a job is recorded, but is no recovery.
     if new.attempts != old.attempts:
-        assert new.recoveries > old.recoveries or has_failed
+        assert new.recoveries > old.recoveries
         assert new.last_recovery.pod in {f"mnist-{i}" for i in old.members}
-    if new.recoveries == old.recoveries and not has_failed:
+    if new.recoveries == old.recoveries:
         assert (new.last_recovery is None) == (old.last_recovery is None) and len(new.charges) <= len(old.charges)
     check_members(snapshot, new)
     for action in decision.actions:
