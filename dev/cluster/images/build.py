@@ -29,7 +29,7 @@ ALL_TARGETS = (*TARGETS, DEMO_TARGET, *TEST_TARGETS)
 CONDA_CACHE = "/run/disttrain/conda"
 SHARED_MEMORY = Path("/dev/shm")
 MIN_FREE_MEMORY_BYTES = 10_000_000_000
-"""Twice what the temporary files of a CPU image take."""
+"""About twice the estimated size of the temporary files of a CPU image."""
 # Stages that take long and rarely change are built first and tagged, so that pruning keeps them.
 SHARED_STAGES = ("installer", "requirements")
 STAGES = {

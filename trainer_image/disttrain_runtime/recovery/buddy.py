@@ -49,7 +49,7 @@ logger = logging.getLogger(__name__)
 MAX_TIME_FRACTION = 0.03
 """The fraction of the time that copies may take by default, counted as if training waited for the whole transfer."""
 FIRST_COPY_SLOWDOWN = 2.5
-"""How much longer a process's first copy was measured to take, because it also maps the memory."""
+"""An estimate of how many times longer a process's first copy takes, because it also maps the memory."""
 MAX_ATTEMPTS = 3
 """How many groups may start from the same copies without making a newer one."""
 SYNCHRONOUS_BYTES = 4 * 1024 * 1024
