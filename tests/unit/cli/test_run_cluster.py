@@ -350,6 +350,7 @@ def test_runtime_supplies_the_image_and_the_user(
     monkeypatch.setenv("DISTTRAIN_DEFAULT_IMAGE", "default:1")
     runtime = make_runtime("env", kind="TrainRuntime")
     cluster.api.put("trainruntimes", runtime | {"metadata": {"name": "gpu"}})
+    assert Client().get_runtime("gpu")["spec"] == runtime["spec"]
     refused = cli("run", "--detach", "--runtime", "gpu", "--gpus", "1", *TRAIN)
     assert refused.code == 2 and "resources.limits.nvidia.com/gpu" in refused.err and not cluster.list(CLAIMS)
 
@@ -358,3 +359,16 @@ def test_runtime_supplies_the_image_and_the_user(
     assert spec["runtimeRef"] == {"name": "gpu", "kind": "TrainRuntime"} and not {"image", "template"} & spec.keys()
     uploader = next(raw for _, _, kind, raw in cluster.api.history if kind == "pods")
     assert uploader["spec"]["securityContext"]["runAsUser"] == 1234, "the workers must own the uploaded files"
+
+
+def test_variable_replaces_default_image(cli: Cli, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("DISTTRAIN_DEFAULT_IMAGE", "mine:1")
+    assert cluster.api.objects[JOBS, "ml", start(cli, *TRAIN)]["spec"]["image"] == "mine:1"
+
+
+def test_function_uploads_directory_without_credentials(cli: Cli, cluster: FakeCluster) -> None:
+    Path(".env").write_text("TOKEN=1")
+    Client().train(print_square, func_args={"number": 7}, directory=".")
+    (path,) = cluster.volumes.glob("*/*/sources/*.tar.gz")
+    with tarfile.open(path) as archive:
+        assert sorted(archive.getnames()) == ["disttrain_function.py", "train.py"]

@@ -112,6 +112,8 @@ def test_scripts_are_followed() -> None:
         ("deepspeed -e worker-1:0 a.py", {}, "with --exclude, deepspeed reaches other nodes through SSH"),
         ("deepspeed a.py", {"instrumentation": "None"}, "start the script with torchrun"),
         ("mpirun -np 4 python a.py", {}, "Write `torchrun a.py`"),
+        ("horovodrun -np 4 python a.py", {}, "Write `torchrun a.py`"),
+        ("srun python a.py", {}, "Write `torchrun a.py`"),
         ("torchrun a.py", {"launch": "PerRank"}, "Remove spec.launch"),
         ("torchrun --rdzv-endpoint=old-master-0:1 a.py", {"instrumentation": "None"}, "wait for old-master-0:1"),
         ("accelerate launch a.py", {"instrumentation": "None"}, "--num_machines=$PET_NNODES"),

@@ -248,6 +248,15 @@ def test_job_network_policy_values_reach_the_operator(render: Render) -> None:
     assert read_rules(enabled=False) is None
 
 
+def test_gang_values_reach_the_operator(render: Render) -> None:
+    objects = render(gang={"schedulerName": "batch", "timeoutSeconds": 0}, jobDisruptionBudget={"enabled": False})
+    (container,) = get_one(objects, "Deployment")["spec"]["template"]["spec"]["containers"]
+    settings = Settings.from_env({v["name"]: v.get("value", "x") for v in container["env"]}, pod="x")
+    assert settings.gang.scheduler_name == "batch"
+    assert not settings.gang.timeout
+    assert not settings.disruption_budgets
+
+
 def test_long_release_name_gives_valid_names(run_helm: RunHelm) -> None:
     process = run_helm("template", "a" * 53, str(CHART), "--namespace", "n" * 63)
     assert process.returncode == 0, process.stderr

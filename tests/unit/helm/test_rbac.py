@@ -123,6 +123,7 @@ def test_user_roles_grant_exactly_what_commands_need(render: Render) -> None:
     assert editor == needed | viewer | status | queues | for_kubectl
     assert viewer == {(p.group, p.resource, p.verb) for p in permissions.VIEWER_PERMISSIONS} | status | queues
     assert {verb for _, _, verb in viewer} == {"get", "list", "watch"}
+    assert {("", "pods/exec", "get"), ("", "pods/exec", "create"), ("", "pods", "delete")} <= editor, "drills need them"
     assert "pods/exec" not in {resource for _, resource, _ in viewer}, "even `get` would allow it"
 
 
@@ -137,6 +138,12 @@ def test_users_can_read_only_the_client_config(render: Render) -> None:
     assert [subject["name"] for subject in binding["subjects"]] == ["system:authenticated"]
     namespaced = of_kind(render(watchNamespaces=["team-a", "team-b"]), "ConfigMap")
     assert [config["metadata"]["namespace"] for config in namespaced] == ["team-a", "team-b"]
+
+
+def test_client_groups_replace_all_users(render: Render) -> None:
+    bindings = of_kind(render(**{"rbac.clientGroups": ["team"]}), "RoleBinding", "ClusterRoleBinding")
+    groups = [subject["name"] for binding in bindings for subject in binding["subjects"] if subject["kind"] == "Group"]
+    assert groups == ["team"] * 3
 
 
 def test_only_administrators_write_runtimes(render: Render) -> None:

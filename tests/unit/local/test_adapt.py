@@ -60,6 +60,12 @@ def test_cluster_fields_are_named_in_a_notice() -> None:
     assert not {"suspend", "ttlSecondsAfterFinished"} & job.manifest["spec"].keys()
 
 
+def test_runtime_is_ignored() -> None:
+    job = adapt(runtimeRef={"name": "h100"})
+    assert job.notices[0].endswith("ignores spec.runtimeRef")
+    assert "runtimeRef" not in job.manifest["spec"]
+
+
 def test_config_map_becomes_a_directory() -> None:
     files = make_config_map(**{"run.sh": "python /job/train.py", "train.py": "open('/job/x')"})
     job = adapt(files, **CODE, command=["bash", "/job/run.sh"], args=["/checkpoints/mnist/a"])

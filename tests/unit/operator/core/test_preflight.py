@@ -139,3 +139,14 @@ def test_only_hardware_fault_repeats_check(kind: FailureClass) -> None:
     job.plan(job.seconds, active(0), crashed(1, failure=failed(kind=kind)))
     job.job = replace(job.job, status=replace(job.status, replacing=()))
     assert job.is_started() == (kind is FailureClass.CODE)
+
+
+def test_resume_repeats_check() -> None:
+    job = CheckedJob(2)
+    job.check(lambda *_: FAST)
+    for is_suspended in (True, False):
+        job.job = replace(job.job, spec=replace(job.job.spec, suspend=is_suspended))
+        job.plan(job.seconds)
+    assert not job.is_started()
+    assert job.check(lambda *_: FAST).status == "True"
+    assert job.is_started()

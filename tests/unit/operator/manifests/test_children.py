@@ -20,6 +20,7 @@ def test_service_is_headless_and_publishes_unready_pods() -> None:
     manifest = service.build_service(make_parsed_job())
     assert manifest["spec"]["clusterIP"] == "None" and manifest["spec"]["publishNotReadyAddresses"] is True
     assert manifest["spec"]["selector"] == {labels.JOB: "mnist"}
+    assert manifest["metadata"]["labels"]["velero.io/exclude-from-backup"] == "true"
     assert manifest["metadata"]["name"] == "mnist" and meta.controller_uid(manifest) == "job-uid"
 
 

@@ -41,6 +41,12 @@ def test_no_group_if_suspended_or_job_has_its_own(spec: dict[str, Any]) -> None:
     assert pod_group.build_spec(make_started_job(**spec), KUBERNETES) is None
 
 
+def test_scheduler_can_have_another_name() -> None:
+    pod = {"metadata": {"labels": {}}, "spec": {}}
+    policy = replace(KUBERNETES, scheduler_name="batch")
+    assert pod_group.add_to_group(pod, make_started_job(), policy)["spec"]["schedulerName"] == "batch"
+
+
 def get_min_available(job: Job) -> int | None:
     spec = disruption_budget.build_spec(job, GangPolicy(), NOW)
     return spec["minAvailable"] if spec is not None else None
@@ -70,5 +76,6 @@ def test_budget_counts_only_unfinished_members() -> None:
     spec = disruption_budget.build_spec(make_job(min_workers=1, status=running(members=(3, 0))), GangPolicy(), NOW)
     assert spec is not None and spec["minAvailable"] == 1
     assert spec["selector"]["matchExpressions"][0]["values"] == ["0", "3"]
+    assert spec["unhealthyPodEvictionPolicy"] == "AlwaysAllow"
     assert get_min_available(make_job(status=running(finished=(0,)))) == 1
     assert get_min_available(make_job(workers=1, status=running())) == 0

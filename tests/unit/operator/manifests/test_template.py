@@ -72,6 +72,19 @@ def test_job_labels_reach_pods() -> None:
     assert (found["cost-center"], found["tier"]) == ("research", "pod") and "kueue.x-k8s.io/queue-name" not in found
 
 
+def test_annotations_and_prune_label_do_not_reach_pods() -> None:
+    job = make_raw_job(template={"metadata": {"annotations": {"of-pod": "a"}}})
+    job["metadata"] |= {"annotations": {"of-job": "a"}, "labels": {"applyset.kubernetes.io/part-of": "a"}}
+    found = build_pod(parse_job(job), 0, 1, ENDPOINT)["metadata"]
+    assert found["annotations"].keys() & {"of-pod", "of-job"} == {"of-pod"}
+    assert "applyset.kubernetes.io/part-of" not in found["labels"]
+
+
+def test_env_from_is_appended() -> None:
+    first, second = ({"secretRef": {"name": name}} for name in "ab")
+    assert render(trainer(envFrom=[first]), envFrom=[second])["spec"]["containers"][0]["envFrom"] == [first, second]
+
+
 def test_own_shared_memory_and_volume_names_are_kept() -> None:
     volumes = [{"name": name, "emptyDir": {}} for name in ("shared-memory", "scratch")]
     mounts = [{"name": "shared-memory", "mountPath": "/dev/shm/"}, {"name": "scratch", "mountPath": "/local"}]
@@ -97,6 +110,9 @@ def test_root_trainer_keeps_installer_restricted() -> None:
     [
         ({"restartPolicy": "OnFailure"}, "restartPolicy: must be Never"),
         ({"hostname": "a"}, "hostname: is set by disttrain"),
+        ({"subdomain": "a"}, "subdomain: is set by disttrain"),
+        (trainer(terminationMessagePath="/a"), "terminationMessagePath: is set by disttrain"),
+        (trainer(command=["python"]), "Move it to spec.command"),
         (trainer(args=["--lr=1"]), "Move it to spec.args"),
         (trainer(env=[{"name": "RANK", "value": "0"}]), "RANK is set by the runtime"),
         (trainer(env=[{"name": "A", "value": 1}]), "env[0].value: must be a string. Put the value in quotes"),

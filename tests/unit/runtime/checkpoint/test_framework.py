@@ -252,7 +252,7 @@ def test_older_incarnation_cannot_commit(tmp_path):
 
 def test_resume_policy(tmp_path):
     start(tmp_path).save(40, is_finished=True)
-    longer = {"args": ("--epochs=8",), "call": replace(CALL, settings={"epochs": "8"})}
+    longer = {"args": ("--epochs=8",), "call": replace(CALL, settings={"epochs": "8", "seed": "1"})}
 
     same = start(tmp_path, uid="b")
     assert same.events.last(Restore).inherited_path

@@ -81,3 +81,17 @@ def test_only_one_process_is_rank_and_reports_features_off(tmp_path: Path) -> No
             first, second = (decode_rank_message(line)[1] for line in agent.recv(1 << 16).splitlines())
             assert first.message == "" and second.message.startswith("dividing is off: ZeroDivisionError")
     page.close()
+
+
+def test_observe_leaves_out_frameworks_and_trackers(tmp_path: Path) -> None:
+    code = (
+        "import os\n"
+        "from disttrain_runtime import instrumentation\n"
+        f"os.environ['{env.INSTRUMENTATION}'] = os.environ['LEVEL']\n"
+        "instrumentation.when_imported = lambda trigger, attach: print(attach.args[0].module.split('.')[-1])\n"
+        "instrumentation.install()\n"
+    )
+    full, observed = (
+        set(run(code, tmp_path, {env.INSTRUMENTATION: "", "LEVEL": level})[0].split()) for level in ("Full", "Observe")
+    )
+    assert full - observed == {"transformers", "lightning", "mlflow", "wandb", "tensorboard"}

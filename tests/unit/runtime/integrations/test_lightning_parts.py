@@ -11,6 +11,7 @@ import pytest
 import torch
 from torch import nn
 
+from disttrain_runtime.distributed.rendezvous import single_rank_group
 from disttrain_runtime.errors import RecoveryError
 from disttrain_runtime.integrations.lightning import files, support
 from disttrain_runtime.integrations.lightning.gradients import LeftoverGradients
@@ -95,3 +96,44 @@ def test_release_is_judged_by_its_methods(monkeypatch, name):
 def test_only_a_chosen_retention_limit_applies(options, limit):
     callback = importlib.import_module("lightning.pytorch").callbacks.ModelCheckpoint(**options)
     assert files.count_kept_checkpoints([callback]) == limit
+
+
+def create_trainer():
+    package = importlib.import_module("lightning.pytorch")
+    trainer = package.Trainer(accelerator="cpu", logger=False)
+    model = package.LightningModule()
+    model.layer = nn.Linear(1, 1)
+    trainer.strategy.connect(model)
+    return package, trainer, model
+
+
+def test_pruning_and_dataloader_iter_are_only_observed():
+    package, trainer, model = create_trainer()
+    trainer.callbacks.append(package.callbacks.ModelPruning("l1_unstructured"))
+    assert "ModelPruning" in support.find_unsupported_feature(package, trainer, model)
+    model.training_step = lambda dataloader_iter: None
+    assert "dataloader_iter" in support.find_unsupported_feature(package, trainer, model)
+
+
+def test_lbfgs_and_sharded_optimizer_need_a_checkpoint():
+    from torch.distributed.optim import ZeroRedundancyOptimizer
+
+    package, trainer, model = create_trainer()
+    trainer.optimizers = [torch.optim.Adam(model.parameters())]
+    assert support.find_snapshot_obstacle(package, trainer) == ""
+    with single_rank_group():
+        sharded = ZeroRedundancyOptimizer(model.parameters(), torch.optim.Adam)
+        for optimizer in (torch.optim.LBFGS(model.parameters()), sharded):
+            trainer.optimizers = [optimizer]
+            assert type(optimizer).__name__ in support.find_snapshot_obstacle(package, trainer)
+
+
+def test_communication_hook_with_state_needs_a_restart():
+    from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
+
+    package, trainer, model = create_trainer()
+    with single_rank_group():
+        trainer.strategy.model = nn.parallel.DistributedDataParallel(model)
+        assert support.find_in_process_obstacle(package, trainer) == ""
+        trainer.strategy.model.register_comm_hook(PowerSGDState(None), powerSGD_hook)
+        assert "hook with state" in support.find_in_process_obstacle(package, trainer)

@@ -10,6 +10,7 @@ import torch
 from torch import nn
 
 from disttrain_runtime.errors import RecoveryError
+from disttrain_runtime.rank import features
 from disttrain_runtime.recovery.rank_state import capture_rng, export_weights, load_weights, restore_rng
 from disttrain_runtime.recovery.script_group import _find_repeatable_options
 
@@ -77,3 +78,23 @@ def test_signatures_count_instead_of_the_version(tmp_path, monkeypatch, method, 
     monkeypatch.setattr("transformers.__version__", "99.0.0")
     monkeypatch.setattr(Trainer, "_finalize_training", method)
     assert find_mismatch(trainer, private_api.IN_PROCESS).rpartition(" ")[2] == expected
+
+
+def test_hyperparameter_search_is_only_observed(tmp_path, monkeypatch):
+    from transformers import Trainer, TrainingArguments
+
+    from disttrain_runtime.integrations.transformers.support import create_call
+
+    monkeypatch.setattr(features, "_reasons", {})
+    trainer = Trainer(nn.Linear(1, 1), TrainingArguments(str(tmp_path), use_cpu=True))
+    assert create_call(trainer, Trainer.train, {"trial": {"learning_rate": 0.1}}) is None
+    assert "hyperparameter_search" in features.describe_features_off()[0]
+
+
+def test_auto_find_batch_size_needs_a_restart(tmp_path):
+    from transformers import Trainer, TrainingArguments
+
+    from disttrain_runtime.integrations.transformers.support import _describe_unknown_loop
+
+    trainer = Trainer(nn.Linear(1, 1), TrainingArguments(str(tmp_path), use_cpu=True, auto_find_batch_size=True))
+    assert _describe_unknown_loop(trainer) == "auto_find_batch_size is set"

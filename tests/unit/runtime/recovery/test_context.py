@@ -626,3 +626,24 @@ def test_load_that_skips_a_buffer_is_refused(tmp_path: Path) -> None:
     script.model[1].register_load_state_dict_post_hook(lambda module, _: module.reset_running_stats())
     with pytest.raises(StateMismatchError, match=r"model\.1\.running_mean"):
         script.train(loader, checkpoint_dir=tmp_path)
+
+
+def test_fsdp1_is_refused() -> None:
+    from torch.distributed.fsdp import FullyShardedDataParallel, ShardingStrategy
+
+    with single_rank_group():
+        model = FullyShardedDataParallel(
+            nn.Linear(1, 1), sharding_strategy=ShardingStrategy.NO_SHARD, device_id=torch.device("cpu")
+        )
+        with pytest.raises(UsageError, match="uses FSDP1"):
+            TrainingContext({"model": model})
+
+
+@pytest.mark.parametrize("backend", ["DEEPSPEED", "MEGATRON_LM"])
+def test_accelerate_backend_is_refused(backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    from accelerate import Accelerator, DistributedType
+
+    monkeypatch.setattr(Accelerator, "distributed_type", DistributedType[backend])
+    accelerator = Accelerator.__new__(Accelerator)  # The constructor would need the backend's package.
+    with pytest.raises(UsageError, match=f"does not support Accelerate with {backend}"):
+        TrainingContext({"accelerator": accelerator})

@@ -18,7 +18,7 @@ from sklearn.preprocessing import StandardScaler
 from torch import nn
 from torch.optim.swa_utils import AveragedModel
 
-from disttrain_runtime import register_state
+from disttrain_runtime import ignore_state, register_state
 from disttrain_runtime.distributed.group import SoloGroup
 from disttrain_runtime.errors import RecoveryError, StateMismatchError, UsageError
 from disttrain_runtime.rank.checks import RecoveryChecks
@@ -332,3 +332,17 @@ def test_registered_state_is_carried(tmp_path, monkeypatch):
     assert averages[1].n_averaged == 3
     with pytest.raises(UsageError, match="in a dict"):
         register_state(count=0)
+
+
+def test_ignored_state_is_neither_restored_nor_named(tmp_path, monkeypatch):
+    monkeypatch.setattr(adapters, "_ignored", [])
+    timers = []
+
+    def create(_):
+        timers.append({"ticks": itertools.count(), "last": 0})
+        ignore_state(timers[-1])
+        return timers[-1]
+
+    rank = restart(create, lambda c: c.value.update(last=next(c.value["ticks"])) or 0, tmp_path)
+    assert not rank.publish().not_restored
+    assert [timer["last"] for timer in timers] == [2, 0]

@@ -287,3 +287,17 @@ def test_package_is_built_from_the_source(volume: Volume) -> None:
 def test_missing_requirements_file(volume: Volume) -> None:
     with pytest.raises(PackageError, match="cannot read spec.pip.requirementsFile at .*work/requirements.txt"):
         volume.prepare("a", source=volume.upload(OLD), pip=PipConfig(requirements_file="requirements.txt"))
+
+
+def test_submodule_and_lfs_file_cause_warnings(
+    volume: Volume, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    repository = GitRepository(tmp_path / "repository")
+    GitRepository(repository.path / "library").commit({"code.py": ""})
+    files = {"data.bin": "version https://git-lfs.github.com/spec/v1"}
+    repository.commit(files)
+    with caplog.at_level("INFO"):
+        volume.prepare("a", source=SourceConfig(repository=repository.path.as_uri()))
+    assert volume.read() == files
+    assert "warning: library is empty" in caplog.text
+    assert "warning: data.bin is only a pointer" in caplog.text

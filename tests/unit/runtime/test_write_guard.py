@@ -1,0 +1,27 @@
+"""Tests where a script may write under `disttrain verify`."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+WRITES = """
+from pathlib import Path
+from disttrain_runtime.verification.files import RecordFiles
+from disttrain_runtime.verification.write_guard import guard_writes
+guard_writes(RecordFiles(Path.cwd() / "job"), [str(Path.cwd() / "allowed")])
+for name in ("job", "allowed", "other"):
+    Path(name, "model").write_text("")
+"""
+
+
+def test_writable_allows_only_its_directory(tmp_path: Path) -> None:
+    for name in ("job", "allowed", "other", "temporary"):
+        (tmp_path / name).mkdir()
+    environment = {**os.environ, "TMPDIR": str(tmp_path / "temporary")}
+    command = [sys.executable, "-c", WRITES]
+    result = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
+    assert "disttrain verify protects files" in result.stderr
+    assert {path.parent.name for path in tmp_path.glob("*/model")} == {"job", "allowed"}
