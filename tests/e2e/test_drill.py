@@ -63,14 +63,16 @@ def test_remaining_faults(cluster: Cluster) -> None:
     train.wait_checkpoint(10)
     expected = {
         "stop-rank": r"^stop-rank +rank \d in faults-\d +\d+ +Hang ",
-        "evict": r"^evict +faults-1 +\d+ +Node +\d+\.\d\d s +\d+\.\d\d s +survivor +0 ",
-        "partition": r"^partition +faults-1 +\d+ +Node +\d+\.\d\d s +\d+\.\d\d s +survivor +0 ",
+        "evict": r"^evict +{pod} +\d+ +Node +\d+\.\d\d s +\d+\.\d\d s +survivor +0 ",
+        "partition": r"^partition +{pod} +\d+ +Node +\d+\.\d\d s +\d+\.\d\d s +survivor +0 ",
         "kill-operator": r"^kill-operator ",
         "fill-disk": r"^fill-disk +/checkpoints/faults from faults-\d +\d+ +DiskFull ",
     }
     for fault, row in expected.items():
+        # The default target is the last member. An evicted one hands over to a pod of another name.
+        pod = f"faults-{train.status['members'][-1]}"
         result = run_drill(cluster, "faults", "--fault", fault, "--timeout", "120")
         assert result.returncode == 0, f"{fault}: {result.stdout}{result.stderr}{cluster.describe()}"
-        assert re.search(row, result.stdout, re.M), result.stdout
+        assert re.search(row.format(pod=pod), result.stdout, re.M), result.stdout
     assert train.status["recovery"]["count"] == 3, "kill-operator and fill-disk cause no recovery"
     cluster.kubectl("delete", "dtj", "faults", "--wait=false")
