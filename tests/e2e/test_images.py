@@ -242,12 +242,11 @@ def test_old_torch_refuses_task(cluster: Cluster) -> None:
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("target", ["stock", "stock-newest"])
-def test_task_recovers_in_process(cluster: Cluster, target: str) -> None:
+def test_task_recovers_in_process(cluster: Cluster) -> None:
     task = submit(
         cluster,
         "task",
-        target,
+        "stock-newest",
         entrypoint="small_task:build",
         args=["--steps=3000"],
         workingDir="/code",

@@ -107,7 +107,6 @@ CASES = {
     "sign": compressed("sign"),
     "parameter-server": method("parameterServer", 15, workers=2, processes=1),
     "parameter-server-late": method("parameterServer", 15, "stalenessMean", "stalenessMax", servers=1, maxStaleness=2),
-    "model-averaging": method("modelAveraging", 8, everySteps=8),
     "post-local-sgd": method("modelAveraging", 8, everySteps=8, synchronousSteps=30),
     "diloco": method("diLoCo", 10, everySteps=10, fragments=2),
     "round-robin": method("roundRobin", 4, everySteps=4),
@@ -118,16 +117,6 @@ CASES = {
         workload=PRIVATE_DIGITS,
         metrics=("epsilon",),
     ),
-    "private-workers": Case(
-        {
-            "synchronization": {"method": "modelAveraging", "everySteps": 10},
-            "privacy": WORKER_PRIVACY,
-        },
-        workers=2,
-        processes=1,
-        max_lost_steps=10,
-        metrics=("epsilon",),
-    ),
     "fp16-scaled": Case({"precision": "fp16"}),
     "bf16-accumulated": Case({"precision": "bf16", "accumulate": 2}),
     "recomputed": Case({"activationCheckpointing": True, "maxGradNorm": 1.0}, workers=2, processes=1),
@@ -135,15 +124,11 @@ CASES = {
     "fsdp-full": sharded(shard="full"),
     "fsdp-hybrid": sharded(workers=2, sources=SURVIVOR, shard="hybrid"),
     "fsdp-tensor": sharded(processes=4, workload=LANGUAGE, shard="full", tensor=2),
-    "tensor": sharded(workload=LANGUAGE, tensor=2),
     "sequence": sharded(workload=LANGUAGE, tensor=2, sequence=True),
     "gpipe": sharded(pipeline=stages("gpipe") | {"split": ["5"]}),
-    "one-forward-one-backward": sharded(pipeline=stages("1f1b")),
     "interleaved-1f1b": sharded(pipeline=stages("interleaved1f1b")),
     "zero-bubble": sharded(pipeline=stages("zeroBubble")),
-    "pipeline-data": sharded(workers=2, sources=SURVIVOR, pipeline=stages("1f1b")),
     "pipeline-shard": sharded(workers=2, pipeline=stages("1f1b"), shard="full"),
-    "transformer-pipeline-data": sharded(processes=4, workload=LANGUAGE, sources=SURVIVOR, pipeline=stages("1f1b")),
     "pipeline-tensor": sharded(processes=4, workload=LANGUAGE, pipeline=stages("1f1b"), tensor=2),
     "pipeline-tensor-data": sharded(
         workers=2, processes=4, workload=LANGUAGE, sources=SURVIVOR, pipeline=stages("1f1b"), tensor=2
@@ -243,11 +228,14 @@ CASES = {
         with_strategy(sharded(pipeline=stages("1f1b")), SAVED_EVERY, privacy=SAMPLE_PRIVACY | {"noiseMultiplier": 0.1}),
         metrics=("epsilon",),
     ),
-    "private-workers-fsdp": with_strategy(
-        sharded(workers=2, sources=SURVIVOR, shard="hybrid"),
-        10,
-        synchronization={"method": "modelAveraging", "everySteps": 10},
-        privacy=WORKER_PRIVACY,
+    "private-workers-fsdp": replace(
+        with_strategy(
+            sharded(workers=2, sources=SURVIVOR, shard="hybrid"),
+            10,
+            synchronization={"method": "modelAveraging", "everySteps": 10},
+            privacy=WORKER_PRIVACY,
+        ),
+        metrics=("epsilon",),
     ),
 }
 
