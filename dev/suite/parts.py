@@ -7,7 +7,7 @@ names, so a new test file needs no entry here.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
 
@@ -162,7 +162,15 @@ PARTS = {
         "server",
         _KUBERNETES,
     ),
-    "cluster-1.37": replace(LAYERS["cluster"], stack=_KUBERNETES),
+    "cluster-1.37": Part(
+        [
+            *LAYERS["cluster"].selections,
+            # The test of an injected sidecar needs MutatingAdmissionPolicy, which 1.34 does not serve as v1.
+            _select_cluster(find_files("e2e", "pod_template"), "more and not disruptive"),
+        ],
+        "cluster",
+        _KUBERNETES,
+    ),
     # A part on a stack that is not pinned runs only if it is named, because it can fail on unchanged code.
     "newest": Part(
         [Selection(_LOCAL, f"torch and {_FIRST_CASES}")],
