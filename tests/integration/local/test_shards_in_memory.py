@@ -32,6 +32,14 @@ def test_full_sharding_restarts_from_buddy_copies(tmp_path: Path) -> None:
 
 
 @pytest.mark.more
+def test_blocked_survivor_does_not_use_grace_period(tmp_path: Path) -> None:
+    template = {"spec": {"terminationGracePeriodSeconds": 3600}}
+    assert recover(tmp_path, "1:0:7:block 1:1:7:rank", recovery=COPIES, template=template) == [
+        ("Memory", "buddy", 4, 3)
+    ]
+
+
+@pytest.mark.more
 def test_hybrid_sharding_loses_no_step(tmp_path: Path) -> None:
     recoveries = recover(tmp_path, "1:3:7:rank 2:0:14:pod", "--hybrid", processesPerWorker=2)
     assert recoveries == [("Memory", "survivor", 7, 0), ("Memory", "survivor", 14, 0)]

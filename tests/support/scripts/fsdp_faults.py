@@ -1,7 +1,8 @@
 """A Trainer with FSDP2, dropout, accumulation, evaluation and a model that counts its forward passes.
 
 FAULTS lists INCARNATION:RANK:STEP:KIND. The fault happens in the forward pass after STEP steps, and its kind is `rank`
-or `pod`. With the kind `damage`, the buddy copies of the rank are changed before it is killed.
+or `pod`. With the kind `damage`, the buddy copies of the rank are changed before it is killed. With `block`, the
+rank waits forever, as for a collective that gloo has lost.
 """
 
 import argparse
@@ -27,6 +28,8 @@ if not torch.accelerator.is_available():  # Accelerate uses FSDP only on acceler
 def inject_fault():
     place = f"{os.environ.get('DISTTRAIN_INCARNATION')}:{os.environ['RANK']}:{trainer.state.global_step}:"
     for fault in (fault for fault in os.environ.get("FAULTS", "").split() if fault.startswith(place)):
+        if fault.endswith("block"):
+            torch.futures.Future().wait()
         if fault.endswith("damage"):
             with open(os.environ["DISTTRAIN_SHARD_FILES"].split(":")[0], "r+b") as file:
                 file.seek(os.sysconf("SC_PAGE_SIZE"))

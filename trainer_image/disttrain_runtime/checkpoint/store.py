@@ -339,6 +339,12 @@ class CheckpointStore:
             mirror.best_steps = self.best_steps if self.is_remote_only else ()
             self._report_uploads(mirror.offer(fence, step, is_new=is_new))
 
+    @property
+    def is_uploading(self) -> bool:
+        """Whether an upload has started whose result `poll_uploads` has not collected."""
+        mirror = self._mirror
+        return mirror is not None and mirror.is_uploading
+
     def poll_uploads(self) -> None:
         """Report the uploads that have ended."""
         if self._mirror is not None:

@@ -175,6 +175,11 @@ class Heartbeat:
         return self.step, self._phase, self._since
 
     @property
+    def is_in_collective(self) -> bool:
+        """See `HeartbeatRecord.in_collective`."""
+        return bool(self._page[_ACTIVITY_OFFSET])
+
+    @property
     def has_finished_run(self) -> bool:
         """Whether a `TrainingContext` has finished on this page, possibly in an earlier program of a shell line."""
         return bool(self._page[_FINISHED_OFFSET] & _CONTEXT_BIT)

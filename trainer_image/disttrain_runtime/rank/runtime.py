@@ -54,6 +54,8 @@ class RankRuntime:
         config: The configuration of the current incarnation. It is replaced at each reconfiguration.
         sockets: The sockets of the current group, or None between groups.
         stop_requested: Whether SIGTERM has arrived since `handle_sigterm`.
+        on_blocked: Called repeatedly on the control thread while all ranks must restart and a step still waits for an
+            aborted collective, unless the script has its own SIGTERM handler.
     """
 
     def __init__(
@@ -79,6 +81,7 @@ class RankRuntime:
         self.checks = RecoveryChecks(self.reporter, require_exact=config.run.require_exact)
         self.sockets: GroupSockets | None = None
         self.stop_requested = False
+        self.on_blocked: Callable[[], None] = lambda: None
         self._prints_failures = prints_failures
         self._exit_code: int | None = None
         self._is_finished = self._is_recovery_disabled = False
@@ -341,6 +344,9 @@ class RankRuntime:
                 # The rank may wait in a group of the script's own, which is older than `sockets`.
                 if not self._has_left_group and self._last_position == previous:
                     abort_group(GroupSockets(includes_existing=True))
+                    is_blocked = self.heartbeat.phase in _STEP_PHASES and self.heartbeat.is_in_collective
+                    if is_blocked and signal.getsignal(signal.SIGTERM) == self._request_stop:
+                        self.on_blocked()
                 return
             if self._is_finished:
                 # The script is past `TrainingContext.run`, so the next group would wait for this rank forever.

@@ -74,6 +74,7 @@ from disttrain_runtime.recovery.rank_state import from_bytes, join_parts, split_
 from disttrain_runtime.recovery.script_group import attach_group, get_script_group
 from disttrain_runtime.recovery.snapshot.records import CheckedState
 from disttrain_runtime.recovery.snapshot.tracker import StateRoots
+from disttrain_runtime.system.patching import patch_attribute
 from disttrain_runtime.system.versions import describe_old_torch
 from disttrain_runtime.torch_compat.ddp import BucketLayout
 
@@ -301,6 +302,7 @@ class TrainingSession:
             cleanup.callback(self._release)
             cleanup.callback(signal.signal, signal.SIGTERM, signal.getsignal(signal.SIGTERM) or signal.SIG_DFL)
             cleanup.callback(self._wait_for_writes)
+            cleanup.enter_context(patch_attribute(runtime, "on_blocked", self._give_up_grace_period))
             result: T_co = run_in_groups(runtime, self, lambda: self._run_in_group(named_checkpoint, read_step))
         if runtime.stop_requested:  # The next start finds the result, and runs the rest of the script.
             raise TrainingStopped
@@ -393,17 +395,25 @@ class TrainingSession:
                 logger.warning("%s", note)
             self._announce()
 
-    def _announce(self) -> None:
+    def _announce(self, mode: RecoveryMode | None = None) -> None:
         """Tell the agent whether to keep this process after a failure, which is useful only while it has state."""
         message = Instrumentation(
             integration=self._integration,
-            recovery=self.recovery_mode,
+            recovery=mode or self.recovery_mode,
             message="; ".join(self._notes),
             can_resize=False,
         )
         if message != self._announced:
             self._announced = message
             self._connection.take_over(message)
+
+    def _give_up_grace_period(self) -> None:
+        """Tell the agent if a blocked rank has nothing to save, as `_release` would. Control thread.
+
+        gloo can lose a collective whose peer has died (docs/design/0018). The buddy copies outlive this process.
+        """
+        if not self._keeps_snapshots and not self.checkpoints.is_writing:
+            self._announce(RecoveryMode.CHECKPOINT if self.checkpoints.is_enabled else RecoveryMode.RESTART)
 
     def _release(self) -> None:
         self._copies = None

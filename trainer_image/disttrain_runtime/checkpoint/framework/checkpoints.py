@@ -156,6 +156,11 @@ class FrameworkCheckpoints:
         """Whether the job has a volume."""
         return self._config.job_dir is not None
 
+    @property
+    def is_writing(self) -> bool:
+        """Whether a commit or an upload may be in progress. Any thread may read this."""
+        return not all(commit.done() for commit in self._pending.copy()) or self._store.is_uploading
+
     def begin_call(self, identity: CallIdentity) -> None:
         """Start a call of `train()` or `fit()`. Every rank must do so for every call, in the script's order."""
         self.wait()

@@ -95,6 +95,11 @@ class Mirror:
         """The PID of the mirror process, or None if it has not been started."""
         return self._process.pid
 
+    @property
+    def is_uploading(self) -> bool:
+        """Whether an upload has started whose result `poll` has not collected."""
+        return self._uploading_step is not None
+
     def fetch(
         self, fence: Fence, expected: ExpectedCheckpoint, avoid: Collection[str], after_step: int = -1
     ) -> MirrorResponse:
