@@ -29,7 +29,14 @@ from benchmarks.recovery.session import (
 from benchmarks.recovery.step_log import StepLog
 from benchmarks.recovery.systems.base import RANKS, Run, System
 from benchmarks.report import Report
-from benchmarks.scripts.results import MEGABYTES, TargetResult, create_work_directory, publish, record_result
+from benchmarks.scripts.results import (
+    MEGABYTES,
+    TargetResult,
+    create_work_directory,
+    publish,
+    publish_other_size,
+    record_result,
+)
 from benchmarks.scripts.systems import (
     BASELINE,
     FSDP_EVERY_STEPS,
@@ -54,7 +61,7 @@ FSDP_KILL_DISTANCE = 20
 """The mean number of steps between two kills of one job."""
 
 
-def measure(framework: str, trials: int) -> list[Sample]:
+def measure(framework: str, trials: int, megabytes: int) -> list[Sample]:
     """Kill ranks 1, 2 and 0 in rotation, `trials` times for each system, and return one sample per kill."""
     systems = build_systems(framework)
     samples = []
@@ -63,7 +70,7 @@ def measure(framework: str, trials: int) -> list[Sample]:
     with create_work_directory() as directory:
         for turn in range(turns):
             for name in order_pair(turn):
-                run = Run(folder=directory / f"{name}-{turn}", megabytes=MEGABYTES, every_steps=EVERY_STEPS)
+                run = Run(folder=directory / f"{name}-{turn}", megabytes=megabytes, every_steps=EVERY_STEPS)
                 session = run_session(systems[name], run, faults[turn::turns], settle=SETTLE_SECONDS)
                 samples += [sample | {"step_seconds": session.step_seconds} for sample in session.samples]
                 print(f"{name}: {', '.join(format(s['new_at'], '.2f') for s in session.samples)} s", flush=True)
@@ -163,15 +170,18 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("framework", choices=sorted(SCRIPTS))
     parser.add_argument("--trials", type=int, default=TRIALS, help=f"kills per system; only {TRIALS} is recorded")
-    parser.add_argument("--megabytes", type=int, help="another size for fsdp, which is not recorded")
+    parser.add_argument("--megabytes", type=int, help="another size of the state, for which no target is recorded")
     options = parser.parse_args()
     is_full_run = options.trials == TRIALS and not options.megabytes
     if options.framework == "fsdp":
         samples = measure_fsdp(options.trials, options.megabytes or FSDP_MEGABYTES)
     else:
-        samples = measure(options.framework, options.trials)
+        samples = measure(options.framework, options.trials, options.megabytes or MEGABYTES)
     result = summarize(samples, options.framework)
     name = f"{options.framework}_recovery"
+    if options.megabytes and options.framework != "fsdp":
+        publish_other_size(name, options.megabytes, samples, build_report(samples), result)
+        return
     publish(name, samples, build_report(samples), result, is_full_run=is_full_run)
     if options.framework == "trainer" and is_full_run:
         record_result("checked_recovery", summarize(samples, "trainer", CHECKED_TARGET))

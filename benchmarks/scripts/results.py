@@ -51,6 +51,14 @@ def publish(name: str, samples: Any, table: report.Report, result: TargetResult,
     record_result(name, result)
 
 
+def publish_other_size(name: str, megabytes: int, samples: Any, table: report.Report, result: TargetResult) -> None:
+    """Print a result and write it to files of its own, because the targets apply only to the default size."""
+    name = f"{name}_{megabytes}mb"
+    print(report.table(table))
+    print(f"{name}: {result.value:.3f}, {result.ours} against {result.baseline}. {result.note}")
+    report.write(name, samples, table)
+
+
 def record_result(name: str, result: TargetResult) -> None:
     """Write one row of the table of targets."""
     commit = subprocess.run(

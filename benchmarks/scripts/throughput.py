@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import argparse
 import math
+import shutil
 import statistics
 from collections.abc import Sequence
 from dataclasses import replace
@@ -21,7 +22,14 @@ from benchmarks.recovery.session import START_SECONDS, wait_until
 from benchmarks.recovery.step_log import StepLog, complete_steps
 from benchmarks.recovery.systems.base import Run, System
 from benchmarks.report import Report
-from benchmarks.scripts.results import MEGABYTES, TargetResult, create_work_directory, publish, record_result
+from benchmarks.scripts.results import (
+    MEGABYTES,
+    TargetResult,
+    create_work_directory,
+    publish,
+    publish_other_size,
+    record_result,
+)
 from benchmarks.scripts.systems import (
     BASELINE,
     FSDP_EVERY_STEPS,
@@ -54,8 +62,9 @@ def time_intervals(system: System, run: Run, steps: int, count: int) -> list[flo
     run.folder.mkdir(parents=True)
     step_log = StepLog(run.step_log)
     last = WARM_UP_STEPS + count * steps
+    timeout = START_SECONDS + last * max(1, run.megabytes / MEGABYTES)
     with system.train(run) as job:
-        wait_until(lambda: step_log.refresh().latest_step > last + 1, START_SECONDS + last, job, run, POLL_SECONDS)
+        wait_until(lambda: step_log.refresh().latest_step > last + 1, timeout, job, run, POLL_SECONDS)
     completed = complete_steps(step_log.records)
     if len({record.pid for record in step_log.records}) != completed[0][2]:
         raise SystemExit(f"a rank was restarted although no fault was injected; the logs are in {run.folder}")
@@ -63,15 +72,16 @@ def time_intervals(system: System, run: Run, steps: int, count: int) -> list[flo
     return [(times[end] - times[start]) / 1e9 for start, end in pairwise(range(WARM_UP_STEPS, last + 1, steps))]
 
 
-def measure(pairs: int, steps: int) -> list[Sample]:
+def measure(pairs: int, steps: int, megabytes: int) -> list[Sample]:
     """Return one sample per pair and system."""
     systems = build_systems("trainer")
     samples = []
     with create_work_directory() as directory:
         for pair in range(pairs):
             for name in order_pair(pair):
-                run = Run(folder=directory / f"{name}-{pair}", megabytes=MEGABYTES, every_steps=EVERY_STEPS)
+                run = Run(folder=directory / f"{name}-{pair}", megabytes=megabytes, every_steps=EVERY_STEPS)
                 seconds = time_steps(systems[name], run, steps)
+                shutil.rmtree(run.folder)  # The checkpoints of twenty large jobs could fill the disk.
                 samples.append({"arm": name, "pair": pair, "steps": steps, "seconds": seconds})
                 print(f"pair {pair}, {name}: {steps / seconds:.3f} steps/s", flush=True)
     return samples
@@ -163,7 +173,7 @@ def main() -> None:
     parser.add_argument("workload", nargs="?", choices=("trainer", "fsdp"), default="trainer")
     parser.add_argument("--pairs", type=int, default=PAIRS, help=f"only {PAIRS} is recorded")
     parser.add_argument("--steps", type=int, default=TIMED_STEPS, help=f"timed steps; only {TIMED_STEPS} is recorded")
-    parser.add_argument("--megabytes", type=int, help="another size for fsdp, which is not recorded")
+    parser.add_argument("--megabytes", type=int, help="another size of the state, for which no target is recorded")
     parser.add_argument("--samples-per-job", type=int, default=FSDP_SAMPLES_PER_JOB, help="for fsdp")
     options = parser.parse_args()
     if options.workload == "fsdp":
@@ -171,9 +181,12 @@ def main() -> None:
         is_full_run = options.pairs == PAIRS and not options.megabytes
         publish("fsdp_throughput", samples, build_report(samples), summarize_fsdp(samples), is_full_run=is_full_run)
         return
-    samples = measure(options.pairs, options.steps)
+    samples = measure(options.pairs, options.steps, options.megabytes or MEGABYTES)
     is_full_run = (options.pairs, options.steps) == (PAIRS, TIMED_STEPS)
     result = summarize(samples)
+    if options.megabytes:
+        publish_other_size("script_throughput", options.megabytes, samples, build_report(samples), result)
+        return
     publish("script_throughput", samples, build_report(samples), result, is_full_run=is_full_run)
     if is_full_run:
         pairs = zip(_list_speeds(samples, OURS), _list_speeds(samples, BASELINE), strict=True)
