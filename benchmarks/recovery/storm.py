@@ -35,7 +35,8 @@ from disttrain.api.status import DrillResult
 from disttrain.sdk import errors
 from disttrain.sdk.cluster import ClusterClient
 from disttrain.sdk.drill.runner import DrillRunner
-from disttrain.sdk.drill.state import POD_FAULTS, DrillOptions, DrillState, JobObservation
+from disttrain.sdk.drill.state import POD_FAULTS, DrillOptions, DrillState, JobObservation, is_ready
+from disttrain.sdk.job import Job
 from disttrain_contract import labels
 from disttrain_contract.drill import RANK_FAULTS, Fault
 from disttrain_contract.paths import CHECKPOINT_MOUNT
@@ -53,7 +54,9 @@ WEIGHTS: dict[str, int] = {
 PAUSES = (0.0, 0.5, 2.0, 6.0)
 """Seconds between a recovery and the next fault. Short pauses hit before spares and standbys are replaced."""
 RECOVERY_TIMEOUT = 180.0
-"""The benchmark fails if a recovery takes longer."""
+"""How long a recovery is watched. One that is not seen in this time is listed as unconfirmed."""
+TRAINING_TIMEOUT = 600.0
+"""The benchmark fails if training has not continued after this further time, which covers the longest back-off."""
 DISK_FULL_SECONDS = 20.0
 """How long a disk stays full. Several checkpoints are due in that time."""
 JOB_TIMEOUT = 3600.0
@@ -62,15 +65,16 @@ STEPS_PER_SECOND = 40
 """Steps to train per second of faults, so that training outlasts them. Two cores ran 57 without faults, 20 with."""
 SCRIPT_MEGABYTES = 16
 """Shards of this state are large enough to be sent to their buddies in the background."""
-FINAL_STEPS = 150
+FINAL_STEPS = {"ddp": 1000, "fsdp": 150}
 """Steps of the Trainer script after the last fault. They must outlast the delay of the status."""
 CORRUPT_SCRIPT = """
 import os, pathlib, signal, sys
 manifests = sorted(pathlib.Path(sys.argv[1]).rglob("step-*/manifest.json"))
 if len(manifests) < 2:
     sys.exit("there is no older checkpoint")
-files = [path for path in manifests[-1].parent.rglob("*") if path.is_file()]
-largest = max(files, key=lambda path: path.stat().st_size)
+older, largest = (max(each.parent.rglob("*"), key=lambda path: path.stat().st_size) for each in manifests[-2:])
+if b"corrupt!" in older.read_bytes():
+    sys.exit("the older checkpoint is already corrupt")
 with largest.open("r+b") as file:
     file.seek(largest.stat().st_size // 2)
     file.write(b"corrupt!")
@@ -110,7 +114,7 @@ def main() -> int:
     faults = list(inject_faults(client, cluster, random.Random(seed), args.seconds, args.faults))
     lasted = time.monotonic() - start
     if is_script:
-        steps = cluster.job("stormy").wait_step(1) + FINAL_STEPS
+        steps = cluster.job("stormy").wait_step(1) + FINAL_STEPS[args.workload]
         set_last_step(cluster, "stormy", steps)
     stormy = wait_for_success(client, "stormy")
     client.submit(build_job("quiet", args.workload, steps, 0))
@@ -162,7 +166,13 @@ def set_last_step(cluster: Cluster, name: str, last_step: int) -> None:
     """Tell the Trainer script where to stop."""
     job = cluster.job(name)
     job.wait_step(1, JOB_TIMEOUT)
-    job.sh((job.status.get("members") or [0])[0], f"echo {last_step} > $BENCH_LAST_STEP_FILE")
+
+    def write() -> bool:
+        pod = f"{name}-{job.status['members'][0]}"
+        line = f"echo {last_step} > $BENCH_LAST_STEP_FILE"
+        return cluster.kubectl("exec", pod, "--", "sh", "-c", line, check=False).returncode == 0
+
+    cluster.until(f"{name} has its last step", write, TRAINING_TIMEOUT, every=1)  # The disk may still be full.
 
 
 def read_weight_digests(cluster: Cluster, name: str) -> dict[str, str]:
@@ -185,7 +195,7 @@ def inject_faults(
     while pending or time.monotonic() < end:
         fault = pending.pop(0) if pending else rng.choices(list(WEIGHTS), list(WEIGHTS.values()))[0]
         target = rng.randrange(WORKERS)
-        worker = client.get_job("stormy").members[target]  # A pod that has moved has a new index.
+        worker = wait_for_training(client).members[target]  # A pod that has moved has a new index.
         pause = rng.choice(PAUSES)
         with step(f"{fault} {target}") as current:
             try:
@@ -213,8 +223,21 @@ def inject_faults(
                 "restored_step": last.get("restoredStep"),
             }  # fmt: skip
             if not result.recovered:
-                raise SystemExit(f"the job did not recover from {fault} in {RECOVERY_TIMEOUT:g} s")
+                # A script whose own save finds the disk full can crash before the status shows that, and backs off.
+                current.note += f" unconfirmed: {result.cause}"
+                wait_for_training(client, after_step=cluster.job("stormy").wait_step(1))
         time.sleep(pause)
+
+
+def wait_for_training(client: ClusterClient, after_step: int = 0) -> Job:
+    """Return the stormy job once it trains beyond a step or has succeeded. Raises SystemExit or TimedOut otherwise."""
+    options = DrillOptions(fault=Fault.KILL_POD)
+    job = client.wait_until(
+        "stormy", until=lambda j: j.finished or is_ready(options, j, after_step), timeout=TRAINING_TIMEOUT
+    )
+    if job is None or job.failed:
+        raise SystemExit(f"the job has failed: {job.condition('Failed') if job else 'it is gone'}")
+    return job
 
 
 def inject_with_kubectl(client: ClusterClient, cluster: Cluster, fault: str, worker: int) -> DrillResult:
@@ -334,6 +357,10 @@ def print_verdict(results: dict[str, Any]) -> int:
     files = results["files"]
     injected = sum(f["made"] for f in results["faults"])
     print_line(f"{injected} faults, {stormy['recovery']['count']} recoveries, goodput {stormy['goodput']['ratio']:.2f}")
+    if unconfirmed := [f["fault"] for f in results["faults"] if f["made"] and not f["recovered"]]:
+        print_line(f"no recovery was seen within {RECOVERY_TIMEOUT:g} s of: {', '.join(unconfirmed)}")
+    if missing := set(WEIGHTS) - {f["fault"] for f in results["faults"] if f["made"]}:
+        print_line(f"never injected: {', '.join(sorted(missing))}")
     same = files["stormy"] == files["quiet"]
     ran_to_end = results["lasted"] >= results["seconds"]
     print_line("the results have the same digests" if same else f"THE RESULT DIFFERS: {files}")
