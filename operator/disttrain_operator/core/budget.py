@@ -117,9 +117,10 @@ def describe_repeated_error(usage: BudgetUsage, previous: Recovery | None, curre
     if not (is_out_of_memory or is_same_error(previous, current)):
         return None
     step = f" at step {current.step}" if current.step is not None else ""
+    cause = "for lack of memory" if is_out_of_memory else f"with the same error{step}"
     return (
-        f"failed {usage.without_progress} times in a row without progress, again{step} with the same error, so trying "
-        f"again cannot help: {current.cause}"
+        f"{usage.without_progress} failures in a row without progress, the last two {cause}, so the job is not "
+        "restarted"
     )
 
 

@@ -208,7 +208,7 @@ def _decide(snapshot: JobSnapshot, cause: MemberFailure, pods_to_replace: tuple[
     repetition = budget.describe_repeated_error(usage, previous, recovery) if charged else None
     if repetition and (suspect is None or has_failed_elsewhere):
         status = replace(status, node_failures=node_health.list_shared_failures(status.node_failures))
-        return finish.fail(snapshot, status, now, "NoProgress", f"{origin} {repetition}")
+        return finish.fail(snapshot, status, now, "NoProgress", f"{repetition}; last: {message}")
     if cause.failure_class is FailureClass.HARDWARE:
         pods_to_replace += _find_pods_to_move(snapshot, cause, progressed=progressed)
     elif suspect is not None and previous is not None:

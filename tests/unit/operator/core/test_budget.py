@@ -78,7 +78,18 @@ def test_hour_without_failure_clears_charges() -> None:
 def test_third_identical_error_fails_job() -> None:
     result = condition(fail_again(without_progress=2), ConditionType.FAILED)
     assert result.reason == "NoProgress"
-    assert "3 times in a row without progress, again at step 5 with the same error" in result.message
+    assert "3 failures in a row without progress, the last two with the same error at step 5" in result.message
+
+
+def test_two_oom_kills_are_not_reported_as_three() -> None:
+    last = replace(BEFORE, cause="killed", failure_class=FailureClass.OOM, step=4)
+    decision = fail_again(
+        without_progress=2, earlier_recoveries=(BEFORE,), last_recovery=last, message="no memory", kind=FailureClass.OOM
+    )
+    assert condition(decision, ConditionType.FAILED).message == (
+        "3 failures in a row without progress, the last two for lack of memory, so the job is not restarted; "
+        "last: rank 1 on mnist-1: no memory"
+    )
 
 
 def trace(line: int) -> str:
