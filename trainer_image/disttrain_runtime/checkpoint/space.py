@@ -10,7 +10,9 @@ import errno
 import logging
 import math
 import os
+import resource
 import shutil
+import sys
 import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -18,6 +20,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from disttrain_contract.messages import CheckpointProblem
+from disttrain_contract.sizes import format_size
 from disttrain_runtime.checkpoint.fence import Fence
 from disttrain_runtime.checkpoint.manifest import RejectedError
 from disttrain_runtime.checkpoint.read_back import ReadBackVerifier
@@ -31,6 +34,8 @@ FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
 RETRY_SECONDS = 5.0
 _HEADROOM = 1.1
 """Logs and checkpoints grow between two saves."""
+_AMPLE_SAVES = 4
+"""A volume with room for this many saves is not too small, even if the script's own checkpoint is copied."""
 _PROBE_BYTES = 64 * 1024
 
 
@@ -106,10 +111,34 @@ def describe_needed_bytes(needed: int) -> str:
     return f"the job needs a volume of about {math.ceil(needed / 2**20)}Mi"
 
 
-def add_needed_bytes(problem: CheckpointProblem, directory: Path, size: int) -> CheckpointProblem:
-    """Add the volume size that the job needs to a problem that is caused by a full volume and lacks it."""
-    is_unknown = problem.reason == "DiskFull" and not problem.needed_bytes
+def estimate_largest_save(world_size: int) -> int:
+    """Return a bound in bytes for a save of unknown size. The ranks write what they have had in memory."""
+    torch = sys.modules.get("torch")
+    on_device = int(torch.cuda.max_memory_reserved()) if torch is not None else 0
+    return world_size * (resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024 + on_device)
+
+
+def add_needed_bytes(problem: CheckpointProblem, directory: Path, size: int, largest: int = 0) -> CheckpointProblem:
+    """Add the volume size that the job needs to a problem of a full volume, or other causes if it has ample room.
+
+    Args:
+        problem: Why a save failed. Its partial files have been deleted, so some free space proves nothing.
+        directory: The job's directory.
+        size: The bytes of a checkpoint, or 0 if they are unknown.
+        largest: A bound on the bytes of the failed save, if it may have been larger than `size`.
+    """
     # The size of the file system says nothing about a quota.
-    if is_unknown and "the quota" not in problem.message and (needed := estimate_needed_bytes(directory, size)):
+    if problem.reason != "DiskFull" or problem.needed_bytes or "the quota" in problem.message:
+        return problem
+    with suppress(OSError):
+        free = shutil.disk_usage(directory).free
+        # A larger volume does have more inodes.
+        if free >= _AMPLE_SAVES * max(size, largest) > 0 and "no inode" not in problem.message:
+            message = (
+                f"a write reported that the checkpoint volume is full, but {format_size(free)} is free at {directory}: "
+                "check the quota, the inodes (df -i), and whether other files have filled it temporarily"
+            )
+            return replace(problem, message=message)
+    if needed := estimate_needed_bytes(directory, size):
         return replace(problem, needed_bytes=needed, message=f"{problem.message}; {describe_needed_bytes(needed)}")
     return problem

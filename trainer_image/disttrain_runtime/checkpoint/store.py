@@ -86,6 +86,7 @@ class CheckpointStore:
         self._schedule = PeriodicSchedule(every_steps=checkpoint.every_steps, every_seconds=checkpoint.every_seconds)
         self._mirror: Mirror | None = None
         self._archive: Path | None = None
+        self._last_call: str | None = None
         self._last_commit: Checkpoint | None = None
         self.fence: Fence | None = None
         self.last_save = StepTime(0, 0.0)
@@ -266,7 +267,7 @@ class CheckpointStore:
     def report_save(self, event: Checkpoint | CheckpointProblem, call: str = "") -> None:
         """Report the outcome of a save, and upload it if it was committed. `call` is that of its `Volume`."""
         if isinstance(event, CheckpointProblem):
-            event = self._add_needed_bytes(event)
+            event = self._add_needed_bytes(event, is_size_known=self.fence is not None and call == self._last_call)
         elif self._last_commit is None and not space.has_room(self.volume.job_dir, event.bytes):
             advice = space.describe_needed_bytes(space.estimate_needed_bytes(self.volume.job_dir, event.bytes))
             logger.warning("the volume may have no room for another checkpoint: %s", advice)
@@ -274,6 +275,7 @@ class CheckpointStore:
         self._reporter.report_checkpoint(event)
         if isinstance(event, Checkpoint):
             self._last_commit = event
+            self._last_call = call
             self.upload(event.step, call, is_new=True)
 
     def protect_script_saves(self, make_room: Callable[[], object]) -> None:
@@ -289,9 +291,10 @@ class CheckpointStore:
             self._reporter.report_waiting_save(problem)
         return problem.message
 
-    def _add_needed_bytes(self, problem: CheckpointProblem) -> CheckpointProblem:
+    def _add_needed_bytes(self, problem: CheckpointProblem, *, is_size_known: bool = False) -> CheckpointProblem:
         size = self._last_commit.bytes if self._last_commit is not None else 0
-        return space.add_needed_bytes(problem, self.volume.job_dir, size)
+        largest = size if is_size_known else space.estimate_largest_save(self._config.rank_info.world_size)
+        return space.add_needed_bytes(problem, self.volume.job_dir, size, largest)
 
     def save_without_group(self, volume: Volume, step: int, save: Callable[[], object]) -> None:
         """Call `save` unless another rank has saved `step` or a later one. Survivors take turns.
