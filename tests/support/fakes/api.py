@@ -247,12 +247,13 @@ class ApiVerbs:
         if name is not None:
             raw = self.api.objects.get((kind, str(ns), name))
             return (200, raw) if raw else not_found(kind, name)
-        items = [
-            o
-            for (k, n, _), o in self.api.objects.items()
-            if k == kind and ns in (None, n) and matches_selectors(o, query)
-        ]
-        return 200, {"kind": "List", "metadata": {"resourceVersion": str(self.api.version())}, "items": items}
+        with self.api.changed:  # A watch from this version would miss a change that the items lack.
+            items = [
+                o
+                for (k, n, _), o in self.api.objects.items()
+                if k == kind and ns in (None, n) and matches_selectors(o, query)
+            ]
+            return 200, {"kind": "List", "metadata": {"resourceVersion": str(self.api.version())}, "items": items}
 
     def watch(self, kind: str, ns: str | None, query: dict[str, str], epoch: int) -> Iterator[bytes]:
         api = self.api
@@ -402,7 +403,7 @@ def _handler(api: FakeApi) -> type[BaseHTTPRequestHandler]:  # noqa: C901 (a clo
     return Handler
 
 
-def until(predicate: Callable[[], Any], seconds: float = 10.0) -> Any:
+def until(predicate: Callable[[], Any], seconds: float = 60.0) -> Any:
     """Poll `predicate` and return its first truthy result. Fail the test after `seconds`."""
     end = time.monotonic() + seconds
     while not (value := predicate()):

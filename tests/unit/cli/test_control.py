@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import threading
-from collections.abc import Callable
-
 import pytest
 
 from support.api_objects import condition, job
@@ -18,10 +15,6 @@ def api_with_job(api: FakeApi) -> FakeApi:
     return api
 
 
-def later(action: Callable[[], object]) -> None:
-    threading.Timer(0.4, action).start()
-
-
 def test_suspend_and_resume_set_the_field(api_with_job: FakeApi, cli: Cli) -> None:
     assert cli("suspend", "mnist").out == "disttrainjob mnist is being suspended\n"
     assert api_with_job.objects[JOBS, "ml", "mnist"]["spec"]["suspend"] is True
@@ -29,10 +22,15 @@ def test_suspend_and_resume_set_the_field(api_with_job: FakeApi, cli: Cli) -> No
     assert api_with_job.objects[JOBS, "ml", "mnist"]["spec"]["suspend"] is False
 
 
-def test_suspend_and_resume_wait(api_with_job: FakeApi, cli: Cli) -> None:
-    later(lambda: api_with_job.status("mnist", conditions=[condition("Suspended", "True")]))
+def test_suspend_waits(api_with_job: FakeApi, cli: Cli) -> None:
+    when_watched(api_with_job, lambda: api_with_job.status("mnist", conditions=[condition("Suspended", "True")]))
     assert cli("suspend", "mnist", "--wait").out == "disttrainjob mnist suspended\n"
-    later(lambda: api_with_job.status("mnist", conditions=[condition("Running", "True")]))
+
+
+def test_resume_waits(api_with_job: FakeApi, cli: Cli) -> None:
+    cli("suspend", "mnist")
+    api_with_job.status("mnist", conditions=[condition("Suspended", "True")])
+    when_watched(api_with_job, lambda: api_with_job.status("mnist", conditions=[condition("Running", "True")]))
     assert cli("resume", "mnist", "--wait").out == "disttrainjob mnist resumed\n"
 
 
@@ -51,7 +49,7 @@ def test_delete_explains_remaining_claim(api_with_job: FakeApi, cli: Cli) -> Non
 
 @pytest.mark.parametrize(("outcome", "code"), [("Succeeded", 0), ("Failed", 1)])
 def test_wait_exits_with_job_result(api_with_job: FakeApi, cli: Cli, outcome: str, code: int) -> None:
-    later(lambda: api_with_job.status("mnist", conditions=[condition(outcome, "True")]))
+    when_watched(api_with_job, lambda: api_with_job.status("mnist", conditions=[condition(outcome, "True")]))
     done = cli("wait", "mnist")
     assert (done.code, done.out) == (code, "")
 
@@ -63,7 +61,7 @@ def test_wait_timeout_exits_124(api_with_job: FakeApi, cli: Cli) -> None:
 
 
 def test_wait_for_delete(api_with_job: FakeApi, cli: Cli) -> None:
-    later(lambda: api_with_job.remove(JOBS, "mnist"))
+    when_watched(api_with_job, lambda: api_with_job.remove(JOBS, "mnist"))
     assert cli("wait", "mnist", "--for", "delete").code == 0
     assert cli("wait", "mnist", "--for", "delete").code == 0
 
@@ -75,7 +73,7 @@ def test_wait_fails_if_job_is_deleted(api_with_job: FakeApi, cli: Cli) -> None:
 
 
 def test_wait_for_running_fails_if_job_fails(api_with_job: FakeApi, cli: Cli) -> None:
-    later(lambda: api_with_job.status("mnist", conditions=[condition("Failed", "True")]))
+    when_watched(api_with_job, lambda: api_with_job.status("mnist", conditions=[condition("Failed", "True")]))
     assert cli("wait", "mnist", "--for", "running").code == 1
 
 
