@@ -19,6 +19,8 @@ MAX_HISTORY_BYTES = 2 * 1024 * 1024
 """The size at which the file is downsampled to half. It holds about 10,000 records."""
 LOSS, SAMPLES_PER_SECOND, STEPS_PER_SECOND = "loss", "samplesPerSecond", "stepsPerSecond"
 """The names of the values that a progress report has besides the program's metrics."""
+SENT_BYTES_METRIC = "sentBytesPerStep"
+"""The metric that shows how much traffic compression and infrequent synchronization save."""
 
 Point = tuple[int, float]
 """A step and a value."""

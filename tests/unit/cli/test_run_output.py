@@ -82,6 +82,26 @@ def test_changed_run_is_explained_once(capfd: pytest.CaptureFixture[str]) -> Non
     assert printed.count("args differ") == 1 and "rank 0" not in printed
 
 
+def test_missing_script_is_printed_once_before_the_result(capfd: pytest.CaptureFixture[str]) -> None:
+    error = "/usr/bin/python3: can't open file '/job/trian.py': [Errno 2] No such file or directory"
+    last = {"class": "EntrypointError", "rank": 0, "cause": error}
+    failed = build_job("Failed", "EntrypointError", f"rank 0 on mnist-0: {error}", recovery={"last": last})
+    view = LocalRunView(sys.stderr)
+    for rank in range(2):
+        view.show_output(rank, f"[rank {rank}] {error}\n".encode())
+    view.show_state(dict(failed.raw), [])
+    assert capfd.readouterr().err.count(error) == 1
+    view.show_summary(failed, Path())
+    assert capfd.readouterr().err.count(error) == 1
+
+
+def test_traffic_is_shown_with_a_unit() -> None:
+    progress = {"step": 9, "metrics": {"accuracy": 0.5, "sentBytesPerStep": 2048}}
+    assert (
+        formatting.format_progress(Job(job() | {"status": {"progress": progress}})) == "accuracy 0.5, sent 2 KiB/step"
+    )
+
+
 def test_second_restore_has_new_time() -> None:
     log = ProgressLog()
     first, second = (log.lines(JobUpdated(build_job("RestoreSourceValid", "FromSurvivor", text)))[0] for text in "ab")

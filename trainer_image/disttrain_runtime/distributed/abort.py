@@ -18,8 +18,6 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
-SENT_BYTES_METRIC = "sentBytesPerStep"
-"""The metric that shows how much traffic compression and infrequent synchronization save."""
 _FDS = "/proc/self/fd"
 _TCP_INFO = struct.Struct("=128xQ64xQQ")
 """`struct tcp_info` up to `tcpi_bytes_received`, `tcpi_bytes_sent` and `tcpi_bytes_retrans` (Linux 4.19)."""

@@ -13,8 +13,9 @@ from contextlib import contextmanager
 
 from torch import Tensor
 
+from disttrain_contract.history import SENT_BYTES_METRIC
 from disttrain_contract.messages import PROGRESS_SECONDS, Progress
-from disttrain_runtime.distributed.abort import SENT_BYTES_METRIC, GroupSockets
+from disttrain_runtime.distributed.abort import GroupSockets
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.rank.heartbeat import Heartbeat
 from disttrain_runtime.rank.straggler import StragglerState, update_straggler_state

@@ -14,6 +14,7 @@ from dataclasses import replace
 
 from typing_extensions import override
 
+from disttrain_contract.history import SENT_BYTES_METRIC
 from disttrain_contract.messages import (
     BODY_TYPES,
     MAX_METRICS,
@@ -32,7 +33,6 @@ from disttrain_contract.messages import (
     Restore,
     encode_rank_message,
 )  # fmt: skip
-from disttrain_runtime.distributed.abort import SENT_BYTES_METRIC
 
 logger = logging.getLogger(__name__)
 _package_logger = logging.getLogger("disttrain_runtime")

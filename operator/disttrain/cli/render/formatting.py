@@ -7,6 +7,8 @@ from datetime import datetime
 
 from disttrain.api.status import RecoveryEvent
 from disttrain.sdk.job import Job
+from disttrain_contract.history import SENT_BYTES_METRIC
+from disttrain_contract.sizes import format_size
 
 NONE = "-"
 RECOVERY_TEXT = {
@@ -50,7 +52,10 @@ def format_number(value: float | None) -> str:
 
 def format_metrics(values: Mapping[str, float] | None) -> str:
     """Format metrics as `accuracy 0.972, f1 0.96`."""
-    return ", ".join(f"{name} {format_number(value)}" for name, value in (values or {}).items())
+    return ", ".join(
+        f"sent {format_size(value)}/step" if name == SENT_BYTES_METRIC else f"{name} {format_number(value)}"
+        for name, value in (values or {}).items()
+    )
 
 
 def pluralize(n: int, noun: str, plural_form: str = "") -> str:

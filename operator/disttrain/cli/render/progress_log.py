@@ -59,6 +59,10 @@ BAD_REASONS = frozenset({"StartedOver", "NonFiniteWeights", "SkippedCorrupt", "P
 GOOD = frozenset({("Succeeded", "True"), ("Running", "True"), ("RecoveryExact", "True")})
 REPEATED_EVENTS = frozenset({"FailedScheduling"})
 """Events that repeat for each pod what a condition of the job says."""
+SHORT_MESSAGES: dict[str, str] = {
+    FailureClass.RUN_CHANGED: "the job cannot continue the earlier run",
+    FailureClass.ENTRYPOINT: "the job cannot run as written",
+}
 MAX_RECENT = 64
 PREFIX_LENGTH = 200
 """Messages are compared by a prefix of this length, because events are truncated more than conditions."""
@@ -117,9 +121,8 @@ class ProgressLog:
 
 
 def _shorten(entry: LogEntry) -> LogEntry:
-    """Leave the long explanation of a changed run to the summary, which always follows."""
-    is_changed_run = entry.reason == FailureClass.RUN_CHANGED
-    return replace(entry, message="the job cannot continue the earlier run") if is_changed_run else entry
+    """Leave the explanation of a mistake that ends the job to the summary, which always follows."""
+    return replace(entry, message=SHORT_MESSAGES.get(entry.reason, entry.message))
 
 
 def _from_condition(condition: Condition) -> LogEntry:

@@ -15,6 +15,10 @@ MAX_REPEAT_LENGTH = 80
 _REFUSAL = "disttrain_runtime.errors.RunChangedError: "
 """The summary explains this error, and its frames only show where the runtime checks."""
 _PREFIX = re.compile(r"^(?:\[(?:agent|spare)\] |\[(?:default|rank)?\d+\]: ?)+")
+_NO_PROGRAM = re.compile(
+    r"\S*python[\d.]*: (can't open file|can't find '__main__'|No module named|Error while finding) "
+)
+"""The errors that the interpreter of each rank prints without a traceback."""
 _OMITTED = re.compile(
     # The job's status has the progress and the cause of a failure, and is printed as well.
     r"step \d+(/\d+)?(  epoch \d+)?  (mean loss \S+|[\d.]+ samples/s)(  |$)|\[agent\] rank \d+ failed: "
@@ -44,6 +48,10 @@ class OutputFilter(Generic[Source]):
             self._open[source] = [line]
             return unfinished
         if source not in self._open:
+            if _NO_PROGRAM.match(text := _PREFIX.sub("", line)):
+                if (text,) in self._shown:
+                    return []
+                self._shown.append((text,))
             return [line]
         lines = self._open[source]
         lines.append(line)

@@ -14,9 +14,9 @@ import torch
 from torch import Tensor, nn
 
 from disttrain_contract.env import CheckpointConfig, RunConfig
+from disttrain_contract.history import SENT_BYTES_METRIC
 from disttrain_contract.messages import Progress
 from disttrain_contract.strategy import Parallelism, Privacy, StrategyConfig, Synchronization
-from disttrain_runtime.distributed.abort import SENT_BYTES_METRIC
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.strategies import make_strategy
 from disttrain_runtime.task.sampler import SampleOrder
