@@ -184,6 +184,16 @@ def test_pretrained_vit_resumes_exactly(tmp_path):
 
 
 @pytest.mark.more
+def test_lost_hook_state_is_not_exact(tmp_path):
+    command = ["python", SCRIPTS / RECIPES, "--output-dir", OUT, "power-sgd"]
+    env = {"FAULTS": "1:on_step_begin:9"}
+    with LocalRun(tmp_path, command, env=env, workers=2, recovery={"requireExact": True}) as run:
+        job = run.wait()
+    assert find_condition(job, "Succeeded")["reason"] == "InexactRecovery"
+    assert job["status"]["recovery"]["checks"]["notRestored"] == ["the state of DDP's communication hook"]
+
+
+@pytest.mark.more
 def test_loss_keeps_its_ddp_wrapper(tmp_path):
     faults = "1:on_step_begin:3 0+1:on_step_begin:7"
     run, _ = run_recipe(tmp_path, "embeddings", faults, overlay="libraries", env={"STEP_SECONDS": "0.2"})

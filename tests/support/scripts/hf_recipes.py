@@ -244,6 +244,20 @@ def train_after_naming_the_run(output_dir):
     return trainer, []
 
 
+def train_with_power_sgd(output_dir):
+    """PowerSGD carries the error of its approximation from step to step."""
+    from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
+
+    class Compression(TrainerCallback):
+        def on_train_begin(self, *args, **_):
+            trainer.model_wrapped.register_comm_hook(PowerSGDState(None, start_powerSGD_iter=2), powerSGD_hook)
+
+    arguments = make_arguments(output_dir, max_steps=10, save_steps=4)
+    trainer = Trainer(Classifier(), arguments, None, make_points(48, 1), callbacks=[Compression(), Faults()])
+    trainer.train()
+    return trainer, []
+
+
 def train_converted_model(output_dir, model, rows):
     """Loads the best model of a class whose weights have another format on disk."""
     arguments = make_arguments(
@@ -300,6 +314,7 @@ RECIPES = {
     "experts": train_experts,
     "vision": train_vision,
     "embeddings": train_embeddings,
+    "power-sgd": train_with_power_sgd,
     "timestamp": train_after_naming_the_run,
     "evaluation": train_with_evaluation,
     "workers": train_with_workers,

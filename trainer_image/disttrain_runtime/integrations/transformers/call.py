@@ -199,7 +199,7 @@ class TrainerCall:
         self._session.confirm_restore()
         ddp = find_ddp(self._trainer.model_wrapped)
         if ddp is not None and has_hook_state(ddp) and not self._is_restored_result:
-            self._session.checks.add_unchecked("the state of the DDP communication hook")
+            self._session.checks.add_not_restored("the state of DDP's communication hook")
         self._session.heartbeat.enter(Phase.BETWEEN_STEPS)
         return stage
 
