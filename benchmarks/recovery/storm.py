@@ -3,9 +3,9 @@
     make bench NAME=storm OPTIONS='--workload fsdp --seconds 600'
 
 Two jobs with the same spec run one after the other. The first suffers killed and stopped ranks, killed, evicted and
-partitioned pods, drained nodes, killed operators, full disks and corrupt checkpoints. The second runs undisturbed. The
-exit code is 0 if the faults continued for the full duration and the results have equal digests. The printed seed
-reproduces the sequence of faults. The results go to storm.json, .md and .png, or to storm_WORKLOAD.*.
+frozen pods, drained and disconnected nodes, killed operators, full disks and corrupt checkpoints. The second runs
+undisturbed. The exit code is 0 if the faults continued for the full duration and the results have equal digests. The
+printed seed reproduces the sequence of faults. The results go to storm.json, .md and .png, or to storm_WORKLOAD.*.
 
 The default workload is a `Task`, whose result is every file of its last checkpoint. `ddp` and `fsdp` are an unchanged
 Trainer script, which stops soon after the last fault. Its result is the weights on every rank.
@@ -22,7 +22,7 @@ import statistics
 import subprocess
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from shutil import which
 from typing import Any
@@ -30,6 +30,8 @@ from typing import Any
 from benchmarks import report
 from benchmarks.scripts.cluster import build_script_spec, upload_script
 from dev.access import environment, run
+from dev.cluster import network
+from dev.cluster.addresses import NodeNet, node_number
 from dev.cluster.progress import print_line, step
 from disttrain.api.status import DrillResult
 from disttrain.sdk import errors
@@ -45,11 +47,13 @@ from tests.support.harness.cluster import PYTHON, Cluster
 NAMESPACE = "bench-storm"
 WORKERS = 3
 DRAIN = "drain"
+DISCONNECT = "disconnect-node"
+"""Takes a node's link down until the job has noticed. The `partition` drill only freezes a pod."""
 CORRUPT = "corrupt-checkpoint"
 """Damages the newest checkpoint and deletes all pods, so that the job needs the volume."""
 WEIGHTS: dict[str, int] = {
     Fault.KILL_RANK: 6, Fault.STOP_RANK: 3, Fault.KILL_POD: 4, Fault.EVICT: 2, Fault.KILL_OPERATOR: 2,
-    Fault.FILL_DISK: 2, Fault.PARTITION: 2, DRAIN: 2, CORRUPT: 1,
+    Fault.FILL_DISK: 2, Fault.PARTITION: 2, DRAIN: 2, DISCONNECT: 2, CORRUPT: 1,
 }  # fmt: skip
 PAUSES = (0.0, 0.5, 2.0, 6.0)
 """Seconds between a recovery and the next fault. Short pauses hit before spares and standbys are replaced."""
@@ -199,8 +203,8 @@ def inject_faults(
         pause = rng.choice(PAUSES)
         with step(f"{fault} {target}") as current:
             try:
-                if fault in (DRAIN, CORRUPT):
-                    result = inject_with_kubectl(client, cluster, fault, worker)
+                if fault in (DRAIN, DISCONNECT, CORRUPT):
+                    result = inject_cluster_fault(client, cluster, fault, worker)
                 else:
                     drill = build_drill(Fault(fault), target, worker)
                     (result,) = DrillRunner(client, drill, lambda line: None).run("stormy")
@@ -240,7 +244,7 @@ def wait_for_training(client: ClusterClient, after_step: int = 0) -> Job:
     return job
 
 
-def inject_with_kubectl(client: ClusterClient, cluster: Cluster, fault: str, worker: int) -> DrillResult:
+def inject_cluster_fault(client: ClusterClient, cluster: Cluster, fault: str, worker: int) -> DrillResult:
     """Inject a fault that no drill offers, and wait for the recovery. Raises DisttrainError if that is impossible."""
     before = JobObservation(client.get_job("stormy"), time.monotonic())
     if not before.job.is_condition_true("Running"):
@@ -254,6 +258,9 @@ def inject_with_kubectl(client: ClusterClient, cluster: Cluster, fault: str, wor
             stack.callback(cluster.kubectl, "uncordon", where)
             options = ["--delete-emptydir-data", f"--pod-selector={selector}"]
             cluster.kubectl("drain", where, *options, timeout=WORKERS * RECOVERY_TIMEOUT)
+        elif fault == DISCONNECT:
+            where = cluster.pods("stormy")[f"stormy-{worker}"]["spec"]["nodeName"]
+            disconnect_node(client, where, before.job.status.incarnation)
         else:
             command = [PYTHON, "-c", CORRUPT_SCRIPT, f"{CHECKPOINT_MOUNT}/stormy/checkpoints"]
             corruption = cluster.kubectl("exec", f"stormy-{worker}", "--", *command, check=False)
@@ -269,6 +276,17 @@ def inject_with_kubectl(client: ClusterClient, cluster: Cluster, fault: str, wor
             now = JobObservation(client.get_job("stormy"), time.monotonic())
             state = state.after(now)
     return state.result(where, now)
+
+
+def disconnect_node(client: ClusterClient, node: str, incarnation: int) -> None:
+    """Take a node's link down until the incarnation has ended, or for a minute if the operator is cut off too."""
+    net = NodeNet(node_number(node))
+    network.partition(net)
+    try:
+        with suppress(errors.TimedOut):
+            client.wait_until("stormy", until=lambda job: job.status.incarnation > incarnation, timeout=60)
+    finally:
+        network.heal(net)
 
 
 def build_drill(fault: Fault, rank: int, worker: int) -> DrillOptions:
