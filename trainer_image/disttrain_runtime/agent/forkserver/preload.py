@@ -233,7 +233,12 @@ def watch_imports(preloaded: Preloaded, on_conflict: Callable[[str], None]) -> N
             pending.difference_update({package}, preloaded.dependencies.get(package, ()))
             if (conflict := find_conflict(preloaded, package, os.environ, sys.path)) is not None:
                 on_conflict(conflict)
-        return original(name, globals, locals, fromlist, level)
+        try:
+            return original(name, globals, locals, fromlist, level)
+        except BaseException as error:
+            # This frame would otherwise follow every import statement in the script's traceback.
+            error.__traceback__ = error.__traceback__ and error.__traceback__.tb_next
+            raise
 
     builtins.__import__ = check_and_import
 

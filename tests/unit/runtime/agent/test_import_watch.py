@@ -1,0 +1,18 @@
+"""The import hook of a forked rank."""
+
+from __future__ import annotations
+
+import builtins
+import traceback
+
+import pytest
+
+from disttrain_runtime.agent.forkserver.preload import Preloaded, watch_imports
+
+
+def test_hook_stays_out_of_tracebacks(monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch, pytest.raises(ModuleNotFoundError) as raised:
+        patch.setattr(builtins, "__import__", builtins.__import__)
+        watch_imports(Preloaded(), pytest.fail)
+        import missing_package  # noqa: F401
+    assert [frame.filename for frame in traceback.extract_tb(raised.tb)] == [__file__]
