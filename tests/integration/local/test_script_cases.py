@@ -23,7 +23,7 @@ def test_hang_is_noticed_and_names_the_rank(tmp_path: Path) -> None:
     assert status["incarnation"] == 1
 
 
-def test_write_error_names_job_directory(tmp_path: Path) -> None:
+def test_write_error_fails_at_once(tmp_path: Path) -> None:
     """The row `ddp_loop.py` without `--output-dir`, in a read-only working directory."""
     (read_only := tmp_path / "app").mkdir(mode=0o555)
     without_override = ["setpriv", "--bounding-set=-dac_override"] if os.geteuid() == 0 else []
@@ -32,4 +32,4 @@ def test_write_error_names_job_directory(tmp_path: Path) -> None:
         job = run.wait()
     failed = find_condition(job, "Failed")
     assert (failed["reason"], job["status"]["incarnation"]) == ("PathNotWritable", 1)
-    assert "$DISTTRAIN_JOB_DIR" in failed["message"]
+    assert "'out'; change the permissions of that directory" in failed["message"]

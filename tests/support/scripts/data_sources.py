@@ -198,6 +198,8 @@ def train_with_trainer(tally):
     arguments = TrainingArguments(
         str(args.output_dir), max_steps=48, per_device_train_batch_size=BATCH, use_cpu=True, ddp_backend="gloo",
         optim="sgd", save_strategy="no", report_to=[], disable_tqdm=True, dataloader_num_workers=args.loader_workers,
+        # See findings/accelerate-dispatcher-raises-on-an-empty-epoch.sh.
+        accelerator_config={"dispatch_batches": False} if args.source == "shrinking" else None,
     )  # fmt: skip
     return TallyTrainer(tally, arguments, train_dataset=open_dataset()).train().global_step
 
