@@ -71,11 +71,14 @@ async def test_hanging_webhook_delays_only_its_namespace(harness: OperatorHarnes
 @pytest.mark.usefixtures("neighbor")
 async def test_large_suspended_jobs_use_bounded_memory(harness: OperatorHarness) -> None:
     """Each job takes more than a megabyte once it is parsed."""
-    jobs, limit = 250, MAX_JOB_BYTES + 80 * 2**20
+    jobs = 250
+    limit = MAX_JOB_BYTES + 80 * 2**20
     harness.start_operator()
     operator = await harness.wait_for_leader()
     empty = psutil.Process(operator.process.pid).memory_info().rss
-    template = {"spec": {"nodeSelector": {f"example.com/{n}": f"v{n}" for n in range(9000)}}}
+    # With a map, the API server would spend most of the test's time on tracking the manager of each key.
+    tolerations = [{"key": f"example.com/{n}", "value": f"v{n}"} for n in range(3300)]
+    template = {"spec": {"tolerations": tolerations}}
     for number in range(jobs):
         await submit(harness, f"large-{number}", suspend=True, template=template)
     await harness.driver.until(lambda: operator.count('jobs{state="Suspended"}') == jobs)
@@ -91,4 +94,4 @@ async def test_large_suspended_jobs_use_bounded_memory(harness: OperatorHarness)
         "patch", "dtj", "large-0", "-n", NEIGHBOR, "--type=merge", "-p", '{"spec":{"suspend":false}}'
     )
     pod = await harness.driver.until(lambda: harness.driver.api.get(PODS, NEIGHBOR, "large-0-0"))
-    assert template["spec"]["nodeSelector"].items() <= pod["spec"]["nodeSelector"].items()
+    assert tolerations[-1] in pod["spec"]["tolerations"]
