@@ -344,7 +344,7 @@ class CheckpointStore:
 
     @property
     def is_uploading(self) -> bool:
-        """Whether an upload has started whose result `poll_uploads` has not collected."""
+        """See `Mirror.is_uploading`."""
         mirror = self._mirror
         return mirror is not None and mirror.is_uploading
 

@@ -55,7 +55,7 @@ class RankRuntime:
         sockets: The sockets of the current group, or None between groups.
         stop_requested: Whether SIGTERM has arrived since `handle_sigterm`.
         on_blocked: Called repeatedly on the control thread while all ranks must restart and a step still waits for an
-            aborted collective, unless the script has its own SIGTERM handler.
+            aborted collective, unless the script has installed a SIGTERM handler since `handle_sigterm`.
     """
 
     def __init__(

@@ -296,6 +296,16 @@ def test_failed_save_is_reported(tmp_path):
     assert Rank(tmp_path).restore().path is None
 
 
+def test_is_writing_until_the_upload_ends(tmp_path):
+    rank = start(tmp_path, remote=f"file://{tmp_path}/bucket")
+    rank.commit(rank.create_draft(1), 1)
+    rank._pending[-1].result()
+    assert rank.is_writing
+    rank.finish()
+    assert not rank.is_writing
+    rank.begin_call(CALL)  # This stops the mirror process.
+
+
 def test_restores_from_remote_storage(tmp_path):
     remote = f"file://{tmp_path}/bucket"
     first = start(tmp_path, remote=remote)

@@ -158,8 +158,11 @@ class FrameworkCheckpoints:
 
     @property
     def is_writing(self) -> bool:
-        """Whether a commit or an upload may be in progress. Any thread may read this."""
-        return not all(commit.done() for commit in self._pending.copy()) or self._store.is_uploading
+        """Whether a commit or an upload may be outstanding. Any thread may read this."""
+        pending = self._pending.copy()
+        if pending and self._config.run.checkpoint.remote:  # An upload starts only when `poll` collects the commit.
+            return True
+        return not all(commit.done() for commit in pending) or self._store.is_uploading
 
     def begin_call(self, identity: CallIdentity) -> None:
         """Start a call of `train()` or `fit()`. Every rank must do so for every call, in the script's order."""

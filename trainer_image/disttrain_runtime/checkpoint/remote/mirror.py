@@ -97,8 +97,8 @@ class Mirror:
 
     @property
     def is_uploading(self) -> bool:
-        """Whether an upload has started whose result `poll` has not collected."""
-        return self._uploading_step is not None
+        """Whether `poll` has yet to see the upload of the last offered step succeed."""
+        return self._target_step is not None
 
     def fetch(
         self, fence: Fence, expected: ExpectedCheckpoint, avoid: Collection[str], after_step: int = -1
