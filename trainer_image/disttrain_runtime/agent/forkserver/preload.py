@@ -237,7 +237,7 @@ def watch_imports(preloaded: Preloaded, on_conflict: Callable[[str], None]) -> N
             return original(name, globals, locals, fromlist, level)
         except BaseException as error:
             # This frame would otherwise follow every import statement in the script's traceback.
-            error.__traceback__ = error.__traceback__ and error.__traceback__.tb_next
+            error.with_traceback(error.__traceback__ and error.__traceback__.tb_next)
             raise
 
     builtins.__import__ = check_and_import
