@@ -249,7 +249,9 @@ def train_with_power_sgd(output_dir):
     from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
 
     class Compression(TrainerCallback):
-        def on_train_begin(self, *args, **_):
+        def on_step_begin(self, *args, **_):
+            if trainer.model_wrapped._comm_hooks:
+                return
             trainer.model_wrapped.register_comm_hook(PowerSGDState(None, start_powerSGD_iter=2), powerSGD_hook)
 
     arguments = make_arguments(output_dir, max_steps=10, save_steps=4)

@@ -76,7 +76,7 @@ from disttrain_runtime.recovery.snapshot.records import CheckedState
 from disttrain_runtime.recovery.snapshot.tracker import StateRoots
 from disttrain_runtime.system.patching import patch_attribute
 from disttrain_runtime.system.versions import describe_old_torch
-from disttrain_runtime.torch_compat.ddp import BucketLayout
+from disttrain_runtime.torch_compat.ddp import BucketLayout, has_hook_state
 
 logger = logging.getLogger(__name__)
 T_co = TypeVar("T_co", covariant=True)
@@ -852,6 +852,11 @@ class TrainingSession:
             raise RecoveryError("the weights differ between the ranks after the first new step")
         if were_equal:
             self.checks.add_not_restored(f"equal weights on all ranks (they differ after step {self.step})")
+
+    def check_comm_hooks(self, model: torch.nn.Module) -> None:
+        """Report lost state of DDP's hooks. Call this after each step, because the first one may register them."""
+        if self.checks.is_pending and has_hook_state(model):
+            self.checks.add_not_restored("the state of DDP's communication hook")
 
     def _publish_checks(self) -> None:
         if not self._is_restore_confirmed:

@@ -117,9 +117,10 @@ def reuse_ddp(released: DistributedDataParallel, new: DistributedDataParallel) -
     return released
 
 
-def has_hook_state(ddp: DistributedDataParallel) -> bool:
-    """Return whether a communication hook keeps state between steps, as PowerSGD does."""
-    states = (state for _, state in getattr(ddp, "_comm_hooks", ()))
+def has_hook_state(model: nn.Module) -> bool:
+    """Return whether a communication hook anywhere in `model` keeps state between steps, as PowerSGD does."""
+    wrappers = (module for module in model.modules() if isinstance(module, DistributedDataParallel))
+    states = (state for ddp in wrappers for _, state in getattr(ddp, "_comm_hooks", ()))
     return any(state is not None and not isinstance(state, dist.ProcessGroup) for state in states)
 
 

@@ -44,7 +44,7 @@ from disttrain_runtime.recovery.session import (
 )
 from disttrain_runtime.system.patching import patch_attribute
 from disttrain_runtime.torch_compat.data import LOADER_ITERATOR
-from disttrain_runtime.torch_compat.ddp import find_ddp, has_hook_state, impose_bucket_layout, release_ddp, reuse_ddp
+from disttrain_runtime.torch_compat.ddp import impose_bucket_layout, release_ddp, reuse_ddp
 from disttrain_runtime.torch_compat.optimizers import HAS_STEPPED
 from disttrain_runtime.torch_compat.pytree import tree_leaves
 from disttrain_runtime.torch_compat.scaler import reset_scaler_step
@@ -407,8 +407,6 @@ class FitAttempt:
             session.limit(obstacle)
         if self._is_finished:
             return
-        if (ddp := find_ddp(trainer.strategy.model)) is not None and has_hook_state(ddp):
-            session.checks.add_not_restored("the state of DDP's communication hook")
         if any(hasattr(optimizer, "consolidate_state_dict") for optimizer in trainer.optimizers):
             session.checks.add_unchecked("the sharded optimizer state")
 
@@ -479,6 +477,7 @@ class FitAttempt:
             session.step = trainer.global_step - 1  # With manual optimization a batch can have several steps.
             self._exchange()
         self._keep_snapshot()
+        session.check_comm_hooks(trainer.strategy.model)
         session.end_step(trainer.global_step, {})
         self._is_after_step = True
         self._update_status()

@@ -49,7 +49,7 @@ from disttrain_runtime.recovery.rank_state import capture_rng, keep_optimizer_dt
 from disttrain_runtime.recovery.session import Start, TrainingSession
 from disttrain_runtime.serialization.digests import summarize_names
 from disttrain_runtime.system.patching import patch_attribute
-from disttrain_runtime.torch_compat.ddp import find_ddp, has_hook_state, read_bucket_layout
+from disttrain_runtime.torch_compat.ddp import find_ddp, read_bucket_layout
 
 Method = Callable[..., Any]
 
@@ -197,9 +197,6 @@ class TrainerCall:
         stage = self._loop.restore(self._saved, is_finished=self._is_restored_result)
         self._saved = None
         self._session.confirm_restore()
-        ddp = find_ddp(self._trainer.model_wrapped)
-        if ddp is not None and has_hook_state(ddp) and not self._is_restored_result:
-            self._session.checks.add_not_restored("the state of DDP's communication hook")
         self._session.heartbeat.enter(Phase.BETWEEN_STEPS)
         return stage
 
@@ -342,6 +339,7 @@ class TrainerCall:
         if local is None:
             session.before_update()
         snapshot = self._loop.take_snapshot(Stage.UPDATE) if session.keeps_snapshots else {}
+        session.check_comm_hooks(trainer.model_wrapped)
         session.end_step(trainer.state.global_step, snapshot)
         trainer.control = original(*args, **kwargs)
         # A callback is not called twice for a step, unless that is the only way to draw its random numbers again.
