@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import itertools
+import os
+import subprocess
+import sys
 from pathlib import Path
 
 import numpy as np
@@ -10,6 +13,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, Dataset, DistributedSampler, Subset, SubsetRandomSampler, TensorDataset
 
+from dev.overlays import ensure_overlay
 from disttrain_runtime.integrations.data_fingerprint import fingerprint_data
 from disttrain_runtime.integrations.lightning.support import identify_call
 from disttrain_runtime.recovery.rank_state import capture_rng
@@ -35,12 +39,17 @@ def leave_out(fold):
 
 
 def make_frame(fold):
-    return Holder(pytest.importorskip("pandas").DataFrame({"text": list("abcdef"), "label": range(6)})[fold::2])
+    import pandas
+
+    return Holder(pandas.DataFrame({"text": list("abcdef"), "label": range(6)})[fold::2])
 
 
 def make_table(fold):
-    table = pytest.importorskip("pyarrow").table({"label": list(range(1000))})
-    return pytest.importorskip("datasets").Dataset(table, fingerprint=str(next(CLOCK))).select(leave_out(fold))
+    import datasets
+    import pyarrow
+
+    table = pyarrow.table({"label": list(range(1000))})
+    return datasets.Dataset(table, fingerprint=str(next(CLOCK))).select(leave_out(fold))
 
 
 FOLDS = {
@@ -57,17 +66,20 @@ FOLDS = {
 }
 
 
-@pytest.mark.parametrize(
-    "make",
-    [pytest.param(make, id=name) for name, make in FOLDS.items()]
-    + [pytest.param(make, marks=pytest.mark.more) for make in (make_frame, make_table)],
-)
+@pytest.mark.parametrize("make", FOLDS.values(), ids=FOLDS)
 def test_fingerprint_depends_only_on_the_fold(make):
     sources = [make(0), make(0), make(1)]
     rng = capture_rng()
     first, again, second = map(fingerprint_data, sources)
     assert first == again != second
     assert capture_rng() == rng
+
+
+@pytest.mark.more
+def test_fingerprints_of_tables():
+    """The overlay's libraries must not stay imported in the process that runs the other tests."""
+    path = os.pathsep.join([str(ensure_overlay("libraries")), *sys.path])
+    subprocess.run([sys.executable, __file__], env=os.environ | {"PYTHONPATH": path}, check=True)
 
 
 def test_number_of_ranks_does_not_count():
@@ -100,3 +112,8 @@ def test_lightning_call_has_the_fingerprint_of_its_fold(source):
         return identify_call(trainer, model)
 
     assert identify(0) == identify(0) != identify(1)
+
+
+if __name__ == "__main__":
+    test_fingerprint_depends_only_on_the_fold(make_frame)
+    test_fingerprint_depends_only_on_the_fold(make_table)
