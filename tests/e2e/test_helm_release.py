@@ -6,10 +6,10 @@ import uuid
 from pathlib import Path
 
 import pytest
-from dev.cluster.paths import REPOSITORY
-from dev.release import check_versions, package_chart, read_versions
 
 from dev.access import environment, image
+from dev.cluster.paths import REPOSITORY
+from dev.release import check_versions, package_chart, read_versions
 from support.helm import Helm, require_helm
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]

@@ -85,6 +85,11 @@ def both_active(status: dict) -> bool:  # type: ignore[type-arg]
     return status["workers"].get("active") == 2 and status["state"] == "Running"
 
 
+def has_recovered(status: dict, before: dict) -> bool:  # type: ignore[type-arg]
+    """The status lags, so a step beyond that of `before` could still be one of the old incarnation."""
+    return status["incarnation"] > before["incarnation"] and "recoverSeconds" in status["recovery"]["last"]
+
+
 def run_python(train: Job, worker: int, script: str, *args: str) -> str:
     """Run a Python script in a worker, with the job's directory as its first argument, and return its output."""
     return train.sh(worker, shlex.join(["python", "-c", script, f"/checkpoints/{train.name}", *args]))
@@ -111,10 +116,7 @@ def test_partitioned_node_is_fenced_and_rejoins(cluster: Cluster, node_network: 
 
     before = train.status
     network.partition(node_network)
-    until(
-        "a new step on the remaining node",
-        lambda s: s["incarnation"] > before["incarnation"] and s["progress"]["step"] > before["progress"]["step"],
-    )
+    until("a new step on the remaining node", lambda s: has_recovered(s, before))
     assert {f["node"] for f in train.status["recovery"]["nodeFailures"]} == {node_network.name}
     assert train.status.get("attempts", 0) == 0, "a node failure is not charged to the job"
     network.heal(node_network)
@@ -166,13 +168,7 @@ def test_rebooted_node_rejoins(cluster: Cluster, restored_node: NodeNet) -> None
     pods, before = train.pods(), train.status
     (lost,) = (name for name, pod in pods.items() if pod["spec"]["nodeName"] == restored_node.name)
     power_off(restored_node)
-
-    def has_advanced() -> bool:
-        status = train.status
-        later = status["incarnation"] > before["incarnation"]
-        return later and status["progress"]["step"] > before["progress"]["step"]
-
-    cluster.until("a new step on the remaining node", has_advanced, timeout=120)
+    cluster.until("a new step on the remaining node", lambda: has_recovered(train.status, before), timeout=120)
     last = train.status["recovery"]["last"]
     assert (last["class"], last["node"], last["source"], last["lostSteps"]) == (
         "Node",
