@@ -359,8 +359,9 @@ def build_report(results: dict[str, Any]) -> report.Report:
         if times := [f["seconds"] for f in injected if f["seconds"] is not None]:
             groups[fault] = times
         figures = (f"{statistics.median(times):.2f} s", f"{max(times):.2f} s") if times else ("", "")
+        lost = [f["lost_steps"] for f in injected if f["lost_steps"] is not None]
         rows.append(
-            (fault, len(injected), len(attempts) - len(injected), *figures, sum(f["lost_steps"] or 0 for f in injected))
+            (fault, len(injected), len(attempts) - len(injected), *figures, sum(lost) if lost else "not measured")
         )
     return report.Report(
         columns=("fault", "injected", "refused", "median recovery", "longest", "steps lost"),
