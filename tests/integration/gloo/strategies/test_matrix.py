@@ -440,7 +440,7 @@ class Failure:
     Attributes:
         call: See `with_gates`.
         steps: The steps from which the job may continue.
-        source: Where the state comes from. None accepts any source.
+        source: Where the state comes from.
         exact: Whether the last checkpoint, after `last_step`, must equal that of an undisturbed job bit for bit.
         gate_rank: The rank that waits. See `start_paused` for the default.
     """
@@ -450,7 +450,7 @@ class Failure:
     victims: tuple[int, ...]
     call: int
     steps: tuple[int, ...]
-    source: str | None = "survivor"
+    source: str = "survivor"
     exact: bool = True
     last_step: int = STEPS
     gate_rank: int | None = None
@@ -514,7 +514,9 @@ FAILURES = {
     "pipeline+hybrid": from_buddy(
         with_pipeline(BUDDY_JOB, microbatches=2, shard="hybrid"), 4, 1, 7 * 2 - 1, env=TWO_PER_WORKER
     ),
-    "sequence": Failure(with_parallelism(TRANSFORMER_JOB, **SEQUENCE), 2, (1,), 7, (5, 6, 7), None),
+    "sequence": from_buddy(
+        with_parallelism(replace(TRANSFORMER_JOB, buddy_every_steps=BUDDY_JOB.buddy_every_steps), **SEQUENCE), 2, 1, 7
+    ),
     # There is no buddy copy either, so all ranks load the checkpoint.
     "full-no-buddies": Failure(
         replace(with_parallelism(DROPOUT_JOB, shard="full"), buddy_every_steps=0),
@@ -564,7 +566,7 @@ def test_job_recovers_from_killed_ranks(tmp_path: Path, failure: Failure) -> Non
     kill_and_recover(ranks, gate, *failure.victims)
     first, (step, source) = list_restores(ranks)
     assert first == (0, "none")
-    assert step in failure.steps and failure.source in (None, source)
+    assert step in failure.steps and source == failure.source
     if failure.exact:
         run_job(tmp_path, "baseline", config, world, env=env)
         assert_bitwise_equal(tmp_path, failure.last_step)
