@@ -39,8 +39,14 @@ class Clone:
         """Run `make TARGET` and return its duration in seconds."""
         env = {name: value for name, value in os.environ.items() if not name.startswith(REMOVED_VARIABLES)}
         start = time.monotonic()
-        subprocess.run(["make", target], cwd=self.folder / "repo", env=env | {"HOME": str(self.folder)}, check=True)
-        return time.monotonic() - start
+        env["HOME"] = str(self.folder)
+        if target == "demo":
+            env["DISTTRAIN_CLUSTER"] = "local"  # Fail instead of running without containers.
+        process = subprocess.run(["make", target], cwd=self.folder / "repo", env=env, check=False)
+        seconds = time.monotonic() - start
+        print(f"make {target} exited with status {process.returncode} after {seconds:.1f} s", flush=True)
+        process.check_returncode()
+        return seconds
 
 
 @contextmanager
@@ -55,16 +61,20 @@ def make_clone(commit: str) -> Iterator[Clone]:
         yield clone
     finally:
         clone.time_make("clean")
-        shutil.rmtree(clone.folder)
+        shutil.rmtree(clone.folder, ignore_errors=True)
 
 
 def measure(commit: str, targets: Sequence[str]) -> dict[str, float]:
-    """Return the seconds that each `make` target takes, one after another, in a new clone."""
+    """Return the seconds that each `make` target takes, one after another in a new clone, until one fails."""
     for name in TEMPORARY_CACHES:
         shutil.rmtree(Path(tempfile.gettempdir(), f"{name}-{os.getuid()}"), ignore_errors=True)
+    seconds = {}
     with make_clone(commit) as clone:
-        seconds = {target: clone.time_make(target) for target in targets}
-    print(commit, seconds, flush=True)
+        for target in targets:
+            try:
+                seconds[target] = clone.time_make(target)
+            except subprocess.CalledProcessError:
+                break
     return seconds
 
 
@@ -75,8 +85,12 @@ def main() -> None:
     targets = ["demo"] if parser.parse_args().demo_only else list(TARGETS)
     commit = subprocess.check_output(["git", "rev-parse", "--short", "HEAD"], cwd=REPOSITORY, text=True).strip()
     ours = measure(commit, targets)
-    baseline = measure(BASELINE, targets)
+    baseline = measure(BASELINE, list(ours))
     for target in targets:
+        if target not in ours or target not in baseline:
+            raise SystemExit(
+                f"`make {target}` failed on {BASELINE if target in ours else commit}. See its output above."
+            )
         record_target(
             f"first_{target}_02",
             ours[target] / baseline[target],

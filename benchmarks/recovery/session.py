@@ -90,21 +90,24 @@ def run_session(
         samples = []
         time.sleep(warm_up)
         for fault in faults:
-            result = _measure_fault(job, run, step_log, fault, settle)
+            result = _measure_fault(job, run, step_log, fault, settle, step_seconds)
             samples.append({"arm": system.name, "megabytes": run.megabytes, "start": ready, **result})
         last_step = max(min_steps, step_log.latest_step) // run.every_steps * run.every_steps + run.every_steps
         wait_for_step(last_step + 1, RECOVERY_SECONDS + last_step * step_seconds, job, run, step_log)
     return SessionResult(samples, step_seconds, step_log.refresh())
 
 
-def _measure_fault(job: RunningJob, run: Run, step_log: StepLog, fault: Fault, settle: float) -> dict[str, Any]:
+def _measure_fault(
+    job: RunningJob, run: Run, step_log: StepLog, fault: Fault, settle: float, step_seconds: float
+) -> dict[str, Any]:
     settled = step_log.refresh().latest_step + run.every_steps
 
     def is_due() -> bool:
         step = step_log.refresh().latest_step
         return step > settled and step % run.every_steps == fault.offset and len(step_log.active_ranks) == RANKS
 
-    wait_until(is_due, RECOVERY_SECONDS, job, run, FAST_POLL_SECONDS)
+    timeout = RECOVERY_SECONDS + 2 * run.every_steps * step_seconds
+    wait_until(is_due, timeout, job, run, FAST_POLL_SECONDS)
     time.sleep(fault.delay)
     result = inject_and_wait(job, run, step_log, fault.rank, None if fault.target == "rank" else job.delete_pod)
     time.sleep(settle)
