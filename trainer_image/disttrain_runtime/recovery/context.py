@@ -9,7 +9,6 @@ from __future__ import annotations
 import gc
 import logging
 import os
-import signal
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager
@@ -48,6 +47,7 @@ from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.data_position import DataIterator, DataPosition
 from disttrain_runtime.recovery.ddp import ReproducibleDDP, find_obstacle, find_wrappers
 from disttrain_runtime.recovery.engine import RecoveryEngine, TrainingHooks
+from disttrain_runtime.recovery.loop import defer_sigterm_handler
 from disttrain_runtime.recovery.objects import ObjectState
 from disttrain_runtime.recovery.rank_local import Stateful
 from disttrain_runtime.recovery.script_group import attach_group, get_script_group
@@ -230,7 +230,7 @@ class TrainingContext:
                 cleanup.callback(self._release_connection, self._connection)
             if self._owns_runtime:
                 disable_reverse_lookups()
-                cleanup.callback(signal.signal, signal.SIGTERM, signal.getsignal(signal.SIGTERM))
+                cleanup.enter_context(defer_sigterm_handler(self._runtime))
                 cleanup.callback(self._runtime.heartbeat.enter, Phase.BETWEEN_STEPS)
             if self._objects is not None:
                 cleanup.enter_context(register_optimizer_step_pre_hook(self._before_optimizer_step))

@@ -7,9 +7,11 @@ chooses the method of recovery, so a survivor keeps its state until the ranks ha
 
 from __future__ import annotations
 
+import inspect
 import logging
-from collections.abc import Callable
-from contextlib import suppress
+import signal
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from typing import NoReturn, Protocol, TypeVar
 
 from disttrain_contract.messages import RecoveryMode
@@ -166,6 +168,27 @@ def stop_group(
     if is_exiting and runtime.stop_requested:
         raise TrainingStopped
     raise PeerStoppedError(f"rank {stopping_rank} was asked to stop, so the group stopped at step {client.step}")
+
+
+@contextmanager
+def defer_sigterm_handler(runtime: RankRuntime) -> Iterator[None]:
+    """Restore the script's SIGTERM handler on exit, and call it if this rank has received the signal meanwhile.
+
+    The handler runs last because it may end the process. Its exceptions are dropped, since `sys.exit(0)` would report
+    interrupted training as a success, and an error would report an orderly stop as a failure.
+    """
+    handler = signal.getsignal(signal.SIGTERM) or signal.SIG_DFL
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, handler)
+        if runtime.stop_requested and callable(handler):
+            try:
+                handler(signal.SIGTERM, inspect.currentframe())
+            except (SystemExit, KeyboardInterrupt):
+                pass
+            except Exception:
+                logger.exception("the script's SIGTERM handler failed after training had stopped")
 
 
 def to_optional_step(step: int) -> int | None:

@@ -16,7 +16,6 @@ import json
 import logging
 import os
 import shutil
-import signal
 import struct
 import sys
 import threading
@@ -69,7 +68,7 @@ from disttrain_runtime.recovery.collective_save import catch_collective_errors
 from disttrain_runtime.recovery.consistency import digest_tensors
 from disttrain_runtime.recovery.coordinator import ControlFlags, update_together
 from disttrain_runtime.recovery.dtensors import clone_state
-from disttrain_runtime.recovery.loop import run_in_groups, stop_group
+from disttrain_runtime.recovery.loop import defer_sigterm_handler, run_in_groups, stop_group
 from disttrain_runtime.recovery.rank_state import from_bytes, join_parts, split_parts, to_bytes
 from disttrain_runtime.recovery.script_group import attach_group, get_script_group
 from disttrain_runtime.recovery.snapshot.records import CheckedState
@@ -300,7 +299,7 @@ class TrainingSession:
         self.checkpoints.begin_call(self._identity)
         with ExitStack() as cleanup:
             cleanup.callback(self._release)
-            cleanup.callback(signal.signal, signal.SIGTERM, signal.getsignal(signal.SIGTERM) or signal.SIG_DFL)
+            cleanup.enter_context(defer_sigterm_handler(runtime))
             cleanup.callback(self._wait_for_writes)
             cleanup.enter_context(patch_attribute(runtime, "on_blocked", self._give_up_grace_period))
             result: T_co = run_in_groups(runtime, self, lambda: self._run_in_group(named_checkpoint, read_step))

@@ -108,6 +108,7 @@ class TrainerCall:
         self._local: bytes | None = None
         """What this rank has sent to the others in the current step."""
         self._has_begun = False
+        self._is_in_loop = False
         self._copied_step = 0
         self._has_layout = False
         session.write_without_group = None if self._is_sharded else self._write_without_group
@@ -172,7 +173,8 @@ class TrainerCall:
         path = start.checkpoint.path if start.checkpoint is not None else None
         if path is not None and self._saved is None:
             self._check_world_size(path)
-        return self._train(self._trainer, **self._arguments | {"resume_from_checkpoint": path and str(path)})
+        with patch_attribute(self, "_is_in_loop", True):
+            return self._train(self._trainer, **self._arguments | {"resume_from_checkpoint": path and str(path)})
 
     def parameters(self) -> list[Tensor]:
         """Return the parameters, unless they are sharded."""
@@ -493,15 +495,25 @@ class TrainerCall:
 
     def _save_for_script(self, original: Method, *args: Any, **kwargs: Any) -> None:
         trainer = self._trainer
-        session = self._session
         source = Path(trainer._get_output_dir(trial=None), f"checkpoint-{trainer.state.global_step}")
+        if self._is_in_loop:
+            self._save_and_commit(source, partial(original, *args, **kwargs))
+            return
+        # The script's SIGTERM handler must not replace the verified checkpoint of this step.
+        if trainer.is_world_process_zero():
+            _break_hard_links(source)
+        original(*args, **kwargs)
+
+    def _save_and_commit(self, source: Path, write_source: Callable[[], object]) -> None:
+        trainer = self._trainer
+        session = self._session
 
         def is_best() -> bool:
             best = trainer.state.best_model_checkpoint if trainer.args.load_best_model_at_end else None
             return session.group.is_rank_zero and Path(best or "") == source
 
         def save() -> None:
-            original(*args, **kwargs)
+            write_source()
             if is_best() and not self._is_sharded:
                 record_best_model(trainer.model, source)
 

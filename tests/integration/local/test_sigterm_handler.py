@@ -1,0 +1,87 @@
+"""A script's own SIGTERM handler runs, and does not change what the job does."""
+
+from __future__ import annotations
+
+import re
+import signal
+
+import pytest
+
+from dev.cluster.paths import REPOSITORY
+from support.cases import more
+from tests.support.harness.local_run import SCRIPTS, LocalRun, reference_digests, with_fault
+
+pytestmark = pytest.mark.torch
+
+WITH_HANDLER = """
+import gc, os, runpy, signal, sys
+import torch.distributed as dist
+
+def handle_sigterm(number, frame):
+    print(f"rank {{os.environ['RANK']}} handles signal {{int(number)}}", flush=True)
+    {action}
+
+signal.signal(signal.SIGTERM, handle_sigterm)
+del sys.argv[0]
+runpy.run_path(sys.argv[0], run_name="__main__")
+"""
+
+
+def evict_worker(folder, command: list[str], action: str, step_seconds: float = 0.3) -> LocalRun:
+    """Send SIGTERM to worker 1, and check that only its handler runs and that the job recovers in process."""
+    wrapper = folder / "with_handler.py"
+    wrapper.write_text(WITH_HANDLER.format(action=action))
+    with LocalRun(folder, ["python", wrapper, *command[1:]], workers=2, env={"STEP_SECONDS": str(step_seconds)}) as run:
+        run.wait_for_step(1)
+        run.kill_worker(1, number=signal.SIGTERM)
+        assert run.wait()["status"]["state"] == "Succeeded"
+    assert re.findall(r"rank (\d) handles signal 15", run.log) == ["1"]
+    assert run.condition("RestoreSourceValid")["reason"] == "FromSurvivor"
+    return run
+
+
+@pytest.mark.parametrize("action", more("sys.exit(0)", "os._exit(0)", "dist.barrier()"))
+def test_trainer(tmp_path, action):
+    run = evict_worker(tmp_path, with_fault("none", 0, 0, "hf_trainer.py"), action)
+    assert run.digests == reference_digests("hf_trainer.py")
+
+
+@pytest.mark.more
+def test_handler_saves_trainer_checkpoint(tmp_path):
+    trainer = "next(each for each in gc.get_objects() if type(each) is sys.modules['transformers'].Trainer)"
+    wrapper = tmp_path / "with_handler.py"
+    wrapper.write_text(
+        WITH_HANDLER.format(action=f"trainer = {trainer}; trainer._save_checkpoint(trainer.model, None)")
+    )
+    command = ["python", wrapper, *with_fault("none", 0, 0, "hf_trainer.py", "--resume", "--save-steps", "1000")[1:]]
+    with LocalRun(tmp_path, command, workers=2, env={"STEP_SECONDS": "0.3"}) as run:
+        run.wait_for_step(1)
+        run.terminate()
+        step = run.wait()["status"]["checkpoint"]["lastCommitted"]["step"]
+    assert (run.job_dir / f"out/checkpoint-{step}/trainer_state.json").exists()
+
+    with LocalRun(tmp_path, command, workers=2) as run:
+        assert run.wait()["status"]["state"] == "Succeeded"
+    assert run.condition("RestoreSourceValid")["reason"] == "FilesVerified"
+    assert run.digests == reference_digests("hf_trainer.py")
+
+
+@pytest.mark.more
+def test_lightning(tmp_path):
+    run = evict_worker(tmp_path, with_fault("none", 0, 0, "lightning_fit.py", "--num-nodes", "2"), "sys.exit(0)")
+    assert run.digests == reference_digests("lightning_fit.py", "--devices", "2")
+
+
+@pytest.mark.more
+def test_training_context(tmp_path):
+    command = [
+        "python",
+        SCRIPTS / "with_fault.py",
+        "none",
+        "0",
+        "0",
+        REPOSITORY / "examples/ddp/train.py",
+        "--epochs=5",
+    ]
+    run = evict_worker(tmp_path, command, "raise OSError('the tracker is offline')", step_seconds=0.1)
+    assert "OSError: the tracker is offline" in run.log
