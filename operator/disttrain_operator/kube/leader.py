@@ -15,7 +15,7 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import Any
 
-from disttrain_operator.kube.errors import ClusterError, NotFound
+from disttrain_operator.kube.errors import ClusterError, Conflict, NotFound
 from disttrain_operator.kube.kinds import LEASES, Api, Raw
 from disttrain_operator.manifests import raw
 
@@ -93,9 +93,17 @@ class Leader:
             self._valid_until = None
             try:
                 async with asyncio.timeout(RETRY_SECONDS):
-                    await self._api.replace(LEASES, self._build_lease(self._lease, holder=""))
+                    await self._clear_holder(self._lease)
             except (ClusterError, TimeoutError) as error:
                 logger.warning("cannot release the lease: %s", error)
+
+    async def _clear_holder(self, lease: Raw) -> None:
+        while raw.text(raw.obj(lease, "spec"), "holderIdentity") == self.identity:
+            try:
+                await self._api.replace(LEASES, self._build_lease(lease, holder=""))
+                return
+            except Conflict:  # A renewal that the shutdown has cancelled may still have reached the API server.
+                lease = await self._api.get(LEASES, self._namespace, self._name)
 
     async def _try(self) -> bool:
         self._last_attempt = started = self._clock()

@@ -125,6 +125,23 @@ async def test_released_lease_is_taken_immediately() -> None:
     assert not first() and await try_acquire(second)
 
 
+@pytest.mark.parametrize(("writer", "holder"), [("a", ""), ("b", "b")])
+async def test_release_after_concurrent_write(monkeypatch: pytest.MonkeyPatch, writer: str, holder: str) -> None:
+    kube = FakeKube()
+    leader = make_leader(kube, Clock(), "a")
+    await try_acquire(leader)
+    replace = kube.replace
+
+    async def replace_after_other_write(kind, body):
+        monkeypatch.undo()
+        await replace(kind, body | {"spec": body["spec"] | {"holderIdentity": writer}})
+        return await replace(kind, body)
+
+    monkeypatch.setattr(kube, "replace", replace_after_other_write)
+    await leader.release()
+    assert lease(kube)["holderIdentity"] == holder
+
+
 async def test_release_does_not_overwrite_new_leader() -> None:
     kube, clock = FakeKube(), Clock()
     first, second = make_leader(kube, clock, "a"), make_leader(kube, clock, "b")
