@@ -163,18 +163,18 @@ class TrainerCall:
         self._saved = read_saved_loop(start, self._session.group.rank)
         self._session.layout = self._saved.layout if self._saved is not None else None
         self._has_layout = self._session.layout is not None
-        if not self._is_restored_result:
-            return self._enter_loop(start)
-        # A call that finished earlier must not delete the checkpoints in `output_dir`, which a later call wrote.
-        with patch_attribute(self._trainer.args, "save_total_limit", None):
-            return self._enter_loop(start)
+        with patch_attribute(self, "_is_in_loop", True):
+            if not self._is_restored_result:
+                return self._enter_loop(start)
+            # A call that finished earlier must not delete the checkpoints in `output_dir`, which a later call wrote.
+            with patch_attribute(self._trainer.args, "save_total_limit", None):
+                return self._enter_loop(start)
 
     def _enter_loop(self, start: Start) -> Any:
         path = start.checkpoint.path if start.checkpoint is not None else None
         if path is not None and self._saved is None:
             self._check_world_size(path)
-        with patch_attribute(self, "_is_in_loop", True):
-            return self._train(self._trainer, **self._arguments | {"resume_from_checkpoint": path and str(path)})
+        return self._train(self._trainer, **self._arguments | {"resume_from_checkpoint": path and str(path)})
 
     def parameters(self) -> list[Tensor]:
         """Return the parameters, unless they are sharded."""
