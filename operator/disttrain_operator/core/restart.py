@@ -45,11 +45,12 @@ from disttrain_operator.core.model import (
     Status,
 )
 from disttrain_operator.core.status import set_job_condition
-from disttrain_operator.core.wording import format_count
+from disttrain_operator.core.wording import format_count, keep_last_lines
 
 MAX_TRACEBACK_LENGTH = 4000
 """The number of characters at the end of a traceback that the status stores, so that they outlive the pod."""
-MAX_EARLIER_CAUSE_LENGTH, MAX_EARLIER_TRACEBACK_LENGTH = 300, 2000
+MAX_EARLIER_CAUSE_LENGTH = 300
+MAX_EARLIER_TRACEBACK_LENGTH = 2000
 """The same limits for a failure that is no longer the last one."""
 MAX_EARLIER_TRACEBACKS_LENGTH = 16_000
 """The limit on all earlier tracebacks together, because the whole status is written every few seconds."""
@@ -271,7 +272,7 @@ def _build_recovery(job: Job, status: Status, cause: MemberFailure, now: datetim
         node=cause.node,
         exit_code=cause.exit_code,
         step=cause.step if cause.step is not None else reported_step,
-        traceback=cause.traceback[-MAX_TRACEBACK_LENGTH:] if cause.traceback else None,
+        traceback=keep_last_lines(cause.traceback, MAX_TRACEBACK_LENGTH) if cause.traceback else None,
         drill=drill.find_injected_fault(job, status.incarnation, cause.pod, cause.failure_class),
     )
 
@@ -284,7 +285,7 @@ def _archive_last_recovery(status: Status) -> tuple[Recovery, ...]:
         last,
         cause=last.cause[:MAX_EARLIER_CAUSE_LENGTH],
         fallback=last.fallback and last.fallback[:MAX_EARLIER_CAUSE_LENGTH],
-        traceback=last.traceback and last.traceback[-MAX_EARLIER_TRACEBACK_LENGTH:],
+        traceback=last.traceback and keep_last_lines(last.traceback, MAX_EARLIER_TRACEBACK_LENGTH),
     )
     newest_first = []
     length = 0

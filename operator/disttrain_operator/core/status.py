@@ -28,7 +28,7 @@ from disttrain_operator.core.conditions import Condition, ConditionType, find, i
 from disttrain_operator.core.members import find_remote_copy, member_indices
 from disttrain_operator.core.model import ImageVersion, JobSnapshot, Pod, Status
 from disttrain_operator.core.scheduling import ONE_NODE_FIXES, describe_node_shortage, is_volume_wait
-from disttrain_operator.core.wording import format_count
+from disttrain_operator.core.wording import format_count, keep_last_lines
 
 Blocker = tuple[str, str]
 """The reason and message that explain why pods are not ready."""
@@ -652,7 +652,7 @@ def _update_stalled(snapshot: JobSnapshot, status: Status, now: datetime) -> Sta
     """Report a script that makes no steps, with the stack of the rank that is most likely the cause."""
     kind = ConditionType.STALLED
     if (hang := script_health.find_stall(snapshot)) is not None:
-        stack = f"\n{hang.stall.traceback[-MAX_STACK_LENGTH:].rstrip()}" if hang.stall.traceback else ""
+        stack = f"\n{keep_last_lines(hang.stall.traceback, MAX_STACK_LENGTH).rstrip()}" if hang.stall.traceback else ""
         message = f"rank {hang.stall.rank} on {hang.pod.name}: {hang.message}{stack}"
         return set_job_condition(snapshot, status, kind, True, "Hang" if hang.is_hung else "NoSteps", message, now)
     # An agent that has not reconnected yet, for example after an operator restart, may still have the stall.

@@ -6,3 +6,10 @@ from __future__ import annotations
 def format_count(count: int, singular: str, plural: str | None = None) -> str:
     """Return a count with its noun, such as "1 worker" or "3 workers"."""
     return f"{count} {singular if count == 1 else plural or f'{singular}s'}"
+
+
+def keep_last_lines(text: str, limit: int) -> str:
+    """Return the last whole lines that fit in `limit` characters, or the end of the last line if it is longer."""
+    if len(text) <= limit:
+        return text
+    return text[-limit - 1 :].partition("\n")[2] or text[-limit:]
