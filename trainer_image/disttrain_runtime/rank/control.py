@@ -23,6 +23,8 @@ _FAST_POLL_SECONDS, _FAST_POLLS = 0.005, 25
 """A message can arrive tens of milliseconds before the sockets of a dead rank close."""
 _STOP_POLL_SECONDS = 0.05
 """How often a waiting rank checks for SIGTERM, whose handler only sets a flag."""
+_READ_TIMEOUT_SECONDS = 5.0
+"""How long a stopping rank waits for the thread to read the messages that have arrived."""
 
 
 class ControlChannel:
@@ -36,12 +38,13 @@ class ControlChannel:
             abort_if_idle: Called periodically on the thread after the first message.
             abort_if_peer_lost: Called rapidly on the thread right after each message, until it returns True.
         """
+        self._fd = fd
         self._abort_if_idle = abort_if_idle
         self._abort_if_peer_lost = abort_if_peer_lost
         self._changed = threading.Condition()
         self._latest: Reconfigure | None = None
         self._is_closed = False
-        self._thread = threading.Thread(target=self._listen, args=(fd,), name="control", daemon=True)
+        self._thread = threading.Thread(target=self._listen, name="control", daemon=True)
 
     def start(self) -> None:
         """Start listening."""
@@ -66,30 +69,41 @@ class ControlChannel:
                 if self._is_closed:
                     return None
                 self._changed.wait(_STOP_POLL_SECONDS)
+            # The agent announces a restart just before its SIGTERM, and that decides how the rank saves.
+            self._changed.wait_for(self._has_read_all, _READ_TIMEOUT_SECONDS)
         return None
 
-    def _listen(self, fd: int) -> None:
-        partial_line = b""
-        while data := self._poll_and_read(fd):
-            *lines, partial_line = (partial_line + data).split(b"\n")
-            for line in lines:
-                self._handle_line(line)
-        with self._changed:
-            self._is_closed = True
-            self._changed.notify_all()
+    def _has_read_all(self) -> bool:
+        return self._is_closed or not _wait_until_readable(self._fd, 0.0)
 
-    def _poll_and_read(self, fd: int) -> bytes:
-        """Run the callbacks until data arrives, and return it. The result is empty at the end of the stream."""
-        if self._latest is not None:
-            for _ in range(_FAST_POLLS):
-                if self._abort_if_peer_lost() or _wait_until_readable(fd, _FAST_POLL_SECONDS):
-                    break
-            else:
-                self._abort_if_idle()
-            while not _wait_until_readable(fd, _SLOW_POLL_SECONDS):
-                self._abort_if_idle()
+    def _listen(self) -> None:
+        partial_line = b""
+        while not self._is_closed:
+            self._wait_for_data()
+            with self._changed:  # For `_has_read_all`, a message is either in the socket or handled.
+                data = self._read()
+                self._is_closed = not data
+                *lines, partial_line = (partial_line + data).split(b"\n")
+                for line in lines:
+                    self._handle_line(line)
+                self._changed.notify_all()
+
+    def _wait_for_data(self) -> None:
+        """Wait until data arrives or the stream ends. After the first message, run the callbacks meanwhile."""
+        if self._latest is None:
+            _wait_until_readable(self._fd, None)
+            return
+        for _ in range(_FAST_POLLS):
+            if self._abort_if_peer_lost() or _wait_until_readable(self._fd, _FAST_POLL_SECONDS):
+                break
+        else:
+            self._abort_if_idle()
+        while not _wait_until_readable(self._fd, _SLOW_POLL_SECONDS):
+            self._abort_if_idle()
+
+    def _read(self) -> bytes:
         try:
-            return os.read(fd, 64 * 1024)
+            return os.read(self._fd, 64 * 1024)
         except OSError:
             return b""
 
@@ -98,10 +112,8 @@ class ControlChannel:
             message = decode_reconfigure(line)
         except ValueError:  # A newer agent may send messages that this version does not know.
             return
-        with self._changed:
-            if self._latest is None or _sort_key(message) > _sort_key(self._latest):
-                self._latest = message
-                self._changed.notify_all()
+        if self._latest is None or _sort_key(message) > _sort_key(self._latest):
+            self._latest = message
 
 
 def is_control_socket(fd: int) -> bool:
@@ -113,7 +125,7 @@ def _sort_key(message: Reconfigure) -> tuple[int, bool]:
     return message.incarnation, message.environment is not None
 
 
-def _wait_until_readable(fd: int, seconds: float) -> bool:
+def _wait_until_readable(fd: int, seconds: float | None) -> bool:
     try:
         return bool(select.select([fd], [], [], seconds)[0])
     except OSError:  # The descriptor is closed, and reading will report that.
