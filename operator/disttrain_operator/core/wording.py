@@ -9,7 +9,8 @@ def format_count(count: int, singular: str, plural: str | None = None) -> str:
 
 
 def keep_last_lines(text: str, limit: int) -> str:
-    """Return the last whole lines that fit in `limit` characters, or the end of the last line if it is longer."""
+    """Return the last whole lines that fit in `limit` characters, or cut a line if they fill half or less."""
     if len(text) <= limit:
         return text
-    return text[-limit - 1 :].partition("\n")[2] or text[-limit:]
+    lines = text[-limit - 1 :].partition("\n")[2]
+    return lines if len(lines) > limit // 2 else text[-limit:]
