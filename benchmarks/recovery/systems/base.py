@@ -16,7 +16,8 @@ from dev.access import REPOSITORY
 from disttrain_runtime.agent.launch import MALLOC_ENV
 
 RANKS = 3
-STOP_SECONDS = 10
+STOP_SECONDS = 30
+"""Long enough for a job with a large state to save on SIGTERM."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
