@@ -50,6 +50,10 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
+def pytest_unconfigure() -> None:
+    gc.unfreeze()  # Triton would report the frozen objects as leaks at exit.
+
+
 def pytest_collection_finish() -> None:
     # A process has one fork server, and the benchmark modules set their own list when their tests are collected.
     multiprocessing.set_forkserver_preload(["tests.support.preload"])

@@ -188,7 +188,7 @@ async def test_daemon_holding_pipes_does_not_delay_exit(harness: Harness) -> Non
         "import os, sys, time\n"
         "reading, writing = os.pipe()\n"
         "if os.fork() == 0:\n"
-        "    os.setsid(); os.write(writing, b'.'); time.sleep(100)\n"
+        "    os.setsid(); os.write(writing, b'.'); time.sleep(100); os._exit(0)\n"
         "os.read(reading, 1); print('bye'); sys.stdout.flush(); os._exit(5)\n"
     )
     assert await harness.wait_for_exit(0) == [5]
