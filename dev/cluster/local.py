@@ -43,8 +43,8 @@ def up(paths: Paths, nodes: int, version: str, *, control_plane_only: bool = Fal
     """Start whatever is not running, and wait until the nodes are Ready and pods can be created."""
     _reset_after_reboot(paths)
     (paths.cluster / "version").write_text(version)
-    nets = [] if control_plane_only else [NodeNet(number) for number in range(1, nodes + 1)]
-    title = "control plane" if control_plane_only else f"control plane and {nodes} node{'s' if nodes > 1 else ''}"
+    nets = [] if control_plane_only else list_nodes_to_start(paths, nodes)
+    title = f"control plane and {len(nets)} node{'s' if len(nets) > 1 else ''}" if nets else "control plane"
     with step(title) as current:
         current.note = "files and networks"
         _prepare(paths, nets)
@@ -111,6 +111,12 @@ def node_names(paths: Paths) -> list[str]:
     """Return the names of the existing nodes in numerical order."""
     folder = paths.cluster / "nodes"
     return sorted((entry.name for entry in folder.iterdir()), key=node_number) if folder.is_dir() else []
+
+
+def list_nodes_to_start(paths: Paths, nodes: int) -> list[NodeNet]:
+    """Return the first `nodes` nodes and every other one that exists, whose processes may have stopped."""
+    numbers = {*range(1, nodes + 1), *map(node_number, node_names(paths))}
+    return [NodeNet(number) for number in sorted(numbers)]
 
 
 def was_started(paths: Paths) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from pathlib import Path
 
 from dev.cluster.command import ClusterError, run
@@ -38,18 +39,22 @@ def ensure_namespace(file: Path, private_root: Path) -> None:
     """Create a mount namespace, kept alive by `file`, with private directories at the `PRIVATE` paths.
 
     Later mounts on the host propagate into it, but its mounts do not propagate to the host.
+
+    An existing namespace gets back any mount that it has lost. Linux detaches a mount when the host's directory is
+    removed, for example with another cluster. The kubelets would then share it and delete each other's pod logs.
     """
-    if file in list_mounts(file.parent):
-        return
+    if file not in list_mounts(file.parent):
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.touch()
+        run(["unshare", f"--mount={file}", "--propagation", "slave", "true"])
     binds = []
     for number, target in enumerate(PRIVATE):
         source = private_root / str(number)
         source.mkdir(parents=True, exist_ok=True)
         Path(target).mkdir(parents=True, exist_ok=True)
-        binds.append(f"mount --bind {source} {target}")
-    file.parent.mkdir(parents=True, exist_ok=True)
-    file.touch()
-    run(["unshare", f"--mount={file}", "--propagation", "slave", "sh", "-ec", "\n".join(binds)])
+        quoted = shlex.quote(str(source))
+        binds.append(f"test {quoted} -ef {target} || mount --bind {quoted} {target}")
+    run(["nsenter", f"--mount={file}", "sh", "-ec", "\n".join(binds)])
 
 
 def unmount_all(below: Path) -> None:

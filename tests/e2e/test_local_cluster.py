@@ -1,11 +1,12 @@
-"""Read-only checks of the running local cluster."""
+"""Checks of the local cluster that leave the running one unchanged."""
 
 import json
 import subprocess
 
 import pytest
 
-from dev.cluster import local
+from dev.cluster import local, mounts
+from dev.cluster.command import run
 from dev.cluster.images import build, load
 from dev.cluster.images.build import image_name
 from dev.cluster.node import ctr
@@ -45,6 +46,26 @@ def test_every_node_is_ready(paths, kubectl):
     for name in local.node_names(paths):
         conditions = {c["type"]: c["status"] for c in nodes[name]["status"]["conditions"]}
         assert conditions["Ready"] == "True"
+
+
+@pytest.mark.usefixtures("paths")
+def test_node_regains_lost_mount(tmp_path, monkeypatch):
+    logs = tmp_path / "logs"
+    node = tmp_path / "node"
+    inside = ["nsenter", f"--mount={node / 'mounts'}"]
+    monkeypatch.setattr(mounts, "PRIVATE", (str(logs),))
+    mounts.ensure_bind(node, "private")
+    try:
+        mounts.ensure_namespace(node / "mounts", node / "private")
+        run([*inside, "touch", str(logs / "pod.log")])
+        mounts.remove_mount_points()
+        for _ in range(2):
+            mounts.ensure_namespace(node / "mounts", node / "private")
+        assert run([*inside, "ls", str(logs)]).split() == ["pod.log"]
+        assert mounts.mount_points(run([*inside, "cat", "/proc/self/mountinfo"]), logs) == [logs]
+        assert list(logs.iterdir()) == []
+    finally:
+        mounts.unmount_all(node)
 
 
 def test_storage_classes_exist(kubectl):

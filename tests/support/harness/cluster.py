@@ -149,7 +149,8 @@ class Cluster:
 
     def _describe_worker(self, pod: str) -> str:
         """Return the end of a pod's log and the stacks of its ranks, which are the only evidence of a hang."""
-        log = self.kubectl("logs", pod, "--tail=30", check=False).stdout
+        logs = self.kubectl("logs", pod, "--tail=30", check=False)
+        log = logs.stdout + logs.stderr
         try:
             dump = self.kubectl("exec", pod, "--", PYTHON, "-c", DUMP_RANKS, check=False, timeout=20)
         except subprocess.TimeoutExpired:

@@ -59,6 +59,11 @@ def test_running_cluster_of_another_cache_is_refused(monkeypatch, paths):
     assert not machine.removed
 
 
+def test_up_includes_existing_nodes(paths):
+    paths.node("node-3").mkdir(parents=True)
+    assert [net.name for net in local.list_nodes_to_start(paths, 1)] == ["node-1", "node-3"]
+
+
 def test_down_leaves_another_cluster_alone(monkeypatch, paths):
     """Removing the mount points would unmount the pod logs in the other cluster's nodes."""
     machine, removed_mounts = Machine(monkeypatch, "/another/cache", pids=[1]), []
