@@ -1,5 +1,6 @@
 """Imports for the fork server from which test ranks start. Whatever is missing here is imported again by every rank."""
 
+import atexit
 import gc
 import importlib
 import sys
@@ -34,3 +35,4 @@ for name in MODULES:
 # Otherwise each rank's garbage collector would traverse, and thereby copy, all of these objects.
 gc.freeze()
 gc.enable()
+atexit.register(gc.unfreeze)  # Triton would report the frozen objects as leaks.
