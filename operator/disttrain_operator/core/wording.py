@@ -9,7 +9,10 @@ def format_count(count: int, singular: str, plural: str | None = None) -> str:
 
 
 def keep_last_lines(text: str, limit: int) -> str:
-    """Return the last whole lines that fit in `limit` characters, or cut a line if they fill half or less."""
+    """Return the last whole lines that fit in `limit` characters.
+
+    If those lines use no more than half of the limit, the end of the long line before them is included as well.
+    """
     if len(text) <= limit:
         return text
     lines = text[-limit - 1 :].partition("\n")[2]
