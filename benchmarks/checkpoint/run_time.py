@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import argparse
 import os
-import socket
 import statistics
 import time
 from collections.abc import Sequence
@@ -23,6 +22,7 @@ from benchmarks.recovery.systems.base import RANK_ENV, run_python, source_path
 from benchmarks.report import Report
 from benchmarks.scripts.results import TargetResult, create_work_directory, publish
 from benchmarks.scripts.throughput import estimate_ratio
+from dev.ports import allocate_port
 
 Sample = dict[str, Any]
 OURS = "disttrain"
@@ -54,8 +54,7 @@ def time_run(arm: str, folder: Path, options: argparse.Namespace) -> float:
     """Train once and return the seconds from the first step to the exit."""
     folder.mkdir()
     os.sync()
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        address = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(server.getsockname()[1])}
+    address = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(allocate_port())}
     rank = {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1", "LOCAL_WORLD_SIZE": "1"}
     environment = RANK_ENV | address | rank | {"PYTHONPATH": source_path(), "CUDA_VISIBLE_DEVICES": ""}
     with run_python(build_command(arm, folder, options), environment, folder / "log") as child:

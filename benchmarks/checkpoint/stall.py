@@ -25,7 +25,6 @@ import json
 import os
 import random
 import shutil
-import socket
 import statistics
 import sys
 import tempfile
@@ -42,6 +41,7 @@ from torch import Tensor
 from torch.distributed.checkpoint.staging import DefaultStager, StagingOptions
 from torch.distributed.checkpoint.state_dict_saver import AsyncCheckpointerType
 
+from dev.ports import allocate_port
 from disttrain_contract.messages import Checkpoint
 from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
 from disttrain_runtime.checkpoint.manifest import CheckpointMetadata, Fingerprint, ParameterShape, Sampling
@@ -277,8 +277,7 @@ def plot(samples: dict[str, dict[str, list[float]]], title: str, path: Path) -> 
 
 def init_single_rank_group() -> None:
     """Create a process group of one rank. DCP needs a group, and its writer process needs a port."""
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        os.environ |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(server.getsockname()[1])}
+    os.environ |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(allocate_port())}
     dist.init_process_group("gloo", rank=0, world_size=1)
 
 

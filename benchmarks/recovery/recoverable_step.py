@@ -27,13 +27,14 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
 from benchmarks import report
+from dev.ports import allocate_ports
 from disttrain_contract import env as contract
 from disttrain_contract.env import RunConfig
 from disttrain_contract.strategy import Parallelism, StrategyConfig
@@ -151,7 +152,7 @@ def measure(variants: Sequence[str], megabytes: int, blocks: int, seed: int) -> 
             json.dumps([a for _ in range(blocks) for a in rng.sample(variants, len(variants))])
         )
         (folder / "turn").write_text("0")
-        ports = dict(zip(variants, free_ports(len(variants)), strict=True))
+        ports = dict(zip(variants, allocate_ports(len(variants)), strict=True))
         ranks = [
             start_rank(variant, rank, ports[variant], folder, megabytes, blocks, stack)
             for variant in variants
@@ -166,19 +167,6 @@ def measure(variants: Sequence[str], megabytes: int, blocks: int, seed: int) -> 
         for process in ranks:
             process.wait()
         return {variant: json.loads((folder / f"{variant}.json").read_text()) for variant in variants}
-
-
-def free_ports(count: int) -> Iterator[int]:
-    """Yield unused ports below the ephemeral range."""
-    for _ in range(count):
-        while True:
-            port = random.randrange(20000, 29000)
-            try:
-                socket.create_server(("127.0.0.1", port)).close()
-            except OSError:
-                continue
-            yield port
-            break
 
 
 def block_medians(seconds: dict[str, list[list[float]]]) -> dict[str, list[float]]:

@@ -18,8 +18,9 @@ from dev.access import REPOSITORY
 from dev.cluster import kwok, toolchain
 from dev.cluster.paths import current_paths
 from dev.cluster.versions import JOBSET
+from dev.ports import allocate_port, allocate_ports
 from support.harness.agent_server import make_certificates
-from support.harness.apiserver import ApiServer, free_ports, run_empty_server
+from support.harness.apiserver import ApiServer, run_empty_server
 from support.helm import CHART, Helm
 
 SYSTEM_NAMESPACE = "disttrain-system"
@@ -33,7 +34,7 @@ class Cluster:
     def __init__(self, server: ApiServer, stack: ExitStack) -> None:
         self.server = server
         self.processes = {"API server": psutil.Process(server.api.pid), "etcd": psutil.Process(server.etcd.pid)}
-        self.stream_port, self.health_port = free_ports(2)
+        self.stream_port, self.health_port = allocate_ports(2)
         self.stream_host = ""
         """The name in the operator's certificate."""
         self.tls_dir = server.folder / "tls"
@@ -90,7 +91,7 @@ class Cluster:
         folder = self.server.folder / "jobset"
         folder.mkdir()
         certificates = make_certificates(folder)
-        (port,) = free_ports(1)
+        port = allocate_port()
         for name in ("tls.crt", "tls.key"):
             (folder / name).symlink_to(certificates.chain)
         crds, webhooks = (program.parent / name for name in JOBSET.files)

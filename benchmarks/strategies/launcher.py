@@ -6,15 +6,13 @@ import gc
 import multiprocessing
 import os
 import queue
-import random
-import socket
 import time
 import traceback
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from tempfile import TemporaryDirectory
 from typing import Any
 
+from dev.ports import allocate_port
 from disttrain_runtime.agent.launch import MALLOC_ENV
 
 RankFunction = Callable[..., Any]
@@ -35,8 +33,8 @@ context.set_forkserver_preload(PRELOAD)
 def run_on_ranks(world_size: int, function: RankFunction, *args: Any, per_worker: int | None = None) -> list[Any]:
     """Run `function(*args)` on new ranks and return the results by rank. Exit if any rank fails."""
     result_queue: Any = context.Queue()
-    first = str(free_port())
-    second = str(free_port())
+    first = str(allocate_port())
+    second = str(allocate_port())
     scratch = TemporaryDirectory(prefix="disttrain-")
     shared_env = {
         "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": first, "SECOND_PORT": second, "GLOO_SOCKET_IFNAME": "lo",
@@ -98,11 +96,3 @@ def rank_environment(rank: int, world_size: int, per_worker: int | None = None) 
         "RANK": str(rank), "LOCAL_RANK": str(rank % local),
         "WORLD_SIZE": str(world_size), "LOCAL_WORLD_SIZE": str(local),
     }  # fmt: skip
-
-
-def free_port() -> int:
-    """Return an unused port that the kernel will not assign to an outgoing connection."""
-    while True:
-        port = random.randrange(20000, 29000)  # below the ephemeral range
-        with suppress(OSError), socket.create_server(("127.0.0.1", port)):
-            return port

@@ -20,11 +20,12 @@ from benchmarks.strategies.baselines.data_parallel import LocalBaseline
 from benchmarks.strategies.baselines.ddp import Ddp
 from benchmarks.strategies.digits import build_mlp_task
 from benchmarks.strategies.formulas import Sizes
-from benchmarks.strategies.launcher import collect, context, free_port, rank_environment, run_on_ranks, run_rank
+from benchmarks.strategies.launcher import collect, context, rank_environment, run_on_ranks, run_rank
 from benchmarks.strategies.link_cases import LINK_CASES, get_link_case
 from benchmarks.strategies.link_model import Link
 from benchmarks.strategies.loop import InstrumentedLoop, StopTraining
 from benchmarks.strategies.report import BASELINE_DDP, first_point_at_target, median_run, seconds_to_target
+from dev.ports import allocate_port
 from disttrain_contract.strategy import StrategyConfig
 from disttrain_runtime.config import RankInfo
 from disttrain_runtime.distributed.rendezvous import form_group
@@ -98,7 +99,7 @@ class _NoCommunication(LocalBaseline):
 def run_over_link(name: str, seconds: float, seed: int) -> Points:
     """Train one case over the emulated link and return its accuracy curve."""
     result_queue: Any = context.Queue()
-    port = str(free_port())
+    port = str(allocate_port())
     pairs = [context.Pipe() for _ in range(RANKS)]
     shared_env = {
         "MASTER_ADDR": link_emulator.address(0),

@@ -13,7 +13,6 @@ import argparse
 import json
 import os
 import re
-import socket
 import statistics
 import subprocess
 import sys
@@ -28,6 +27,7 @@ from benchmarks.checkout import check_out
 from benchmarks.report import Report
 from benchmarks.scripts.results import TargetResult, create_work_directory, publish
 from dev.access import REPOSITORY
+from dev.ports import allocate_port
 from disttrain_contract import env as contract
 from disttrain_contract.strategy import Parallelism, StrategyConfig
 from disttrain_runtime.agent.launch import MALLOC_ENV
@@ -70,8 +70,7 @@ def make_environment(arm: str, blocks: int, directory: Path) -> dict[str, str]:
 
 def measure(arm: str, blocks: int, checkout: Path = REPOSITORY) -> Sample:
     """Run one system, and return the peak of each rank in megabytes."""
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        port = server.getsockname()[1]
+    port = allocate_port()
     command = [sys.executable, "-m", _MODULE, *([str(blocks)] if arm == BASELINE else [])]
     with create_work_directory() as directory, ExitStack() as stack:
         environment = {

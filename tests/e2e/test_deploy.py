@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -17,6 +16,7 @@ from dev.cluster import local, network
 from dev.cluster.addresses import NodeNet, node_number
 from dev.cluster.command import ClusterError, run
 from dev.cluster.paths import current_paths
+from dev.ports import allocate_port
 from support.harness.cluster import Cluster
 from support.helm import Helm
 
@@ -31,8 +31,7 @@ def registry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     # Installing the package would start a service that listens on all interfaces.
     run(["apt-get", "download", "docker-registry"], cwd=tmp_path)
     run(["dpkg", "--extract", str(next(tmp_path.glob("*.deb"))), str(tmp_path / "package")])
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        address = f"127.0.0.1:{probe.getsockname()[1]}"
+    address = f"127.0.0.1:{allocate_port()}"
     storage = {"filesystem": {"rootdirectory": str(tmp_path / "images")}}
     config = tmp_path / "registry.json"
     config.write_text(json.dumps({"version": "0.1", "storage": storage, "http": {"addr": address}}))

@@ -17,8 +17,9 @@ from benchmarks.recovery.systems.base import RANKS, Run, stop_process_group
 from benchmarks.recovery.systems.kubelet import COMPLETION_INDEX, address
 from benchmarks.recovery.systems.server import NAMESPACE, api_server, delete_pod, find_missing_requirement, kubelet
 from dev.cluster.paths import current_paths
+from dev.ports import allocate_ports
 from support.harness.agent_server import make_certificates
-from support.harness.apiserver import ApiServer, free_ports
+from support.harness.apiserver import ApiServer
 
 JOBSET = Path.home() / ".cache" / "disttrain-bench" / "bin" / "jobset"
 JOBSET_CRD = "config/components/crd/bases/jobset.x-k8s.io_jobsets.yaml"
@@ -130,7 +131,7 @@ def control_plane(run: Run) -> Iterator[ApiServer]:
 @contextmanager
 def _controller(server: ApiServer, run: Run) -> Iterator[None]:
     """Run the JobSet controller. It needs certificates, although its optional webhooks are not registered."""
-    ports = free_ports(3)
+    ports = allocate_ports(3)
     pem = make_certificates(run.folder).chain  # key and certificate in one file
     for purpose in ("webhook", "metrics"):
         (run.folder / purpose).mkdir()

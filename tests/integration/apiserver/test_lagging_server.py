@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from dev.ports import allocate_port
 from support.harness import apiserver
 from support.harness.apiserver import ApiServer, ServerProcess
 from support.harness.operator_harness import OperatorHarness
@@ -38,7 +39,7 @@ def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServerPair]:
     apiserver.require_binaries()
     with apiserver.run_server(tmp_path_factory.mktemp("first")) as first:
         etcd = Relay([first.etcd.port])
-        folder, port = tmp_path_factory.mktemp("second"), apiserver.free_ports(1)[0]
+        folder, port = tmp_path_factory.mktemp("second"), allocate_port()
         command = apiserver.build_apiserver_command(first.folder, [f"http://127.0.0.1:{etcd.port}"], port)
         lagging = replace(first, folder=folder, port=port, api=ServerProcess(command, folder / "apiserver.log"))
         balancer = Relay([first.port, port])

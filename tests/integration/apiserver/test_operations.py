@@ -9,6 +9,7 @@ from pathlib import Path, PurePosixPath
 
 import pytest
 
+from dev.ports import allocate_ports
 from disttrain.cli import session
 from disttrain_contract import labels, paths
 from disttrain_contract.messages import AgentState, Progress, Report
@@ -17,7 +18,6 @@ from disttrain_runtime.agent.operator_client import OperatorClient, OperatorEndp
 from support.cli import run_cli
 from support.harness import operator_process
 from support.harness.agent_server import make_certificates
-from support.harness.apiserver import free_ports
 from support.harness.operator_harness import OperatorHarness
 from support.helm import CHART, Helm
 
@@ -29,8 +29,8 @@ async def test_running_job_learns_new_ca(
     harness: OperatorHarness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     driver = harness.driver
-    ports = free_ports(2)
-    monkeypatch.setattr(operator_process, "free_ports", lambda _: ports)
+    ports = allocate_ports(2)
+    monkeypatch.setattr(operator_process, "allocate_ports", lambda _: ports)
 
     def start_with_new_ca(name: str) -> str:
         (folder := tmp_path / name).mkdir()

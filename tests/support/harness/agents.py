@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from dev.ports import allocate_port
 from disttrain_contract.messages import Assignment, Membership, Report
 from disttrain_contract.stall import Stall
 from support.command_lines import command_line
-from support.harness.gloo_ranks import free_port
 from tests.support.harness.agent_process import AgentProcess, children, until
 from tests.support.harness.agent_server import Rig, pod
 
@@ -34,7 +34,7 @@ def assignment(incarnation: int, workers: int = 1, processes: int = 3, joins_sur
         workers=workers,
         processes_per_worker=processes,
         master_addr="127.0.0.1",
-        master_port=free_port(),
+        master_port=allocate_port(),
         joins_survivors=joins_survivors,
     )
     return Assignment(job_uid="job-uid", incarnation=incarnation, membership=members, joins_survivors=joins_survivors)

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import json
 import signal
-import socket
 import subprocess
 import time
 import urllib.request
@@ -27,6 +26,7 @@ from dev.cluster.components import make_storage_flags
 from dev.cluster.paths import current_paths
 from dev.cluster.toolchain import read_linked_version
 from dev.cluster.versions import PREBUILT_VERSION
+from dev.ports import allocate_ports
 from tests.support.cases import skip_unless_ci
 
 REPOSITORY = Path(__file__).resolve().parents[3]
@@ -217,7 +217,7 @@ def run_empty_server(
     folder: Path, members: int = 1, edit_command: Callable[[list[str]], list[str]] = list
 ) -> Iterator[ApiServer]:
     """Run a server with nothing installed. `edit_command` can change the API server's program and flags."""
-    port, *others = free_ports(1 + 2 * members)
+    port, *others = allocate_ports(1 + 2 * members)
     etcd = tuple(EtcdMember(folder, n, *others[2 * n : 2 * n + 2]) for n in range(members))
     for member in etcd:
         member.join(etcd)
@@ -302,12 +302,3 @@ def render_rbac(*values: str) -> list[dict[str, Any]]:
         if obj["kind"].endswith("Binding"):
             obj["subjects"] = [{"kind": "User", "name": OPERATOR, "apiGroup": "rbac.authorization.k8s.io"}]
     return objects
-
-
-def free_ports(count: int) -> list[int]:
-    """Return ports that are currently unused."""
-    sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-    ports = [s.getsockname()[1] for s in sockets]
-    for s in sockets:
-        s.close()
-    return ports

@@ -8,7 +8,8 @@ import traceback
 from collections.abc import Callable
 from typing import Any
 
-from support.harness.gloo_ranks import DEADLINE, MP_CONTEXT, free_port
+from dev.ports import allocate_port
+from support.harness.gloo_ranks import DEADLINE, MP_CONTEXT
 
 Scenario = Callable[..., Any]
 """An importable function (join_group, *args) with a picklable result.
@@ -50,7 +51,7 @@ def _rank(results: Any, ports: list[Any], rank: int, world: int, scenario: Scena
 
     def join_group() -> tuple[Group, GroupSockets]:
         if rank == 0:  # The port is chosen just before its use, because other processes take ports too.
-            port = free_port()
+            port = allocate_port()
             for port_queue in ports:
                 port_queue.put(port)
         os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=str(ports[rank].get()))

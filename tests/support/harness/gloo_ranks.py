@@ -9,9 +9,7 @@ import json
 import multiprocessing
 import os
 import queue
-import random
 import signal
-import socket
 import sys
 import threading
 import time
@@ -22,6 +20,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
+from dev.ports import allocate_port
 from dev.tun import enter_network
 from disttrain_contract import env as contract
 from disttrain_contract.checkpoint_files import SHARD_KEY_PREFIX
@@ -118,7 +117,7 @@ class Ranks:
         self._started = 0
         self._sockets: dict[int, Connection] = {}
         env = {
-            "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()),
+            "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(allocate_port()),
             contract.RUN: json.dumps(asdict(run)), contract.INCARNATION: str(incarnation),
             "DISTTRAIN_JOB": "mnist", "DISTTRAIN_JOB_UID": uid, **(env or {}),
         }  # fmt: skip
@@ -163,7 +162,7 @@ class Ranks:
         If `members` is given, only those processes take part, in rank order.
         """
         self.announce_incarnation(incarnation, *members)
-        self._env |= {contract.INCARNATION: str(incarnation), "MASTER_PORT": str(free_port())}
+        self._env |= {contract.INCARNATION: str(incarnation), "MASTER_PORT": str(allocate_port())}
         self.world = world or len(members) or self.world
         for rank, number in enumerate(members or range(self.world)):
             environment = self._environment(rank, number, leader=members[0] if members else 0)
@@ -281,18 +280,6 @@ def wait_for_writer(pid: int) -> int:
         time.sleep(0.005)
     (writer,) = result
     return writer
-
-
-def free_port() -> int:
-    """Return an unused port outside the ephemeral range.
-
-    Each xdist worker has its own range, because seconds may pass before a rank listens on the port.
-    """
-    xdist_worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")) % 9
-    while True:
-        port = random.randrange(20000, 21000) + 1000 * xdist_worker
-        with suppress(OSError), socket.create_server(("127.0.0.1", port)):
-            return port
 
 
 class StepGate:

@@ -21,7 +21,8 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from dev.cluster import toolchain
 from dev.cluster.paths import current_paths
 from dev.cluster.versions import KUEUE
-from support.harness.apiserver import START_SECONDS, ServerProcess, free_ports
+from dev.ports import allocate_ports
+from support.harness.apiserver import START_SECONDS, ServerProcess
 
 Wire = dict[str, Any]
 
@@ -73,7 +74,7 @@ def run_kueue(
     The API server calls the webhooks on loopback, so `prefix` must enter its network namespace if it has one.
     Afterwards the webhooks are removed. The CRDs remain.
     """
-    program, (webhook_port, health_port) = build_kueue(), free_ports(2)
+    program, (webhook_port, health_port) = build_kueue(), allocate_ports(2)
 
     def kubectl(*args: str, objects: tuple[Wire, ...] = ()) -> subprocess.CompletedProcess[str]:
         command = [str(current_paths().bin / "kubectl"), f"--kubeconfig={kubeconfig}", *args]

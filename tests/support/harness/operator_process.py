@@ -17,12 +17,13 @@ import aiohttp
 import yaml
 from kubernetes.aio.client.configuration import Configuration
 
+from dev.ports import allocate_ports
 from disttrain_contract import names
 from disttrain_contract.messages import AgentState, Assignment, Report, decode_assignment, encode
 from disttrain_operator.kube.client import KubeClient
 from disttrain_operator.kube.errors import ClusterError
 from disttrain_operator.kube.kinds import JOBS, PODS, Kind, Raw
-from support.harness.apiserver import OPERATOR, REPOSITORY, ApiServer, free_ports
+from support.harness.apiserver import OPERATOR, REPOSITORY, ApiServer
 
 SERVICE_ACCOUNTS = Kind("api/v1", "serviceaccounts")
 
@@ -32,7 +33,7 @@ class OperatorProcess:
 
     def __init__(self, server: ApiServer, folder: Path, name: str = "operator-0", code: Path = REPOSITORY) -> None:
         self.name = name
-        self.stream_port, self.health_port = free_ports(2)
+        self.stream_port, self.health_port = allocate_ports(2)
         self.log = folder / f"{name}-{time.monotonic_ns()}.log"
         scheme = "wss" if "DISTTRAIN_TLS_DIR" in os.environ else "ws"
         env = os.environ | {

@@ -9,6 +9,7 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 
+from dev.ports import allocate_port
 from disttrain_contract.drill import DrillExitCode, DrillMarker, Fault
 from disttrain_contract.env import RunConfig
 from disttrain_operator.core.actions import Assign
@@ -16,7 +17,6 @@ from disttrain_operator.core.model import JobSnapshot, Status
 from disttrain_operator.core.plan import plan
 from disttrain_operator.kube import observe_agent
 from disttrain_runtime.agent import fault_injection
-from support.harness.gloo_ranks import free_port
 from support.snapshots import make_job, make_pod, starting
 from tests.support.harness.agent_process import AgentProcess, until
 from tests.support.harness.agent_server import Rig, pod
@@ -29,7 +29,7 @@ class PlannerLoop:
         self.job = make_job(workers=workers, status=starting())
         self.agents: list[AgentProcess] = []
         self._rig = rig
-        self._ports: dict[int, int] = defaultdict(free_port)
+        self._ports: dict[int, int] = defaultdict(allocate_port)
         for index in range(workers):
             (folder / str(index)).mkdir()
             url = f"wss://localhost:{rig.port}"

@@ -18,7 +18,7 @@ import yaml
 from dev.cluster import prebuilt
 from dev.cluster.paths import current_paths
 from dev.cluster.versions import PROMETHEUS_BUNDLE
-from support.harness.apiserver import free_ports
+from dev.ports import allocate_port
 from support.helm import CHART
 
 NAMESPACE = "disttrain-system"
@@ -101,7 +101,8 @@ async def run_prometheus(folder: Path, ports: Mapping[str, int]) -> AsyncIterato
     }
     (folder / "alerts.yaml").write_text(ALERTS)
     (folder / "prometheus.yml").write_text(yaml.safe_dump(configuration))
-    (port,), log = free_ports(1), folder / "prometheus.log"
+    port = allocate_port()
+    log = folder / "prometheus.log"
     command = [await install_prometheus(), f"--web.listen-address=127.0.0.1:{port}"]
     with log.open("wb") as output:
         process = subprocess.Popen(command, cwd=folder, stdout=output, stderr=output)

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import fcntl
 import json
-import socket
 import subprocess
 import time
-from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -15,6 +13,7 @@ import pytest
 from dev.cluster import prebuilt
 from dev.cluster.paths import current_paths
 from dev.cluster.versions import STORAGE_BUNDLE
+from dev.ports import allocate_ports
 
 BUCKET = "ckpt"
 SECRET = "test-secret"
@@ -42,9 +41,7 @@ class S3Server:
         self._programs = install_programs()
         self._folder = folder
         self._host = host
-        with ExitStack() as stack:
-            sockets = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in _PORT_OPTIONS]
-            self._ports = [each.getsockname()[1] for each in sockets]
+        self._ports = allocate_ports(len(_PORT_OPTIONS))
         self.env = {
             "AWS_ENDPOINT_URL": f"http://{host}:{self._ports[0]}",
             "AWS_ACCESS_KEY_ID": "writer",

@@ -9,10 +9,11 @@ import pytest
 
 pytest.importorskip("torch")
 
+from dev.ports import allocate_port
 from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import GroupAborted
-from support.harness.gloo_ranks import DEADLINE, Ranks, checkpoint_digests, free_port, rank_variables
+from support.harness.gloo_ranks import DEADLINE, Ranks, checkpoint_digests, rank_variables
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
@@ -26,7 +27,7 @@ TASK = RunConfig(
 
 @pytest.mark.more
 def test_rank_of_another_job_cannot_join_or_disturb_group(tmp_path: Path) -> None:
-    port = free_port()
+    port = allocate_port()
     env_a = {"MASTER_PORT": str(port), "TORCHELASTIC_RUN_ID": "job-a"}
     env_b = env_a | {"TORCHELASTIC_RUN_ID": "job-b"}
     with (

@@ -12,13 +12,13 @@ from pathlib import Path
 
 import pytest
 
+from dev.ports import allocate_port
 from disttrain_contract.env import RunConfig
 from disttrain_operator.core.actions import Assign, CreatePod, DeletePod
 from disttrain_operator.core.model import ContainerExit, Pod
 from disttrain_operator.kube import observe_agent
 from disttrain_runtime.agent.state_machine import ABANDON_SECONDS
 from support.cases import more
-from support.harness.gloo_ranks import free_port
 from support.snapshots import make_job, make_pod, run_plan
 from tests.support.harness.agent_process import AgentProcess, is_alive, until
 from tests.support.harness.agent_server import Rig, pod
@@ -55,7 +55,7 @@ class LocalJob:
         self.agents: dict[str, AgentProcess] = {}
         self._rig, self._folder, self._run = rig, folder, run
         self._pods: dict[str, Pod] = {}
-        self._ports: dict[int, int] = defaultdict(free_port)
+        self._ports: dict[int, int] = defaultdict(allocate_port)
 
     async def reconcile_until(self, done: Callable[[], object], what: str) -> None:
         await until(lambda: self._reconcile() or done(), what, seconds=100)

@@ -17,10 +17,11 @@ import pytest
 
 pytest.importorskip("torch")
 
+from dev.ports import allocate_port
 from disttrain_contract import env as contract
 from disttrain_contract.env import RunConfig
 from disttrain_contract.messages import Reconfigure, encode_reconfigure
-from support.harness.gloo_ranks import free_port, rank_variables
+from support.harness.gloo_ranks import rank_variables
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
@@ -35,7 +36,7 @@ def start_worker(**environment: str) -> Iterator[tuple[Callable[[], str], socket
     defaults = {
         contract.RUN: json.dumps(asdict(RUN)), contract.REPORT_FD: str(rank_end.fileno()), contract.INCARNATION: "1",
         "DISTTRAIN_JOB": "test", "DISTTRAIN_JOB_UID": "uid-1", "MASTER_ADDR": "127.0.0.1",
-        "MASTER_PORT": str(free_port()),
+        "MASTER_PORT": str(allocate_port()),
         "PYTHONPATH": f"{ROOT / 'trainer_image'}:{ROOT / 'tests'}:{ROOT}",
     }  # fmt: skip
     process = subprocess.Popen(
@@ -64,7 +65,7 @@ def test_spare_is_renamed_when_it_gets_a_rank() -> None:
         wait_for_name(name, "spare")
         rank_env = rank_variables(3, 4) | {
             "MASTER_ADDR": "127.0.0.1",
-            "MASTER_PORT": str(free_port()),
+            "MASTER_PORT": str(allocate_port()),
             contract.INCARNATION: "2",
         }
         control.sendall(encode_reconfigure(Reconfigure(incarnation=2, environment=rank_env)))

@@ -15,12 +15,12 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
+from dev.ports import allocate_port
 from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.exits import ExitCode
 from disttrain_contract.messages import AgentState
 from support.cases import more
 from support.harness.agents import UID, assignment, latest_report
-from support.harness.gloo_ranks import free_port
 from tests.support.harness.agent_process import ROOT, AgentProcess, is_alive, until
 from tests.support.harness.agent_server import Rig
 
@@ -44,7 +44,7 @@ def parse_weights(output: str, ranks: int = 3) -> str:
 
 def run_script(folder: Path, *args: str, ranks: int = 1) -> subprocess.CompletedProcess[str]:
     """Run the script without an agent, with torchrun if there are several ranks."""
-    torchrun = ["-m", "torch.distributed.run", f"--nproc-per-node={ranks}", f"--master-port={free_port()}"]
+    torchrun = ["-m", "torch.distributed.run", f"--nproc-per-node={ranks}", f"--master-port={allocate_port()}"]
     return subprocess.run(
         [sys.executable, *(torchrun if ranks > 1 else []), SCRIPT, *args],
         env=os.environ | {"PYTHONPATH": str(ROOT / "trainer_image"), "FOLDER": str(folder)},
