@@ -16,6 +16,7 @@ from hypothesis import settings
 from dev.access import environment
 
 sys.path.insert(0, str(Path(__file__).parent))  # Lets tests import `support`.
+os.environ.setdefault("OMP_NUM_THREADS", "1")  # As in the Makefile, because parallel tests share the cores.
 
 # Hypothesis has no deadline, because a busy machine is not a failure, and draws the same examples in every run. `make
 # explore` draws new ones.

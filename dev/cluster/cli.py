@@ -64,7 +64,7 @@ def check() -> None:
 
 @app.command()
 def up(
-    nodes: Annotated[int, typer.Option(min=1, max=9, help="The number of nodes.")] = 1,
+    nodes: Annotated[int, typer.Option(min=1, max=9, help="The minimum number of nodes.")] = 1,
     control_plane_only: Annotated[bool, typer.Option("--control-plane-only", help="Start no nodes.")] = False,
 ) -> None:
     """Start or repair the cluster, installing missing tools first."""

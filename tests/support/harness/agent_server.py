@@ -16,6 +16,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
+from dev.ports import allocate_port
 from disttrain_operator.agent_server import AgentHub, AgentServer, AgentStatus, PodIdentity
 
 WAIT_SECONDS = 20.0
@@ -106,7 +107,7 @@ class Rig:
         """Start a new, empty hub."""
         self.hub = AgentHub(authenticate=self._review, is_leader=lambda: self.leader, on_change=self._on_change)
         self._server = AgentServer(self.hub, self.certificates.server())
-        self.port = await self._server.start("127.0.0.1", port)
+        self.port = await self._server.start("127.0.0.1", port or allocate_port())
 
     async def stop(self) -> None:
         """Stop the server, as an operator shutdown does."""
