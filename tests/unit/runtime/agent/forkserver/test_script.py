@@ -37,20 +37,6 @@ PROGRAMS = {
     "if __name__ == '__main__':\n    print(m.get_context('spawn').Pool(1).map(f, [1, 2]))",
 }
 
-LATE_RELEASE = """from concurrent.futures import ThreadPoolExecutor
-
-import torch
-import torch.distributed as dist
-
-store = dist.HashStore()
-with ThreadPoolExecutor() as pool:
-    groups = list(pool.map(lambda rank: dist.ProcessGroupGloo(store, rank, 2), range(2)))
-for _ in range(100):
-    for group in groups:
-        group.allreduce([torch.ones(100_000)])
-print("done")
-"""
-
 
 def run(arguments: list[str], folder: Path, *, use_runner: bool) -> tuple[int, str, str]:
     command = [sys.executable, *(["-c", RUNNER] if use_runner else []), *arguments]
@@ -109,12 +95,13 @@ def test_unclosed_archive_is_complete(folder: Path, *, use_runner: bool) -> None
     assert zipfile.ZipFile(folder / "out.zip").read("loss") == b"0.1"
 
 
-@pytest.mark.more
-@pytest.mark.torch
-def test_late_tensor_release_does_not_abort(folder: Path) -> None:
-    """Under the interpreter, about two in three of these runs abort (pytorch/pytorch#190489)."""
-    (folder / "train.py").write_text(LATE_RELEASE)
-    assert [run(["train.py"], folder, use_runner=True)[:2] for _ in range(4)] == [(0, "done\n")] * 4
+def test_exit_skips_finalization(folder: Path) -> None:
+    """torch's threads can abort an interpreter that is finalizing (pytorch/pytorch#190489)."""
+    (folder / "train.py").write_text(
+        "import os\nclass Probe:\n    def __del__(self, write=os.write): write(1, b'finalized')\nprobe = Probe()"
+    )
+    assert run(["train.py"], folder, use_runner=False) == (0, "finalized", "")
+    assert run(["train.py"], folder, use_runner=True) == (0, "", "")
 
 
 @pytest.mark.parametrize(
