@@ -23,6 +23,7 @@ def count(label):
 if __name__ == "__main__":
     dist.init_process_group("gloo")
     count(" ".join(sys.argv[1:]))
+    dist.destroy_process_group()
 """
 STEP = "torch.optim.SGD([torch.ones(1, requires_grad=True)], lr=1).step()"
 SPAWN = """
