@@ -96,7 +96,7 @@ def test_unclosed_archive_is_complete(folder: Path, *, use_runner: bool) -> None
 
 
 def test_exit_skips_finalization(folder: Path) -> None:
-    """torch's threads can abort an interpreter that is finalizing (pytorch/pytorch#190489)."""
+    """The threads of torch can abort an interpreter that is finalizing (pytorch/pytorch#190489)."""
     (folder / "train.py").write_text(
         "import os\nclass Probe:\n    def __del__(self, write=os.write): write(1, b'finalized')\nprobe = Probe()"
     )
