@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import itertools
 import os
 import sys
 from typing import TYPE_CHECKING
@@ -33,6 +34,9 @@ if TYPE_CHECKING:
 
 DEBUG = "DISTTRAIN_DEBUG"
 """If this variable is set, errors are raised with their tracebacks."""
+
+REMOVED: dict[str, str] = {}
+"""What replaces each removed command ("drill") and option ("explain --brief")."""
 
 app = typer.Typer(
     name="disttrain",
@@ -88,6 +92,7 @@ def run(args: list[str]) -> int:
             stream.reconfigure(errors="replace")
     try:
         args = args or ["--help"]
+        _refuse_removed(args)
         code = typer.main.get_command(app).main(args=args, prog_name=session.prog(), standalone_mode=False)
         sys.stdout.flush()
         return int(code or 0)
@@ -103,6 +108,16 @@ def run(args: list[str]) -> int:
         if os.environ.get(DEBUG):
             raise
         return _report_error(problem)
+
+
+def _refuse_removed(args: list[str]) -> None:
+    """Raise DisttrainError for a removed command or option. The arguments after `--` belong to the user's program."""
+    command, options = args[0], itertools.takewhile(lambda word: word != "--", args[1:])
+    for name in (command, *(f"{command} {option.partition('=')[0]}" for option in options)):
+        if name in REMOVED:
+            from disttrain.sdk.errors import DisttrainError
+
+            raise DisttrainError(f"`{session.prog()} {name}` was removed", hint=REMOVED[name])
 
 
 def _handle_closed_pipe() -> int:
