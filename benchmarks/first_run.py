@@ -1,4 +1,4 @@
-"""Measure what a new user waits for (`make bench NAME=first-run`): `make demo`, then `make test`.
+"""Measure `make demo` and `make test` from a bare clone, and then `.ci/run` (`make bench NAME=first-run`).
 
 Each commit is cloned into a new folder and runs with an empty HOME, so no download or build is cached. Debian packages
 that are already installed stay installed. Run this as root on an idle machine with no local cluster. It takes an hour.
@@ -7,12 +7,13 @@ that are already installed stay installed. Run this as root on an idle machine w
 from __future__ import annotations
 
 import argparse
+import json
 import os
 import shutil
 import subprocess
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -21,8 +22,13 @@ from benchmarks.targets import record_target
 from dev.cluster.paths import REPOSITORY
 from dev.cluster.progress import format_elapsed
 
-BASELINE = "8e519496"
-TARGETS = {"demo": "<= 0.5", "test": "<= 0.75"}
+BASELINE = "6f03d2dd"
+RESULTS = Path(__file__).parent / "results" / "first_run.json"
+TARGETS = {
+    "first_demo_03": ("make demo", "<= 0.6"),
+    "first_test_03": ("make test", "<= 0.3"),
+    "gate_time": (".ci/run", "<= 0.7"),
+}
 TEMPORARY_CACHES = ("disttrain-reference-runs", "disttrain-simgpu")
 """What the tests keep in the temporary directory, with the user ID appended."""
 # These would point the clone at this machine's caches, cluster or virtual environment.
@@ -35,18 +41,18 @@ class Clone:
 
     folder: Path
 
-    def time_make(self, target: str) -> float:
-        """Run `make TARGET` and return its duration in seconds."""
+    def time_command(self, command: str) -> float:
+        """Run a command in the checkout and return its duration in seconds."""
         env = {name: value for name, value in os.environ.items() if not name.startswith(REMOVED_VARIABLES)}
         start = time.monotonic()
         env["HOME"] = str(self.folder)
-        if target == "demo":
+        if command == "make demo":
             env["DISTTRAIN_CLUSTER"] = "local"  # Fail instead of running without containers.
-        process = subprocess.run(["make", target], cwd=self.folder / "repo", env=env, check=False)
+        process = subprocess.run(command.split(), cwd=self.folder / "repo", env=env, check=False)
         seconds = time.monotonic() - start
-        print(f"make {target} exited with status {process.returncode} after {seconds:.1f} s", flush=True)
+        print(f"{command} exited with status {process.returncode} after {seconds:.1f} s", flush=True)
         process.check_returncode()
-        return seconds
+        return round(seconds, 1)
 
 
 @contextmanager
@@ -60,46 +66,40 @@ def make_clone(commit: str) -> Iterator[Clone]:
     try:
         yield clone
     finally:
-        clone.time_make("clean")
+        clone.time_command("make clean")
         shutil.rmtree(clone.folder, ignore_errors=True)
 
 
-def measure(commit: str, targets: Sequence[str]) -> dict[str, float]:
-    """Return the seconds that each `make` target takes, one after another in a new clone, until one fails."""
+def measure(commit: str) -> dict[str, float]:
+    """Return the seconds that each command takes, one after another in a new clone."""
     for name in TEMPORARY_CACHES:
         shutil.rmtree(Path(tempfile.gettempdir(), f"{name}-{os.getuid()}"), ignore_errors=True)
-    seconds = {}
     with make_clone(commit) as clone:
-        for target in targets:
-            try:
-                seconds[target] = clone.time_make(target)
-            except subprocess.CalledProcessError:
-                break
-    return seconds
+        return {command: clone.time_command(command) for command, _ in TARGETS.values()}
 
 
 def main() -> None:
     """Measure both commits and record the targets."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--demo-only", action="store_true", help="do not measure `make test`")
-    targets = ["demo"] if parser.parse_args().demo_only else list(TARGETS)
-    commit = subprocess.check_output(["git", "rev-parse", "--short", "HEAD"], cwd=REPOSITORY, text=True).strip()
-    ours = measure(commit, targets)
-    baseline = measure(BASELINE, list(ours))
-    for target in targets:
-        if target not in ours or target not in baseline:
-            raise SystemExit(
-                f"`make {target}` failed on {BASELINE if target in ours else commit}. See its output above."
-            )
+    parser.add_argument("--only", choices=["ours", "baseline"], help="keep the recorded times of the other side")
+    only = parser.parse_args().only
+    head = subprocess.check_output(["git", "rev-parse", "--short", "HEAD"], cwd=REPOSITORY, text=True).strip()
+    results = json.loads(RESULTS.read_text()) if only else {}
+    for side, commit in (("baseline", BASELINE), ("ours", head)):
+        if only in (None, side):
+            results[side] = {"commit": commit, "seconds": measure(commit)}
+            RESULTS.write_text(json.dumps(results, indent=1) + "\n")
+    for name, (command, target) in TARGETS.items():
+        ours, baseline = (results[side]["seconds"][command] for side in ("ours", "baseline"))
         record_target(
-            f"first_{target}_02",
-            ours[target] / baseline[target],
-            TARGETS[target],
-            ours=format_elapsed(ours[target]),
-            baseline=f"{format_elapsed(baseline[target])} ({BASELINE})",
+            name,
+            ours / baseline,
+            target,
+            ours=format_elapsed(ours),
+            baseline=f"{format_elapsed(baseline)} ({BASELINE})",
             note="Both download from a nearby package cache, and the host's Debian packages were already installed.",
             n=1,
-            commit=commit,
+            commit=results["ours"]["commit"],
             command="make bench NAME=first-run",
         )
 
