@@ -5,7 +5,7 @@ NODES ?= 1
 NAME =
 # Tests that run at the same time. This is one more than two cores because most tests spend time waiting.
 JOBS ?= 3
-# The parts that `make test` or `make test-all` runs, by default all of them. dev/suite/parts.py defines them.
+# The parts that `make test`, `make test-integration` or `make test-all` runs, by default all. See dev/suite/parts.py.
 PARTS ?=
 # Further pytest options, such as --durations=20.
 export PYTEST_OPTIONS ?=
@@ -74,16 +74,20 @@ deploy: .venv/.demo-ready ## build, push and install on your own cluster (IMAGE_
 	@$(PY) -m dev.deploy --registry "$(IMAGE_REGISTRY)" --arch "$(ARCH)" --values $(VALUES) $(if $(filter-out 0,$(TRAINER)),--trainer) $(OPTIONS)
 
 .PHONY: test
-test: setup ## run the checks and one case of each feature (PARTS='check server local cluster')
-	@$(PY) -m dev.suite --jobs $(JOBS) $(PARTS)
+test: setup ## run the checks, the unit tests and a few cases on each real layer (PARTS='check server local cluster')
+	@$(PY) -m dev.suite --jobs $(JOBS) quick $(PARTS)
+
+.PHONY: test-integration
+test-integration: setup ## run one case of each further feature; CI runs this after make test (PARTS='server local cluster')
+	@$(PY) -m dev.suite --jobs $(JOBS) integration $(PARTS)
 
 .PHONY: test-all
 test-all: setup ## run every test that has not passed on this code, which takes hours (PARTS='unit gpu'); deletes the local cluster
-	@$(PY) -m dev.suite --jobs $(JOBS) --all $(PARTS)
+	@$(PY) -m dev.suite --jobs $(JOBS) all $(PARTS)
 
 .PHONY: test-newest
 test-newest: setup ## test the newest releases of torch and the frameworks
-	@$(PY) -m dev.suite --jobs $(JOBS) --all newest
+	@$(PY) -m dev.suite --jobs $(JOBS) all newest
 
 .PHONY: check
 check: setup ## check formatting, lint rules, types, import contracts and the documentation

@@ -62,9 +62,10 @@ def pytest_collection_finish() -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Apply the `matrix` marker, and assign tests to workers for `--dist loadgroup`.
+    """Apply the `matrix` marker, mark the unit tests as `quick`, and assign tests to workers.
 
-    Disruptive cluster tests run one after another. The API server tests of one file share their fixtures.
+    With `--dist loadgroup`, disruptive cluster tests run one after another, and the API server tests of one file share
+    their fixtures.
     """
     matrices = set()
     for item in items:
@@ -73,6 +74,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             if function in matrices:
                 item.add_marker(pytest.mark.more)
             matrices.add(function)
+        if item.path.is_relative_to(Path(__file__).with_name("unit")):
+            item.add_marker(pytest.mark.quick)
         if item.get_closest_marker("disruptive"):
             item.add_marker(pytest.mark.xdist_group("disruptive"))
         elif item.get_closest_marker("server") and not item.get_closest_marker("cluster"):

@@ -1,4 +1,4 @@
-# Runs the layers of `make test` as separate jobs, with kind as the cluster. See docs/guides/releasing.md.
+# Runs the layers of .ci/run as separate jobs, with kind as the cluster. See docs/guides/releasing.md.
 name: Test
 
 on:
@@ -28,6 +28,7 @@ jobs:
         with:
           python-version: "3.11"
       - run: make test PARTS='check server local'
+      - run: make test-integration PARTS='server local'
       - name: Test the installed wheel, and the queries on Prometheus
         run: .venv/bin/pytest -q -m 'more and not server' tests/integration/release tests/integration/monitoring
 
@@ -51,7 +52,7 @@ jobs:
         run: |
           GOBIN="$RUNNER_TEMP/bin" go install "sigs.k8s.io/kind@$KIND_VERSION"
           echo "$RUNNER_TEMP/bin" >> "$GITHUB_PATH"
-      - run: make test PARTS=cluster
+      - run: make test test-integration PARTS=cluster
       - name: Collect the cluster's logs
         if: failure()
         run: kind export logs --name disttrain "$RUNNER_TEMP/kind-logs"

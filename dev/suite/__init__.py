@@ -1,1 +1,1 @@
-"""Runs the tests in named parts, for `make test` and `make test-all`."""
+"""Runs the tests in named parts, for `make test`, `make test-integration` and `make test-all`."""

@@ -1,4 +1,7 @@
-"""The parts of `make test` and `make test-all`: which tests each one runs, and what it needs.
+"""The three levels of tests, and their parts: which tests each part runs, and what it needs.
+
+`make test` runs the unit tests and those marked `quick`. `make test-integration` runs one case of every other feature,
+and the two together are what CI runs. `make test-all` runs every case.
 
 A part should take at most 35 minutes on two cores. Each folder has one part that takes the files that no other part
 names, so a new test file needs no entry here.
@@ -54,17 +57,23 @@ class Stack:
 
 @dataclass(frozen=True)
 class Part:
-    """Pytest sessions that run one after another, with the layer, the stack and the extra images that they need."""
+    """Pytest sessions that run one after another, with the layer, stack, images and nodes that they need."""
 
     selections: list[Selection]
     layer: Literal["check", "local", "server", "cluster"] = "local"
     stack: Stack = field(default_factory=Stack)
-    images: tuple[str, ...] = ("stock",)
+    images: tuple[str, ...] = ("operator", "demo", "trainer", "stock")
+    nodes: int = 2
 
 
 def find_files(folder: str, names: str = "*") -> frozenset[Path]:
     """Return the files test_NAME.py below a folder of tests/, for patterns that are separated by spaces."""
     return frozenset(path for name in names.split() for path in (TESTS / folder).rglob(f"test_{name}.py"))
+
+
+def _find_quick_files(files: frozenset[Path]) -> frozenset[Path]:
+    """Return the files that have quick tests. Collecting the others would import their libraries for nothing."""
+    return frozenset(path for path in files if path in _UNIT or "mark.quick" in path.read_text())
 
 
 def _select_server(files: frozenset[Path], markers: str = "") -> Selection:
@@ -88,20 +97,38 @@ _CLUSTER = find_files("e2e")
 _SERVER = find_files("integration/apiserver") | find_files("integration/release") | find_files("unit/helm")
 _LOCAL = find_files(".") - _CLUSTER - _SERVER
 _FIRST_CASES = "not more and not accuracy"
+_UNIT = find_files("unit")
+_QUICK_CASES = f"quick and {_FIRST_CASES}"
+_OTHER_CASES = f"not quick and {_FIRST_CASES}"
 
-LAYERS = {
+
+def _select_all_cluster(markers: str) -> list[Selection]:
+    return [
+        _select_cluster(_CLUSTER, f"not disruptive and {markers}"),
+        Selection(_CLUSTER, f"disruptive and {markers}", ("-n0",)),
+    ]
+
+
+QUICK_PARTS = {
     "check": Part([], "check"),
-    "server": Part([_select_server(_SERVER, _FIRST_CASES)], "server"),
-    "local": Part([Selection(_LOCAL, _FIRST_CASES)]),
+    "server": Part([Selection(_find_quick_files(_SERVER), _QUICK_CASES, ("-n0",))], "server"),
+    "local": Part([Selection(_find_quick_files(_LOCAL), _QUICK_CASES)]),
+    # The demo leaves this cluster behind.
     "cluster": Part(
-        [
-            _select_cluster(_CLUSTER, "not disruptive and not more"),
-            Selection(_CLUSTER, "disruptive and not more", ("-n0",)),
-        ],
+        [Selection(_find_quick_files(_CLUSTER), _QUICK_CASES, ("-n0",))],
         "cluster",
+        images=("operator", "demo"),
+        nodes=1,
     ),
 }
 """The parts of `make test`."""
+
+INTEGRATION_PARTS = {
+    "server": Part([_select_server(_SERVER - _UNIT, _OTHER_CASES)], "server"),
+    "local": Part([Selection(_LOCAL - _UNIT, _OTHER_CASES)]),
+    "cluster": Part(_select_all_cluster(_OTHER_CASES), "cluster"),
+}
+"""The parts of `make test-integration`."""
 
 _LOCAL_FILES = _assign_files(
     {
@@ -137,15 +164,17 @@ _KUBERNETES = Stack(
     after=("cluster-down",),
 )
 
-PARTS = {
-    "check": LAYERS["check"],
+ALL_PARTS = {
+    "check": QUICK_PARTS["check"],
     "server": Part([_select_server(_SERVER)], "server"),
     **{name: Part([Selection(files)]) for name, files in _LOCAL_FILES.items()},
     "cluster": Part([_select_cluster(_CLUSTER - _IMAGE_FILES - _STRATEGY_FILES)], "cluster"),
     "cluster-strategies": Part([_select_cluster(_STRATEGY_FILES)], "cluster"),
     "cluster-faults": Part([Selection(_CLUSTER, "disruptive", ("-n0",))], "cluster"),
     "cluster-images": Part(
-        [_select_cluster(_IMAGE_FILES)], "cluster", images=("stock", "stock-oldest", "stock-newest")
+        [_select_cluster(_IMAGE_FILES)],
+        "cluster",
+        images=("operator", "trainer", "stock", "stock-oldest", "stock-newest"),
     ),
     **{
         f"torch-{version}": Part(
@@ -156,7 +185,7 @@ PARTS = {
     },
     "server-1.37": Part(
         [
-            *LAYERS["server"].selections,
+            _select_server(_SERVER, _FIRST_CASES),
             _select_server(find_files("integration/apiserver", "pod_groups upgrade"), "more"),
         ],
         "server",
@@ -164,7 +193,7 @@ PARTS = {
     ),
     "cluster-1.37": Part(
         [
-            *LAYERS["cluster"].selections,
+            *_select_all_cluster(_FIRST_CASES),
             # The test of an injected sidecar needs MutatingAdmissionPolicy, which 1.34 does not serve as v1.
             _select_cluster(find_files("e2e", "pod_template"), "more and not disruptive"),
         ],
@@ -178,3 +207,5 @@ PARTS = {
     ),
 }
 """The parts of `make test-all`."""
+
+LEVELS = {"quick": QUICK_PARTS, "integration": INTEGRATION_PARTS, "all": ALL_PARTS}

@@ -240,7 +240,7 @@ CASES = {
 }
 
 ALWAYS = ("fsdp-full",)
-"""The cases that `make test` runs."""
+"""The cases that `make test-integration` runs."""
 
 
 def train(cluster: Cluster, name: str, case: Case) -> Wire:

@@ -21,7 +21,7 @@ def pytest_configure() -> None:
     if USES_REAL_GPUS and (count := len(list_gpus(os.environ))) < 2:
         raise pytest.UsageError(
             f"no tests ran: they need at least two NVIDIA GPUs, and this machine has {count or 'none'}. "
-            "Check nvidia-smi and CUDA_VISIBLE_DEVICES, or use the simulated GPU with make test."
+            "Check nvidia-smi and CUDA_VISIBLE_DEVICES, or use the simulated GPU with make test-integration."
         )
 
 
