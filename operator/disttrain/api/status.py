@@ -8,12 +8,9 @@ from pydantic import Field
 
 from disttrain.api.runtime import RuntimeStatus
 from disttrain.api.schema import MAX_WORKERS, ApiModel
-from disttrain_contract.drill import Fault
 
 Text = Annotated[str, Field(max_length=32768)]
 Time = Annotated[str, Field(json_schema_extra={"format": "date-time"})]
-Steps = Annotated[int, Field(ge=0, le=2**53)]
-Seconds = Annotated[float, Field(ge=0, le=2**53)]
 
 
 class Condition(ApiModel):
@@ -228,9 +225,6 @@ class RecoveryEvent(ApiModel):
         "resumed with its own code if it has any. Absent until it is known.",
     )
     fallback: Text | None = Field(None, description="The methods that were given up, each with the reason.")
-    drill: Annotated[str, Field(max_length=64)] | None = Field(
-        None, description="The injected fault, if the failure was caused by disttrain drill."
-    )
 
 
 class NodeFailure(ApiModel):
@@ -341,21 +335,6 @@ class Goodput(ApiModel):
     )
 
 
-class DrillResult(ApiModel):
-    """The measured result of a drill."""
-
-    fault: Fault = Field(description="The injected fault.")
-    where: Text = Field(description="The rank, pod or disk that the fault targeted.")
-    step: Steps = Field(description="The last known step when the fault was injected.")
-    recovered: bool = Field(description="Whether the job recovered in time.")
-    failure_class: Text | None = Field(None, alias="class", description="How the operator classified the failure.")
-    cause: Text | None = Field(None, description="The operator's description of the failure.")
-    detect_seconds: Seconds | None = Field(None, description="Time from the fault until the job status showed it.")
-    recover_seconds: Seconds | None = Field(None, description="Time from then to the first new step.")
-    source: Text | None = Field(None, description="Where the state was restored from. Unset if no restore was needed.")
-    lost_steps: Steps | None = Field(None, description="Completed steps that had to be repeated.")
-
-
 class GangStatus(ApiModel):
     """The attempts of a job that cannot get all the pods that it needs."""
 
@@ -423,9 +402,4 @@ class DistTrainJobStatus(ApiModel):
     recovery: RecoveryStatus | None = Field(None, description="The job's failure history.")
     goodput: Goodput | None = Field(
         None, description="A breakdown of the job's time into productive time and overhead."
-    )
-    drills: list[DrillResult] | None = Field(
-        None,
-        max_length=64,
-        description="The most recent results of disttrain drill, oldest first.",
     )

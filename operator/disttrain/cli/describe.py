@@ -59,7 +59,6 @@ def describe(
     list_nodes = cache(client.nodes)
     _print_wait(console, job, client.find_wait(job, list_nodes), now, printed)
     _print_last_failure(console, job, now, printed)
-    _print_drills(console, job)
     _print_conditions(console, job, now, printed)
     workers = _if_allowed(lambda: client.workers(job)) or ()
     _print_workers(console, job, workers, now)
@@ -94,7 +93,6 @@ def print_local_summary(
     )
     if outcome is None or outcome.reason != FailureClass.RUN_CHANGED:  # No rank is at fault.
         _print_last_failure(console, job, now, [], lambda text: text in detail or has_shown(text))
-    _print_drills(console, job)
     console.print()
     for suggestion in advice.for_local_run(job, output_dir):
         console.print(Text(f"→ {suggestion}"), soft_wrap=True)
@@ -316,7 +314,7 @@ def _print_last_failure(
     last = job.status.recovery.last if job.status.recovery is not None else None
     if last is None:
         return
-    _print_title(console, f"Last failure: drill {last.drill}" if last.drill else "Last failure")
+    _print_title(console, "Last failure")
     rank = f"rank {last.rank} in " if last.rank is not None else ""
     node = f" on {last.node}" if last.node else ""
     ended = f", exit code {last.exit_code}" if last.exit_code is not None else ""
@@ -361,15 +359,6 @@ def _describe_recovery(last: RecoveryEvent) -> tuple[str, str]:
         return f"restarted, first step after {took}; the step at which it resumed is unknown", ""
     source = f"step {last.restored_step} ({last.source})" if last.restored_step else "step 0"
     return f"recovered in {took} from {source}{lost}", "green"
-
-
-def _print_drills(console: Console, job: Job) -> None:
-    """Print the results of past drills."""
-    from disttrain.cli.drill import show
-
-    if job.status.drills:
-        _print_title(console, "Drills")
-        show(console, job.status.drills)
 
 
 def _format_node_failures(job: Job) -> str:

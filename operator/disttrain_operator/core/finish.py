@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from datetime import datetime, timedelta
 
-from disttrain_operator.core import drill, group, program, progress, timing
+from disttrain_operator.core import group, program, progress, timing
 from disttrain_operator.core.actions import Action, DeleteJob, DeletePod, Plan, StopPod
 from disttrain_operator.core.conditions import ConditionType, find, is_true, remove_condition
 from disttrain_operator.core.members import all_member_pods, default_members, member_indices
@@ -121,7 +121,6 @@ def clean_up(snapshot: JobSnapshot, now: datetime) -> Plan:
         workers=job.status.workers,
         finished=job.status.finished,
         last_recovery=job.status.last_recovery,
-        drills=drill.record_result(job),
     )
     status = _record_lost_steps(snapshot, status)
     expiry = timing.ttl_expiry(job)

@@ -16,7 +16,6 @@ from enum import StrEnum
 from math import inf
 from types import MappingProxyType
 
-from disttrain_contract.drill import DrillMarker, Fault
 from disttrain_contract.env import RunConfig
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Checkpoint, Instrumentation, Progress, RecoveryMode, Report, SourceVersion
@@ -232,8 +231,6 @@ class Recovery:
     detect_seconds: float | None = None
     recover_seconds: float | None = None
     lost_steps: int | None = None
-    drill: str | None = None
-    """The injected fault, if a drill caused the failure."""
     method: str | None = None
     """The `RecoveryMode` with which training continued."""
     fallback: str | None = None
@@ -256,23 +253,6 @@ class CheckResults:
     """From the latest report. The other two lists accumulate."""
     not_restored: tuple[str, ...] = ()
     unchecked: tuple[str, ...] = ()
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DrillRecord:
-    """An entry of `status.drills`: a drill and its measurements."""
-
-    fault: Fault
-    where: str
-    step: int
-    """The last step that was known when the fault was injected."""
-    recovered: bool = False
-    failure_class: str | None = None
-    cause: str | None = None
-    detect_seconds: float | None = None
-    recover_seconds: float | None = None
-    source: str | None = None
-    lost_steps: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -414,8 +394,6 @@ class Status:
     node_failures: tuple[NodeFailure, ...] = ()
     """Recent failures, oldest first. `node_health` combines those of all jobs into node scores."""
     goodput: GoodputLedger = field(default_factory=GoodputLedger)
-    drills: tuple[DrillRecord, ...] = ()
-    """The latest results of `disttrain drill`, oldest first."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -443,10 +421,6 @@ class Job:
     """The labels of the job that its pods inherit."""
     kueue_labels: Mapping[str, str] = field(default_factory=dict)
     """The few labels that say how Kueue should queue the job."""
-    drill_marker: DrillMarker | None = None
-    """The fault that `disttrain drill` is about to inject, from the job's annotation."""
-    drill_result: DrillRecord | None = None
-    """The latest result of `disttrain drill`, from the same annotation."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

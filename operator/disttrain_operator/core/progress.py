@@ -20,7 +20,7 @@ from disttrain_contract.messages import (
     RecoveryReport,
     Restore,
 )
-from disttrain_operator.core import budget, drill, group, program
+from disttrain_operator.core import budget, group, program
 from disttrain_operator.core.conditions import ConditionType, find
 from disttrain_operator.core.members import list_current_reports, member_indices
 from disttrain_operator.core.model import JobSnapshot, Recovery, Spec, Status, TimeBucket, WorkerCounts
@@ -55,8 +55,7 @@ def apply_reports(snapshot: JobSnapshot, now: datetime) -> Status:
     status = _track_startup(snapshot, status, now)
     status = _track_resize(status, restore, reported)
     recovery = _track_recovery(snapshot, status, restore, reported, now)
-    drills = drill.record_result(job)
-    return replace(status, last_recovery=recovery, charges=budget.refill(job.spec, status, now), drills=drills)
+    return replace(status, last_recovery=recovery, charges=budget.refill(job.spec, status, now))
 
 
 def has_run(status: Status) -> bool:

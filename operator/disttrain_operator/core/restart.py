@@ -15,7 +15,6 @@ from disttrain_contract.messages import RecoveryMode
 from disttrain_operator.core import (
     admission,
     budget,
-    drill,
     failure,
     fallback,
     finish,
@@ -100,7 +99,7 @@ def _replace_stuck_rank(
 ) -> Plan:
     """Attribute the last failure to this rank, and continue its recovery with the same method and no second charge."""
     cause = replace(cause, is_awaited=True)
-    found = _build_recovery(snapshot.job, status, cause, now)
+    found = _build_recovery(status, cause, now)
     # If the flight recorders have named a rank, the failure already counts against a node.
     others = tuple(f for f in status.node_failures if abs(f.at - _get_detection_time(last)) >= _TIME_TOLERANCE)
     is_named = f"wait for rank {cause.rank} in " in last.cause
@@ -110,7 +109,6 @@ def _replace_stuck_rank(
         cause=last.cause if is_named else found.cause,
         failed_at=last.failed_at,
         detect_seconds=last.detect_seconds,
-        drill=last.drill,
     )
     status = replace(status, last_recovery=found, node_failures=others)
     action = failure.select_action(snapshot.job, cause)
@@ -145,7 +143,7 @@ def _is_repeated_error(job: Job, status: Status, cause: MemberFailure, now: date
     last = status.last_recovery
     if last is None or last.recover_seconds is not None or cause.is_secondary:
         return False
-    return budget.is_same_error(last, _build_recovery(job, status, cause, now))
+    return budget.is_same_error(last, _build_recovery(status, cause, now))
 
 
 def fall_back(
@@ -174,7 +172,7 @@ def _decide(snapshot: JobSnapshot, cause: MemberFailure, pods_to_replace: tuple[
     action = failure.select_action(snapshot.job, cause)
     previous = status.last_recovery
     charged = action is RuleAction.RESTART_GROUP
-    recovery = _build_recovery(snapshot.job, status, cause, now)
+    recovery = _build_recovery(status, cause, now)
     progressed = budget.has_progressed(spec, status, now, cause.step)
     usage = budget.charge(spec, status, charged=charged, progressed=progressed, now=now)
     status = replace(
@@ -189,8 +187,6 @@ def _decide(snapshot: JobSnapshot, cause: MemberFailure, pods_to_replace: tuple[
         node_failures=_record_node_failure(status, recovery, cause, action, now),
     )
     origin = _describe_origin(cause)
-    if recovery.drill is not None:
-        origin = f"drill {recovery.drill}: {origin}"
     message = cause.message if cause.failure_class is FailureClass.RUN_CHANGED else f"{origin}: {cause.message}"
 
     if action is RuleAction.FAIL:
@@ -256,7 +252,7 @@ def _start_next_incarnation(
     return Plan(status=status, requeue_at=now, reason=message)
 
 
-def _build_recovery(job: Job, status: Status, cause: MemberFailure, now: datetime) -> Recovery:
+def _build_recovery(status: Status, cause: MemberFailure, now: datetime) -> Recovery:
     reported_step = status.progress.step if status.progress is not None else None
     since = status.goodput.since  # A failure cannot be older than the activity that it interrupted.
     max_age = max(now - since, MAX_FAILURE_AGE) if since is not None else MAX_FAILURE_AGE
@@ -273,7 +269,6 @@ def _build_recovery(job: Job, status: Status, cause: MemberFailure, now: datetim
         exit_code=cause.exit_code,
         step=cause.step if cause.step is not None else reported_step,
         traceback=keep_last_lines(cause.traceback, MAX_TRACEBACK_LENGTH) if cause.traceback else None,
-        drill=drill.find_injected_fault(job, status.incarnation, cause.pod, cause.failure_class),
     )
 
 
@@ -320,7 +315,7 @@ def _find_suspect_pod(snapshot: JobSnapshot, previous: Recovery, cause: MemberFa
     is_managed = program.is_managed(snapshot.job.spec, status)
     has_unsaved_steps = is_managed and status.progress is not None and status.checkpoint is None
     has_only_copy = has_unsaved_steps and len(member_indices(snapshot.job)) == 1
-    if previous.pod != cause.pod or previous.drill is not None or has_only_copy:
+    if previous.pod != cause.pod or has_only_copy:
         return None
     if not cause.is_own or cause.failure_class is FailureClass.OUTAGE:
         return None
@@ -334,7 +329,7 @@ def _record_node_failure(
 ) -> tuple[NodeFailure, ...]:
     """Add the failure to the node failures if the node may be at fault. An Ignore rule overrides a mere suspicion."""
     is_suspect = cause.is_node_suspect and action is not RuleAction.IGNORE
-    if cause.node is None or recovery.drill is not None or not (cause.node_at_fault or is_suspect):
+    if cause.node is None or not (cause.node_at_fault or is_suspect):
         return status.node_failures
     new = NodeFailure(cause.node, cause.failure_class, _get_detection_time(recovery))
     return node_health.record_failure(status.node_failures, new, now)

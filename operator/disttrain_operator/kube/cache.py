@@ -237,7 +237,6 @@ def _drop_large_fields(job: Job) -> Job:
             runtime=None,
             last_recovery=None,
             earlier_recoveries=(),
-            drills=(),
             goodput=replace(job.status.goodput, timeline=()),
         ),
     )

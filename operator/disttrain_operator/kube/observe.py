@@ -12,16 +12,11 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any
 
-from pydantic import ValidationError
-
 from disttrain.api.spec import DistTrainJobSpec
-from disttrain.api.status import DrillResult
 from disttrain_contract import labels
-from disttrain_contract.drill import parse_drill_marker
 from disttrain_contract.launch_line import find_spec_problem
 from disttrain_operator.core.model import (
     Claim,
-    DrillRecord,
     Job,
     Spec,
     Status,
@@ -65,9 +60,6 @@ def parse_job(obj: Raw, previous: Job | None = None) -> Job:
     meta = raw.obj(obj, "metadata")
     spec = raw.obj(obj, "spec")
     name = raw.text(meta, "name") or ""
-    annotation = raw.text(raw.obj(meta, "annotations"), labels.DRILL)
-    marker = parse_drill_marker(annotation)
-    result = _parse_drill_result(annotation)
     kueue_labels = {k: v for k, v in raw.strings(meta, "labels").items() if k in workload.JOB_LABELS and v}
     queue = raw.text(spec, "queueName") or kueue_labels.get(workload.QUEUE_LABEL)
     own_spec = spec
@@ -85,8 +77,6 @@ def parse_job(obj: Raw, previous: Job | None = None) -> Job:
             status=state,
             deleting="deletionTimestamp" in meta,
             labels=_parse_inherited_labels(meta),
-            drill_marker=marker,
-            drill_result=result,
         )
     size_error = _check_spec_size(spec)
     if size_error is None:
@@ -107,8 +97,6 @@ def parse_job(obj: Raw, previous: Job | None = None) -> Job:
         invalid=invalid,
         raw_spec=spec if size_error is None else {},
         labels=_parse_inherited_labels(meta),
-        drill_marker=marker,
-        drill_result=result,
     )
     if size_error is None:
         job = replace(job, run=observe_spec.build_run_config(model, job))
@@ -151,16 +139,6 @@ def _count_values(value: object) -> int:
     """Count the JSON values, because many short strings take far more memory than their length suggests."""
     children = value.values() if isinstance(value, Mapping) else value if isinstance(value, list) else ()
     return 1 + sum(map(_count_values, children))
-
-
-def _parse_drill_result(annotation: str | None) -> DrillRecord | None:
-    """Parse a drill result from the annotation. Anyone can write it, and an invalid one would fail the status write."""
-    try:
-        result = DrillResult.model_validate_json(annotation or "")
-    except ValidationError:
-        return None
-    records = status.from_wire({"drills": [result.model_dump(mode="json", by_alias=True)]}).drills
-    return records[0] if records else None
 
 
 def _check_pod_manifest(job: Job) -> Job:

@@ -74,7 +74,6 @@ def _strip_volatile_fields(status: Status) -> Status:
         first_run=None,
         finished=(),
         gang=GangStatus(),
-        drills=(),
         conditions=without_messages,
     )
 

@@ -15,8 +15,6 @@ from typing import Any
 from disttrain_contract.messages import MAX_METRICS, Checkpoint, EarlyTermination, Progress
 from disttrain_operator.core.conditions import Condition, Conditions, ConditionType
 from disttrain_operator.core.model import (
-    MAX_CAUSE_LENGTH,
-    DrillRecord,
     GangStatus,
     GoodputLedger,
     ImageVersion,
@@ -95,10 +93,6 @@ def _write_goodput(ledger: GoodputLedger) -> Wire:
     return wire
 
 
-def _read_short_text(wire: object) -> str | None:
-    return wire[:MAX_CAUSE_LENGTH] if isinstance(wire, str) and wire else None
-
-
 _ALWAYS = Field(always=True)
 _MAY_BE_EMPTY = Field(fallback="")
 _IN_CHECKPOINT = Field(parent="checkpoint")
@@ -161,15 +155,6 @@ _LAYOUTS: Layouts = {
     },
     NodeFailure: {"failure_class": Field("class")},
     GoodputLedger: {"seconds": None, "timeline": None},
-    # A record is written unchanged. Otherwise the one in the job's annotation would be taken for a new one.
-    DrillRecord: {
-        "where": Field(fallback="", read=_read_short_text),
-        "step": Field(fallback=0, write=int),
-        "recovered": _ALWAYS,
-        "failure_class": Field("class", write=str),
-        "cause": Field(read=_read_short_text),
-        **dict.fromkeys(("detect_seconds", "recover_seconds", "source", "lost_steps"), Field(write=lambda v: v)),
-    },
 }
 _STATUS = derive_codec(Status, _LAYOUTS)
 _CONDITIONS = derive_codec(Conditions, _LAYOUTS)

@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from dev.ports import allocate_port
-from disttrain_contract.drill import DrillExitCode, DrillMarker, Fault
+from disttrain_contract.drill import DrillExitCode, Fault
 from disttrain_contract.env import RunConfig
 from disttrain_operator.core.actions import Assign
 from disttrain_operator.core.model import JobSnapshot, Status
@@ -62,7 +62,6 @@ class PlannerLoop:
     async def run_drill(self, fault: Fault, rank: int, at_step: int = 0) -> Status:
         """Signal a rank of the first worker as `disttrain drill` does, and return the status after the recovery."""
         await self.run_until(lambda s: s.progress and s.progress.step)
-        self.job = replace(self.job, drill_marker=DrillMarker(fault, self.status.incarnation, "mnist-0"))
         arguments = [fault, f"--rank={rank}", f"--at-step={at_step}"]
         assert await asyncio.to_thread(fault_injection.main, arguments, {}, self.agents[0].pid) == DrillExitCode.DONE
         return await self.run_until(lambda s: s.last_recovery and s.last_recovery.recover_seconds is not None)

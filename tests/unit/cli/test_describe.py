@@ -109,21 +109,6 @@ def test_standbys_and_group_ranks(api: FakeApi, cli: Cli) -> None:
     assert "1 mnist-1 standby" in output and "3 mnist-3 1 Running" in output
 
 
-def test_drill_failure_is_labeled(recovered: FakeApi, cli: Cli) -> None:
-    recovered.status("mnist", recovery={"count": 1, "last": LAST | {"drill": "kill-rank"}})
-    assert "Last failure: drill kill-rank\n" in cli("describe", "mnist").out
-
-
-def test_past_drills(api: FakeApi, cli: Cli) -> None:
-    api.put(JOBS, job())
-    result = {"fault": "kill-rank", "where": "rank 1 in mnist-1", "step": 12, "recovered": True}
-    api.status(
-        "mnist", drills=[result | {"class": "Signal", "recoverSeconds": 0.214, "lostSteps": 0, "source": "survivor"}]
-    )
-    output = cli("describe", "mnist").out
-    assert re.search(r"^kill-rank +rank 1 in mnist-1 +12 +Signal .* 0\.21 s +survivor +0", output, re.M), output
-
-
 def test_fast_restart_condition_is_shown(api: FakeApi, cli: Cli) -> None:
     api.put(JOBS, job())
     api.status("mnist", conditions=[condition("FastRestart", "False", "ForkServerUnavailable", "pod mnist-1")])

@@ -84,7 +84,6 @@ export class FailureList {
       ["Incarnation", failure.incarnation],
       ["Detected after", failure.detectSeconds != null ? formatDuration(failure.detectSeconds) : null],
       ["Resumed at step", failure.restoredStep != null ? formatInteger(failure.restoredStep) : null],
-      ["Drill", failure.drill],
     ].filter(([, value]) => value != null);
     const title = el(
       "div.row",

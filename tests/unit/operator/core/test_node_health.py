@@ -7,7 +7,6 @@ from datetime import datetime, timedelta
 
 import pytest
 
-from disttrain_contract.drill import DrillMarker, Fault
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.stall import Phase, Stall
 from disttrain_operator.core import node_health
@@ -201,30 +200,3 @@ def test_scores_do_not_disturb_running_job() -> None:
     first = run_plan(job, *(active(n, node="bad") for n in range(3)), other_node_failures=((LOST, LOST),))
     again = run_plan(replace(job, status=first.status), *(active(n, node="bad") for n in range(3)), now=later(7200))
     assert (again.actions, again.requeue_at) == ((), None) and again.status == first.status
-
-
-# Drills
-def make_marked_job(incarnation: int = 1, pod: str = "mnist-0") -> Job:
-    return replace(make_job(status=running()), drill_marker=DrillMarker(Fault.KILL_RANK, incarnation, pod))
-
-
-KILLED = crashed(0, failure=failed(kind=FailureClass.SIGNAL, code=137), node="bad")
-
-
-def test_drill_is_labeled_and_not_recorded() -> None:
-    decision = plan_with_pod(KILLED, make_marked_job())
-    last = decision.status.last_recovery
-    assert last is not None and last.drill == "kill-rank" and recorded_failures(decision) == []
-    assert [e.message for e in decision.events if e.reason == "Signal"][0].startswith(
-        "drill kill-rank: rank 0 on mnist-0"
-    )
-    assert decision.status.attempts == 1, "a drill is charged like any failure"
-
-
-@pytest.mark.parametrize(
-    "job", [make_marked_job(incarnation=2), make_marked_job(pod="mnist-1"), make_job(status=running())]
-)
-def test_failure_outside_the_marker_is_no_drill(job: Job) -> None:
-    decision = plan_with_pod(KILLED, job)
-    last = decision.status.last_recovery
-    assert last is not None and last.drill is None and recorded_failures(decision) == [("bad", "Signal")]

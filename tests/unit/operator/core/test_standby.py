@@ -118,16 +118,6 @@ def test_repeatedly_failing_pod_is_replaced_by_standby() -> None:
     ] * 2
 
 
-def test_failure_after_drill_replaces_no_pod() -> None:
-    before = Recovery(
-        incarnation=1, cause="drill", failure_class=FailureClass.SIGNAL, failed_at=NOW, pod="mnist-1", drill="kill-rank"
-    )
-    decision = run_plan(
-        make_standby_job(running(2, last_recovery=before)), active(0, 2), crashed(1, 2), active(2, 2), idle(3, 2)
-    )
-    assert (decision.status.members, decision.status.node_failures) == ((0, 1, 2), ())
-
-
 def test_pod_that_fails_again_after_progress_is_retained() -> None:
     before = Recovery(
         incarnation=1, cause="bad", failure_class=FailureClass.CODE, failed_at=NOW, pod="mnist-1", recover_seconds=1.0

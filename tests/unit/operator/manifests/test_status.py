@@ -15,12 +15,10 @@ from hypothesis import strategies as st
 
 from disttrain.api import DistTrainJobStatus
 from disttrain.api.crd import structural
-from disttrain_contract.drill import Fault
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import BestMetric, Checkpoint, EarlyTermination, Progress
 from disttrain_operator.core.conditions import Condition, ConditionType
 from disttrain_operator.core.model import (
-    DrillRecord,
     GoodputLedger,
     NodeFailure,
     Recovery,
@@ -127,25 +125,8 @@ STATUSES = st.builds(
             source=maybe(TEXT),
             recover_seconds=maybe(NUMBERS),
             lost_steps=maybe(INTEGERS),
-            drill=maybe(TEXT),
         )
     ),
-    drills=st.lists(
-        st.builds(
-            DrillRecord,
-            fault=st.sampled_from(Fault),
-            where=TEXT,
-            step=INTEGERS,
-            recovered=st.booleans(),
-            failure_class=maybe(TEXT),
-            cause=maybe(TEXT),
-            detect_seconds=maybe(st.floats(0, 1e9)),
-            recover_seconds=maybe(st.floats(0, 1e9)),
-            source=maybe(TEXT),
-            lost_steps=maybe(INTEGERS),
-        ),
-        max_size=3,
-    ).map(tuple),
 )
 
 
@@ -190,7 +171,7 @@ def test_arbitrary_input_does_not_raise(junk: Any) -> None:
 
 
 def test_list_in_place_of_an_enum_is_dropped() -> None:
-    assert from_wire({"goodput": {"current": []}, "drills": [{"fault": []}]}) == Status()
+    assert from_wire({"goodput": {"current": []}}) == Status()
 
 
 def test_timestamps_keep_milliseconds() -> None:

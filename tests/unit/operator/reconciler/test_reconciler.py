@@ -3,21 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-import json
 from dataclasses import replace
 from datetime import timedelta
 
 import pytest
 
 from disttrain_contract import labels
-from disttrain_contract.drill import DrillMarker, Fault
-from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import AgentState
 from disttrain_operator import reconciler
 from disttrain_operator.core.conditions import ConditionType, find, is_true
 from disttrain_operator.kube.errors import ClusterError, Conflict, NoResponse, Rejected
 from disttrain_operator.kube.kinds import CLAIMS, JOBS, PODS, SERVICES, Raw
-from disttrain_operator.manifests.status import to_wire
 from support.fakes.kube import Crash, Write, reply_lost
 from support.fakes.kube import Fault as WriteFault
 from support.harness.cluster_simulator import KEY, STEPS, ClusterSimulator, delete_pod_fault, fail_rank_fault
@@ -563,28 +559,3 @@ async def test_new_pods_avoid_node_lost_by_another_job() -> None:
     (term,) = created[0]["spec"]["affinity"]["nodeAffinity"]["preferredDuringSchedulingIgnoredDuringExecution"]
     assert term["preference"]["matchFields"][0]["values"] == ["bad"]
     assert all("affinity" not in p["spec"] for p in sim.kube.named(PODS).values() if p is not created[0])
-
-
-async def test_fresh_drill_marker_is_not_missed() -> None:
-    sim = ClusterSimulator()
-    await sim.until(lambda w: w.training.step >= 3)
-    annotation = DrillMarker(Fault.KILL_RANK, 1, "mnist-1").encode()
-    sim.stalled_watch_rounds = 1000  # Only the write conflict can reveal the annotation.
-    sim.kube.change(JOBS, "team", "mnist", lambda job: job["metadata"].update(annotations={labels.DRILL: annotation}))
-    sim.fail(sim.by_index(1), "killed by SIGKILL", FailureClass.SIGNAL)
-    await sim.until(lambda w: w.status.recoveries == 1)
-    last = sim.status.last_recovery
-    assert last is not None and (last.drill, last.pod) == ("kill-rank", "mnist-1")
-    assert sim.status.node_failures == ()
-
-
-async def test_manual_drill_result_persists_in_status() -> None:
-    sim = ClusterSimulator()
-    await sim.until(lambda w: w.training.step >= 3)
-    measured = {"fault": "kill-operator", "where": "operator-a", "step": 3, "recovered": True, "detectSeconds": 2.5}
-    for annotation in (json.dumps(measured), '{"fault":"kill-operator","where":"nobody"}', None):
-        annotations = {labels.DRILL: annotation}
-        sim.kube.change(JOBS, "team", "mnist", lambda job, a=annotations: job["metadata"].update(annotations=a))
-        step = sim.training.step
-        await sim.until(lambda w, step=step: w.training.step > step + 1)
-        assert to_wire(sim.status)["drills"] == [measured]
