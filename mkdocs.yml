@@ -87,7 +87,6 @@ nav:
           - Tested libraries: compatibility.md
           - Preflight checks: guides/preflight.md
           - Exact recovery: guides/exact-recovery.md
-          - Drills: guides/drills.md
       - Examples:
           - All examples: examples/README.md
           - Digits: examples/digits.md

@@ -22,47 +22,32 @@ import statistics
 import subprocess
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, suppress
 from pathlib import Path
 from shutil import which
 from typing import Any
 
 from benchmarks import report
+from benchmarks.recovery.faults import RECOVERY_TIMEOUT, InjectionError, inject_fault
 from benchmarks.scripts.cluster import build_script_spec, upload_script
 from dev.access import environment, run
-from dev.cluster import network
-from dev.cluster.addresses import NodeNet, node_number
 from dev.cluster.progress import print_line, step
-from disttrain.api.status import DrillResult
 from disttrain.sdk import errors
 from disttrain.sdk.cluster import ClusterClient
-from disttrain.sdk.drill.runner import DrillRunner
-from disttrain.sdk.drill.state import POD_FAULTS, DrillOptions, DrillState, JobObservation, is_ready
 from disttrain.sdk.job import Job
 from disttrain_contract import labels
-from disttrain_contract.drill import RANK_FAULTS, Fault
 from disttrain_contract.paths import CHECKPOINT_MOUNT
-from tests.support.harness.cluster import PYTHON, Cluster
+from tests.support.harness.cluster import Cluster
 
 NAMESPACE = "bench-storm"
 WORKERS = 3
-DRAIN = "drain"
-DISCONNECT = "disconnect-node"
-"""Takes a node's link down until the job has noticed. The `partition` drill only freezes a pod."""
-CORRUPT = "corrupt-checkpoint"
-"""Damages the newest checkpoint and deletes all pods, so that the job needs the volume."""
-WEIGHTS: dict[str, int] = {
-    Fault.KILL_RANK: 6, Fault.STOP_RANK: 3, Fault.KILL_POD: 4, Fault.EVICT: 2, Fault.KILL_OPERATOR: 2,
-    Fault.FILL_DISK: 2, Fault.PARTITION: 2, DRAIN: 2, DISCONNECT: 2, CORRUPT: 1,
+WEIGHTS = {
+    "kill-rank": 6, "stop-rank": 3, "kill-pod": 4, "evict": 2, "kill-operator": 2, "fill-disk": 2, "partition": 2,
+    "drain": 2, "disconnect-node": 2, "corrupt-checkpoint": 1,
 }  # fmt: skip
 PAUSES = (0.0, 0.5, 2.0, 6.0)
 """Seconds between a recovery and the next fault. Short pauses hit before spares and standbys are replaced."""
-RECOVERY_TIMEOUT = 180.0
-"""How long a recovery is watched. One that is not seen in this time is listed as unconfirmed."""
 TRAINING_TIMEOUT = 600.0
 """The benchmark fails if training has not continued after this further time, which covers the longest back-off."""
-DISK_FULL_SECONDS = 20.0
-"""How long a disk stays full. Several checkpoints are due in that time."""
 JOB_TIMEOUT = 3600.0
 STEPS_PER_EPOCH = 15
 STEPS_PER_SECOND = 40
@@ -71,22 +56,6 @@ SCRIPT_MEGABYTES = 16
 """Shards of this state are large enough to be sent to their buddies in the background."""
 FINAL_STEPS = {"ddp": 1000, "fsdp": 150}
 """Steps of the Trainer script after the last fault. They must outlast the delay of the status."""
-CORRUPT_SCRIPT = """
-import os, pathlib, signal, sys
-manifests = sorted(pathlib.Path(sys.argv[1]).rglob("step-*/manifest.json"))
-if len(manifests) < 2:
-    sys.exit("there is no older checkpoint")
-older, largest = (max(each.parent.rglob("*"), key=lambda path: path.stat().st_size) for each in manifests[-2:])
-if b"corrupt!" in older.read_bytes():
-    sys.exit("the older checkpoint is already corrupt")
-with largest.open("r+b") as file:
-    file.seek(largest.stat().st_size // 2)
-    file.write(b"corrupt!")
-for name in pathlib.Path("/proc").glob("[0-9]*/comm"):
-    if name.read_text().startswith("rank-"):
-        os.kill(int(name.parent.name), signal.SIGSTOP)  # The group must not save again as its pods are deleted.
-print(manifests[-1].parent.name)
-"""
 
 
 def main() -> int:
@@ -97,7 +66,7 @@ def main() -> int:
     parser.add_argument("--steps", type=int, help=f"steps of the Task (default: {STEPS_PER_SECOND} per second)")
     parser.add_argument("--standby", type=int, default=0)
     parser.add_argument("--workload", choices=("task", "ddp", "fsdp"), default="task")
-    parser.add_argument("--faults", nargs="+", choices=list(map(str, WEIGHTS)), default=[], help="the first faults")
+    parser.add_argument("--faults", nargs="+", choices=list(WEIGHTS), default=[], help="the first faults")
     args = parser.parse_args()
     seed = args.seed if args.seed is not None else random.SystemRandom().randrange(1_000_000)
     steps = args.steps or round(args.seconds * STEPS_PER_SECOND)
@@ -203,12 +172,8 @@ def inject_faults(
         pause = rng.choice(PAUSES)
         with step(f"{fault} {target}") as current:
             try:
-                if fault in (DRAIN, DISCONNECT, CORRUPT):
-                    result = inject_cluster_fault(client, cluster, fault, worker)
-                else:
-                    drill = build_drill(Fault(fault), target, worker)
-                    (result,) = DrillRunner(client, drill, lambda line: None).run("stormy")
-            except errors.DisttrainError as error:
+                result = inject_fault(cluster.job("stormy"), fault, f"stormy-{worker}")
+            except (InjectionError, errors.DisttrainError) as error:
                 if (job := client.get_job("stormy")).finished:
                     if job.failed:
                         raise SystemExit(f"the job has failed: {job.condition('Failed')}") from error
@@ -218,88 +183,31 @@ def inject_faults(
                 current.note = f"could not be injected: {error}"
                 yield {"fault": fault, "made": False, "why": str(error)}
                 continue
-            last = cluster.job("stormy").status["recovery"]["last"] if result.source else {}
-            current.note = f"{_describe(result)} {last.get('method', '')} {last.get('fallback', '')}".strip()
-            yield {
-                "fault": fault, "made": True, "where": result.where, "step": result.step, "class": result.failure_class,
-                "recovered": result.recovered, "seconds": result.recover_seconds, "source": result.source,
-                "lost_steps": result.lost_steps, "method": last.get("method"), "fallback": last.get("fallback"),
-                "restored_step": last.get("restoredStep"),
-            }  # fmt: skip
-            if not result.recovered:
+            current.note = _describe(result)
+            yield {"fault": fault, "made": True} | result
+            if not result["recovered"]:
                 # A script whose own save finds the disk full can crash before the status shows that, and backs off.
-                current.note += f" unconfirmed: {result.cause}"
+                current.note += " unconfirmed"
                 wait_for_training(client, after_step=cluster.job("stormy").wait_step(1))
         time.sleep(pause)
 
 
 def wait_for_training(client: ClusterClient, after_step: int = 0) -> Job:
     """Return the stormy job once it trains beyond a step or has succeeded. Raises SystemExit or TimedOut otherwise."""
-    options = DrillOptions(fault=Fault.KILL_POD)
-    job = client.wait_until(
-        "stormy", until=lambda j: j.finished or is_ready(options, j, after_step), timeout=TRAINING_TIMEOUT
-    )
+
+    def is_training(job: Job) -> bool:
+        is_running = job.is_condition_true("Running") and not job.is_condition_true("Restarting")
+        return is_running and job.status.progress is not None and job.status.progress.step > after_step
+
+    job = client.wait_until("stormy", until=lambda j: j.finished or is_training(j), timeout=TRAINING_TIMEOUT)
     if job is None or job.failed:
         raise SystemExit(f"the job has failed: {job.condition('Failed') if job else 'it is gone'}")
     return job
 
 
-def inject_cluster_fault(client: ClusterClient, cluster: Cluster, fault: str, worker: int) -> DrillResult:
-    """Inject a fault that no drill offers, and wait for the recovery. Raises DisttrainError if that is impossible."""
-    before = JobObservation(client.get_job("stormy"), time.monotonic())
-    if not before.job.is_condition_true("Running"):
-        raise errors.DisttrainError("the job is not running")
-    selector = f"{labels.JOB}=stormy"
-    with ExitStack() as stack:
-        if fault == DRAIN:
-            if len(cluster.list("node")) < 2:
-                raise errors.DisttrainError("the cluster has only one node")
-            where = cluster.pods("stormy")[f"stormy-{worker}"]["spec"]["nodeName"]
-            stack.callback(cluster.kubectl, "uncordon", where)
-            options = ["--delete-emptydir-data", f"--pod-selector={selector}"]
-            cluster.kubectl("drain", where, *options, timeout=WORKERS * RECOVERY_TIMEOUT)
-        elif fault == DISCONNECT:
-            where = cluster.pods("stormy")[f"stormy-{worker}"]["spec"]["nodeName"]
-            disconnect_node(client, where, before.job.status.incarnation)
-        else:
-            command = [PYTHON, "-c", CORRUPT_SCRIPT, f"{CHECKPOINT_MOUNT}/stormy/checkpoints"]
-            corruption = cluster.kubectl("exec", f"stormy-{worker}", "--", *command, check=False)
-            if corruption.returncode:
-                raise errors.DisttrainError(corruption.stderr.strip())
-            where = corruption.stdout.strip()
-            cluster.kubectl("delete", "pods", f"--selector={selector}", "--force", "--grace-period=0", "--wait=false")
-        state = DrillState(Fault.KILL_POD, before)
-        now = before
-        end = time.monotonic() + RECOVERY_TIMEOUT
-        while state.recovered is None and not now.job.finished and now.at < end:
-            time.sleep(0.5)
-            now = JobObservation(client.get_job("stormy"), time.monotonic())
-            state = state.after(now)
-    return state.result(where, now)
-
-
-def disconnect_node(client: ClusterClient, node: str, incarnation: int) -> None:
-    """Take a node's link down until the incarnation has ended, or for a minute if the operator is cut off too."""
-    net = NodeNet(node_number(node))
-    network.partition(net)
-    try:
-        with suppress(errors.TimedOut):
-            client.wait_until("stormy", until=lambda job: job.status.incarnation > incarnation, timeout=60)
-    finally:
-        network.heal(net)
-
-
-def build_drill(fault: Fault, rank: int, worker: int) -> DrillOptions:
-    """Aim a fault at a rank or a worker."""
-    return DrillOptions(
-        fault=fault, rank=rank if fault in RANK_FAULTS else None, worker=worker if fault in POD_FAULTS else None,
-        timeout=RECOVERY_TIMEOUT, seconds=DISK_FULL_SECONDS,
-    )  # fmt: skip
-
-
-def _describe(result: DrillResult) -> str:
-    seconds = "" if result.recover_seconds is None else f"{result.recover_seconds:.2f} s"
-    return " ".join(filter(None, (result.where, seconds, result.source or "")))
+def _describe(result: dict[str, Any]) -> str:
+    seconds = "" if result["seconds"] is None else f"{result['seconds']:.2f} s"
+    return " ".join(filter(None, (result["where"], seconds, result["source"], result["method"], result["fallback"])))
 
 
 def wait_for_success(client: ClusterClient, name: str) -> dict[str, Any]:

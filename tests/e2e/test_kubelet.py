@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import signal
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -11,14 +12,12 @@ import pytest
 
 from dev.cluster.paths import current_paths
 from dev.cluster.processes import Processes
-from support.harness.cluster import Cluster, job
+from support.harness.cluster import PYTHON, SIGNAL_RANK, Cluster, job
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(400)]
 
-DELAYED_KILL = (
-    "setsid sh -c 'sleep 10; exec python -m disttrain_runtime.agent.fault_injection kill-rank --rank 1' "
-    "</dev/null >/dev/null 2>&1 &"
-)
+KILL_RANK = shlex.join([PYTHON, "-c", SIGNAL_RANK, "SIGKILL", "1"])
+DELAYED_KILL = shlex.join(["setsid", "sh", "-c", f"sleep 10; exec {KILL_RANK}"]) + " </dev/null >/dev/null 2>&1 &"
 """`kubectl exec` needs the kubelet, so the kill has to be scheduled before the kubelet is stopped."""
 
 

@@ -38,7 +38,7 @@ def download_model(quickstart: Quickstart) -> bytes:
 def test_quickstart_on_cluster(cluster: Cluster, quickstart: Quickstart) -> None:
     with quickstart.start("run") as run:
         run.wait_for_output("job quickstart created")
-        quickstart.run("drill")
+        quickstart.run("kill")
         output = run.wait()
     assert "PodLost" in output and "FromSurvivor" in output
     recovery = cluster.job("quickstart").status["recovery"]["last"]

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import yaml
 
-from disttrain.sdk import Client, JobFailed, paths
+from disttrain.sdk import Client, JobFailed
 from disttrain_contract import labels
 from support.cli import CliResult, run_cli
 from support.harness.cluster import Cluster, job, trainer_image
@@ -129,6 +129,5 @@ def test_describe_shows_resource_use(cluster: Cluster, capfd: pytest.CaptureFixt
     shown = re.search(r"used-0 +CPU [\d.]+, memory ([\d.]+) of 2 GiB", call(cluster, capfd, "describe", "used").out)
     assert shown and 0.25 <= float(shown[1]) < 1
     command = ["/disttrain/bin/python", "-m", "disttrain_runtime.agent.usage"]
-    client = Client(kubeconfig=cluster.kubeconfig, namespace=cluster.namespace)
-    execution = client._cluster.transport.execute(paths.execute(cluster.namespace, "used-0"), command, "trainer")
-    assert not execution.end(30).stderr, "the bundle provides nvidia-ml-py"
+    measured = cluster.kubectl("exec", "used-0", "-c", "trainer", "--", *command)
+    assert not measured.stderr, "the bundle provides nvidia-ml-py"

@@ -74,7 +74,7 @@ def generate_job(number: int, namespace: str) -> Raw:
             spec[name] = MAX_PODS
     metadata: Raw = {"name": f"job-{number}", "namespace": namespace}
     if rng.random() < 0.1:
-        key = rng.choice(("team", labels.JOB, labels.WORKER_INDEX, labels.DRILL, "kueue.x-k8s.io/queue-name"))
+        key = rng.choice(("team", labels.JOB, labels.WORKER_INDEX, labels.EXCLUDED_NODES, "kueue.x-k8s.io/queue-name"))
         metadata[rng.choice(("labels", "annotations"))] = {key: rng.choice(STRINGS)}
     return {"apiVersion": labels.API_VERSION, "kind": labels.KIND, "metadata": metadata, "spec": spec}
 

@@ -27,9 +27,6 @@ OPERATOR_CA = f"{GROUP}/operator-ca"
 EXCLUDED_NODES = f"{GROUP}/excluded-nodes"
 """Annotation with the unhealthy nodes that a pod may not use, separated by spaces."""
 
-DRILL = f"{GROUP}/drill"
-"""Job annotation with the `DrillMarker` of a running drill, or with the result of a completed one."""
-
 EXCLUDE_FROM_BACKUP = "velero.io/exclude-from-backup"
 """Label on objects that the operator creates again, and whose restored copies would have no owner to delete them."""
 MANAGED_BY = "app.kubernetes.io/managed-by"

@@ -16,7 +16,6 @@ from contextlib import ExitStack
 import torch
 
 from disttrain_contract import env as contract
-from disttrain_contract.drill import process_name
 from disttrain_contract.exits import ExitCode, from_signal
 from disttrain_contract.verification import PLAN_VARIABLE
 from disttrain_runtime.config import from_command_line, from_env
@@ -27,7 +26,7 @@ from disttrain_runtime.rank.heartbeat import Heartbeat
 from disttrain_runtime.rank.reporting import configure_logging
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.rng import RngStream, reseed
-from disttrain_runtime.system.process import set_process_name
+from disttrain_runtime.system.process import process_name, set_process_name
 from disttrain_runtime.task import Task
 from disttrain_runtime.trainer.entrypoint import build_task
 from disttrain_runtime.trainer.loop import TaskTrainer

@@ -15,7 +15,6 @@ from disttrain.cli import (
     dashboard,
     describe,
     doctor,
-    drill,
     explain,
     listing,
     logs,
@@ -35,7 +34,9 @@ if TYPE_CHECKING:
 DEBUG = "DISTTRAIN_DEBUG"
 """If this variable is set, errors are raised with their tracebacks."""
 
-REMOVED: dict[str, str] = {}
+REMOVED: dict[str, str] = {
+    "drill": "use `disttrain verify` to test a program's recovery, or `kubectl delete pod` to disturb a running job",
+}
 """What replaces each removed command ("drill") and option ("explain --brief")."""
 
 app = typer.Typer(
@@ -63,7 +64,6 @@ app.command("suspend")(control.suspend)
 app.command("resume")(control.resume)
 app.command("delete")(control.delete)
 app.command("wait")(control.wait)
-app.command("drill")(drill.drill)
 app.command("verify", context_settings=run_command.CONTEXT_SETTINGS)(verify.verify)
 app.command("nodes")(nodes.nodes)
 app.command("doctor")(doctor.doctor)

@@ -205,7 +205,6 @@ def _print_report(report: Verification, directory: Path, output: VerifyOutput) -
 def _build_table(report: Verification) -> Table:
     from rich.table import Table
 
-    from disttrain.cli.drill import format_seconds
     from disttrain.cli.render.formatting import NONE
     from disttrain.sdk.escape import escape_control_chars
 
@@ -217,7 +216,7 @@ def _build_table(report: Verification) -> Table:
             result.fault,
             str(result.after_step),
             result.method or NONE,
-            format_seconds(result.recover_seconds),
+            NONE if result.recover_seconds is None else f"{result.recover_seconds:.2f} s",
             NONE if result.lost_steps is None else str(result.lost_steps),
             result.recovery_exact or NONE,
             f"{result.verdict}: {detail}" if detail else result.verdict,

@@ -1,15 +1,14 @@
 """Run a command in a container through `pods/exec` over a WebSocket, without a shell.
 
-Drills use `start` to run the fault injector in a worker pod. `open_pipe` carries the files of a volume.
+`describe` uses `start` to measure a worker's resource use. `open_pipe` carries the files of a volume.
 """
 
 from __future__ import annotations
 
 import json
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
 from typing import Any
 
 from disttrain.sdk import errors
@@ -20,20 +19,12 @@ WRITE_SECONDS = 120.0
 MAX_STDERR_BYTES = 2000
 
 
-@dataclass(frozen=True, slots=True)
-class ExecResult:
-    """The exit code and standard error of a command."""
-
-    code: int
-    stderr: str
-
-
 class Execution:
     """A command that is running in a container."""
 
     def __init__(self, socket: Any) -> None:
         self._socket = socket
-        self._text: dict[int, str] = {STDOUT: "", STDERR: "", STATUS: ""}
+        self._output = ""
 
     def line(self, seconds: float) -> str | None:
         """Return the next line of standard output, or None if the command exited without one.
@@ -41,34 +32,23 @@ class Execution:
         Raises:
             TimedOut: If no line arrives within `seconds`.
         """
-        self._read(seconds, lambda: "\n" in self._text[STDOUT])
-        line, newline, rest = self._text[STDOUT].partition("\n")
+        self._read_line(seconds)
+        line, newline, rest = self._output.partition("\n")
         if not newline:
             return None
-        self._text[STDOUT] = rest
+        self._output = rest
         return line
-
-    def end(self, seconds: float) -> ExecResult:
-        """Wait for the command to exit.
-
-        Raises:
-            TimedOut: If it does not exit within `seconds`.
-            Unreachable: If the connection was lost.
-            Refused: If the command could not be started.
-        """
-        self._read(seconds, lambda: False)
-        return ExecResult(exit_code(self._text[STATUS]), self._text[STDERR].strip())
 
     def close(self) -> None:
         """Close the connection. This does not terminate the command."""
         self._socket.close()
 
-    def _read(self, seconds: float, is_done: Callable[[], bool]) -> None:
-        """Receive output until `is_done` returns true or the connection closes."""
+    def _read_line(self, seconds: float) -> None:
+        """Receive output until it has a complete line or the connection closes."""
         end = time.monotonic() + seconds
         while True:
             self._receive(0)
-            if is_done() or not self._socket.is_open():
+            if "\n" in self._output or not self._socket.is_open():
                 return
             if (left := end - time.monotonic()) <= 0:
                 raise errors.TimedOut(f"the command in the pod did not respond within {seconds:.0f} s")
@@ -80,8 +60,7 @@ class Execution:
 
         try:
             self._socket.update(timeout=seconds)
-            for channel in self._text:
-                self._text[channel] += self._socket.read_channel(channel)
+            self._output += self._socket.read_channel(STDOUT)
         except (WebSocketException, OSError) as error:
             raise errors.Unreachable(f"the connection to the pod was lost: {error}") from error
 
@@ -180,26 +159,6 @@ def _convert_handshake_errors(configuration: Any) -> Iterator[None]:
         raise errors.from_status(error.status_code, _decode_body(error.resp_body)) from error
     except (WebSocketException, OSError) as error:
         raise errors.Unreachable(f"the API server at {configuration.host} does not respond: {error}") from error
-
-
-def exit_code(status_json: str) -> int:
-    """Extract the exit code from the final Status message.
-
-    Raises:
-        Refused: If the command could not be started.
-        Unreachable: If the connection closed before a valid Status arrived.
-    """
-    status = _decode_body(status_json.encode())
-    if not isinstance(status, Mapping):
-        raise errors.Unreachable("the connection to the pod was lost before the command exited")
-    if status.get("status") == "Success":
-        return 0
-    for cause in (status.get("details") or {}).get("causes") or ():
-        if cause.get("reason") == "ExitCode" and str(cause.get("message")).isdecimal():
-            return int(cause["message"])
-    raise errors.Refused(
-        f"the command could not be started in the pod: {status.get('message')}", status=int(status.get("code") or 500)
-    )
 
 
 def _decode_body(data: bytes | None) -> Any:

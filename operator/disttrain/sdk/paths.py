@@ -39,11 +39,6 @@ def execute(namespace: str, pod: str) -> str:
     return core(namespace, "pods", pod) + "/exec"
 
 
-def eviction(namespace: str, pod: str) -> str:
-    """Return the path of a pod's eviction subresource."""
-    return core(namespace, "pods", pod) + "/eviction"
-
-
 def leases(namespace: str) -> str:
     """Return the path of the Leases in a namespace."""
     return f"/apis/coordination.k8s.io/v1/namespaces/{namespace}/leases"

@@ -68,7 +68,7 @@ REQUIRED: Mapping[str, tuple[Permission, ...]] = {
     "dashboard": _join(VIEWER_PERMISSIONS, _VOLUME),
     "doctor": _join(*(_grant(kind, "list") for kind in (labels.PLURAL, _CLAIMS, "resourcequotas", "limitranges"))),
 }
-"""The permissions by command. The commands that are not listed need no others, except for some faults of `drill`."""
+"""The permissions by command. The commands that are not listed need no others."""
 
 CLUSTER_PERMISSIONS = (Permission("list", "nodes"), Permission("list", "storageclasses", "storage.k8s.io"))
 """Optional, and not namespaced. They improve the findings of `doctor`, the advice, and the storage that `run` picks."""

@@ -27,7 +27,7 @@ from support.fakes.pod_exec import PROTOCOL, ExecHandler, accept_key, send_scrip
 JOBS = "disttrainjobs"
 _PATH = re.compile(
     r"^/(?:api/v1|apis/(?:disttrain\.dev/v1alpha1|coordination\.k8s\.io/v1))(?:/namespaces/(?P<ns>[^/]+))?"
-    r"/(?P<kind>[^/]+)(?:/(?P<name>[^/]+))?(?:/(?P<sub>log|exec|eviction))?$"
+    r"/(?P<kind>[^/]+)(?:/(?P<name>[^/]+))?(?:/(?P<sub>log|exec))?$"
 )
 
 
@@ -60,8 +60,6 @@ class FakeApi:
         self.requests: list[tuple[str, str, dict[str, str]]] = []
         self.faults: list[ErrorResponse] = []
         self.execs = ExecHandler()
-        self.on_delete: Callable[[str, str, Raw], object] = lambda kind, name, options: None
-        """Called with (kind, name, DeleteOptions) after a deletion or an eviction."""
         self.on_create: Callable[[str, Raw], object] = lambda kind, raw: None
         """Called with (kind, object) after a client has created an object other than a job."""
         self.installed = True
@@ -240,7 +238,6 @@ class ApiVerbs:
         if (options.get("preconditions") or {}).get("uid", raw["metadata"]["uid"]) != raw["metadata"]["uid"]:
             return 409, status_body(409, "Conflict", "the UID in the precondition does not match", name=name, kind=kind)
         self.api.remove(kind, name, ns)
-        self.api.on_delete(kind, name, options)
         return 200, raw
 
     def get(self, kind: str, ns: str | None, name: str | None, query: dict[str, str]) -> tuple[int, Raw]:
@@ -337,8 +334,6 @@ def _handler(api: FakeApi) -> type[BaseHTTPRequestHandler]:  # noqa: C901 (a clo
                 return self._log(name, query)
             if at["sub"] == "exec":
                 return self._exec(name)
-            if at["sub"] == "eviction":
-                return self._respond(*verbs.delete(kind, ns, name, body.get("deleteOptions") or {}))
             if query.get("watch"):
                 return self._stream(verbs.watch(kind, ns, query, self.epoch))
             calls: dict[str, Callable[[], tuple[int, Raw]]] = {

@@ -7,7 +7,7 @@ import hashlib
 import json
 import socket
 import struct
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -23,8 +23,6 @@ class ExecScript:
     err: str = ""
     code: int = 0
     then: Callable[[], object] = lambda: None
-    final_status: Mapping[str, Any] | None = None
-    """The final Status message. By default it is derived from `code`."""
     disconnect: bool = False
     """Drop the connection instead of sending the final status."""
 
@@ -56,7 +54,7 @@ def send_script(connection: socket.socket, script: ExecScript) -> None:
     script.then()
     if script.disconnect:
         return
-    connection.sendall(_frame(2, b"\x03" + json.dumps(script.final_status or _exit_status(script.code)).encode()))
+    connection.sendall(_frame(2, b"\x03" + json.dumps(_exit_status(script.code)).encode()))
     connection.sendall(_frame(8, struct.pack("!H", 1000)))
 
 

@@ -61,15 +61,24 @@ for page in pages:
     print(data[heartbeat.PAGE :].decode(errors="replace"))
 """
 """A script for a worker pod that prints the heartbeat and the stack of each rank."""
-KILL_RANK = """
-import os, sys, time
-from pathlib import Path
-from disttrain_runtime.agent.fault_injection import main
-while not any(Path(sys.argv[1]).glob("step-*")):
-    time.sleep(0.02)
-sys.exit(main(["kill-rank", "--rank", sys.argv[2]], os.environ))
+SIGNAL_RANK = """
+import os, signal, sys
+from disttrain_runtime.agent.rank_lookup import find_ranks
+ranks = {found.rank: found.pid for found in find_ranks(1)}
+if not ranks:
+    sys.exit("no rank runs here")
+rank = int(sys.argv[2]) if sys.argv[2:] else min(ranks)
+print("rank", rank, flush=True)
+os.kill(ranks[rank], signal.Signals[sys.argv[1]])
 """
-"""A script for a worker pod that kills a rank as soon as the first checkpoint exists."""
+"""A script for a worker pod that sends a signal, such as SIGKILL, to the given rank or else to the pod's first one."""
+WAIT_FOR_CHECKPOINT = """
+import pathlib, sys, time
+import disttrain_runtime.agent.rank_lookup  # Steps would pass during a later import.
+while not any(pathlib.Path(sys.argv[3]).glob("step-*")):
+    time.sleep(0.02)
+"""
+"""A prefix for SIGNAL_RANK that waits for the first checkpoint in the directory that the third argument names."""
 
 
 @dataclass(frozen=True)
@@ -80,10 +89,13 @@ class Cluster:
     namespace: str
     kubectl_path: str = "kubectl"
 
+    def build_command(self, *args: str) -> tuple[str, ...]:
+        return (self.kubectl_path, "--kubeconfig", str(self.kubeconfig), "-n", self.namespace, *args)
+
     def kubectl(
         self, *args: str, text: str | None = None, check: bool = True, timeout: float = 60
     ) -> subprocess.CompletedProcess[str]:
-        command = [self.kubectl_path, "--kubeconfig", str(self.kubeconfig), "-n", self.namespace, *args]
+        command = self.build_command(*args)
         result = subprocess.run(command, input=text, capture_output=True, text=True, timeout=timeout)
         if check and result.returncode != 0:
             raise AssertionError(f"{' '.join(command)}: {result.stderr.strip() or result.stdout.strip()}")
@@ -224,7 +236,8 @@ class Job:
             return pod.get("status", {}).get("phase") == "Running"
 
         self.cluster.until(f"{self.name}-{worker} runs", is_running, 180)
-        kill = [PYTHON, "-c", KILL_RANK, f"/checkpoints/{self.name}/checkpoints", str(rank)]
+        directory = f"/checkpoints/{self.name}/checkpoints"
+        kill = [PYTHON, "-c", WAIT_FOR_CHECKPOINT + SIGNAL_RANK, "SIGKILL", str(rank), directory]
         self.sh(worker, shlex.join(kill), timeout=240)
 
     def sh(self, worker: int, script: str, timeout: float = 60) -> str:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
+import os
+import signal
 from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import replace
@@ -10,13 +11,12 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from dev.ports import allocate_port
-from disttrain_contract.drill import DrillExitCode, Fault
 from disttrain_contract.env import RunConfig
 from disttrain_operator.core.actions import Assign
 from disttrain_operator.core.model import JobSnapshot, Status
 from disttrain_operator.core.plan import plan
 from disttrain_operator.kube import observe_agent
-from disttrain_runtime.agent import fault_injection
+from disttrain_runtime.agent.rank_lookup import find_ranks
 from support.snapshots import make_job, make_pod, starting
 from tests.support.harness.agent_process import AgentProcess, until
 from tests.support.harness.agent_server import Rig, pod
@@ -59,11 +59,11 @@ class PlannerLoop:
             raise AssertionError(f"{error}\n{self.status}\n{logs}") from None
         return self.status
 
-    async def run_drill(self, fault: Fault, rank: int, at_step: int = 0) -> Status:
-        """Signal a rank of the first worker as `disttrain drill` does, and return the status after the recovery."""
-        await self.run_until(lambda s: s.progress and s.progress.step)
-        arguments = [fault, f"--rank={rank}", f"--at-step={at_step}"]
-        assert await asyncio.to_thread(fault_injection.main, arguments, {}, self.agents[0].pid) == DrillExitCode.DONE
+    async def signal_rank(self, rank: int, number: signal.Signals, after_step: int = 1) -> Status:
+        """Send a signal to a rank of the first worker, and return the status after the recovery."""
+        await self.run_until(lambda s: s.progress and s.progress.step >= after_step)
+        (pid,) = (found.pid for found in find_ranks(self.agents[0].pid) if found.rank == rank)
+        os.kill(pid, number)
         return await self.run_until(lambda s: s.last_recovery and s.last_recovery.recover_seconds is not None)
 
     def _reconcile(self) -> Status:

@@ -104,6 +104,6 @@ def test_every_quickstart_command_is_tested() -> None:
     """The local and the cluster test of the quickstart run these blocks."""
     blocks = read_quickstart_blocks()
     files, local = {"train.py", "requirements.txt"}, {"local", "local-dashboard"}
-    assert set(blocks) == files | local | {"run", "drill", "dashboard", "download", "clean"}
+    assert set(blocks) == files | local | {"run", "kill", "dashboard", "download", "clean"}
     commands = [block for block in list_code_blocks(DOCS / "quickstart.md", "sh") if block.startswith("disttrain")]
     assert set(commands) <= set(blocks.values())

@@ -123,7 +123,7 @@ def test_user_roles_grant_exactly_what_commands_need(render: Render) -> None:
     assert editor == needed | viewer | status | queues | for_kubectl
     assert viewer == {(p.group, p.resource, p.verb) for p in permissions.VIEWER_PERMISSIONS} | status | queues
     assert {verb for _, _, verb in viewer} == {"get", "list", "watch"}
-    assert {("", "pods/exec", "get"), ("", "pods/exec", "create"), ("", "pods", "delete")} <= editor, "drills need them"
+    assert {("", "pods/exec", "get"), ("", "pods/exec", "create"), ("", "pods", "delete")} <= editor, "cp needs them"
     assert "pods/exec" not in {resource for _, resource, _ in viewer}, "even `get` would allow it"
 
 

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import json
 import threading
 import time
 
 import pytest
 
 from disttrain.sdk import Client, errors, paths
-from disttrain.sdk.execute import ExecResult, Execution, exit_code
+from disttrain.sdk.execute import Execution
 from support.api_objects import pod
 from support.apiserver_errors import status_body
 from support.fakes.api import FakeApi
@@ -31,15 +30,13 @@ def test_arguments_and_output(api: FakeApi, client: Client) -> None:
     api.execs.answer = lambda name, command: ExecScript(out="one\ntwo\n", err="a warning\n", code=0)
     running = start_command(client, "python", "-m", "some thing", "--rank", "3")
     assert (running.line(5), running.line(5), running.line(5)) == ("one", "two", None)
-    assert running.end(5) == ExecResult(0, "a warning")
     assert api.execs.seen == [("mnist-0", ["python", "-m", "some thing", "--rank", "3"])]
     assert ("GET", PATH) in [(method, path) for method, path, _ in api.requests]
 
 
-def test_exit_code_is_returned(api: FakeApi, client: Client) -> None:
+def test_failed_command_has_no_line(api: FakeApi, client: Client) -> None:
     api.execs.answer = lambda *_: ExecScript(err="no\n", code=3)
-    running = start_command(client, "false")
-    assert running.line(5) is None and running.end(5) == ExecResult(3, "no")
+    assert start_command(client, "false").line(5) is None
 
 
 def test_output_arrives_before_exit(api: FakeApi, client: Client) -> None:
@@ -48,7 +45,7 @@ def test_output_arrives_before_exit(api: FakeApi, client: Client) -> None:
     running = start_command(client, "fill")
     assert running.line(5) == "full" and not ended
     go.set()
-    assert running.end(5).code == 0 and ended
+    assert running.line(5) is None and ended
 
 
 def test_line_times_out(api: FakeApi, client: Client) -> None:
@@ -62,14 +59,6 @@ def test_dropped_connection_raises(api: FakeApi, client: Client) -> None:
     running = start_command(client, "fill")
     with pytest.raises(errors.Unreachable):
         running.line(5)
-        running.end(5)
-
-
-def test_missing_executable_raises_refused(api: FakeApi, client: Client) -> None:
-    message = 'exec: "python": executable file not found in $PATH'
-    api.execs.answer = lambda *_: ExecScript(final_status=status_body(500, "InternalError", message))
-    with pytest.raises(errors.Refused, match="executable file not found"):
-        start_command(client, "python").end(5)
 
 
 def test_forbidden_raises_not_allowed(api: FakeApi, client: Client) -> None:
@@ -89,14 +78,3 @@ def test_stopped_server_raises_unreachable(api: FakeApi, client: Client) -> None
     api.stop()
     with pytest.raises(errors.Unreachable, match="does not respond"):
         start_command(client, "python")
-
-
-@pytest.mark.parametrize("final_status", ["", "null", "gibberish", "[1]"])
-def test_invalid_status_raises_unreachable(final_status: str) -> None:
-    with pytest.raises(errors.Unreachable):
-        exit_code(final_status)
-
-
-def test_failure_without_exit_code_raises_refused() -> None:
-    with pytest.raises(errors.Refused, match="no such container"):
-        exit_code(json.dumps({"status": "Failure", "message": "no such container", "details": None}))

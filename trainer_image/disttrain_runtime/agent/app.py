@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import signal
-import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -18,7 +17,6 @@ from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING
 
 from disttrain_contract import paths
-from disttrain_contract.drill import PARTITION_SECONDS, PARTITION_SIGNAL
 from disttrain_contract.env import (
     HOST_NETWORK,
     IMAGE_DIGEST,
@@ -196,8 +194,6 @@ class App:
         """Run until the pod is done, and return the exit code. `early_signals` arrived before this call."""
         for number in (signal.SIGTERM, signal.SIGINT):
             self._loop.add_signal_handler(number, self._on_sigterm)
-        # A partition drill blocks the event loop, so that nothing is sent or received.
-        self._loop.add_signal_handler(PARTITION_SIGNAL, time.sleep, PARTITION_SECONDS)
         self._loop.set_exception_handler(self._on_loop_error)
         connection = asyncio.create_task(self._client.run()) if self._client else None
         if self._worker.worker_index >= self._worker.workers:

@@ -24,7 +24,6 @@ import torch.distributed as dist
 
 from disttrain_contract import env
 from disttrain_contract import env as contract
-from disttrain_contract.drill import process_name
 from disttrain_contract.messages import Failure
 from disttrain_contract.stall import Phase
 from disttrain_runtime.config import RankInfo, WorkerConfig, reload_config
@@ -38,7 +37,7 @@ from disttrain_runtime.rank.control import ControlChannel, is_control_socket
 from disttrain_runtime.rank.heartbeat import Heartbeat
 from disttrain_runtime.rank.nccl import configure_nccl_for_recovery
 from disttrain_runtime.rank.reporting import Reporter
-from disttrain_runtime.system.process import set_process_name
+from disttrain_runtime.system.process import process_name, set_process_name
 from disttrain_runtime.system.versions import describe_old_torch
 
 _STEP_PHASES = frozenset(

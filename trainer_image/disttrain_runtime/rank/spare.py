@@ -23,11 +23,10 @@ from types import ModuleType
 from typing import Any
 
 from disttrain_contract import env
-from disttrain_contract.drill import process_name
 from disttrain_contract.exits import ExitCode
 from disttrain_contract.messages import decode_reconfigure
 from disttrain_runtime.rank.import_hooks import when_imported
-from disttrain_runtime.system.process import set_process_name
+from disttrain_runtime.system.process import process_name, set_process_name
 from disttrain_runtime.torch_compat.lazy import OPEN_SAVE_FILE, call_on_cuda_init
 
 _WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_APPEND

@@ -14,6 +14,8 @@ from pathlib import Path
 
 from disttrain_runtime.system.procfs import read_stat_fields
 
+SPARE, FORK_SERVER = "spare", "fork-server"
+"""Process names (/proc/PID/comm) of the helper processes that do not train."""
 _PR_SET_PDEATHSIG = 1
 _PR_SET_NAME = 15
 _PR_SET_CHILD_SUBREAPER = 36
@@ -49,6 +51,11 @@ def signal_main_thread(pid: int, number: int) -> None:
     except AttributeError:
         with suppress(ProcessLookupError):
             os.kill(pid, number)
+
+
+def process_name(rank: int | None) -> str:
+    """Return the process name (/proc/PID/comm) of a rank, or that of a spare if `rank` is None."""
+    return SPARE if rank is None else f"rank-{rank}"
 
 
 def set_process_name(name: str) -> None:

@@ -1,7 +1,7 @@
-"""Injects the fault of a verification, with the injector of the drills.
+"""Injects the fault of a verification.
 
-A drill watches a rank from outside and can miss a short step. Here the rank triggers the fault itself, and does not
-continue until it has arrived.
+The rank triggers the fault itself and does not continue until it has arrived, because an observer outside the rank
+could miss a short step.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from disttrain_contract import env
 from disttrain_contract.messages import RecoveryMode
 from disttrain_contract.stall import Phase
 from disttrain_contract.verification import PlannedFault, RecordKind, VerificationPlan
-from disttrain_runtime.agent.fault_injection import find_ranks
+from disttrain_runtime.agent.rank_lookup import find_ranks
 from disttrain_runtime.instrumentation.records import get_incarnation, get_rank
 from disttrain_runtime.rank.connection import get_connection
 from disttrain_runtime.rank.heartbeat import Heartbeat

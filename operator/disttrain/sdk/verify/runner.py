@@ -177,7 +177,7 @@ def apply_plan(job: Manifest, plan: VerificationPlan) -> Manifest:
     if checkpoint.pop("remote", None) and not checkpoint.get("volume"):
         raise BadInput(
             "verify needs a volume, because a pod that it kills would lose its records, but the job has only a bucket",
-            hint="add spec.checkpoint.volume to verify the program, or test the job as it is with disttrain drill",
+            hint="add spec.checkpoint.volume to verify the program, or test the job as it is with kubectl delete pod",
         )
     if plan.checkpoint_step:
         checkpoint["async"] = False  # Shards are otherwise committed during some later step.

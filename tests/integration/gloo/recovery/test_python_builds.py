@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+import signal
 from contextlib import closing
 from pathlib import Path
 
 import pytest
 
-from disttrain_contract.drill import Fault
 from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.strategy import Parallelism, StrategyConfig
 from disttrain_operator.core.conditions import ConditionType, find
@@ -51,7 +51,7 @@ async def test_recovery_without_memfd_and_pidfd(rig: Rig, tmp_path: Path) -> Non
             f"os.environ['PYTHONPATH'] = {str(site)!r} + ':' + os.environ['PYTHONPATH']\n"
         )
         await loop.run_until(lambda s: s.checkpoint)
-        status = await loop.run_drill(Fault.KILL_RANK, rank=1)
+        status = await loop.signal_rank(1, signal.SIGKILL)
     assert status.last_recovery and status.last_recovery.source == "volume"
     assert status.recoveries == 1 and status.last_recovery and (status.last_recovery.restored_step or 0) >= 10
     assert find(status.conditions, ConditionType.FAST_RESTART) is None and "executed" not in loop.agents[0].output

@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import select
-import signal
-import subprocess
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -24,16 +21,6 @@ def test_memfd_create(monkeypatch: pytest.MonkeyPatch, libc_has_wrapper: bool) -
         link = Path(f"/proc/self/fd/{file.fileno()}")
         assert str(link.readlink()) == "/memfd:example (deleted)" and link.read_bytes() == b"data"
         assert not os.get_inheritable(file.fileno())
-
-
-def test_pidfd_signals_process() -> None:
-    with subprocess.Popen(["sleep", "60"]) as process, os.fdopen(syscalls.pidfd_open(process.pid), "rb") as pidfd:
-        assert not select.select([pidfd], [], [], 0)[0]
-        syscalls.pidfd_send_signal(pidfd.fileno(), signal.SIGTERM)
-        assert process.wait() == -signal.SIGTERM
-        assert select.select([pidfd], [], [], 0)[0]
-        with pytest.raises(ProcessLookupError, match="pidfd_send_signal"):
-            syscalls.pidfd_send_signal(pidfd.fileno(), signal.SIGTERM)
 
 
 def test_runtime_avoids_optional_stdlib_functions() -> None:

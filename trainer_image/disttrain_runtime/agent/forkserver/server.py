@@ -23,7 +23,6 @@ from pathlib import Path
 from types import ModuleType
 
 from disttrain_contract import env
-from disttrain_contract.drill import FORK_SERVER, process_name
 from disttrain_runtime.agent.forkserver.protocol import (
     PRELOAD_VARIABLE,
     ForkRequest,
@@ -42,7 +41,7 @@ _FIRST_TEMPORARY_FD = 64
 def main(fd: int) -> None:
     """Serve requests on the socket `fd`. This never returns, in the server or in a rank."""
     agent = os.getppid()
-    process.set_process_name(FORK_SERVER)
+    process.set_process_name(process.FORK_SERVER)
     control = socket.socket(fileno=fd)
     if fd != _REPORT_FD:
         os.dup2(0, _REPORT_FD)  # No library may get the number that ranks need.
@@ -57,7 +56,7 @@ def main(fd: int) -> None:
     sys.orig_argv = argv
     process.set_command_line(argv)
     rank = None if env.SPARE in environment else environment.get("RANK")
-    process.set_process_name(process_name(int(rank) if rank else None))
+    process.set_process_name(process.process_name(int(rank) if rank else None))
     run_program(program, argv)
 
 

@@ -1,18 +1,18 @@
-"""Tests the faults of drills with the real planner, real agents and gloo ranks."""
+"""Tests killed, stopped and frozen ranks with the real planner, real agents and gloo ranks."""
 
 from __future__ import annotations
 
+import os
+import signal
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
-from threading import Thread
 
 import pytest
 
-from disttrain_contract.drill import PARTITION_SECONDS, Fault
 from disttrain_contract.env import RunConfig
 from disttrain_contract.strategy import METHODS, Parallelism, StrategyConfig, Synchronization
-from disttrain_runtime.agent.fault_injection import simulate_partition
+from disttrain_runtime.agent.rank_lookup import find_ranks
 from support.cases import more
 from support.harness.planner_loop import PlannerLoop
 from tests.support.harness.agent_server import Rig
@@ -35,23 +35,23 @@ RUNS = {
     ),
     **{name: replace(RUN, strategy=StrategyConfig(synchronization=Synchronization(method=name))) for name in METHODS},
 }
-CLASSES = {Fault.KILL_RANK: "Signal", Fault.STOP_RANK: "Hang"}
+CLASSES = {"SIGKILL": "Signal", "SIGSTOP": "Hang"}
 
 
 @pytest.mark.parametrize(
     ("strategy", "fault"),
     [
-        ("shard", Fault.KILL_RANK),
-        *more(*((name, Fault.KILL_RANK) for name in RUNS if name != "shard")),
-        *more(*((name, Fault.STOP_RANK) for name in ("shard", "pipeline", "tensor", "allReduce"))),
+        ("shard", "SIGKILL"),
+        *more(*((name, "SIGKILL") for name in RUNS if name != "shard")),
+        *more(*((name, "SIGSTOP") for name in ("shard", "pipeline", "tensor", "allReduce"))),
     ],
 )
-async def test_drill_is_injected_and_recovered(rig: Rig, tmp_path: Path, strategy: str, fault: Fault) -> None:
+async def test_signaled_rank_is_recovered(rig: Rig, tmp_path: Path, strategy: str, fault: str) -> None:
     with closing(PlannerLoop(rig, tmp_path, RUNS[strategy])) as loop:
         loop.start()
-        status = await loop.run_drill(fault, rank=1, at_step=AT_STEP)
+        status = await loop.signal_rank(1, signal.Signals[fault], after_step=AT_STEP)
     assert status.recoveries == 1 and status.last_recovery is not None
-    assert (status.last_recovery.rank, status.last_recovery.drill) == (1, fault)
+    assert status.last_recovery.rank == 1
     assert status.last_recovery.failure_class == CLASSES[fault]
 
 
@@ -61,6 +61,8 @@ async def test_partition_of_sharded_job_is_detected(rig: Rig, tmp_path: Path) ->
     with closing(PlannerLoop(rig, tmp_path, run, workers=2)) as loop:
         loop.start()
         await loop.run_until(lambda s: s.progress and s.progress.step >= AT_STEP)
-        Thread(target=simulate_partition, args=(loop.agents[1].pid, PARTITION_SECONDS, print), daemon=True).start()
+        agent = loop.agents[1].pid
+        for pid in (agent, *(found.pid for found in find_ranks(agent))):  # Their connections stay open.
+            os.kill(pid, signal.SIGSTOP)
         last = (await loop.run_until(lambda s: s.recoveries)).last_recovery
     assert last is not None and (last.failure_class, last.pod) == ("Node", "mnist-1")

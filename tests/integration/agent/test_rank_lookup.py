@@ -1,16 +1,16 @@
-"""Tests drills against a real agent and its ranks."""
+"""Tests that the ranks of a real agent are found."""
 
 from __future__ import annotations
 
+import os
 import signal
 from collections.abc import Callable
 
 import pytest
 
-from disttrain_contract.drill import DrillExitCode, Fault
 from disttrain_contract.env import RunConfig
 from disttrain_contract.failures import FailureClass
-from disttrain_runtime.agent.fault_injection import find_ranks, main
+from disttrain_runtime.agent.rank_lookup import find_ranks
 from tests.support.fakes.task_agent import (
     SLEEPING_RANK,
     TASK,
@@ -37,7 +37,7 @@ async def test_agent_reports_killed_rank(standalone_agent: MakeAgent, kind: str)
     )
     agent = start_task(standalone_agent, SLEEPING_RANK) if kind == "task" else standalone_agent(command).start()
     await until(lambda: agent.output.count("] up") == 2)
-    assert main([Fault.KILL_RANK, "--rank", "1"], {}, agent.pid) == DrillExitCode.DONE
+    os.kill({r.rank: r.pid for r in find_ranks(agent.pid)}[1], signal.SIGKILL)
     assert await agent.wait_for_exit() == 128 + signal.SIGKILL
     failure = agent.termination_report.failure
     assert failure and (failure.rank, failure.failure_class) == (1, FailureClass.SIGNAL)
