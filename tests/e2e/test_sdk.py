@@ -79,9 +79,9 @@ def test_advice_fits_cause(cluster: Cluster, capfd: pytest.CaptureFixture[str]) 
     data = {"name": "data", "persistentVolumeClaim": {"claimName": "data"}}
     cases = {
         "gpu": ({"resources": {"limits": {"nvidia.com/gpu": 1}}}, "install the NVIDIA device plugin"),
-        "memory": ({"resources": {"requests": {"memory": "100Ti"}}}, "but the largest node has"),
-        "selector": ({"nodeSelector": {"disk": "tape"}}, "no node has the labels disk=tape"),
-        "claim": ({"volumes": [data]}, "claim data does not exist"),
+        "memory": ({"resources": {"requests": {"memory": "100Ti"}}}, "no node has enough free memory"),
+        "selector": ({"nodeSelector": {"disk": "tape"}}, "do not match spec.nodeSelector (disk=tape)"),
+        "claim": ({"volumes": [data]}, 'persistentvolumeclaim "data" not found'),
     }
     cluster.apply(*(job(name, command=["true"], **spec) for name, (spec, _) in cases.items()))
     for name, (_, expected) in cases.items():

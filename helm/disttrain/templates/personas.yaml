@@ -31,10 +31,6 @@ rules:
   - apiGroups: [""]
     resources: [events]
     verbs: [list, watch]
-  # Optional. `describe` lists the jobs that are ahead in a queue.
-  - apiGroups: [kueue.x-k8s.io]
-    resources: [workloads, localqueues]
-    verbs: [list]
 ---
 # For users who run jobs. They can create and enter any pod in the namespace, and so use its Secrets and claims. Only
 # the namespace's Pod Security level limits such pods.
@@ -74,9 +70,9 @@ rules:
   - apiGroups: [""]
     resources: [events]
     verbs: [list, watch]
-  # Optional. `describe` lists the jobs that are ahead in a queue.
+  # Optional. `explain` checks that a job's queue exists.
   - apiGroups: [kueue.x-k8s.io]
-    resources: [workloads, localqueues]
+    resources: [localqueues]
     verbs: [list]
   # `run` creates a job's claim. It outlives the job, and a user who can create jobs can already erase any claim.
   - apiGroups: [""]

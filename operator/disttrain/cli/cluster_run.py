@@ -118,7 +118,7 @@ def _stream(
 
     log_console = session.err() if logs_to_stderr else session.out()
     # The view is not entered, because the workers' output would break a live display.
-    view = FollowView(session.err(), list_nodes=client.nodes)
+    view = FollowView(session.err())
     merged: MergedStream[Update | LogLine] = MergedStream()
     merged.add(_FiniteSource(_watch_until_finished(client, job)), lambda update: update)
     merged.add(_FiniteSource(_follow_logs(client, job)), lambda line: line)

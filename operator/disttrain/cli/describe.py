@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
-from functools import cache
 from os.path import commonprefix
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -18,13 +17,10 @@ if TYPE_CHECKING:
     from rich.table import Table
 
     from disttrain.api.status import RecoveryEvent
-    from disttrain.sdk.holders import Wait
     from disttrain.sdk.job import Event, Job, Worker
-    from disttrain.sdk.pending import NodeLister
     from disttrain_contract.usage import WorkerUsage
 
 EVENTS_SHOWN = 15
-HOLDERS_SHOWN = 10
 MAX_PROGRAM = 160
 """Longer command lines, such as a script passed to `python -c`, are truncated."""
 LONG_MESSAGE = 160
@@ -39,8 +35,8 @@ def describe(
 ) -> int:
     """Show the details of a job and suggest next steps.
 
-    The output includes progress, the checkpoint, why and for whom the job waits, the last failure with its traceback,
-    conditions, workers with their CPU, memory and GPU use, and events.
+    The output includes progress, the checkpoint, why the job waits, the last failure with its traceback, conditions,
+    workers with their CPU, memory and GPU use, and events.
     """
     from disttrain.sdk.errors import NotFound
 
@@ -56,8 +52,7 @@ def describe(
     _print_heading(console, job, now)
     _print_rows(console, _build_overview(job, now, _if_allowed(lambda: client.claim(job))))
     printed: list[str] = []
-    list_nodes = cache(client.nodes)
-    _print_wait(console, job, client.find_wait(job, list_nodes), now, printed)
+    _print_wait(console, job, now, printed)
     _print_last_failure(console, job, now, printed)
     _print_conditions(console, job, now, printed)
     workers = _if_allowed(lambda: client.workers(job)) or ()
@@ -65,7 +60,7 @@ def describe(
     _print_usage(console, workers, client.measure_usage(job, workers))
     events = _if_allowed(lambda: client.list_events(job))
     _print_events(console, events, now, printed)
-    _print_next_steps(console, job, list_nodes, events or ())
+    _print_next_steps(console, job)
     session.warn_if_stale(client, job)
     return CliExitCode.SUCCEEDED
 
@@ -172,7 +167,7 @@ def _build_overview(job: Job, now: datetime, claim: Mapping[str, Any] | None) ->
         "image": escape_control_chars(job.image),
         "runtime": _format_runtime(job),
         "source": escape_control_chars(_format_source(job)),
-        "runs": format_program(job.spec),
+        "runs": _format_program(job.spec),
         "integration": formatting.format_instrumentation(job),
         "workers": f"{formatting.format_workers(job)}{active}; "
         f"{formatting.pluralize(job.processes, 'process', 'processes')} each{standby}",
@@ -216,7 +211,7 @@ def _print_rows(console: Console, rows: Mapping[str, str]) -> None:
     _print_table(console, grid)
 
 
-def format_program(spec: Mapping[str, Any]) -> str:
+def _format_program(spec: Mapping[str, Any]) -> str:
     """Return the entry point or command with its arguments, on one line."""
     import shlex
 
@@ -270,8 +265,8 @@ def _format_budget(job: Job) -> str:
     return f"; failure budget: {counted} of {allowed} used{note}"
 
 
-def _print_wait(console: Console, job: Job, wait: Wait | None, now: datetime, printed: list[str]) -> None:
-    """Print why a job is not training, when that will change, and the workloads that have what it needs."""
+def _print_wait(console: Console, job: Job, now: datetime, printed: list[str]) -> None:
+    """Print why a job is not training, in the words of the scheduler or the API server, and when it acts next."""
     from rich.text import Text
 
     from disttrain.cli.render import formatting
@@ -289,18 +284,6 @@ def _print_wait(console: Console, job: Job, wait: Wait | None, now: datetime, pr
     ):
         if (at := parse_time(stamp)) is not None and now < at:
             console.print(Text(text.format(formatting.format_age(now, at))), soft_wrap=True)
-    if wait is None or (wait.is_complete and not wait.holders):
-        return
-    console.print(Text(f"it waits for {wait.subject}, behind:"), soft_wrap=True)
-    grid = _make_table("NAMESPACE", "WORKLOAD", "HAS", "SINCE")
-    for holder in wait.holders[:HOLDERS_SHOWN]:
-        grid.add_row(holder.namespace, Text(holder.name), Text(holder.detail), formatting.format_age(holder.since, now))
-    if wait.holders:
-        _print_table(console, grid)
-    if len(wait.holders) > HOLDERS_SHOWN:
-        console.print(Text(f"and {len(wait.holders) - HOLDERS_SHOWN} more", style="dim"))
-    if not wait.is_complete:
-        console.print(Text("any workloads in other namespaces, which you may not list", style="dim"), soft_wrap=True)
 
 
 def _print_last_failure(
@@ -363,13 +346,13 @@ def _describe_recovery(last: RecoveryEvent) -> tuple[str, str]:
 
 def _format_node_failures(job: Job) -> str:
     """Describe the failures that count against nodes, such as `node-1 (2 failures: Hang, Signal)`."""
-    from disttrain.cli.nodes import read_node_failures
     from disttrain.cli.render import formatting
     from disttrain_operator.core.node_health import SHARED_FAILURE_CLASSES
 
     by_node: dict[str, list[str]] = {}
-    for failure in read_node_failures(job):
-        by_node.setdefault(failure.node, []).append(str(failure.failure_class))
+    recovery = job.status.recovery
+    for failure in (recovery.node_failures if recovery is not None else None) or ():
+        by_node.setdefault(failure.node, []).append(failure.failure_class)
     if not by_node:
         return ""
     listed = ", ".join(
@@ -377,7 +360,7 @@ def _format_node_failures(job: Job) -> str:
         for node, kinds in by_node.items()
     )
     shared = any(kind in SHARED_FAILURE_CLASSES for kinds in by_node.values() for kind in kinds)
-    return f"{listed}; see {session.prog()} nodes" if shared else f"{listed}, only for this job's pods"
+    return listed if shared else f"{listed}, only for this job's pods"
 
 
 def _print_conditions(console: Console, job: Job, now: datetime, printed: list[str]) -> None:
@@ -439,13 +422,13 @@ def _print_events(console: Console, events: Sequence[Event] | None, now: datetim
     _print_table(console, grid)
 
 
-def _print_next_steps(console: Console, job: Job, list_nodes: NodeLister, events: Sequence[Event]) -> None:
+def _print_next_steps(console: Console, job: Job) -> None:
     from rich.text import Text
 
     from disttrain.cli.render import advice
 
     _print_title(console, "Next")
-    for suggestion in advice.for_job(job, session.prog(), list_nodes=list_nodes, events=events):
+    for suggestion in advice.for_job(job, session.prog()):
         console.print(Text(f"  {suggestion}"), soft_wrap=True)
     if job.succeeded and (job.claim_name or job.storage_url) and job.spec.get("source"):
         from disttrain.cli.cluster_run import format_download_command

@@ -1,8 +1,8 @@
-"""The `explain` command, which validates a job file and describes its behavior without changing anything."""
+"""The `explain` command, which validates a job file without changing anything."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -24,12 +24,10 @@ def explain(
     context: options.Context = None,
     kubeconfig: options.Kubeconfig = None,
 ) -> int:
-    """Validate a job file and explain it. A cluster is not required.
+    """Validate a job file. A cluster is not required.
 
-    The output describes what the job creates, how it trains, what it saves, how it recovers and how it finishes, as the
-    operator would decide. If a cluster is reachable, its API server validates the job and a worker pod in a dry run.
-    The file may also contain the job's runtime, which is otherwise read from the cluster. Other objects in it are not
-    checked.
+    If a cluster is reachable, its API server validates the job and a worker pod in a dry run. The file may also contain
+    the job's runtime, which is otherwise read from the cluster. Other objects in it are not checked.
     """
     from disttrain.sdk import manifest
 
@@ -39,44 +37,43 @@ def explain(
         raw = manifest.prepare(document, client.namespace if client is not None else namespace or "default")
         if not raw["metadata"].get("name"):  # The API server appends five random characters.
             raw["metadata"]["name"] = f"{raw['metadata']['generateName']}xxxxx"
-        _explain_job(filename, raw, objects, client)
+        _check_job(filename, raw, objects, client)
     return CliExitCode.SUCCEEDED
 
 
-def _explain_job(
-    filename: str, raw: dict[str, Any], objects: list[dict[str, Any]], client: ClusterClient | None
-) -> None:
+def _check_job(filename: str, raw: dict[str, Any], objects: list[dict[str, Any]], client: ClusterClient | None) -> None:
     from rich.text import Text
 
-    from disttrain.cli.describe import format_program
-    from disttrain.cli.render import explanation
     from disttrain.sdk import check
     from disttrain.sdk.errors import BadInput, Invalid
-    from disttrain.sdk.job import Job
     from disttrain_operator.kube import observe
 
     if field_errors := check.check(raw):
         raise Invalid(f"{filename} would be rejected", status=422, fields=tuple(field_errors))
-    defaulted = _add_runtime(check.with_defaults(raw), objects, client)
-    view = Job(defaulted)
-    job = observe.parse_job(defaulted)
+    job = observe.parse_job(_add_runtime(check.with_defaults(raw), objects, client))
     if job.invalid is not None:
         raise BadInput(f"{filename} would not be admitted: {job.invalid}")
     checked = _validate(client, raw, job)
     console = session.out()
-    console.print(Text(f"{view.name} in namespace {view.namespace}", style="bold"))
-    for title, lines in (
-        ("runtime", explanation.describe_runtime(job)),
-        ("creates", explanation.describe_objects(job)),
-        ("prepares", explanation.describe_preparation(job)),
-        ("runs", explanation.describe_program(job, format_program(defaulted["spec"]), view.processes)),
-        ("saves", explanation.describe_checkpoints(job)),
-        ("recovers", explanation.describe_recovery(job, view.processes)),
-        ("finishes", explanation.describe_completion(job)),
-        ("checked", [checked]),
-    ):
-        for n, line in enumerate(lines):
-            console.print(Text.assemble((f"{title if n == 0 else '':<10}", "dim"), line), soft_wrap=True)
+    console.print(Text(f"{job.name} in namespace {job.namespace} is valid", style="bold"), soft_wrap=True)
+    for warning in _list_warnings(job):
+        console.print(Text.assemble(("warning   ", "yellow"), warning), soft_wrap=True)
+    console.print(Text.assemble(("checked   ", "dim"), checked), soft_wrap=True)
+
+
+def _list_warnings(job: Job) -> Iterator[str]:
+    """Yield the permissions that a valid job needs from an administrator, and the limits of its storage."""
+    from disttrain_operator.core.admission import describe_placement
+    from disttrain_operator.manifests.permissions import list_privileges
+    from disttrain_operator.manifests.pod import AgentEndpoint, build_template
+
+    if privileges := list_privileges(build_template(job, AgentEndpoint(url=""))):
+        yield (
+            f"the pods need {', '.join(map(str, privileges))}; the job fails unless the chart value podPermissions "
+            "and the namespace's Pod Security level allow that"
+        )
+    if placement := describe_placement(job):
+        yield placement
 
 
 def _connect(kubeconfig: str | None, context: str | None, namespace: str | None) -> ClusterClient | None:

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from functools import cache
 from types import TracebackType
 from typing import TYPE_CHECKING
 
@@ -20,7 +19,7 @@ from disttrain.cli.render.palette import TONES, state_style
 from disttrain.cli.render.progress_log import LogEntry, ProgressLog
 from disttrain.sdk import pending
 from disttrain.sdk.job import Job, parse_time
-from disttrain.sdk.updates import EventOccurred, JobUpdated, Tick, Update
+from disttrain.sdk.updates import JobUpdated, Tick, Update
 
 if TYPE_CHECKING:
     from datetime import datetime
@@ -38,14 +37,7 @@ NO_STATUS_SECONDS = 20.0
 class FollowView:
     """A context manager that renders the updates of `Client.watch`."""
 
-    def __init__(
-        self,
-        console: Console,
-        *,
-        plain_every: float = PLAIN_EVERY_SECONDS,
-        list_nodes: pending.NodeLister = lambda: None,
-    ) -> None:
-        self._list_nodes = cache(list_nodes)
+    def __init__(self, console: Console, *, plain_every: float = PLAIN_EVERY_SECONDS) -> None:
         self._advice: set[str] = set()
         self._console = console
         self._live: Live | None = None
@@ -83,9 +75,7 @@ class FollowView:
         for line in self._log.lines(update):
             self._print(line)
         if isinstance(update, JobUpdated):
-            self._print_advice(pending.explain_job(update.job, self._list_nodes))
-        elif isinstance(update, EventOccurred) and self.job is not None:
-            self._print_advice(pending.explain_event(update.event, self.job))
+            self._print_advice(pending.explain_job(update.job))
         elif isinstance(update, Tick):
             self._warn_if_no_status()
         if self._live is None:

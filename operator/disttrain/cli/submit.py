@@ -93,7 +93,7 @@ def watch(client: ClusterClient, name: str) -> int:
     from disttrain.sdk.updates import JobDeleted
 
     console = session.out()
-    view = FollowView(console, list_nodes=client.nodes)
+    view = FollowView(console)
     try:
         with view, closing(client.watch(name)) as updates:
             for update in updates:

@@ -244,9 +244,7 @@ class Client:
         """
         from disttrain.sdk.training import StatusWaiter
 
-        job = self._cluster.wait_until(
-            name, until=StatusWaiter(status, self._cluster.nodes).is_reached, timeout=timeout
-        )
+        job = self._cluster.wait_until(name, until=StatusWaiter(status).is_reached, timeout=timeout)
         if job is None:
             raise errors.JobFailed(f"job {name!r} was deleted")
         return job

@@ -24,8 +24,6 @@ from disttrain_contract.launch_line import find_spec_problem, read_spec_line
 if TYPE_CHECKING:
     from disttrain.api import DistTrainJob
     from disttrain.sdk.bucket import Bucket
-    from disttrain.sdk.holders import Wait
-    from disttrain.sdk.pending import NodeLister
     from disttrain.sdk.volume.access import Volume
     from disttrain.sdk.volume.files import JobFiles
     from disttrain_contract.usage import WorkerUsage
@@ -150,12 +148,8 @@ class ClusterClient:
 
     def check_queue(self, name: str, namespace: str) -> str | None:
         """Return why a job would wait forever in a LocalQueue, or None if the queue exists or may not be listed."""
-        from disttrain.sdk.holders import KUEUE_API
-
         try:
-            body = self.transport.send(
-                Request(method="GET", path=f"{KUEUE_API}/namespaces/{namespace}/localqueues")
-            ).body
+            body = self.transport.send(Request(method="GET", path=paths.local_queues(namespace))).body
         except errors.NotFound:
             return "the cluster does not serve Kueue's API. Install Kueue, or submit the job without a queue"
         except errors.NotAllowed:
@@ -242,24 +236,6 @@ class ClusterClient:
         """Return the cluster's nodes, or None if they cannot be listed, which many users may not do."""
         try:
             return [Node(raw) for raw in self._send("GET", paths.NODES).get("items") or ()]
-        except (errors.Refused, errors.Unreachable):
-            return None
-
-    def find_wait(self, job: Job, list_nodes: NodeLister | None = None) -> Wait | None:
-        """Return the workloads that a job waits for, as far as the caller may list them, or None if there are none.
-
-        `list_nodes` replaces `nodes`, for a caller that has already listed them.
-        """
-        from disttrain.sdk import holders
-
-        if (cause := job.wait_condition) is None:
-            return None
-        return holders.find_wait(job, cause.message, self._list_if_allowed, list_nodes or self.nodes)
-
-    def _list_if_allowed(self, api: str, plural: str, namespace: str | None) -> Sequence[Mapping[str, Any]] | None:
-        path = f"{api}/namespaces/{namespace}/{plural}" if namespace else f"{api}/{plural}"
-        try:
-            return list(self._send("GET", path).get("items") or ())
         except (errors.Refused, errors.Unreachable):
             return None
 

@@ -1,4 +1,4 @@
-"""A read-only view of a node, for the advice about pending pods and for `disttrain doctor`."""
+"""A read-only view of a node, for the checks of `disttrain doctor` and `disttrain run`."""
 
 from __future__ import annotations
 
@@ -45,12 +45,6 @@ class Node:
     def get_allocatable(self, resource: str) -> Decimal:
         """Return the allocatable amount of a resource, which is 0 if the node does not have it."""
         return quantity.parse(self.allocatable.get(resource)) or Decimal(0)
-
-    def format_allocatable(self, resource: str) -> str:
-        """Return the allocatable amount for a message. The kubelet reports memory in Ki."""
-        if resource in ("memory", "ephemeral-storage"):
-            return f"{self.get_allocatable(resource) / 2**30:.1f}Gi"
-        return str(self.allocatable.get(resource, 0))
 
     def has_labels(self, selector: Mapping[str, str]) -> bool:
         """Return whether the node matches a node selector."""

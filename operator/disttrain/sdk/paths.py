@@ -44,6 +44,11 @@ def leases(namespace: str) -> str:
     return f"/apis/coordination.k8s.io/v1/namespaces/{namespace}/leases"
 
 
+def local_queues(namespace: str) -> str:
+    """Return the path of Kueue's LocalQueues in a namespace."""
+    return f"/apis/kueue.x-k8s.io/v1beta2/namespaces/{namespace}/localqueues"
+
+
 def of_job(name: str) -> dict[str, str]:
     """Return the query that selects the child objects of a job."""
     return {"labelSelector": f"{labels.JOB}={name}"}

@@ -71,7 +71,7 @@ REQUIRED: Mapping[str, tuple[Permission, ...]] = {
 """The permissions by command. The commands that are not listed need no others."""
 
 CLUSTER_PERMISSIONS = (Permission("list", "nodes"), Permission("list", "storageclasses", "storage.k8s.io"))
-"""Optional, and not namespaced. They improve the findings of `doctor`, the advice, and the storage that `run` picks."""
+"""Optional, and not namespaced. They improve the findings of `doctor` and the storage that `run` picks."""
 
 
 def parse_denial(message: str) -> Permission | None:

@@ -6,14 +6,12 @@ import logging
 import re
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
-from functools import cache
 from pathlib import Path
 from typing import Any, TypeVar
 
 from disttrain.sdk.errors import BadInput, JobFailed
 from disttrain.sdk.function.script import SCRIPT_NAME, pack_function
 from disttrain.sdk.job import Job
-from disttrain.sdk.nodes import Node
 from disttrain.sdk.pending import explain_job
 from disttrain.sdk.run.options import JobOptions, make_name_prefix
 from disttrain_contract import env
@@ -23,6 +21,10 @@ logger = logging.getLogger(__name__)
 
 STATUSES = ("Created", "Running", "Suspended", "Complete", "Succeeded", "Failed")
 """What `wait_for_job_status` accepts. Complete is Kubeflow's name for Succeeded."""
+_BLOCKING_REASONS = frozenset(
+    {"Unschedulable", "SchedulingGated", "PodRefused", "ClaimRefused", "CreateContainerConfigError", "WaitingForSource"}
+)
+"""The reasons whose message is logged if there is no advice for it. Others also occur during a normal start."""
 _RESOURCES = {"cpu": "cpus", "memory": "memory", "gpu": "gpus", "nvidia.com/gpu": "gpus"}
 
 
@@ -107,14 +109,12 @@ class StatusWaiter:
 
     Args:
         status: One or several of `STATUSES`.
-        list_nodes: Returns the cluster's nodes, or None if they cannot be listed.
     """
 
-    def __init__(self, status: str | Collection[str], list_nodes: Callable[[], Sequence[Node] | None]) -> None:
+    def __init__(self, status: str | Collection[str]) -> None:
         self._wanted = frozenset([status] if isinstance(status, str) else status)
         if not self._wanted or not self._wanted <= set(STATUSES):
             raise BadInput(f"cannot wait for {sorted(self._wanted)}", hint=f"use one of {', '.join(STATUSES)}")
-        self._list_nodes = cache(list_nodes)
         self._logged: set[str] = set()
 
     def is_reached(self, job: Job) -> bool:
@@ -123,7 +123,9 @@ class StatusWaiter:
             return True
         admitted = job.condition("Admitted")
         rejection = [admitted.message] if admitted is not None and admitted.status == "False" else []
-        for advice in rejection or explain_job(job, self._list_nodes):
+        cause = job.wait_condition
+        reported = [cause.message] if cause is not None and cause.reason in _BLOCKING_REASONS else []
+        for advice in rejection or explain_job(job) or reported:
             if advice not in self._logged:
                 self._logged.add(advice)
                 logger.warning("job %s is %s: %s", job.name, job.state, advice)

@@ -1,5 +1,5 @@
 """The planner: every decision that the operator makes about a job. Start reading at `plan.py`.
 
 The package is pure. It has no clock, network, randomness or logging, and it takes and returns frozen dataclasses. The
-reconciler calls it, and so does `disttrain explain`, which needs no cluster.
+reconciler calls it.
 """

@@ -1,9 +1,9 @@
 """Scores nodes by recent failures, so that new pods can prefer healthy nodes.
 
-Scores are not stored. Each job records failures in `status.recovery.nodeFailures`, and the planner, the metrics and
-`disttrain nodes` add up those of all jobs when needed. A failure's weight halves every hour. A failure that the program
-may have caused has a lower weight, and the same job's worst score on another node is subtracted, so that a program that
-fails everywhere counts against no node.
+Scores are not stored. Each job records failures in `status.recovery.nodeFailures`, and the planner and the metrics add
+up those of all jobs when needed. A failure's weight halves every hour. A failure that the program may have caused has a
+lower weight, and the same job's worst score on another node is subtracted, so that a program that fails everywhere
+counts against no node.
 """
 
 from __future__ import annotations
@@ -50,12 +50,11 @@ ALL_NODES = "*"
 
 @dataclass(frozen=True, slots=True)
 class NodeScore:
-    """A node's current score, its number of recent failures and the time of the last one."""
+    """A node's current score and its number of recent failures."""
 
     node: str
     score: float
     failures: int
-    last: datetime
 
     @property
     def is_avoided(self) -> bool:
@@ -95,7 +94,6 @@ def score_nodes(
     """
     scores: dict[str, float] = defaultdict(float)
     counts: Counter[str] = Counter()
-    last: dict[str, datetime] = {}
     shared = map(list_shared_failures, jobs)
     for failures in (own_failures, *shared):
         recent = tuple(f for f in failures if now - f.at < MAX_AGE)
@@ -103,12 +101,10 @@ def score_nodes(
         for node, score in _score_one_job(recent, max_faulty, now).items():
             scores[node] += score
         counts.update(f.node for f in recent)
-        for f in recent:
-            last[f.node] = max(last.get(f.node, f.at), f.at)
     if ALL_NODES in trusted_nodes:
         return []
     nodes = (node for node, score in scores.items() if score > 0 and node not in trusted_nodes)
-    return sorted((NodeScore(n, scores[n], counts[n], last[n]) for n in nodes), key=lambda s: (-s.score, s.node))
+    return sorted((NodeScore(n, scores[n], counts[n]) for n in nodes), key=lambda s: (-s.score, s.node))
 
 
 def list_avoided_scores(snapshot: JobSnapshot, own_failures: tuple[NodeFailure, ...], now: datetime) -> list[NodeScore]:

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from disttrain.sdk import Client, errors, pending
+from disttrain.sdk import Client, errors
 from disttrain.sdk.run.options import JobOptions
 from disttrain_operator.core.scheduling import ONE_NODE_FIXES
 from support.harness.apiserver import ApiServer
@@ -96,5 +96,5 @@ async def test_status_reports_job_that_fits_on_no_node(
     volume = {"size": "1Gi", "storageClassName": "cloud-disk", "accessModes": ["ReadWriteOnce"]}
     await harness.submit("large", resources={"limits": {"nvidia.com/gpu": 1}}, checkpoint={"volume": volume})
     await harness.driver.until(lambda: client.get_job("large").state == "Unschedulable")
-    assert SHORTAGE in (await harness.condition("large", "WorkersReady", "False"))["message"]
-    assert pending.explain_job(client.get_job("large"), client._cluster.nodes) == [ONE_NODE_FIXES]
+    message = (await harness.condition("large", "WorkersReady", "False"))["message"]
+    assert SHORTAGE in message and ONE_NODE_FIXES in message

@@ -11,7 +11,6 @@ from typing import Any
 
 import pytest
 
-from disttrain.sdk import Client
 from disttrain_contract.messages import AgentState, Report
 from disttrain_operator.core.model import GangScheduler
 from disttrain_operator.kube.errors import ClusterError
@@ -65,13 +64,6 @@ async def run_one_after_the_other(harness: OperatorHarness, *, scheduled: bool) 
 
     winner = await harness.driver.until(find_complete_job, 240)
     (loser,) = set(JOB_NAMES) - {winner}
-    client = Client(kubeconfig=harness.server.kubeconfig("admin"), namespace="team")
-
-    def list_holders() -> list[str]:
-        wait = client._cluster.find_wait(client.get_job(loser))
-        return [holder.name for holder in wait.holders] if wait is not None else []
-
-    await harness.driver.until(lambda: list_holders() == [f"DistTrainJob/{winner}"])
     for job in (winner, loser):
         await wait_for_pods(harness, job, 3, scheduled=scheduled)
         for index in range(3):

@@ -65,7 +65,7 @@ def test_all_sections(recovered: FakeApi, cli: Cli) -> None:
         "claim mnist-checkpoints, 1Gi Bound; kept when the job is deleted",
         "failure budget: 1 of 5 used",
         "CodeError: rank 1 in mnist-1 on node-1, exit code 1",
-        "counted against node-1 (2 failures: Hang, Signal); see disttrain nodes",
+        "counted against node-1 (2 failures: Hang, Signal)\n",
         "recovered in 2.3 s from step 10 (volume), 4 steps lost",
         '│   File "train.py", line 3',
         "incarnation 2 runs on 3 workers",

@@ -1,4 +1,4 @@
-"""Tests for `explain`, which uses the operator's planner and the CRD's rules without a cluster."""
+"""Tests for `explain`, which applies the CRD's rules and the operator's checks without a cluster."""
 
 from __future__ import annotations
 
@@ -10,8 +10,6 @@ from typing import Any
 
 import pytest
 
-from disttrain.cli.render import explanation
-from disttrain_contract.strategy import ALL_REDUCE, METHODS, StrategyConfig, Synchronization
 from support.api_objects import job
 from support.cli import Cli
 
@@ -35,53 +33,39 @@ def explained(cli: Cli, file: File, monkeypatch: pytest.MonkeyPatch) -> Callable
     return explain
 
 
-def test_created_objects(explained: Callable[..., str]) -> None:
-    output = explained(checkpoint={"volume": {"size": "2Gi"}}, resources={"limits": {"cpu": 1, "memory": "4Gi"}})
-    assert "Service mnist, headless" in output
-    assert "PersistentVolumeClaim mnist-checkpoints: 2Gi, ReadWriteMany, the cluster's default StorageClass" in output
-    assert "3 pods mnist-0 … mnist-2: trainer:dev, cpu 1, memory 4Gi, /dev/shm 2048Mi, 30 s grace period" in output
+VOLUME = {"checkpoint": {"volume": {"size": "1Gi"}}}
+BF16 = {"method": "bf16", "errorFeedback": False}
 
 
 @pytest.mark.parametrize(
-    ("parallelism", "more", "expected"),
+    "spec",
     [
-        ({"pipeline": {"stages": 3}}, {}, "data parallel × 3 stages (1f1b)"),
-        ({"shard": "full"}, {}, "data parallel × parameters sharded (full)"),
-        ({"tensor": 3}, {}, "data parallel × tensor parallel (3 ranks)"),
-        ({"tensor": 3, "shard": "full"}, {}, "data parallel × tensor parallel (3 ranks) × parameters sharded (full)"),
-        (
-            {"pipeline": {"stages": 3}, "shard": "full"},
-            {"compression": {"method": "bf16", "errorFeedback": False}},
-            "data parallel × 3 stages (1f1b) × parameters sharded (full), gradients compressed with bf16",
-        ),
-        (
-            {"tensor": 3},
-            {"synchronization": {"method": "diLoCo"}, "compression": {"method": "bf16", "errorFeedback": False}},
-            "tensor parallel (3 ranks), diLoCo: replicas train independently and exchange parameters at the "
-            "default interval, deltas compressed with bf16",
-        ),
+        {"strategy": {"parallelism": {"pipeline": {"stages": 3}, "shard": "full"}, "compression": BF16}, **TASK},
+        {"strategy": {"parallelism": {"tensor": 3, "shard": "full"}}, "recovery": {"buddyEverySteps": 5}, **TASK},
+        {"strategy": {"parallelism": {"tensor": 3}, "synchronization": {"method": "diLoCo"}}, **TASK},
+        {"elastic": {"minWorkers": 2, "maxWorkers": 6}, **VOLUME},
+        {"standby": 2, "suspend": True},
+        {"checkpoint": {"volume": {"claimName": "disk"}}},
+        {
+            "recovery": {
+                "rules": [{"onReason": "CodeError", "action": "Ignore"}, {"onExitCodes": [3], "action": "Fail"}]
+            }
+        },
     ],
 )
-def test_parallelism_description(
-    cli: Cli, file: File, parallelism: dict[str, Any], more: dict[str, Any], expected: str
-) -> None:
-    raw = job(entrypoint="my.task:build", workers=6, strategy={"parallelism": parallelism, **more})
-    del raw["spec"]["command"]
-    assert expected in " ".join(cli("explain", "--offline", "-f", file(raw)).out.split())
+def test_valid_spec_has_no_warning(explained: Callable[..., str], spec: dict[str, Any]) -> None:
+    assert explained(workers=6, **spec).startswith("mnist in namespace default is valid checked on this machine only")
 
 
 @pytest.mark.parametrize(
-    ("recovery", "expected"),
+    ("checkpoint", "expected"),
     [
-        ({}, "else from in-memory copies (as often as possible within 3 % of the time), else from step 0"),
-        ({"buddyEverySteps": 5}, "else from in-memory copies (every 5 steps), else from step 0"),
-        ({"buddyEverySteps": 0}, "lost shards come from replicas, else from step 0"),
+        ({"volume": {"size": "1Gi", "accessModes": ["ReadWriteOnce"]}}, "warning all pods run on one node"),
+        ({"remote": "s3://bucket/prefix"}, "warning the job has only a bucket"),
     ],
 )
-def test_sharded_recovery_sources(cli: Cli, file: File, recovery: dict[str, Any], expected: str) -> None:
-    raw = job(entrypoint="my.task:build", strategy={"parallelism": {"shard": "full"}}, recovery=recovery)
-    del raw["spec"]["command"]
-    assert expected in " ".join(cli("explain", "--offline", "-f", file(raw)).out.split())
+def test_storage_warning(explained: Callable[..., str], checkpoint: dict[str, Any], expected: str) -> None:
+    assert expected in explained(checkpoint=checkpoint)
 
 
 @pytest.mark.parametrize(
@@ -135,150 +119,6 @@ def test_command_rejects_strategy(cli: Cli, file: File) -> None:
     done = cli("explain", "-f", file(job(strategy={"parallelism": {"shard": "full"}})))
     assert done.code == 2
     assert "spec.strategy applies only to jobs with an entrypoint" in done.err
-
-
-def test_standbys(explained: Callable[..., str]) -> None:
-    output = explained(standby=2)
-    assert "5 pods mnist-0 … mnist-4 (including 2 standbys)" in output
-    assert "a pod or its node is lost: a standby replaces it, the group forms again" in output
-    assert "the program fails: the group forms again" in output
-
-
-def test_elastic_minimum(explained: Callable[..., str]) -> None:
-    output = explained(elastic={"minWorkers": 2, "maxWorkers": 4})
-    assert "the group continues with 2 workers (at least 2) and grows when the pods are replaced" in output
-    rigid = explained(elastic={"minWorkers": 3, "maxWorkers": 4})
-    assert "the group cannot shrink, because it needs at least 3 workers" in rigid
-
-
-def test_existing_claim(explained: Callable[..., str]) -> None:
-    output = explained(checkpoint={"volume": {"claimName": "disk"}})
-    assert "disk must already exist" in output
-    assert "PersistentVolumeClaim" not in output
-
-
-def test_suspended_job_creates_nothing(explained: Callable[..., str]) -> None:
-    output = explained(suspend=True)
-    assert "nothing yet, because spec.suspend is true" in output
-    assert "pods" not in output.split("runs")[0]
-
-
-def test_rank_count(explained: Callable[..., str]) -> None:
-    assert "3 workers × 2 processes = 6 ranks like torchrun" in explained(processesPerWorker=2)
-    output = explained(workers=2, resources={"limits": {"nvidia.com/gpu": 4}})
-    assert "2 workers × 4 processes = 8 ranks (auto: one per GPU, or one without GPU)" in output
-
-
-@pytest.mark.parametrize(
-    ("checkpoint", "expected"),
-    [
-        ({}, "every 1m, in the background, to /checkpoints/mnist/checkpoints; keeps the newest 3"),
-        (
-            {"everySteps": 50, "keep": 5},
-            "every 50 steps, in the background, to /checkpoints/mnist/checkpoints; keeps the newest 5",
-        ),
-        ({"everySeconds": 90, "async": False}, "every 1m30s, blocking training"),
-    ],
-)
-def test_checkpoint_schedule(cli: Cli, file: File, checkpoint: dict[str, Any], expected: str) -> None:
-    raw = job(entrypoint="my.task:build", checkpoint={"volume": {"size": "1Gi"}, **checkpoint})
-    del raw["spec"]["command"]
-    assert expected in " ".join(cli("explain", "--offline", "-f", file(raw)).out.split())
-
-
-def test_no_checkpoint_volume(explained: Callable[..., str]) -> None:
-    assert (
-        "nothing on a volume: there is no spec.checkpoint, so what the command writes in its pods is lost"
-        in explained()
-    )
-    output = explained(**TASK)
-    assert "nothing: there is no spec.checkpoint, so a failure that no rank survives restarts training from" in output
-    assert "all ranks are lost: training resumes from step 0" in output
-
-
-VOLUME = {"checkpoint": {"volume": {"size": "1Gi"}}}
-STATE_TRANSFER = "the other ranks keep running and transfer their state, so no completed step is lost"
-
-
-def test_task_recovers_from_survivors(explained: Callable[..., str]) -> None:
-    output = explained(**TASK, **VOLUME)
-    assert f"a pod or its node is lost: {STATE_TRANSFER}; does not count against the budget" in output
-    assert f"the program fails: {STATE_TRANSFER}; counts against the budget" in output
-    assert "all ranks are lost: training resumes from the newest checkpoint" in output
-
-
-@pytest.mark.parametrize("method", sorted(set(METHODS) - {ALL_REDUCE}))
-def test_other_methods_repeat_steps_since_sync_point(explained: Callable[..., str], method: str) -> None:
-    for parallelism in ({}, {"tensor": 3}):
-        output = explained(**TASK, strategy={"synchronization": {"method": method}, "parallelism": parallelism})
-        assert "any steps since the last sync point are repeated" in output
-        assert "no completed step is lost" not in output
-
-
-def test_new_method_is_only_named() -> None:
-    strategy = StrategyConfig(synchronization=Synchronization(method="oneMessage"))
-    assert explanation._describe_strategy(strategy) == "data parallel, synchronized with oneMessage"
-
-
-def test_each_kind_of_command_is_described(explained: Callable[..., str]) -> None:
-    managed, output = "with Hugging Face Trainer, Lightning or TrainingContext:", explained(**VOLUME)
-    assert f"{managed} every 1m" in output and f"{managed} the other ranks keep running" in output
-    assert "an unchanged script hangs: a condition and an event report it" in output
-    rules = [{"onReason": "NonFinite", "action": "Fail"}]
-    output = explained(**VOLUME, recovery={"inProcess": False, "rules": rules})
-    assert f"{managed} all ranks restart from the newest checkpoint" in output
-    assert "an unchanged script has NaN weights: the job fails immediately" in output
-    output = explained(**VOLUME, instrumentation="None")
-    assert "Lightning" not in output and "are not observed" in output
-
-
-def test_single_worker_recovers_from_checkpoint(explained: Callable[..., str]) -> None:
-    output = explained(**TASK, **VOLUME, workers=1)
-    for what in ("a pod or its node is lost", "the program fails"):
-        assert f"{what}: no rank survives, so training resumes from the newest checkpoint; " in output
-    two = explained(**TASK, **VOLUME, workers=1, resources={"limits": {"nvidia.com/gpu": 2}})
-    assert "a pod or its node is lost: no rank survives" in two
-    assert f"the program fails: {STATE_TRANSFER}" in two
-
-
-def test_command_recovers_from_own_checkpoints(explained: Callable[..., str]) -> None:
-    output = explained(**VOLUME, elastic={"minWorkers": 2, "maxWorkers": 3})
-    restart = "all ranks restart, and the command resumes from its own checkpoints"
-    assert f"any other program: {restart}" in output
-    assert "the command must handle a different WORLD_SIZE" in output
-    assert "strategy" not in output, "this applies only to tasks"
-
-
-@pytest.mark.parametrize(("failures", "last"), [(0, 1), (5, 6), (20, 21), (500, 501)])
-def test_failure_budget(explained: Callable[..., str], failures: int, last: int) -> None:
-    output = explained(recovery={"budget": {"failures": failures}})
-    if failures == 0:
-        assert "the program fails: the job fails immediately" in output
-    else:
-        assert f"the job fails at failure {last} (spec.recovery.budget.failures: {failures})" in output
-    assert "a pod or its node is lost: the group forms again" in output
-    assert "does not count against the budget" in output
-
-
-def test_recovery_rules(explained: Callable[..., str]) -> None:
-    output = explained(
-        recovery={"rules": [{"onReason": "CodeError", "action": "Ignore"}, {"onExitCodes": [3, 2], "action": "Fail"}]}
-    )
-    assert "the program fails: the group forms again; does not count against the budget" in output
-    assert "rule: exit code 2, 3: the job fails immediately" in output
-
-
-def test_deadlines_and_cleanup(explained: Callable[..., str]) -> None:
-    output = explained(
-        activeDeadlineSeconds=7200, startupDeadlineSeconds=60, ttlSecondsAfterFinished=86400, cleanPodPolicy="All"
-    )
-    for sentence in (
-        "not running within 1m",
-        "active for 2h",
-        "deleted after 1d",
-        "all pods are then deleted",
-    ):
-        assert sentence in output
 
 
 GOOD = {"image": "x", "command": ["a"]}
@@ -401,7 +241,7 @@ def test_command_accepts_volume_and_defaults(explained: Callable[..., str]) -> N
     output = explained(
         seed=0, checkpoint={"volume": {"size": "1Gi"}, "keep": 3, "async": True}, recovery={"hangTimeoutSeconds": 5}
     )
-    assert "DISTTRAIN_JOB_DIR=/checkpoints/mnist" in output
+    assert "is valid" in output
 
 
 @pytest.mark.parametrize(
@@ -418,10 +258,10 @@ def test_invalid_template_is_found_offline(cli: Cli, file: File, pod: dict[str, 
     assert done.code == 2 and expected in done.err
 
 
-def test_sidecars_and_permissions_are_named(explained: Callable[..., str]) -> None:
+def test_permission_warning(explained: Callable[..., str]) -> None:
     sidecar = {"name": "proxy", "image": "proxy:1", "readinessProbe": {"httpGet": {"port": 80}}}
     output = explained(
         resources={"limits": {"cpu": 0.5}}, template={"spec": {"hostNetwork": True, "containers": [sidecar]}}
     )
-    assert "each pod also runs proxy" in output and "the pods need hostNetwork" in output
+    assert "warning the pods need hostNetwork" in output
     assert "checked on this machine only" in output

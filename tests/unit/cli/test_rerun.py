@@ -1,4 +1,4 @@
-"""Tests for `submit --fresh`, and for how `describe`, `explain` and `tune` handle reruns."""
+"""Tests for `submit --fresh`, and for how `describe` and `tune` handle reruns."""
 
 from __future__ import annotations
 
@@ -40,16 +40,6 @@ def test_fresh_is_refused_for_an_existing_job(cli: Cli, file: File) -> None:
 def test_fresh_applies_to_a_command(cli: Cli, file: File) -> None:
     assert cli("submit", "-f", file(job(checkpoint=VOLUME)), "--fresh").code == 0
     assert Client().get_job("mnist").spec["checkpoint"]["resume"] == "Never"
-
-
-@pytest.mark.parametrize(
-    ("policy", "effect"),
-    [("IfUnchanged", "but fails if"), ("Always", "even if the run has changed"), ("Never", "starts from step 0")],
-)
-def test_resume_is_explained_for_a_task_and_a_command(cli: Cli, file: File, policy: str, effect: str) -> None:
-    checkpoint = VOLUME | {"resume": policy}
-    assert effect in cli("explain", "--offline", "-f", file(build_task(checkpoint))).out
-    assert effect in cli("explain", "--offline", "-f", file(job(checkpoint=checkpoint))).out
 
 
 def test_describe_shows_the_model_of_a_job_that_trained_zero_steps(api: FakeApi, cli: Cli) -> None:

@@ -24,7 +24,7 @@ JOB = {
 @pytest.mark.parametrize(
     ("runtimes", "code", "expected"),
     [
-        ([make_runtime("env")], 0, "1 worker × 2 processes"),
+        ([make_runtime("env")], 0, "is valid"),
         ([make_runtime("image")], 2, "does not allow a job to set env.A"),
         ([make_runtime("env", "imgae")], 2, "spec.allowedOverrides[1]"),
         ([make_runtime("env", resource={})], 2, "resource: unknown field"),

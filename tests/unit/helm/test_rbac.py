@@ -119,9 +119,9 @@ def test_user_roles_grant_exactly_what_commands_need(render: Render) -> None:
     for_kubectl = {("disttrain.dev", "disttrainjobs", verb) for verb in ("update", "deletecollection")}
     for_kubectl |= {("disttrain.dev", "disttrainjobs/scale", verb) for verb in ("get", "update", "patch")}
     needed = {(p.group, p.resource, p.verb) for required in permissions.REQUIRED.values() for p in required}
-    queues = {("kueue.x-k8s.io", resource, "list") for resource in ("workloads", "localqueues")}
+    queues = {("kueue.x-k8s.io", "localqueues", "list")}
     assert editor == needed | viewer | status | queues | for_kubectl
-    assert viewer == {(p.group, p.resource, p.verb) for p in permissions.VIEWER_PERMISSIONS} | status | queues
+    assert viewer == {(p.group, p.resource, p.verb) for p in permissions.VIEWER_PERMISSIONS} | status
     assert {verb for _, _, verb in viewer} == {"get", "list", "watch"}
     assert {("", "pods/exec", "get"), ("", "pods/exec", "create"), ("", "pods", "delete")} <= editor, "cp needs them"
     assert "pods/exec" not in {resource for _, resource, _ in viewer}, "even `get` would allow it"

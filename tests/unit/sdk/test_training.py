@@ -13,6 +13,7 @@ import pytest
 from disttrain.sdk import BadInput, Client, Job, JobFailed, JobOptions, StartedRun, TimedOut
 from disttrain.sdk.function.script import SCRIPT_NAME
 from disttrain.sdk.run.draft import build_manifest_offline
+from disttrain.sdk.training import StatusWaiter
 from disttrain_contract import env
 from support.api_objects import condition, job, pod
 from support.fakes.api import JOBS, FakeApi, until
@@ -111,6 +112,17 @@ def test_wait_logs_advice_until_success(api: FakeApi, client: Client, caplog: py
     assert client.wait_for_job_status("mnist", timeout=30).succeeded
     assert caplog.text.count("job mnist is Unschedulable: no node has enough free memory") == 1
     assert client.wait_for_job_status("mnist", {"Running"}).succeeded
+
+
+def test_wait_logs_cause_without_advice(caplog: pytest.LogCaptureFixture) -> None:
+    waiter = StatusWaiter("Succeeded")
+    for reason, message in (
+        ("Preparing", "pod mnist-0: installing packages"),
+        ("CreateContainerConfigError", 'secret "hf" not found'),
+    ):
+        status = {"state": reason, "conditions": [condition("WorkersReady", "False", reason, message)]}
+        assert not waiter.is_reached(Job(job() | {"status": status}))
+    assert caplog.messages == ['job mnist is CreateContainerConfigError: secret "hf" not found']
 
 
 def test_wait_raises_failure(api: FakeApi, client: Client) -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from disttrain.cli import session
 from disttrain.sdk import pending
-from disttrain.sdk.job import Event, Job
+from disttrain.sdk.job import Job
 from disttrain_contract.env import ResumePolicy
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.paths import step_dir_name
@@ -20,11 +20,9 @@ EXACTNESS_GUIDE = "docs/guides/exact-recovery.md"
 LAUNCH_ADVICE = "the command did not form one process group; correct it as the message says (docs/guides/launch.md)"
 
 
-def for_job(
-    job: Job, prog: str = "disttrain", *, list_nodes: pending.NodeLister = lambda: None, events: Sequence[Event] = ()
-) -> list[str]:
+def for_job(job: Job, prog: str = "disttrain") -> list[str]:
     """Return suggestions with commands to copy, the most useful first."""
-    blocked = pending.explain_job(job, list_nodes) or _explain_latest_event(job, events)
+    blocked = pending.explain_job(job)
     command = f"{prog} {{}} {job.name}{session.in_namespace(job)}".format
     if job.failed and (failed := job.condition("Failed")) and failed.reason in (INVALID_POD, POD_NOT_ALLOWED):
         fix = pending.explain_refusal(failed.message) or "correct what the message names" + (
@@ -51,10 +49,6 @@ def _failed_run_suggestions(job: Job, command: Callable[[str], str]) -> Iterator
     yield "after fixing the cause: repeat the command; with the same --name, it replaces this job"
     if job.status.checkpoint is not None and job.status.checkpoint.last_committed is not None:
         yield f"to continue from its checkpoint, add {resume}, and --checkpoint-resume Always if you changed anything"
-
-
-def _explain_latest_event(job: Job, events: Sequence[Event]) -> list[str]:
-    return next(filter(None, (pending.explain_event(event, job) for event in reversed(events))), [])
 
 
 def _script_advice(job: Job) -> Iterator[str]:

@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 
-from disttrain.cli.render.explanation import describe_preparation
 from disttrain.sdk.check import check
 from disttrain_contract import labels
 from disttrain_contract.failures import FailureClass
@@ -67,12 +66,6 @@ def test_pod_gets_git_client_and_optional_secret() -> None:
     assert "/opt/bundle/git" in spec["initContainers"][0]["command"]
     assert {"name": "disttrain-source", "secret": {"secretName": "login", "optional": True}} in spec["volumes"]
     assert "disttrain-source" in [mount["name"] for mount in spec["containers"][0]["volumeMounts"]]
-
-
-def test_explain() -> None:
-    source, pip = {"git": {"repository": URL, "revision": "v1"}}, {"requirementsFile": "requirements.txt"}
-    text = "\n".join(describe_preparation(make_parsed_job(source=source, pip=pip, checkpoint=VOLUME, workingDir="a")))
-    assert f"v1 of {URL}" in text and "starts in /checkpoints/mnist/work/a" in text and "requirements.txt once" in text
 
 
 def test_preparing_pod_gets_no_assignment_and_causes_no_warning() -> None:

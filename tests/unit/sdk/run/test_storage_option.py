@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from disttrain.cli.render import advice, explanation
+from disttrain.cli.render import advice
 from disttrain.local.adapt import adapt_job
 from disttrain.local.environment import WorkerEnvironment
 from disttrain.sdk.check import check
@@ -35,7 +35,7 @@ def test_pods_have_no_claim_and_no_affinity() -> None:
     assert (job.invalid, job.spec.claim, job.spec.checkpoint_settings) == (None, None, ())
     assert {"name": "checkpoints", "emptyDir": {}} in pod["volumes"] and "affinity" not in pod
     assert job.run.checkpoint.is_remote_only
-    assert "uploaded to s3://b/p/team/a" in " ".join(explanation.describe_checkpoints(job))
+    assert job.run.checkpoint.remote == "s3://b/p/team/a"
 
 
 def test_checkpoint_needs_volume_or_remote() -> None:
