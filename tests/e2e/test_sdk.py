@@ -3,7 +3,6 @@
 import json
 import re
 from pathlib import Path
-from typing import Any
 
 import pytest
 import yaml
@@ -19,7 +18,9 @@ ALARMING = re.compile(r"(?i)warn|error|failed|cannot|not connected|unschedulable
 STEPS = 30
 
 
-def fit_line(slope: float) -> None:
+def fit_line(slope: float, steps: int) -> None:
+    from pathlib import Path
+
     import torch
 
     from disttrain_runtime import TrainingContext
@@ -28,9 +29,9 @@ def fit_line(slope: float) -> None:
     model = torch.nn.Linear(1, 1, bias=False)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.4)
 
-    def train(ctx: Any) -> None:
+    def train(ctx: TrainingContext) -> None:
         ddp = ctx.ddp(model)
-        while ctx.completed_steps < STEPS:
+        while ctx.completed_steps < steps:
             with ctx.step():
                 optimizer.zero_grad()
                 loss = (ddp(torch.ones(1, 1)) - slope).square().sum()
@@ -53,7 +54,7 @@ def call(cluster: Cluster, capfd: pytest.CaptureFixture[str], *args: str) -> Cli
 
 def test_function_trains_quietly(cluster: Cluster, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     client = Client(kubeconfig=cluster.kubeconfig, namespace=cluster.namespace)
-    name = client.train(fit_line, func_args={"slope": 3.0}, workers=2, image=trainer_image())
+    name = client.train(fit_line, func_args={"slope": 3.0, "steps": STEPS}, workers=2, image=trainer_image())
     followed = call(cluster, capfd, "follow", name)
     assert client.wait_for_job_status(name, timeout=300).succeeded
     cluster.job(name).wait_logs(1, "slope 3.00")

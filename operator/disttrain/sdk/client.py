@@ -104,12 +104,13 @@ class Client:
     ) -> str:
         """Create a job in which each rank calls a function, and return its name without waiting.
 
-        The function is sent as source code, with the imports, functions, classes, plain values and modules of your own
-        that it uses. No other statement of your program runs in the workers.
+        The workers get only the function's own text and `func_args`, so it must import or define everything else that
+        it uses. No other statement of your program runs in the workers.
 
         Args:
             func: A function that is defined in a file or a notebook cell.
-            func_args: Its keyword arguments.
+            func_args: Its keyword arguments: None, booleans, numbers, strings, bytes, and lists, tuples and dicts of
+                these.
             workers: The number of worker pods. Defaults to 1.
             packages: Requirements that are installed once for the job, such as `peft>=0.18`.
             image: The workers' image. Defaults to the cluster's default image.
@@ -129,7 +130,7 @@ class Client:
             resources_per_node: Kubeflow's form of `cpus`, `memory` and `gpus`, with the keys `cpu`, `memory` and `gpu`.
 
         Raises:
-            BadInput: If the function uses something that cannot be sent, or an argument is invalid. Nothing is created.
+            BadInput: If the function uses a name from outside itself, or an argument is invalid. Nothing is created.
             Invalid: If the API server rejects the job.
             VolumeError: If the upload fails.
         """

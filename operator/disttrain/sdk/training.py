@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from disttrain.sdk.errors import BadInput, JobFailed
-from disttrain.sdk.function.script import SCRIPT_NAME, pack_function
+from disttrain.sdk.function import SCRIPT_NAME, build_script
 from disttrain.sdk.job import Job
 from disttrain.sdk.pending import explain_job
 from disttrain.sdk.run.options import JobOptions, make_name_prefix
@@ -91,7 +91,7 @@ def build_options(
     if base.command or base.entrypoint:
         raise BadInput("options has a command or an entrypoint, but train runs func", hint="use Client.run instead")
     variables = (*base.env, *settings.get("env", ()))  # A later value of a variable wins.
-    files = pack_function(func, func_args, {variable.partition("=")[0] for variable in variables})
+    script = build_script(func, func_args)
     # The current directory is the default of JobOptions, but a function needs none.
     uploaded = directory or (base.directory if base.directory != JobOptions().directory else None)
     return replace(
@@ -99,7 +99,7 @@ def build_options(
         command=("python", SCRIPT_NAME),
         name_prefix=base.name_prefix or make_name_prefix(func.__name__),
         directory=Path(uploaded).expanduser() if uploaded else None,
-        extra_files={**base.extra_files, **files},
+        extra_files={**base.extra_files, SCRIPT_NAME: script.encode()},
         **{name: value for name, value in {**settings, "env": variables}.items() if value not in (None, ())},
     )
 

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from disttrain.sdk import BadInput, Client, Job, JobFailed, JobOptions, StartedRun, TimedOut
-from disttrain.sdk.function.script import SCRIPT_NAME
+from disttrain.sdk.function import SCRIPT_NAME
 from disttrain.sdk.run.draft import build_manifest_offline
 from disttrain.sdk.training import StatusWaiter
 from disttrain_contract import env
