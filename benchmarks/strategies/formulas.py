@@ -13,8 +13,6 @@ WORD = 4
 """Bytes per fp32 value."""
 MOMENTS = 2
 """AdamW moments per parameter."""
-SCALE_BYTES = 4
-"""Sign compression sends one scale per parameter tensor."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,11 +57,6 @@ def half(s: Sizes) -> float:
 def top_k(ratio: float) -> Formula:
     """Return the formula for all-gathering values and their indices."""
     return lambda s: (s.ranks - 1) * 2 * WORD * math.ceil(ratio * s.count)
-
-
-def sign(s: Sizes) -> float:
-    """Return the bytes for all-gathering one bit per value and one scale per parameter."""
-    return (s.ranks - 1) * sum(math.ceil(math.prod(shape) / 8) + SCALE_BYTES for shape in s.shapes)
 
 
 def power_sgd(rank: int, min_rate: int = 2) -> Formula:

@@ -40,7 +40,6 @@ LINK_CASES = (
         hops=direct(POWER_MESSAGES),
     ),
     LinkCase(name="topK", config=_compressed("topK", ratio=RATIO), bytes=formulas.top_k(RATIO), hops=direct(1)),
-    LinkCase(name="sign", config=_compressed("sign"), bytes=formulas.sign, hops=direct(1)),
     LinkCase(
         name="modelAveraging", config=_synchronized("modelAveraging", every_steps=AVERAGE_EVERY),
         bytes=formulas.averaging(AVERAGE_EVERY), hops=rings(AVERAGE_RINGS / AVERAGE_EVERY),

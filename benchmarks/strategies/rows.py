@@ -132,7 +132,6 @@ ROWS: tuple[Row, ...] = (
     _compressed("bf16", formulas.half),
     _compressed("powerSGD", formulas.power_sgd(RANK), rank=RANK),
     _compressed("topK", formulas.top_k(RATIO), ratio=RATIO),
-    _compressed("sign", formulas.sign),
     _synchronized("parameterServer", "parameterServer", formulas.parameter_server(BLOCK), "parameterServer"),
     _synchronized(
         "parameterServer async", "parameterServer", formulas.parameter_server(BLOCK), "parameterServer",

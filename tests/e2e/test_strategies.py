@@ -104,7 +104,6 @@ CASES = {
     "bf16-gradients": compressed("bf16"),
     "power-sgd": compressed("powerSGD", rank=2),
     "top-k": compressed("topK", ratio=0.05),
-    "sign": compressed("sign"),
     "parameter-server": method("parameterServer", 15, workers=2, processes=1),
     "parameter-server-late": method("parameterServer", 15, "stalenessMean", "stalenessMax", servers=1, maxStaleness=2),
     "post-local-sgd": method("modelAveraging", 8, everySteps=8, synchronousSteps=30),
@@ -137,7 +136,9 @@ CASES = {
     "model-averaging-top-k": with_strategy(
         method("modelAveraging", 8), 8, compression={"method": "topK", "ratio": 0.1}
     ),
-    "gossip-sign": with_strategy(method("gossip", 10, globalSyncEverySteps=10), 10, compression={"method": "sign"}),
+    "gossip-top-k": with_strategy(
+        method("gossip", 10, globalSyncEverySteps=10), 10, compression={"method": "topK", "ratio": 0.1}
+    ),
     "private-servers": replace(
         with_strategy(method("parameterServer", 15), 15, privacy=SAMPLE_PRIVACY, activationCheckpointing=True),
         workload=PRIVATE_DIGITS,
@@ -214,8 +215,8 @@ CASES = {
     "servers-fp16-top-k": with_strategy(
         method("parameterServer", 15, servers=1), 15, precision="fp16", compression={"method": "topK", "ratio": 0.1}
     ),
-    "async-ring-sign": with_strategy(
-        method("asyncRing", 10, processes=3, globalSyncEverySteps=10), 10, compression={"method": "sign"}
+    "async-ring-top-k": with_strategy(
+        method("asyncRing", 10, processes=3, globalSyncEverySteps=10), 10, compression={"method": "topK", "ratio": 0.1}
     ),
     "fsdp-hybrid-power-sgd": with_strategy(
         sharded(workers=2, sources=SURVIVOR, shard="hybrid"), compression={"method": "powerSGD", "rank": 2}

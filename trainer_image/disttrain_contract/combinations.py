@@ -111,7 +111,7 @@ UNSHARDED = (
 FULLY_SHARDED = one_of("parallelism.shard", "full")
 DDP_OPTIONS = given("synchronization.staticGraph", "synchronization.bucketMegabytes")
 HALF_PRECISION_CODEC = one_of(COMPRESSION, "fp16", "bf16")
-LOSSY_CODEC = one_of(COMPRESSION, "powerSGD", "topK", "sign")
+LOSSY_CODEC = one_of(COMPRESSION, "powerSGD", "topK")
 PRIVACY = given("privacy.unit")
 SAMPLE_PRIVACY = one_of("privacy.unit", SAMPLE)
 WORKER_PRIVACY = one_of("privacy.unit", WORKER)
@@ -210,7 +210,7 @@ CONFLICTS = (
     reject(
         given("synchronization.bucketMegabytes"),
         LOSSY_CODEC,
-        because="compression powerSGD, topK and sign send all gradients in one message, which "
+        because="compression powerSGD and topK send all gradients in one message, which "
         "synchronization.bucketMegabytes would only split up. Remove bucketMegabytes.",
     ),
     reject(
@@ -283,7 +283,7 @@ CONFLICTS = (
     reject(
         LOSSY_CODEC,
         FULLY_SHARDED,
-        because="compression powerSGD, topK and sign need error feedback, whose residual would put a whole model on "
+        because="compression powerSGD and topK need error feedback, whose residual would put a whole model on "
         "every rank and defeat parallelism.shard: full. Use shard: hybrid, or fp16 or bf16 with "
         "errorFeedback: false.",
     ),

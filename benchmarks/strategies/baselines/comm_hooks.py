@@ -4,9 +4,8 @@ DDP checks a hook's annotations at run time, so this module must not use `from _
 """
 
 import math
-from typing import Any, Protocol
+from typing import Any
 
-import numpy as np
 import torch
 import torch.distributed as dist
 from torch import Tensor
@@ -15,39 +14,35 @@ from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook
 from torch.futures import Future
 
 
-class Codec(Protocol):
-    """A compression format whose messages cannot be summed, and so must be all-gathered."""
+class TopKCodec:
+    """Encodes the values of largest magnitude and their indices."""
 
-    residuals: dict[int, Tensor]
-    """The error-feedback residual by bucket index."""
-    by_parameter: bool
-    """Whether each parameter is encoded separately, rather than the whole bucket."""
+    def __init__(self, ratio: float) -> None:
+        self.ratio = ratio
+        self.residuals: dict[int, Tensor] = {}
+        """The error-feedback residual by bucket index."""
 
     def encode(self, values: Tensor) -> Tensor:
-        """Compress values to a uint8 tensor."""
-        ...
+        count = math.ceil(self.ratio * values.numel())
+        indices = values.abs().topk(count, sorted=False).indices
+        return torch.cat([values[indices].view(torch.uint8), indices.to(torch.int32).view(torch.uint8)])
 
     def decode(self, message: Tensor, count: int) -> Tensor:
-        """Decompress a message to `count` values."""
-        ...
+        values, indices = message.chunk(2)
+        return values.new_zeros(count, dtype=torch.float32).index_add_(
+            0, indices.view(torch.int32).long(), values.view(torch.float32)
+        )
 
 
-def gather(codec: Codec, bucket: GradBucket) -> Future[Tensor]:
+def gather(codec: TopKCodec, bucket: GradBucket) -> Future[Tensor]:
     """All-gather every rank's compressed bucket and average the decoded values."""
     values = bucket.buffer()
     index = bucket.index()
     world_size = dist.get_world_size()
     if index in codec.residuals and codec.residuals[index].numel() == values.numel():
         values.add_(codec.residuals[index])
-    counts = [g.numel() for g in bucket.gradients()] if codec.by_parameter else [values.numel()]
-    parts = [codec.encode(part) for part in values.split(counts)]
-    message = torch.cat(parts)
-    sizes = [part.numel() for part in parts]
-
-    def decode(payload: Tensor) -> Tensor:
-        return torch.cat([codec.decode(part, n) for part, n in zip(payload.split(sizes), counts, strict=True)])
-
-    codec.residuals[index] = values - decode(message)
+    message = codec.encode(values)
+    codec.residuals[index] = values - codec.decode(message, values.numel())
     messages = message.new_empty(world_size * message.numel())
     work = dist.all_gather_into_tensor(messages, message, async_op=True)
     assert work is not None, "this rank is in the group"
@@ -55,7 +50,7 @@ def gather(codec: Codec, bucket: GradBucket) -> Future[Tensor]:
     def mean(_: Any) -> Tensor:
         values.zero_()
         for peer_message in messages.chunk(world_size):
-            values.add_(decode(peer_message), alpha=1 / world_size)
+            values.add_(codec.decode(peer_message, values.numel()), alpha=1 / world_size)
         return values
 
     return work.get_future().then(mean)
@@ -92,42 +87,3 @@ def power_sgd_in_turn(state: powerSGD_hook.PowerSGDState, bucket: GradBucket) ->
     future: Future[Tensor] = powerSGD_hook.powerSGD_hook(state, bucket)
     future.wait()
     return future
-
-
-class TopKCodec:
-    """Encodes the values of largest magnitude and their indices."""
-
-    by_parameter = False
-
-    def __init__(self, ratio: float) -> None:
-        self.ratio = ratio
-        self.residuals: dict[int, Tensor] = {}
-
-    def encode(self, values: Tensor) -> Tensor:
-        count = math.ceil(self.ratio * values.numel())
-        indices = values.abs().topk(count, sorted=False).indices
-        return torch.cat([values[indices].view(torch.uint8), indices.to(torch.int32).view(torch.uint8)])
-
-    def decode(self, message: Tensor, count: int) -> Tensor:
-        values, indices = message.chunk(2)
-        return values.new_zeros(count, dtype=torch.float32).index_add_(
-            0, indices.view(torch.int32).long(), values.view(torch.float32)
-        )
-
-
-class SignCodec:
-    """Encodes one bit per value and one scale."""
-
-    by_parameter = True
-
-    def __init__(self) -> None:
-        self.residuals: dict[int, Tensor] = {}
-
-    def encode(self, values: Tensor) -> Tensor:
-        bits = torch.from_numpy(np.packbits((values >= 0).numpy()))
-        return torch.cat([values.abs().mean().reshape(1).view(torch.uint8), bits])
-
-    def decode(self, message: Tensor, count: int) -> Tensor:
-        scale = float(message[:4].clone().view(torch.float32))
-        signs = np.unpackbits(message[4:].numpy(), count=count)
-        return torch.from_numpy(signs).to(torch.float32).mul_(2 * scale).sub_(scale)

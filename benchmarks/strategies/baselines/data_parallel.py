@@ -53,14 +53,6 @@ class TopK(Ddp):
         return comm_hooks.TopKCodec(self.settings["ratio"]), comm_hooks.gather
 
 
-class Sign(Ddp):
-    """DDP with sign compression."""
-
-    @override
-    def hook(self) -> tuple[Any, Callable[..., Any]]:
-        return comm_hooks.SignCodec(), comm_hooks.gather
-
-
 class LocalBaseline(Baseline):
     """Base class of the methods in which each rank steps locally and then communicates."""
 

@@ -12,7 +12,6 @@ BASELINES: dict[str, type[Baseline]] = {
     "bf16": data_parallel.Bf16,
     "powerSGD": data_parallel.PowerSGD,
     "topK": data_parallel.TopK,
-    "sign": data_parallel.Sign,
     "autocast": intra_rank.Autocast,
     "activationCheckpointing": intra_rank.ActivationCheckpointing,
     "opacus": intra_rank.Opacus,

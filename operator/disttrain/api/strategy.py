@@ -163,9 +163,7 @@ class Synchronization(ApiModel):
 class Compression(ApiModel):
     """Lossy compression of the gradients or updates that replicas exchange."""
 
-    method: Literal["none", "fp16", "bf16", "powerSGD", "topK", "sign"] = Field(
-        "none", description="The compression method."
-    )
+    method: Literal["none", "fp16", "bf16", "powerSGD", "topK"] = Field("none", description="The compression method.")
     error_feedback: bool = Field(
         True,
         description="Add the compression error to the next step's gradient. Must be false for fp16 and bf16 with "

@@ -187,7 +187,9 @@ def _escape_names(value: Any, schema: Schema) -> Any:
 
 
 def add_suggestion(error: FieldError) -> FieldError:
-    """Add the most similar valid field name to an "unknown field" error. Other errors are returned unchanged."""
+    """Name the most similar valid field for an unknown one, and the replacement of a removed value."""
+    if error.field == "spec.strategy.compression.method" and re.search("['\"]sign['\"]", error.message):
+        return FieldError(error.field, "sign was removed. Use topK instead")
     closest = _find_similar_field(error.field) if error.message == UNKNOWN else ""
     return FieldError(error.field, f"{UNKNOWN}, did you mean {closest}?") if closest else error
 

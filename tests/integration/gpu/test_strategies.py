@@ -36,7 +36,7 @@ STRATEGIES = {
     **METHODS,
     **{name: {"parallelism": plan, **CLIP} for name, plan in PLANS.items()},
     **{f"{name}-fp16": {"parallelism": plan, "precision": "fp16"} for name, plan in PLANS.items()},
-    **{f"compress-{method}": {"compression": {"method": method}} for method in ("bf16", "powerSGD", "topK", "sign")},
+    **{f"compress-{method}": {"compression": {"method": method}} for method in ("bf16", "powerSGD", "topK")},
     **{f"{name}-topK": method | {"compression": {"method": "topK"}} for name, method in METHODS.items()},
     "parameterServer-clip": METHODS["parameterServer"] | CLIP,
     "parameterServer-stale": {"synchronization": {"method": "parameterServer", "max_staleness": 1}},

@@ -110,7 +110,7 @@ PRIVACY = {"unit": "sample", "noiseMultiplier": 1.0, "maxGradNorm": 1.0, "delta"
         ({"synchronization": {"method": "parameterServer", "maxStaleness": 0}}, None),
         ({"synchronization": {"method": "parameterServer", "maxStaleness": 1}}, "its result depends on timing"),
         ({"synchronization": {"method": "modelAveraging"}, "precision": "bf16"}, None),
-        ({"compression": {"method": "sign"}}, "privacy cannot be combined with compression"),
+        ({"compression": {"method": "topK"}}, "privacy cannot be combined with compression"),
         ({"parallelism": {"tensor": 2}}, None),
         ({"parallelism": {"shard": "full"}, "precision": "bf16"}, "longer than that. Use fp32"),
         (

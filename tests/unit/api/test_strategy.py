@@ -42,7 +42,7 @@ def collect_rule_errors(node: dict[str, Any], value: Any, results: list[str]) ->
             collect_rule_errors(child, value[name], results)
 
 
-@pytest.mark.parametrize("method", ["none", "fp16", "bf16", "powerSGD", "topK", "sign"])
+@pytest.mark.parametrize("method", ["none", "fp16", "bf16", "powerSGD", "topK"])
 def test_all_reduce_accepts_every_compression(method: str) -> None:
     assert validation_errors({"compression": {"method": method}, "accumulate": 2, "precision": "fp16"}) == []
 
@@ -66,9 +66,9 @@ def test_parameter_server_options_are_accepted(synchronization: dict[str, Any]) 
             {"parallelism": {"shard": "full"}, "synchronization": {"method": "parameterServer", "maxStaleness": 4}},
             "Use shard: hybrid, which makes each worker a replica",
         ),
-        ({"compression": {"method": "sign", "rank": 2}}, "compression.rank is for powerSGD"),
-        ({"compression": {"method": "sign", "ratio": 0.1}}, "compression.ratio is for topK"),
-        ({"compression": {"method": "sign"}, "parallelism": {"shard": "full"}}, "Use shard: hybrid, or fp16 or bf16"),
+        ({"compression": {"method": "topK", "rank": 2}}, "compression.rank is for powerSGD"),
+        ({"compression": {"method": "powerSGD", "ratio": 0.1}}, "compression.ratio is for topK"),
+        ({"compression": {"method": "topK"}, "parallelism": {"shard": "full"}}, "Use shard: hybrid, or fp16 or bf16"),
         (
             {"compression": {"method": "bf16"}, "parallelism": {"shard": "full"}},
             "Set compression.errorFeedback to false",
@@ -177,7 +177,7 @@ FEATURES: dict[str, list[dict[str, Any]]] = {
     "allReduce": [with_method("allReduce")],
     "parameterServer": [with_method("parameterServer")],
     **{method: [with_method(method)] for method in ("modelAveraging", "diLoCo", "roundRobin", "asyncRing", "gossip")},
-    "compression": [{"strategy": {"compression": {"method": m}}} for m in ("powerSGD", "topK", "sign")],
+    "compression": [{"strategy": {"compression": {"method": m}}} for m in ("powerSGD", "topK")],
     "compression to 16 bits": [
         {"strategy": {"compression": {"method": m, "errorFeedback": False}}} for m in ("fp16", "bf16")
     ],

@@ -19,7 +19,6 @@ THREE = Sizes(shapes=((100, 50), (100,)), ranks=3, batch=12)
         (formulas.all_reduce, 27_200),
         (formulas.half, 13_600),
         (formulas.top_k(0.01), 2 * 8 * 51),
-        (formulas.sign, 2 * (625 + 4 + 13 + 4)),
         (formulas.power_sgd(2), 4 / 3 * 4 * (2 * 150 + 100)),
         (formulas.parameter_server(16), 2 / 3 * 20_400 * 2.125),
         (formulas.averaging(8), 27_200 * 3 / 8),
@@ -59,7 +58,7 @@ def test_relative_error_is_signed() -> None:
 
 
 def test_rows_are_selected_in_table_order() -> None:
-    assert [row.name for row in select_rows(["sign", "allReduce"])] == ["allReduce", "sign"]
+    assert [row.name for row in select_rows(["topK", "allReduce"])] == ["allReduce", "topK"]
     assert select_rows(None) == list(ROWS)
     assert get_row("gossip").baseline == "gossip"
     with pytest.raises(SystemExit, match="morse"):

@@ -44,7 +44,7 @@ LINK_RUNS = {
 def test_traffic_and_step_time_are_checked_against_their_tolerances() -> None:
     within = {"counts": COUNTS, "race": TIMING}
     outside = {"counts": COUNTS | {"ours_bytes": 97.9}, "race": TIMING | {"ratio": INTERVAL | {"median": 0.97}}}
-    lines = report.strategies({"allReduce": within, "sign": outside}).splitlines()[2:]
+    lines = report.strategies({"allReduce": within, "topK": outside}).splitlines()[2:]
     assert [verdicts(line) for line in lines] == [[PASS, PASS], [MISS, MISS]]
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from disttrain_contract.env import RunConfig, WorkerEnv
-from disttrain_contract.strategy import Compression, Privacy, StrategyConfig
+from disttrain_contract.strategy import Privacy, StrategyConfig
 from disttrain_runtime.agent.bootstrap import check_task, link_home
 
 SOURCE = Path(__file__).parents[3] / "trainer_image"
@@ -95,7 +95,6 @@ def test_task_requirements():
 
     assert check_task(StrategyConfig(), "2.14.0a0+git1", lambda _: False) is None
     assert "needs torch" in check_task(StrategyConfig(), None, has_only_numpy)
-    assert "numpy" in check_task(StrategyConfig(compression=Compression(method="sign")), "2.16.0", lambda _: False)
     private = StrategyConfig(privacy=Privacy(noise_multiplier=1.0, max_grad_norm=1.0))
     assert check_task(private, "2.16.0", has_only_numpy).endswith("opacus, cryptography")
 

@@ -58,14 +58,9 @@ def check_task(strategy: StrategyConfig, torch: str | None, is_installed: Callab
         return "spec.entrypoint needs torch, which is not installed"
     if too_old := describe_old_torch(torch, "spec.entrypoint"):
         return too_old
-    if strategy.privacy is not None:
-        field = "privacy"
-        needed = ["numpy", "opacus", "cryptography"]
-    else:
-        field = "compression"
-        needed = ["numpy"] if strategy.compression.method == "sign" else []
+    needed = ["numpy", "opacus", "cryptography"] if strategy.privacy is not None else []
     missing = [name for name in needed if not is_installed(name)]
-    return f"spec.strategy.{field} needs packages that are not installed: {', '.join(missing)}" if missing else None
+    return f"spec.strategy.privacy needs packages that are not installed: {', '.join(missing)}" if missing else None
 
 
 def link_home(image_home: Path, home: Path) -> None:

@@ -141,9 +141,9 @@ def test_gossip_recovery_is_exact(tmp_path: Path) -> None:
     assert_bitwise_equal(tmp_path, STEPS)
 
 
-@pytest.mark.parametrize("method", ["sign", *more("powerSGD")])
-def test_round_robin_still_learns_after_failure(tmp_path: Path, method: str) -> None:
-    job = make_job("roundRobin", Compression(method=method), every_steps=2)
+@pytest.mark.parametrize("compression", [TOP_TENTH, *more(Compression(method="powerSGD"))], ids=["topK", "powerSGD"])
+def test_round_robin_still_learns_after_failure(tmp_path: Path, compression: Compression) -> None:
+    job = make_job("roundRobin", compression, every_steps=2)
     ranks, gate = start_paused(tmp_path, job, WORLD, 13, rank=1)
     kill_and_recover(ranks, gate, 1)
     assert ranks.reports.restores[-1].step == 12

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -53,8 +53,6 @@ WIDE_TASK = {"width": WIDTH, "batch_size": 8, "samples": 48, "steps": 20}
 THREE_CLASSES: dict[str, Any] = {"classes": 3}
 """The gradients of two classes have equal magnitudes, so rounding would decide which is among the largest."""
 
-Compress = Callable[[list[Tensor]], list[Tensor]]
-
 
 def make_configs(**fields: Any) -> dict[str, StrategyConfig]:
     """Return a strategy for each compression method."""
@@ -80,7 +78,6 @@ def compute_expected_bytes(ranks: int) -> dict[str, float]:
         "fp16": ring * 2 * total,
         "bf16": ring * 2 * total,
         "topK": (ranks - 1) * 8 * math.ceil(0.01 * total),
-        "sign": (ranks - 1) * sum(math.ceil(size / 8) + 4 for size in sizes),
         "powerSGD": ring * 4 * (12 + WIDTH + sum(sizes[1:])),
     }
 
@@ -122,7 +119,7 @@ def test_replicas_stay_bitwise_equal() -> None:
 
 @pytest.mark.more
 def test_error_feedback_brings_weights_closer_to_uncompressed() -> None:
-    options: dict[str, Any] = {"powerSGD": {}, "sign": {}, "topK": {"ratio": 0.05}}
+    options: dict[str, Any] = {"powerSGD": {}, "topK": {"ratio": 0.05}}
     configs = {
         (method, feedback): StrategyConfig(compression=Compression(method=method, error_feedback=feedback, **fields))
         for method, fields in options.items()
@@ -136,17 +133,13 @@ def test_error_feedback_brings_weights_closer_to_uncompressed() -> None:
         assert distances[method, True] < 0.6 * distances[method, False], distances
 
 
-def compress_to_signs(values: list[Tensor]) -> list[Tensor]:
-    return [value.abs().mean() * value.sign() for value in values]
-
-
 def keep_largest_tenth(values: list[Tensor]) -> list[Tensor]:
     magnitudes = torch.cat([value.flatten() for value in values]).abs()
     threshold = magnitudes.topk(math.ceil(0.1 * len(magnitudes))).values[-1]
     return [value * (value.abs() >= threshold) for value in values]
 
 
-def train_reference(world: int, steps: int, compress: Compress) -> Tensor:
+def train_reference(world: int, steps: int) -> Tensor:
     """Simulate all ranks in one process: v = g + e, send C(v), e ← v - C(v), and apply the mean of C(v)."""
     task = build_deterministic_task(**THREE_CLASSES)
     order = SampleOrder(seed=0, samples=len(task.train_data), batch_size=task.batch_size)
@@ -162,7 +155,7 @@ def train_reference(world: int, steps: int, compress: Compress) -> Tensor:
             inputs, targets = zip(*(task.train_data[i] for i in batch.indices), strict=True)
             loss = batch.weight(world) * task.loss(task.model(torch.stack(inputs)), torch.stack(targets))
             values = [g + e for g, e in zip(torch.autograd.grad(loss, parameters), residuals, strict=True)]
-            for mean, residual, value, sent in zip(means, residuals, values, compress(values), strict=True):
+            for mean, residual, value, sent in zip(means, residuals, values, keep_largest_tenth(values), strict=True):
                 residual.copy_(value - sent)
                 mean += sent / world
         for parameter, mean in zip(parameters, means, strict=True):
@@ -173,14 +166,10 @@ def train_reference(world: int, steps: int, compress: Compress) -> Tensor:
 
 
 @pytest.mark.parametrize("world", [3, *more(2, 4)])
-@pytest.mark.parametrize(
-    ("compression", "compress"),
-    [(Compression(method="sign"), compress_to_signs), (Compression(method="topK", ratio=0.1), keep_largest_tenth)],
-    ids=["sign", "topK"],
-)
-def test_lossy_compression_matches_reference(world: int, compression: Compression, compress: Compress) -> None:
+def test_top_k_matches_reference(world: int) -> None:
     """The eight steps include the short last batch of an epoch."""
-    expected = train_reference(world, 8, compress)
+    expected = train_reference(world, 8)
+    compression = Compression(method="topK", ratio=0.1)
     configs = {accumulate: StrategyConfig(compression=compression, accumulate=accumulate) for accumulate in (1, 3)}
     for by_config in run_on_ranks(world, run_each, configs, train_and_get_weights, THREE_CLASSES, 8):
         for weights in by_config.values():

@@ -109,7 +109,6 @@ COMPRESSORS = {
     "top10%": Compression(method="topK", ratio=0.1),
     "top20%": Compression(method="topK", ratio=0.2),
     "rank1": Compression(method="powerSGD", rank=1),
-    "sign": Compression(method="sign"),
 }
 SHARDED = ("tensor", "pipeline", "hybrid")
 """Plans that make two replicas of four ranks."""
@@ -539,7 +538,7 @@ FAILURES = {
     "3d-tensor": Failure(with_pipeline(BUDDY_JOB, microbatches=2, tensor=2), 8, (2,), 7 * 2 - 1, (7, 8)),
     "3d-hybrid": Failure(with_pipeline(BUDDY_JOB, microbatches=2, shard="hybrid"), 8, (2,), 7 * 2 - 1, (7, 8)),
     "tensor-powerSGD": with_residual("tensor", "rank1"),
-    "tensor-sign": with_residual("tensor", "sign"),
+    "tensor-topK": with_residual("tensor", "top10%"),
     "hybrid-topK": with_residual("hybrid", "top10%"),
     "pipeline-topK": with_residual("pipeline", "top10%"),
     # All ranks roll back to the last sync point, and exchanges that were in flight are discarded.
@@ -551,7 +550,7 @@ FAILURES = {
     "pipeline-roundRobin": from_sync_point("pipeline", "roundRobin"),
     "tensor-diLoCo-topK": from_sync_point("tensor", "diLoCo", "top10%"),
     **{f"parameterServer-rank-{victim}": from_servers(victim) for victim in range(3)},
-    **{f"parameterServer-{method}": from_servers(2, method) for method in ("topK", "sign", "powerSGD")},
+    **{f"parameterServer-{method}": from_servers(2, method) for method in ("topK", "powerSGD")},
     **{
         f"{plan}-parameterServer": Failure(stale_server_job(plan), 4, (1,), call, (SYNC_EVERY_STEPS,), last_step=22)
         for plan, call in (("tensor", 18), ("hybrid", 18), ("pipeline2", 32))
@@ -589,7 +588,7 @@ RESUMES = {
         12,
     ),
     "tensor-powerSGD": (buddy_job("tensor", "allReduce", "rank1"), 4, 2, 5, STEPS),
-    "tensor-sign": (buddy_job("tensor", "allReduce", "sign"), 4, 2, 5, STEPS),
+    "tensor-topK": (buddy_job("tensor", "allReduce", "top10%"), 4, 2, 5, STEPS),
     "hybrid-topK": (buddy_job("hybrid", "allReduce", "top10%"), 4, 2, 5, STEPS),
     "pipeline-topK": (buddy_job("pipeline", "allReduce", "top10%"), 4, 2, 5, STEPS),
     "parameterServer-topK": (server_job(COMPRESSORS["top10%"], SYNC_EVERY_STEPS), 3, 1, SYNC_EVERY_STEPS, 24),

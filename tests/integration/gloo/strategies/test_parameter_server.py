@@ -160,7 +160,7 @@ def test_checkpoint_of_three_servers_resumes_with_one(tmp_path: Path) -> None:
 def test_replica_drops_residuals_when_one_rank_loses_its_own(tmp_path: Path) -> None:
     """Otherwise the tensor-parallel ranks would send different gradients for the last layer, which both hold."""
     config = local_sgd.config("parameterServer", save=SYNC_EVERY_STEPS, max_staleness=2)
-    config = with_strategy(config, parallelism=Parallelism(tensor=2), compression=Compression(method="sign"))
+    config = with_strategy(config, parallelism=Parallelism(tensor=2), compression=Compression(method="topK", ratio=0.1))
     ranks, gate = start_paused(tmp_path, config, 4, 18)
     kill_and_recover(ranks, gate, 1)
     assert list_restores(ranks) == [(0, "none"), (SYNC_EVERY_STEPS, "survivor")]
@@ -249,7 +249,7 @@ def overflow_on_last_rank(join_group: JoinGroup, config: StrategyConfig) -> tupl
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("compression", ["none", "sign"])
+@pytest.mark.parametrize("compression", ["none", "topK"])
 def test_overflow_on_one_rank_skips_step_and_lowers_all_scales(compression: str) -> None:
     config = with_servers(2, precision="fp16", compression=Compression(method=compression))
     assert run_on_ranks(3, overflow_on_last_rank, config) == [(False, True, 2.0**15)] * 3

@@ -85,7 +85,7 @@ def test_async_ring_keeps_unsharded_parameters_identical(compression: Compressio
 
 @pytest.mark.more
 def test_parameter_server_keeps_unsharded_parameters_identical() -> None:
-    compressions = (Compression(), Compression(method="topK", ratio=0.1), Compression(method="sign"))
+    compressions = (Compression(), Compression(method="topK", ratio=0.1))
     cases = {c.method: two_replicas(c, 21, method="parameterServer", max_staleness=2) for c in compressions}
     first, *others = run_on_ranks(4, run_each, cases, get_unsharded_parameters, 4)
     assert all(result == first for result in others)

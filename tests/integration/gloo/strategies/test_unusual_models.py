@@ -174,7 +174,7 @@ def test_residual_of_unused_layer_is_kept(is_used_in_warm_up: bool) -> None:
     with single_rank_group():
         strategy, batch = start_strategy(
             ConditionalModel(is_used_in_warm_up, True, False, False, True),
-            StrategyConfig(compression=Compression(method="sign")),
+            StrategyConfig(compression=Compression(method="topK")),
         )
         for _ in range(4):
             strategy.step(batch)

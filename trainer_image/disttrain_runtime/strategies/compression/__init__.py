@@ -20,7 +20,6 @@ from disttrain_runtime.strategies.compression.compressor import Compressor
 from disttrain_runtime.strategies.compression.error_feedback import RESIDUAL
 from disttrain_runtime.strategies.compression.half import HalfCast, HalfCodec, is_stateful, make_half_cast
 from disttrain_runtime.strategies.compression.power_sgd import PowerSGDCodec
-from disttrain_runtime.strategies.compression.sign import SignCodec
 from disttrain_runtime.strategies.compression.top_k import TopKCodec
 
 __all__ = ["CODECS", "RESIDUAL", "Compressor", "HalfCast", "is_stateful", "make_compressor", "make_half_cast"]
@@ -30,7 +29,6 @@ CODECS: Mapping[str, Callable[[Compression], Codec]] = {
     "bf16": lambda _: HalfCodec(torch.bfloat16),
     "powerSGD": lambda config: PowerSGDCodec(config.rank),
     "topK": lambda config: TopKCodec(config.ratio),
-    "sign": lambda _: SignCodec(),
 }
 """Codec factories by the value of `spec.strategy.compression.method`."""
 
@@ -70,5 +68,5 @@ def make_compressor(
             f"Use one of: {', '.join(CODECS)}."
         )
     codec = CODECS[config.method](config)
-    codec.per_parameter |= per_parameter
+    codec.per_parameter = per_parameter
     return Compressor(codec, params, group, buckets=buckets, error_feedback=error_feedback and config.error_feedback)

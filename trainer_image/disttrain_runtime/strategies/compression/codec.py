@@ -20,7 +20,6 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 from torch.futures import Future
-from typing_extensions import override
 
 from disttrain_runtime.distributed.group import all_gather_async
 from disttrain_runtime.strategies.compression.error_feedback import ErrorFeedback
@@ -104,37 +103,3 @@ class Codec(ABC):
 
     def load_state_dict(self, state: Mapping[str, Any], names: Collection[str]) -> None:  # noqa: B027
         """Load the entries of `state` that belong to these parameters."""
-
-
-class VectorCodec(Codec):
-    """A codec that ignores shapes and encodes plain vectors: the whole bucket, or each parameter separately."""
-
-    @abstractmethod
-    def vector_size(self, numel: int, itemsize: int) -> int:
-        """Return the encoded size in bytes of `numel` values of `itemsize` bytes each."""
-
-    @abstractmethod
-    def encode_vector(self, vector: Tensor) -> Tensor:
-        """Compress a vector into a uint8 tensor of shape (vector_size,)."""
-
-    @abstractmethod
-    def decode_add_vector(self, vector: Tensor, encoded: Tensor, alpha: float) -> None:
-        """Add `alpha` times the decoded values to a vector, in place."""
-
-    @override
-    def payload_size(self, segments: Sequence[Segment], dtype: torch.dtype) -> int:
-        return sum(self.vector_size(numel, dtype.itemsize) for numel in self._get_lengths(segments))
-
-    @override
-    def encode(self, flat: Tensor, segments: Sequence[Segment]) -> Tensor:
-        return torch.cat([self.encode_vector(vector) for vector in torch.split(flat, self._get_lengths(segments))])
-
-    @override
-    def decode_add(self, flat: Tensor, segments: Sequence[Segment], payload: Tensor, alpha: float) -> None:
-        lengths = self._get_lengths(segments)
-        sizes = [self.vector_size(numel, flat.element_size()) for numel in lengths]
-        for vector, encoded in zip(torch.split(flat, lengths), torch.split(payload, sizes), strict=True):
-            self.decode_add_vector(vector, encoded, alpha)
-
-    def _get_lengths(self, segments: Sequence[Segment]) -> list[int]:
-        return [segment.numel for segment in segments] if self.per_parameter else [segments[-1].end]

@@ -14,7 +14,7 @@ from disttrain_contract.strategy import Compression
 from disttrain_runtime.distributed.rendezvous import single_rank_group
 from disttrain_runtime.strategies.compression import make_compressor
 from disttrain_runtime.strategies.compression.half import cast_to_half
-from disttrain_runtime.strategies.compression.sign import SignCodec
+from disttrain_runtime.strategies.compression.segments import make_segments
 from disttrain_runtime.strategies.compression.top_k import TopKCodec
 
 pytestmark = pytest.mark.torch
@@ -23,19 +23,9 @@ pytestmark = pytest.mark.torch
 def test_top_k_tolerates_garbage_indices() -> None:
     """An aborted collective on a GPU can leave anything in the payload."""
     codec = TopKCodec(ratio=0.5)
-    codec.decode_add_vector(torch.zeros(8), torch.full((codec.vector_size(8, 4),), 0x7F, dtype=torch.uint8), 1.0)
-
-
-@pytest.mark.parametrize("numel", [1, 7, 8, 9, 1000, 100_003])
-def test_sign_encodes_one_scale_and_all_signs(numel: int) -> None:
-    codec = SignCodec()
-    values = torch.randn(numel, generator=torch.Generator().manual_seed(numel))
-    encoded = codec.encode_vector(values)
-    assert encoded.numel() == math.ceil(numel / 8) + 4
-    decoded = torch.zeros(numel)
-    codec.decode_add_vector(decoded, encoded, 1.0)
-    assert torch.equal(decoded, values.abs().mean() * torch.where(values >= 0, 1.0, -1.0))
-    assert torch.equal(codec.encode_vector(values.bfloat16())[:-2], encoded[:-4]), "bf16 does not use NumPy"
+    segments = make_segments([("weight", torch.Size([8]))])
+    payload = torch.full((codec.payload_size(segments, torch.float32),), 0x7F, dtype=torch.uint8)
+    codec.decode_add(torch.zeros(8), segments, payload, 1.0)
 
 
 def test_fp16_clamps_finite_values_only() -> None:
