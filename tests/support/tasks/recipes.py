@@ -43,6 +43,7 @@ def make_muon_and_adamw(parameters: Iterable[nn.Parameter]) -> list[torch.optim.
 def build(
     steps: int = STEPS,
     evaluates: bool = True,
+    averages: bool = True,
     gate_dir: Path | None = None,
     rank: int = 1,
     trigger_steps: list[int] = [],  # noqa: B006 - read only
@@ -50,9 +51,13 @@ def build(
     """Build a task with all the parts. Each result after the first halves the learning rates."""
     task = make_plain_task(steps=steps, optimizer=make_muon_and_adamw, tensor_plan={"0": "column", "2": "row"})
     average = AveragedModel(task.model, multi_avg_fn=get_ema_multi_avg_fn(0.8))
+    history = nn.Module()
+    history.register_buffer("losses", torch.zeros(STEPS))
 
     def on_step(event: TaskEvent) -> None:
-        average.update_parameters(task.model)
+        if averages:
+            average.update_parameters(task.model)
+        history.get_buffer("losses")[event.step - 1] += event.metrics["loss"]
         print_event("step", event)
 
     return replace(
@@ -60,7 +65,7 @@ def build(
         loss=StepHook(cross_entropy, rank, trigger_steps, partial(wait_at_gate, gate_dir or Path())),
         schedule=partial(ReduceLROnPlateau, factor=0.5, patience=0, threshold=0.9),
         eval_data=task.train_data if evaluates else None,
-        extra_state={"average": average},
+        extra_state={"history": history} | ({"average": average} if averages else {}),
         on_step=on_step,
         on_evaluation=partial(print_event, "evaluation") if evaluates else None,
         on_end=partial(print_event, "end"),
@@ -94,18 +99,6 @@ def build_hooked_averages(steps: int, unregistered: str = "") -> Task:
 
     extra_state = {name: average for name, average in averages.items() if name != unregistered}
     return replace(task, optimizer=make_optimizer, extra_state=extra_state)
-
-
-def build_llama_average() -> Task:
-    """Build a Llama on the meta device with an average of its weights."""
-    from support.tasks.hub_models import make_llama, make_task
-
-    with torch.device("meta"):
-        model = make_llama()
-    average = AveragedModel(model)
-    return make_task(
-        "llama", model=model, extra_state={"average": average}, on_step=lambda _: average.update_parameters(model)
-    )
 
 
 class Adversaries(nn.Module):

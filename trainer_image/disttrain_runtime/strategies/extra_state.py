@@ -1,8 +1,7 @@
 """`ExtraState`: the objects of `Task.extra_state`, which are saved, transferred and restored with the model.
 
-Most such objects are small, and every rank has all of them. The exception is a copy of the model, such as the one in
-an `AveragedModel`. If the model is partitioned, the copy gets the same layout. Elementwise updates from the model then
-need no communication, and no rank holds the whole copy.
+Every rank has the whole of each object. A copy of the model, such as the one in an `AveragedModel`, is therefore
+refused if the model is partitioned.
 """
 
 from __future__ import annotations
@@ -12,7 +11,6 @@ import os
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from copy import deepcopy
-from dataclasses import replace
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -31,7 +29,6 @@ from disttrain_runtime.errors import TaskError
 from disttrain_runtime.recovery.load_check import LoadCheck
 from disttrain_runtime.recovery.rank_local import load_state
 from disttrain_runtime.serialization.structure import collect_tensors
-from disttrain_runtime.strategies.parallel.dtensor import get_local_slice, select_local, to_local, to_local_value
 from disttrain_runtime.strategies.parallel.shard import ModelShard, unwrap_compiled
 from disttrain_runtime.task import Stateful
 from disttrain_runtime.torch_compat.modules import convert_own_tensors
@@ -56,43 +53,30 @@ class ExtraState:
         self._device = device
         self._objects: dict[str, Stateful] = {}
         self._copies: list[nn.Module] = []
+        """The copies of the model that were registered without values."""
         self._initial: dict[str, Any] = {}
         """A rank of a sharded model returns to this state if a shard is lost before the first checkpoint."""
 
     def __bool__(self) -> bool:
         return bool(self._objects)
 
-    @property
-    def has_copies(self) -> bool:
-        """Whether some object holds a copy of a partitioned model."""
-        return self._is_sharded and bool(self._copies)
-
     def register(self, name: str, value: Stateful) -> None:
         """Add an object. Call this before the first process group.
 
         Raises:
-            TaskError: Its state cannot be saved, or follows a partitioned model in a way that cannot be partitioned.
+            TaskError: Its state cannot be saved, or is a part or a copy of a partitioned model.
         """
         self._objects[name] = value
+        tensors = collect_tensors({EXTRA_STATE: {name: value.state_dict()}})
+        if self._is_sharded:
+            shapes = {param.shape for param in self._model.parameters() if param.dim()}
+            is_in_model = isinstance(value, nn.Module) and not set(value.modules()).isdisjoint(self._model.modules())
+            if is_in_model or any(tensor.shape in shapes for tensor in tensors):
+                raise _make_partition_error(name)
         if isinstance(value, nn.Module):
             self._place_module(value)
-        tensors = collect_tensors({EXTRA_STATE: {name: value.state_dict()}})
-        if not self._is_sharded:
-            return
-        own = {tensor.data_ptr() for tensor in self._model.state_dict().values()}
-        shapes = {param.shape for param in self._model.parameters() if param.dim()}
-        is_module = isinstance(value, nn.Module)
-        if any(t.shape in shapes and not (is_module and (t.is_meta or t.data_ptr() in own)) for t in tensors):
-            raise TaskError(
-                f"Task: extra_state[{name!r}] has tensors of the same shape as the model's parameters, but with "
-                "strategy.parallelism a rank has only a part of those. Keep them in a module that contains an "
-                "unchanged deep copy of the whole model, such as torch.optim.swa_utils.AveragedModel(model), or "
-                "remove strategy.parallelism"
-            )
-        state = value.state_dict()
-        if is_module:
-            state = {key: v for key, v in state.items() if not isinstance(v, Tensor) or v.data_ptr() not in own | {0}}
-        self._initial[name] = deepcopy(state)
+        if self._is_sharded:
+            self._initial[name] = deepcopy(value.state_dict())
 
     @contextmanager
     def refuse_unsaved_averages(self) -> Iterator[None]:
@@ -119,10 +103,9 @@ class ExtraState:
         """Move a module to the device, except for the copies of the model that `follow_model` allocates."""
         if any(module is other for other in self._model.modules()):
             return
-        tensors = _get_tensors(module)
-        if (self._is_sharded or any(t.is_meta for t in tensors.values())) and _is_copy(module, self._model):
+        has_meta_tensors = any(t.is_meta for t in _get_tensors(module).values())
+        if has_meta_tensors and not self._is_sharded and _is_copy(module, self._model):
             self._copies.append(module)
-            _replace_tensors(module, tensors, torch.device("meta"))
             return
         if any(t.is_meta for t in chain(module.parameters(recurse=False), module.buffers(recurse=False))):
             raise TaskError(
@@ -134,7 +117,7 @@ class ExtraState:
             self._place_module(child)
 
     def follow_model(self) -> None:
-        """Give the copies of the model its current layout and values. The previous tensors stay valid."""
+        """Give the copies of the model that were on the meta device its current values."""
         for module in self._copies:
             _replace_tensors(module, _get_tensors(self._model))
 
@@ -148,16 +131,21 @@ class ExtraState:
             group.broadcast_tensors(t for m in modules for t in m.state_dict().values() if isinstance(t, Tensor))
 
     def state_dict(self) -> dict[str, Any]:
-        """Return this rank's part of the state under `EXTRA_STATE`, or nothing. The tensors are not copies."""
+        """Return the state under `EXTRA_STATE`, or nothing. The tensors are not copies.
+
+        Raises:
+            TaskError: An object has taken up tensors of a partitioned model since it was registered.
+        """
         if not self:
             return {}
         state = {name: value.state_dict() for name, value in self._objects.items()}
-        for name, entries in self._iterate_sharded_modules():
-            state[name] = {key: to_local_value(value) for key, value in entries.items()}
+        for name, entries in state.items() if self._is_sharded else ():
+            if any(isinstance(t, DTensor) or t.is_meta for t in collect_tensors({EXTRA_STATE: {name: entries}})):
+                raise _make_partition_error(name)
         return {EXTRA_STATE: state}
 
     def load_state_dict(self, state: Mapping[str, Any], check: LoadCheck) -> None:
-        """Load what `state_dict` or `from_checkpoint` returned, after the model has been loaded.
+        """Load what `state_dict` returned, after the model has been loaded.
 
         Raises:
             TaskError: The saved state does not fit an object.
@@ -174,56 +162,23 @@ class ExtraState:
             elif name in self._initial:
                 self._load_object(name, deepcopy(self._initial[name]))
 
-    def to_checkpoint(self, shard: ModelShard) -> dict[str, Any]:
-        """Return the state of a sharded model's rank, with the position of each slice in its full tensor."""
-        state = self.state_dict()
-        for name, entries in self._iterate_sharded_modules():
-            converted = state[EXTRA_STATE][name] = {}
-            for key, value in entries.items():
-                if not isinstance(value, DTensor):
-                    if shard.saves_unsharded_tensors:
-                        converted[key] = value
-                elif (position := get_local_slice(value)) is not None:
-                    converted[key] = replace(position, values=to_local(value))
-        return state
-
-    def from_checkpoint(self, state: Mapping[str, Any]) -> dict[str, Any]:
-        """Select this rank's slices from a state with full tensors. This is the inverse of `to_checkpoint`."""
-        saved = {name: value for name, value in state.get(EXTRA_STATE, {}).items() if name in self._objects}
-        for name, entries in self._iterate_sharded_modules():
-            if name not in saved:
-                continue
-            full = saved[name]
-            if key := next(
-                (k for k, v in entries.items() if k not in full or _get_shape(full[k]) != _get_shape(v)), None
-            ):
-                raise _make_mismatch_error(name, f"{key} is missing or has another shape")
-            saved[name] = {k: select_local(full[k], v) if _get_shape(v) else full[k] for k, v in entries.items()}
-        return {EXTRA_STATE: saved}
-
-    def _iterate_sharded_modules(self) -> Iterator[tuple[str, dict[str, Any]]]:
-        """Yield the entries of each module's state dict that this rank holds, if the model is sharded."""
-        for name, value in self._objects.items() if self._is_sharded else ():
-            if isinstance(value, nn.Module):
-                yield name, {k: v for k, v in value.state_dict().items() if not getattr(v, "is_meta", False)}
+    def select_registered(self, checkpoint: Mapping[str, Any]) -> dict[str, Any]:
+        """Return a checkpoint's extra state without the objects that the task lacks, so that they are not read."""
+        saved = checkpoint.get(EXTRA_STATE, {})
+        return {EXTRA_STATE: {name: value for name, value in saved.items() if name in self._objects}}
 
     @torch.no_grad()
     def _load_object(self, name: str, state: Any) -> None:
-        target = self._objects[name]
         try:
-            if not (self._is_sharded and isinstance(target, nn.Module)):
-                load_state(target, state)
-                return
-            entries = target.state_dict()
-            for key, value in state.items():
-                if isinstance(value, Tensor):
-                    to_local(entries[key]).copy_(value)
-            if others := {key: value for key, value in state.items() if not isinstance(value, Tensor)}:
-                target.load_state_dict(others, strict=False)
+            load_state(self._objects[name], state)
         except torch.OutOfMemoryError:
             raise
         except (KeyError, RuntimeError) as error:
-            raise _make_mismatch_error(name, " ".join(str(error).split())) from error
+            reason = " ".join(str(error).split())
+            raise TaskError(
+                f"Task: extra_state[{name!r}] does not fit the saved state: {reason}. Build it as in the earlier run, "
+                "or give it another name to start it anew"
+            ) from error
 
 
 def load_extra_state(checkpoint: str | os.PathLike[str]) -> dict[str, Any]:
@@ -250,10 +205,6 @@ def discard_copied_values(objects: Iterable[object], model: nn.Module) -> None:
         for module in root.modules() if isinstance(root, nn.Module) else ():
             if module not in own and _is_copy(module, model):
                 _replace_tensors(module, _get_tensors(module), torch.device("meta"))
-
-
-def _get_shape(value: Any) -> tuple[int, ...]:
-    return tuple(getattr(value, "shape", ()))
 
 
 def _get_tensors(module: nn.Module) -> dict[str, Tensor]:
@@ -284,8 +235,10 @@ def _replace_tensors(module: nn.Module, sources: Mapping[str, Tensor], device: t
         setattr(module.get_submodule(path), attribute, copies[id(source)])
 
 
-def _make_mismatch_error(name: str, reason: str) -> TaskError:
+def _make_partition_error(name: str) -> TaskError:
     return TaskError(
-        f"Task: extra_state[{name!r}] does not fit the saved state: {reason}. Build it as in the earlier run, or give "
-        "it another name to start it anew"
+        f"Task: extra_state[{name!r}] has tensors of the same shape as the model's, as a copy or a part of the model "
+        "does. With strategy.parallelism a rank has only a part of the model, and extra_state is not partitioned. "
+        "Keep an average of the weights in a frozen submodule of the model, which works without a pipeline, or "
+        "remove strategy.parallelism"
     )

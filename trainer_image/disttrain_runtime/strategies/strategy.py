@@ -39,7 +39,7 @@ from disttrain_runtime.recovery.load_check import LoadCheck
 from disttrain_runtime.serialization.frozen import FrozenTensors, find_frozen_parameters
 from disttrain_runtime.serialization.structure import restore_layouts
 from disttrain_runtime.strategies.combined_optimizer import CombinedOptimizer, list_optimizers
-from disttrain_runtime.strategies.extra_state import ExtraState
+from disttrain_runtime.strategies.extra_state import EXTRA_STATE, ExtraState
 from disttrain_runtime.strategies.optimizers import gather_whole_matrices, reapply_hyperparameters
 from disttrain_runtime.strategies.parallel.dtensor import to_local
 from disttrain_runtime.strategies.parallel.plan import DataParallelInfo, ParallelPlan, ShardedPlan
@@ -117,8 +117,7 @@ class Strategy:
         for name, value in self.task.extra_state.items():
             self.extra_state.register(name, value)
         self._check_synchronizer()
-        if not self.is_sharded:
-            self.extra_state.follow_model()
+        self.extra_state.follow_model()
 
     def _check_synchronizer(self) -> None:
         """Reject the parts of a task that the synchronization method cannot keep equal on all replicas."""
@@ -289,7 +288,6 @@ class Strategy:
         self.is_update_interrupted = False
         self._detached = None
         self.precision.load_state_dict(self._initial_loss_scale)
-        self.extra_state.follow_model()
         if (hook := sync.grad_hook()) is not None:
             self.plan.set_grad_hook(hook)
         if self.privacy is not None:
@@ -452,22 +450,17 @@ class Strategy:
                 # The foreach kernels get DTensors and plain tensors in one list.
                 with (
                     implicit_replication(),
-                    self.watch_task_code(),
+                    self.plan.watch_task_code(),
                     gather_whole_matrices() if gathers else nullcontext(),
                 ):
                     self.optimizer.step()
             self.precision.update_scale(self._overflowed)
-        with self.watch_task_code():
+        with self.plan.watch_task_code():
             for schedule in self.state.step_schedules:
                 schedule.step()
             self.hooks.after_update(self._finished)
         self.is_update_interrupted = False
         self.plan.finish_step()
-
-    def watch_task_code(self) -> AbstractContextManager[None]:
-        """Return a context for hooks and callbacks, in which a use of what this rank lacks raises `TaskError`."""
-        # A copy of the model has meta tensors for the other stages too, so updating it from those is correct.
-        return explain_missing_values() if self.extra_state.has_copies else self.plan.watch_task_code()
 
     # ----- Evaluation and monitoring -----
 
@@ -676,7 +669,7 @@ class Strategy:
             self.plan.release_memory()
             # The synchronizer's shared state is only usable if it was saved for this very shard.
             state = {key: value for key, value in state.items() if key not in self.sync.state_dict()}
-            state |= self.extra_state.from_checkpoint(state)
+            state |= self.extra_state.select_registered(state)
             state = self.state.from_checkpoint(state, self.sync.per_param_state())
             state, rank_local = read_tensors([state, self._select_for_shard(rank_local, self.state.shard)])
             for entry in rank_local[:1]:
@@ -706,9 +699,9 @@ class Strategy:
     def _to_checkpoint(self) -> dict[str, Any]:
         excluded = self.sync.state_dict()
         state = {key: value for key, value in self._shared_state().items() if key not in excluded}
-        return self.state.to_checkpoint(state, self.sync.per_param_state()) | self.extra_state.to_checkpoint(
-            self.state.shard
-        )
+        if not self.state.shard.saves_unsharded_tensors:
+            state.pop(EXTRA_STATE, None)
+        return self.state.to_checkpoint(state, self.sync.per_param_state())
 
     # ----- Capturing and loading state -----
 

@@ -170,6 +170,7 @@ class Task:
     """Further objects to save and recover with the model, by name, such as an `AveragedModel`.
 
     Change them only in `on_step`, `on_evaluation` or a hook of the optimizer, and in the same way on all ranks.
+    With `strategy.parallelism`, they cannot be a copy or a part of the model.
     """
     on_step: Callable[[TaskEvent], object] | None = None
     """Called on every rank after each update, without gradients. It must be quick and must not communicate."""

@@ -8,11 +8,9 @@ state records which evaluation it has seen last, and a restored job repeats one 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from contextlib import nullcontext
 from typing import Any
 
 from torch import Tensor
-from torch.distributed.tensor.experimental import implicit_replication
 
 from disttrain_contract.env import EvaluationConfig
 from disttrain_contract.history import LOSS as TRAINING_LOSS
@@ -133,11 +131,9 @@ class TaskCallbacks:
                 schedule.step(metrics[name])  # type: ignore[arg-type]
 
     def _call(self, callback: Callable[[TaskEvent], object], step: int, metrics: Mapping[str, float]) -> None:
-        # With tensor parallelism, the foreach kernels of an average get DTensors and plain tensors in one list.
-        has_copies = self._strategy.extra_state.has_copies
         parameters = list(self._strategy.model.parameters())
         flags = [parameter.requires_grad for parameter in parameters]
-        with implicit_replication() if has_copies else nullcontext(), self._strategy.watch_task_code():
+        with self._strategy.plan.watch_task_code():
             callback(TaskEvent(step=step, metrics=dict(metrics), is_rank_zero=self._strategy.group.is_rank_zero))
         if callback is not self._task.on_end and flags != [parameter.requires_grad for parameter in parameters]:
             raise TaskError(

@@ -16,9 +16,7 @@ pytest.importorskip("torch")
 import torch
 from safetensors.torch import load_file
 from torch import Tensor, nn
-from torch.distributed.tensor import DTensor
 from torch.nn.functional import cross_entropy
-from torch.optim.swa_utils import AveragedModel
 from torch.utils.data import TensorDataset
 from typing_extensions import override
 
@@ -102,7 +100,7 @@ class Recorder:
 def build_task(use: str = "ema") -> Task:  # noqa: C901 - one branch for each use
     """Build a task that uses its model through a closure in the way that `use` names."""
     model, recorder = make_model(), Recorder()
-    average, first = AveragedModel(model) if use == "averaged-model" else None, model[0].weight
+    first = model[0].weight
     config, state = model[4].config, model.state_dict()
     means = [torch.zeros_like(p) for p in model.parameters()]
 
@@ -110,8 +108,6 @@ def build_task(use: str = "ema") -> Task:  # noqa: C901 - one branch for each us
         if use == "ema":
             for mean, parameter in zip(means, model.parameters(), strict=True):
                 mean.lerp_(parameter.detach(), 0.5)
-        elif average is not None:
-            average.update_parameters(model)
         elif use == "state-dict":
             state["0.weight"].sum()
         elif use == "harmless":
@@ -148,7 +144,6 @@ def build_task(use: str = "ema") -> Task:  # noqa: C901 - one branch for each us
     model[3].register_forward_hook(recorder.record)
     if use == "forward-hook":
         model[3].register_forward_hook(lambda module, inputs, output: output + model[2].bias.to(output.device))
-    vars(model)["list_averages"] = lambda: [*means, *(average.parameters() if average is not None else ())]
     data = TensorDataset(torch.randn(32, 8), torch.randint(4, (32,)))
     return Task(
         model=model,
@@ -158,7 +153,6 @@ def build_task(use: str = "ema") -> Task:  # noqa: C901 - one branch for each us
         metrics={"norm": lambda outputs, targets: first.norm().expand(len(targets))} if use == "metric" else {},
         optimizer=make_optimizer,
         schedule=partial(torch.optim.lr_scheduler.LambdaLR, lr_lambda=rate),
-        extra_state={"average": average} if average is not None else {},
         batch_size=8,
         steps=STEPS,
     )
@@ -220,13 +214,9 @@ def train_each_use(join_group: JoinGroup, config: StrategyConfig, uses: list[str
             results.append(str(error))
             continue
         state = trainer.strategy.full_state_dict().get("model")
-        averages = vars(trainer.task.model)["list_averages"]()
-        averages = [value.full_tensor() if isinstance(value, DTensor) else value for value in averages]
         trainer.done()
-        reference = build_task(use)
-        trained = train_reference(reference)
+        trained = train_reference(build_task(use))
         differences = find_differences(state, *trained) if state else []
-        torch.testing.assert_close(averages, vars(reference.model)["list_averages"]())
         results.append(", ".join(differences))
     return results
 
@@ -234,7 +224,7 @@ def train_each_use(join_group: JoinGroup, config: StrategyConfig, uses: list[str
 @pytest.mark.more
 @pytest.mark.parametrize("name", ["full", "hybrid", "tensor"])
 def test_closures_train_like_plain_loop_or_are_refused(name: str) -> None:
-    working, refused = ["clamp", "aux-loss", "averaged-model", "pre-hook"], ["ema", "penalty", "state-dict"]
+    working, refused = ["clamp", "aux-loss", "pre-hook"], ["ema", "penalty", "state-dict"]
     for results in run_on_ranks(2, train_each_use, PARTITIONED[name], working + refused):
         assert results[: len(working)] == [""] * len(working)
         assert all(result.startswith("Task: a hook") for result in results[len(working) :]), results

@@ -49,6 +49,11 @@ STRATEGIES = {
 ONE_WORKER = {"LOCAL_WORLD_SIZE": "2"}
 
 
+def make_job(strategy: str, *, averages: bool) -> RunConfig:
+    """Return the job with this strategy. Only a model that is not partitioned can have an average."""
+    return with_args(replace(JOB, strategy=STRATEGIES[strategy]), f"--averages={str(averages).lower()}")
+
+
 @cache
 def train_reference(interval: int = 3, *, evaluates: bool = True) -> dict[str, Any]:
     """Train the recipe in a plain loop. The result of the last evaluation comes after the final checkpoint."""
@@ -77,12 +82,14 @@ def train_reference(interval: int = 3, *, evaluates: bool = True) -> dict[str, A
     }
 
 
-def assert_matches(folder: Path, expected: dict[str, Any]) -> None:
+def assert_matches(folder: Path, expected: dict[str, Any], *, averages: bool = True) -> None:
     """Compare the final checkpoint with the reference. Muon computes in bf16, which amplifies rounding errors."""
     saved = load_checkpoint(folder, "job")
     torch.testing.assert_close(saved["model"], dict(expected["model"]), rtol=0, atol=1e-3)
     extra_state = load_extra_state(folder / "job" / "checkpoints" / f"step-{STEPS:08d}")
-    torch.testing.assert_close(extra_state["average"], dict(expected["average"]), rtol=0, atol=1e-3)
+    assert extra_state["history"]["losses"].tolist() == pytest.approx(expected["losses"], rel=1e-3)
+    if averages:
+        torch.testing.assert_close(extra_state["average"], dict(expected["average"]), rtol=0, atol=1e-3)
     groups, schedules = saved["optimizer"]["param_groups"], saved["schedule"]["schedules"]
     for group, schedule, values in zip(groups, schedules, expected["schedules"], strict=True):
         assert (schedule["last_epoch"], group["lr"], schedule["best"]) == pytest.approx(values, rel=1e-3)
@@ -90,16 +97,21 @@ def assert_matches(folder: Path, expected: dict[str, Any]) -> None:
 
 @pytest.mark.parametrize(
     ("first", "second"),
-    [("allReduce", "shard"), *more(("shard", "pipeline"), ("pipeline", "tensor"), ("tensor", "allReduce"))],
+    [
+        ("allReduce", "allReduce"),
+        ("allReduce", "shard"),
+        *more(("shard", "pipeline"), ("pipeline", "tensor"), ("tensor", "allReduce")),
+    ],
 )
-def test_recipe_resumes_under_another_strategy(tmp_path: Path, first: str, second: str) -> None:
+def test_recipe_resumes_under_any_strategy(tmp_path: Path, first: str, second: str) -> None:
     """The checkpoint of step 6 precedes the evaluation of that step, which the schedule must see once."""
-    run_job(tmp_path, "job", with_args(replace(JOB, strategy=STRATEGIES[first]), "--steps=6"), 2, env=ONE_WORKER)
+    averages = first == second == "allReduce"
+    run_job(tmp_path, "job", with_args(make_job(first, averages=first == "allReduce"), "--steps=6"), 2, env=ONE_WORKER)
     with Ranks(
-        tmp_path / "logs", replace(JOB, strategy=STRATEGIES[second]), 2, job_dir=tmp_path / "job", env=ONE_WORKER
+        tmp_path / "logs", make_job(second, averages=averages), 2, job_dir=tmp_path / "job", env=ONE_WORKER
     ) as ranks:
         assert ranks.wait_for_exit() == [0, 0], ranks.output(0) + ranks.output(1)
-    assert_matches(tmp_path, train_reference())
+    assert_matches(tmp_path, train_reference(), averages=averages)
     for output in map(ranks.output, range(2)):
         losses = {step: metrics["loss"] for step, metrics in read_events(output, "step")}
         assert losses == pytest.approx(dict(list(enumerate(train_reference()["losses"], 1))[6:]), rel=1e-3)
@@ -110,10 +122,11 @@ def test_recipe_resumes_under_another_strategy(tmp_path: Path, first: str, secon
 @pytest.mark.more
 @pytest.mark.parametrize(("strategy", "call", "source"), [("allReduce", 9, "survivor"), ("shard", 8, "buddy")])
 def test_recipe_recovers_from_killed_rank(tmp_path: Path, strategy: str, call: int, source: str) -> None:
-    ranks, gate = start_paused(tmp_path, replace(JOB, strategy=STRATEGIES[strategy]), 2, call)
+    averages = strategy == "allReduce"
+    ranks, gate = start_paused(tmp_path, make_job(strategy, averages=averages), 2, call)
     kill_and_recover(ranks, gate, 1)
     assert list_restores(ranks)[-1][1] == source
-    assert_matches(tmp_path, train_reference())
+    assert_matches(tmp_path, train_reference(), averages=averages)
 
 
 @pytest.mark.more
@@ -143,18 +156,6 @@ def test_unregistered_average_is_refused(tmp_path: Path, name: str) -> None:
     with Ranks(tmp_path, job, 1) as ranks:
         assert ranks.wait_for_exit() == [ExitCode.USER_ERROR]
         assert "an AveragedModel is updated but is not in extra_state" in ranks.output()
-
-
-@pytest.mark.more
-@pytest.mark.timeout(240)
-def test_average_of_meta_model_does_not_depend_on_strategy(tmp_path: Path) -> None:
-    averages = {}
-    for name, strategy in STRATEGIES.items():
-        job = RunConfig(entrypoint="support.tasks.recipes:build_llama_average", strategy=strategy)
-        run_job(tmp_path, name, job, 2, env=ONE_WORKER)
-        averages[name] = load_extra_state(tmp_path / name / "checkpoints" / "step-00000006")["average"]
-        assert averages[name]["n_averaged"] == 6
-        torch.testing.assert_close(averages[name], averages["allReduce"], rtol=1e-3, atol=1e-5)
 
 
 @pytest.mark.more

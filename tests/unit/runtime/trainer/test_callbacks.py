@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -12,6 +13,7 @@ pytest.importorskip("torch")
 import torch
 from torch import nn
 from torch.optim.lr_scheduler import OneCycleLR, ReduceLROnPlateau
+from torch.optim.swa_utils import AveragedModel
 
 from disttrain_contract.env import EvaluationConfig
 from disttrain_contract.strategy import Parallelism, StrategyConfig, Synchronization
@@ -45,6 +47,32 @@ def test_unsupported_recipe_is_refused(config: StrategyConfig, fields: dict[str,
     with pytest.raises(TaskError, match=message):
         task = make_plain_task(**fields)
         TaskCallbacks(task, make_strategy(config, task, CPU), EvaluationConfig(), 4)
+
+
+@pytest.mark.parametrize("device", ["cpu", "meta"])
+@pytest.mark.parametrize(
+    "parallelism", [Parallelism(shard="full"), Parallelism(tensor=2), Parallelism(stages=2, microbatches=2)]
+)
+def test_copy_of_partitioned_model_is_refused(parallelism: Parallelism, device: str) -> None:
+    task = make_plain_task(tensor_plan={"0": "column", "2": "row"})
+    task = replace(task, extra_state={"average": AveragedModel(task.model.to(device))})
+    with pytest.raises(TaskError, match=r"extra_state\['average'\] .* not partitioned.* submodule of the model"):
+        make_strategy(StrategyConfig(parallelism=parallelism), task, CPU)
+
+
+def test_part_of_partitioned_model_is_refused() -> None:
+    norm = nn.BatchNorm1d(8, affine=False)
+    task = make_plain_task(model=nn.Sequential(norm, nn.Linear(8, 4)), extra_state={"norm": norm})
+    with pytest.raises(TaskError, match=r"extra_state\['norm'\] .* not partitioned"):
+        make_strategy(SHARDED, task, CPU)
+
+
+def test_later_copy_of_partitioned_model_is_refused() -> None:
+    holder = nn.Module()
+    strategy = make_strategy(SHARDED, make_plain_task(extra_state={"holder": holder}), CPU)
+    holder.register_buffer("other_stage", torch.empty(16, 8, device="meta"))
+    with pytest.raises(TaskError, match=r"extra_state\['holder'\] .* not partitioned"):
+        strategy.extra_state.state_dict()
 
 
 @pytest.mark.parametrize(("mode", "best"), [("max", 0.7), ("min", 2.0)])

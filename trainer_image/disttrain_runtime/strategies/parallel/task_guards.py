@@ -224,8 +224,7 @@ def _refuse(use: str, cause: Exception | None = None) -> NoReturn:
     raise TaskError(
         f"Task: a hook, callback, loss, metric or schedule {use}, but with strategy.parallelism a rank has only a part "
         "of the model. Return the value from the model's forward pass, use the optimizer's weight_decay for a weight "
-        "penalty, keep an average of the weights in extra_state or in a submodule of the model, or remove "
-        "strategy.parallelism"
+        "penalty, keep an average of the weights in a submodule of the model, or remove strategy.parallelism"
     ) from cause
 
 
