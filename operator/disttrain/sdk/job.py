@@ -17,7 +17,7 @@ from disttrain.sdk.escape import escape_control_chars, escape_strings
 from disttrain_contract import labels, names
 from disttrain_contract.launch_line import count_line_processes
 from disttrain_contract.messages import RecoveryMode
-from disttrain_operator.manifests.template import fill_short_fields, get_limits
+from disttrain_operator.manifests.template import parse_template
 
 Raw = Mapping[str, Any]
 GPU_SUFFIX = "/gpu"
@@ -59,7 +59,7 @@ class Job:
     @property
     def image(self) -> str:
         """The trainer's image, or an empty string while it is known only to a runtime that has not been copied."""
-        return str(fill_short_fields(self.spec).get("image", ""))
+        return parse_template(self.spec).trainer.image
 
     @property
     def created(self) -> datetime | None:
@@ -179,7 +179,7 @@ class Job:
             return requested
         if (from_line := count_line_processes(self.spec)) is not None:
             return from_line
-        limits = get_limits(self.spec)
+        limits = parse_template(self.spec).trainer.limits
         gpus = sum(int(n) for name, n in limits.items() if name.endswith(GPU_SUFFIX) and str(n).isdigit())
         return max(1, gpus)
 

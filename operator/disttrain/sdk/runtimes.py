@@ -14,6 +14,7 @@ from disttrain_operator.core.model import ClaimSpec, Job, Runtime, RuntimeProble
 from disttrain_operator.manifests.errors import SpecError
 from disttrain_operator.manifests.pod import AgentEndpoint, build_pod
 from disttrain_operator.manifests.runtime import apply_runtime, describe_forbidden_overrides, parse_runtime
+from disttrain_operator.manifests.template import parse_template
 
 Raw = Mapping[str, Any]
 
@@ -58,8 +59,9 @@ def check_runtime(obj: Raw, spec: Raw) -> Runtime:
 
 
 def build_sample_pod(spec: Raw, endpoint: AgentEndpoint, namespace: str = "") -> Raw:
-    """Return the worker pod of a job with this spec, one worker and a claim. Raises SpecError if there is none."""
-    job = Job(namespace=namespace, name="sample", uid="", generation=0, created=_EPOCH, spec=_SPEC, raw_spec=spec)
+    """Return the worker pod of a job with this template, one worker and a claim. Raises SpecError if there is none."""
+    template = parse_template(spec)
+    job = Job(namespace=namespace, name="sample", uid="", generation=0, created=_EPOCH, spec=_SPEC, template=template)
     return build_pod(job, 0, 1, endpoint)
 
 

@@ -21,6 +21,7 @@ from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Checkpoint, Instrumentation, Progress, RecoveryMode, Report, SourceVersion
 from disttrain_operator.core.conditions import Condition
 from disttrain_operator.core.scheduling import Amounts
+from disttrain_operator.core.template import PodTemplate
 from disttrain_operator.core.workload import QueueState
 
 MAX_CAUSE_LENGTH = 1000
@@ -105,6 +106,8 @@ class ClaimSpec:
     size: str | None = None
     storage_class: str | None = None
     access_modes: tuple[str, ...] = ("ReadWriteMany",)
+    is_limited_to_job_folder: bool = False
+    """Whether the pods mount only the job's folder, because other jobs may use the claim too."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,7 +143,7 @@ class RuntimeProblem:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Spec:
-    """The spec fields that affect decisions. The others are in `Job.run` or, for the pod, in `Job.raw_spec`."""
+    """The spec fields that affect decisions. The others are in `Job.run` or, for the pod, in `Job.template`."""
 
     workers: int
     min_workers: int | None = None
@@ -416,7 +419,10 @@ class Job:
     """The trainer's image, from the spec, its template or its runtime."""
     run: RunConfig = field(default_factory=RunConfig)
     """The part of the spec that the agent and the ranks need."""
-    raw_spec: Mapping[str, object] = field(default_factory=dict)
+    template: PodTemplate = field(default_factory=PodTemplate)
+    """The runtime's template, `spec.template` and the short fields, merged."""
+    spec_digest: bytes | None = None
+    """Identifies the JSON of the spec, so that an unchanged one is not parsed again."""
     labels: Mapping[str, str] = field(default_factory=dict)
     """The labels of the job that its pods inherit."""
     kueue_labels: Mapping[str, str] = field(default_factory=dict)

@@ -6,6 +6,7 @@ input: a spec that cannot be used is reported in `Job.invalid`.
 
 from __future__ import annotations
 
+import hashlib
 import json
 from collections.abc import Mapping
 from dataclasses import replace
@@ -21,16 +22,18 @@ from disttrain_operator.core.model import (
     Spec,
     Status,
 )
+from disttrain_operator.core.template import PodTemplate
 from disttrain_operator.kube import observe_spec
-from disttrain_operator.kube.observe_spec import MAX_SPEC_DEPTH
 from disttrain_operator.manifests import pod as pod_manifest
 from disttrain_operator.manifests import quantity, raw, runtime, status, workload
 from disttrain_operator.manifests.errors import SpecError
 from disttrain_operator.manifests.meta import parse_time
+from disttrain_operator.manifests.template import parse_template
 
 Raw = Mapping[str, Any]
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+MAX_SPEC_DEPTH = 32
 MAX_SPEC_VALUES = 10_000
 MAX_SPEC_SIZE = 256 * 1024
 """The limit on a spec's JSON in characters.
@@ -62,13 +65,11 @@ def parse_job(obj: Raw, previous: Job | None = None) -> Job:
     name = raw.text(meta, "name") or ""
     kueue_labels = {k: v for k, v in raw.strings(meta, "labels").items() if k in workload.JOB_LABELS and v}
     queue = raw.text(spec, "queueName") or kueue_labels.get(workload.QUEUE_LABEL)
-    own_spec = spec
     state = status.from_wire(obj.get("status"))
-    if state.runtime is not None and _check_spec_size(spec) is None:
-        spec = runtime.apply_runtime(spec, state.runtime)
+    digest = _compute_digest(spec)
     is_same_job = previous is not None and previous.uid == meta.get("uid") and previous.status.runtime == state.runtime
     is_same_size = previous is not None and _get_fixed_workers(previous.status) == _get_fixed_workers(state)
-    if previous is not None and is_same_job and is_same_size and previous.raw_spec == spec:
+    if previous is not None and is_same_job and is_same_size and digest and previous.spec_digest == digest:
         return replace(
             previous,
             spec=previous.spec if previous.spec.queue == queue else replace(previous.spec, queue=queue),
@@ -78,7 +79,11 @@ def parse_job(obj: Raw, previous: Job | None = None) -> Job:
             deleting="deletionTimestamp" in meta,
             labels=_parse_inherited_labels(meta),
         )
+    own_spec = spec
+    if state.runtime is not None and _check_spec_size(spec) is None:
+        spec = runtime.apply_runtime(spec, state.runtime)
     size_error = _check_spec_size(spec)
+    template = parse_template({} if raw.is_deeper_than(spec, MAX_SPEC_DEPTH) else spec)
     if size_error is None:
         model, invalid = observe_spec.validate_spec(spec)
     else:
@@ -90,20 +95,28 @@ def parse_job(obj: Raw, previous: Job | None = None) -> Job:
         uid=raw.text(meta, "uid") or "",
         generation=raw.integer(meta, "generation") or 0,
         created=parse_time(meta.get("creationTimestamp")) or _EPOCH,
-        spec=replace(_apply_fixed_size(observe_spec.convert_spec(model, spec, name), state), queue=queue),
+        spec=replace(_apply_fixed_size(observe_spec.convert_spec(model, spec, template, name), state), queue=queue),
         kueue_labels=kueue_labels,
         status=state,
         deleting="deletionTimestamp" in meta,
         invalid=invalid,
-        raw_spec=spec if size_error is None else {},
+        template=template if size_error is None else PodTemplate(),
+        spec_digest=digest,
         labels=_parse_inherited_labels(meta),
     )
     if size_error is None:
-        job = replace(job, run=observe_spec.build_run_config(model, job))
+        job = replace(job, run=observe_spec.build_run_config(model, spec, job))
     if job.invalid is None and state.runtime is not None:
         job = replace(job, invalid=runtime.describe_forbidden_overrides(own_spec, state.runtime))
     lacks_runtime = job.spec.runtime is not None and state.runtime is None
-    return job if job.invalid is not None or lacks_runtime else _check_pod_manifest(job)
+    return job if job.invalid is not None or lacks_runtime else _check_pod_manifest(job, spec)
+
+
+def _compute_digest(spec: Raw) -> bytes | None:
+    try:
+        return hashlib.sha256(json.dumps(spec).encode()).digest()
+    except RecursionError:
+        return None
 
 
 def _get_fixed_workers(state: Status) -> int | None:
@@ -141,14 +154,14 @@ def _count_values(value: object) -> int:
     return 1 + sum(map(_count_values, children))
 
 
-def _check_pod_manifest(job: Job) -> Job:
+def _check_pod_manifest(job: Job, spec: Raw) -> Job:
     """Build a pod once, so that an unusable spec or launch line is rejected before anything is created."""
     try:
-        pod = pod_manifest.build_pod(job, 0, 1, _DUMMY_ENDPOINT)
+        pod_manifest.build_pod(job, 0, 1, _DUMMY_ENDPOINT)
     except SpecError as error:
         return replace(job, invalid=str(error), has_invalid_pod=True)
-    job = replace(job, image=pod["spec"]["containers"][0]["image"])
-    problem = find_spec_problem(job.raw_spec)
+    job = replace(job, image=job.template.trainer.image)
+    problem = find_spec_problem(spec)
     return replace(job, invalid=f"spec.command: {problem}") if problem else job
 
 

@@ -23,12 +23,12 @@ from disttrain_contract.failures import FailureClass
 from disttrain_contract.launch_line import count_line_processes
 from disttrain_contract.strategy import ALL_REDUCE, StrategyConfig, strategy_from_json
 from disttrain_operator.core.model import ClaimSpec, CleanPodPolicy, Job, PreflightSpec, Rule, RuleAction, Spec
+from disttrain_operator.core.template import PodTemplate
 from disttrain_operator.manifests import raw, runtime
 from disttrain_operator.manifests.template import sum_requests
 
 Raw = Mapping[str, Any]
 
-MAX_SPEC_DEPTH = 32
 DEFAULT_EVERY_SECONDS = 60.0
 """The checkpoint interval of a job that sets none, so that a failure costs at most a minute."""
 DEFAULT_GRACE_SECONDS = 30
@@ -69,8 +69,8 @@ def construct_unchecked(hint: Any, value: object) -> Any:
     return value if type(value) is (str if origin is Literal else origin or hint) else None
 
 
-def convert_spec(spec: DistTrainJobSpec, raw_spec: Raw, job_name: str) -> Spec:
-    """Return the fields that affect decisions. The pod template and the launch line are read from `raw_spec`."""
+def convert_spec(spec: DistTrainJobSpec, raw_spec: Raw, template: PodTemplate, job_name: str) -> Spec:
+    """Return the fields that affect decisions. The launch line and the runtime are read from `raw_spec`."""
     recovery = spec.recovery
     checkpoint = spec.checkpoint or _NO_CHECKPOINT
     is_remote_only = bool(checkpoint.remote) and checkpoint.volume is None
@@ -80,9 +80,8 @@ def convert_spec(spec: DistTrainJobSpec, raw_spec: Raw, job_name: str) -> Spec:
     pipeline = spec.strategy.parallelism.pipeline if spec.strategy and spec.strategy.parallelism else None
     processes = None if spec.processes_per_worker == "auto" else spec.processes_per_worker
     policy = spec.clean_pod_policy
-    pod = raw.obj(raw.obj(raw_spec, "template"), "spec")
-    pod_affinity = raw.obj(raw.obj(pod, "affinity"), "podAffinity")
-    grace_seconds = raw.integer(pod, "terminationGracePeriodSeconds")
+    pod_affinity = raw.obj(raw.obj(template.spec, "affinity"), "podAffinity")
+    grace_seconds = raw.integer(template.spec, "terminationGracePeriodSeconds")
     return Spec(
         workers=min(max(1, spec.workers), MAX_WORKERS),  # The planner lists every worker index.
         min_workers=spec.elastic.min_workers if spec.elastic else None,
@@ -99,7 +98,7 @@ def convert_spec(spec: DistTrainJobSpec, raw_spec: Raw, job_name: str) -> Spec:
         refill_on_progress=recovery.budget.refill_on_progress,
         claim=_convert_volume(checkpoint.volume, job_name) if checkpoint.volume else None,
         is_remote_only=is_remote_only,
-        requests=sum_requests({} if raw.is_deeper_than(raw_spec, MAX_SPEC_DEPTH) else raw_spec),
+        requests=sum_requests(template),
         has_pod_affinity=bool(raw.items(pod_affinity, "requiredDuringSchedulingIgnoredDuringExecution")),
         runtime=runtime.parse_ref(raw_spec),
         keep=checkpoint.keep or _NO_CHECKPOINT.keep,
@@ -132,7 +131,7 @@ def _convert_rule(rule: RecoveryRule) -> Rule:
 
 def _convert_volume(volume: CheckpointVolume, job_name: str) -> ClaimSpec | None:
     if volume.claim_name:
-        return ClaimSpec(name=volume.claim_name)
+        return ClaimSpec(name=volume.claim_name, is_limited_to_job_folder=not volume.whole_claim)
     if volume.size is None:
         return None
     return ClaimSpec(
@@ -143,7 +142,7 @@ def _convert_volume(volume: CheckpointVolume, job_name: str) -> ClaimSpec | None
     )
 
 
-def build_run_config(spec: DistTrainJobSpec, job: Job) -> env.RunConfig:
+def build_run_config(spec: DistTrainJobSpec, raw_spec: Raw, job: Job) -> env.RunConfig:
     """Return the part of the spec that the agent and the ranks need."""
     pip = None
     if spec.pip and (spec.pip.packages or spec.pip.requirements_file):
@@ -159,7 +158,7 @@ def build_run_config(spec: DistTrainJobSpec, job: Job) -> env.RunConfig:
         launch=spec.launch or env.LaunchMode.AUTO,
         independent_workers=bool(spec.independent_workers),
         seed=spec.seed,
-        strategy=parse_strategy(job.raw_spec.get("strategy")),
+        strategy=parse_strategy(raw_spec.get("strategy")),
         checkpoint=_convert_checkpoint(spec.checkpoint, job) if spec.checkpoint else env.CheckpointConfig(),
         evaluation=_convert_evaluation(spec.evaluation) if spec.evaluation else env.EvaluationConfig(),
         buddy_every_steps=spec.recovery.buddy_every_steps,

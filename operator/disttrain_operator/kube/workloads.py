@@ -40,7 +40,6 @@ from disttrain_operator.manifests import pod, raw
 from disttrain_operator.manifests import workload as manifest
 from disttrain_operator.manifests.errors import SpecError
 from disttrain_operator.manifests.meta import controller_uid
-from disttrain_operator.manifests.template import build_user_template
 
 logger = logging.getLogger(__name__)
 
@@ -177,7 +176,7 @@ class Workloads:
         self, entry: _Entry, job: Job, queue: str | None, source: tuple[object, ...], now: datetime
     ) -> None:
         known = entry.state if entry.source[:1] == source[:1] else QueueState()
-        request = manifest.build_request(job, queue, build_user_template(job.raw_spec)) if queue is not None else None
+        request = manifest.build_request(job, queue) if queue is not None else None
         state = QueueState(request=request, is_labeled=job.kueue_labels.get(manifest.QUEUE_LABEL) == queue)
         entry.is_stale = False  # A change during the requests sets it again.
         try:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from disttrain_contract import paths
 from disttrain_operator.core.model import Job
-from disttrain_operator.manifests import raw
 from disttrain_operator.manifests.meta import Manifest
 
 PARENT_VOLUME = "disttrain-folders"
@@ -18,8 +17,7 @@ def limit_to_job_folder(job: Job, spec: Manifest) -> Manifest:
     The spec is unchanged if the claim was created for the job, or if the job asks for all of it. Its first container
     must be the trainer, and its last init container the runtime's.
     """
-    volume = raw.obj(raw.obj(job.raw_spec, "checkpoint"), "volume")
-    if not volume.get("claimName") or volume.get("wholeClaim") is True:
+    if job.spec.claim is None or not job.spec.claim.is_limited_to_job_folder:
         return spec
     root = str(paths.CHECKPOINT_MOUNT)
     folder = str(paths.job_dir(paths.CHECKPOINT_MOUNT, job.name))

@@ -26,15 +26,7 @@ from disttrain_operator.manifests.security import (
     build_container_security_context,
     build_security_context,
 )
-from disttrain_operator.manifests.template import (
-    TEMPLATE_PATH,
-    build_user_template,
-    check_template,
-    get_limits,
-    get_trainer,
-    list_containers,
-    merge_templates,
-)
+from disttrain_operator.manifests.template import TEMPLATE_PATH, list_containers, merge_templates
 
 AGENT = [f"{paths.BUNDLE}/bin/sh", f"{paths.BUNDLE}/bin/start"]
 """The container's command, which finds the image's Python and runs the agent with it."""
@@ -126,30 +118,24 @@ def build_template(job: Job, endpoint: AgentEndpoint, index: int = 0, avoid: Seq
     Raises:
         SpecError: The spec cannot be turned into a valid pod.
     """
-    check_template(job.raw_spec)
-    template = build_user_template(job.raw_spec)
-    metadata = raw.obj(template, "metadata")
-    _check_reserved_fields(job, template["spec"])
+    if job.template.type_error is not None:
+        raise SpecError(*job.template.type_error)
+    _check_reserved_fields(job)
     return {
         "metadata": {
-            "labels": {
-                **job.labels,
-                **raw.strings(metadata, "labels"),
-                **child_labels(job),
-                labels.COMPONENT: "worker",
-            },
-            "annotations": {"kubectl.kubernetes.io/default-container": names.CONTAINER}
-            | raw.strings(metadata, "annotations"),
+            "labels": {**job.labels, **job.template.labels, **child_labels(job), labels.COMPONENT: "worker"},
+            "annotations": {"kubectl.kubernetes.io/default-container": names.CONTAINER, **job.template.annotations},
         },
-        "spec": limit_to_job_folder(job, _build_pod_spec(job, index, endpoint, template["spec"], avoid)),
+        "spec": limit_to_job_folder(job, _build_pod_spec(job, index, endpoint, avoid)),
     }
 
 
-def _check_reserved_fields(job: Job, requested: Mapping[str, Any]) -> None:
+def _check_reserved_fields(job: Job) -> None:
     """Reject the settings that disttrain would otherwise have to overwrite."""
-    trainer = get_trainer(requested)
+    requested = job.template.spec
+    trainer = job.template.trainer.fields
     trainer_path = f"{TEMPLATE_PATH}.containers[{names.CONTAINER}]"
-    if not raw.text(trainer, "image"):
+    if not job.template.trainer.image:
         raise SpecError("spec.image", f"is missing. Set it, or the image of the container named {names.CONTAINER}")
     if requested.get("restartPolicy", "Never") != "Never":
         problem = "must be Never, because disttrain restarts the workers. Remove it, and see spec.recovery"
@@ -161,26 +147,25 @@ def _check_reserved_fields(job: Job, requested: Mapping[str, Any]) -> None:
         if trainer.get(name) and (name, trainer[name]) != ("terminationMessagePath", str(paths.TERMINATION_LOG)):
             raise SpecError(f"{trainer_path}.{name}", f"is set by disttrain, whose agent starts the program. {fix}")
     reserved = {mount["mountPath"] for mount in _list_runtime_mounts(job, set())} - _REPLACEABLE_MOUNTS
-    if taken := sorted(reserved & _list_mount_paths(trainer)):
+    if taken := sorted(reserved & _list_mount_paths(job)):
         raise SpecError("spec.volumeMounts", f"disttrain mounts its own volume at {taken[0]}. Choose another mountPath")
 
 
-def _build_pod_spec(
-    job: Job, index: int, endpoint: AgentEndpoint, requested: Mapping[str, Any], avoid: Sequence[str]
-) -> Manifest:
+def _build_pod_spec(job: Job, index: int, endpoint: AgentEndpoint, avoid: Sequence[str]) -> Manifest:
+    requested = job.template.spec
     context = build_security_context(
         raw.obj(requested, "securityContext"), assigned_user_ids=endpoint.assigned_user_ids
     )
-    wanted = get_trainer(requested)
+    wanted = job.template.trainer
 
     def secure(container: Mapping[str, Any]) -> Manifest:
         own = raw.obj(container, "securityContext")
         return {**container, "securityContext": build_container_security_context(own, context)}
 
-    trainer = secure(_build_container(job, index, endpoint, requested))
+    trainer = secure(_build_container(job, index, endpoint))
     installer = _build_init_container(job, endpoint.image, trainer, context)
-    volumes, mounts = _build_runtime_storage(job, requested)
-    trainer["volumeMounts"] = [*raw.items(wanted, "volumeMounts"), *mounts]
+    volumes, mounts = _build_runtime_storage(job)
+    trainer["volumeMounts"] = [*wanted.mounts, *mounts]
     installer["volumeMounts"] = [dict(mount) for mount in mounts if mount["mountPath"] == str(paths.BUNDLE)]
     defaults: Manifest = {
         "enableServiceLinks": False,
@@ -203,7 +188,7 @@ def _build_pod_spec(
         "restartPolicy": "Never",
         "securityContext": context,
         "initContainers": [*map(secure, raw.items(requested, "initContainers")), installer],
-        "containers": [trainer, *(secure(c) for c in requested["containers"] if c is not wanted)],
+        "containers": [trainer, *(secure(c) for c in requested["containers"] if c is not wanted.fields)],
         "volumes": [*raw.items(requested, "volumes"), *volumes],
     }
 
@@ -280,10 +265,9 @@ def _build_init_container(
     It has the trainer's CPU and memory settings. Kubernetes takes the maximum of the two, so the pod's size and QoS
     class stay the same, and a quota that requires these settings accepts it.
     """
-    uses_remote = bool(raw.text(raw.obj(job.raw_spec, "checkpoint"), "remote"))
-    uses_git = bool(raw.obj(raw.obj(job.raw_spec, "source"), "git"))
+    uses_git = job.run.source is not None and job.run.source.repository
     parts = ["bin", "lib", "packages", "tools", "pip.zip"]
-    parts += [*(["remote"] if uses_remote else []), *(["git"] if uses_git else [])]
+    parts += [*(["remote"] if job.run.checkpoint.remote else []), *(["git"] if uses_git else [])]
     container: Manifest = {
         "name": names.INIT_CONTAINER,
         "image": image.name,
@@ -329,15 +313,15 @@ def add_default_requests(pod: Manifest) -> Manifest | None:
 
 def _find_explicit_python(job: Job) -> str | None:
     """Return the interpreter that the command names by path or version. The agent must use it to fork ranks."""
-    program = str(next(iter(raw.items(job.raw_spec, "command")), ""))
+    program = next(iter(job.run.command), "")
     return program if _PYTHON.fullmatch(program) and program not in ("python", "python3") else None
 
 
-def _build_container(job: Job, index: int, endpoint: AgentEndpoint, requested: Mapping[str, Any]) -> Manifest:
+def _build_container(job: Job, index: int, endpoint: AgentEndpoint) -> Manifest:
     pod_name = names.pod_name(job.name, index)
     container: Manifest = {
         "terminationMessagePolicy": "FallbackToLogsOnError",  # An agent that cannot start writes no message.
-        **get_trainer(requested),
+        **job.template.trainer.fields,
         "command": list(AGENT),
         "env": container_env(job, pod_name, index, operator_url=endpoint.url, operator_ca=endpoint.ca),
         "terminationMessagePath": str(paths.TERMINATION_LOG),
@@ -352,22 +336,21 @@ def shared_memory_size(job: Job) -> str:
 
     Shared memory counts against the memory limit. The container runtime's default would be 64 MiB.
     """
-    size = job.raw_spec.get("sharedMemory")
-    if isinstance(size, str | int):
-        return str(size)
-    limits = get_limits(job.raw_spec)
+    if job.template.shared_memory is not None:
+        return job.template.shared_memory
+    limits = job.template.trainer.limits
     if (memory := quantity.parse(limits.get("memory"))) is not None:
         return quantity.format_mebibytes(int(memory) // 2)
     gpus = sum(int(quantity.parse(count) or 0) for name, count in limits.items() if name.endswith("/gpu"))
     return f"{max(1, gpus * SHARED_GIB_PER_GPU)}Gi"
 
 
-def _build_runtime_storage(job: Job, requested: Mapping[str, Any]) -> tuple[list[Manifest], list[Manifest]]:
+def _build_runtime_storage(job: Job) -> tuple[list[Manifest], list[Manifest]]:
     """Return the runtime's volumes and the trainer's mounts of them. A name that the job uses itself gets a prefix."""
-    user_mounts = _list_mount_paths(get_trainer(requested))
+    user_mounts = _list_mount_paths(job)
     mounts = [mount for mount in _list_runtime_mounts(job, user_mounts) if mount["mountPath"] not in user_mounts]
-    used = {m.get("name") for c in list_containers(requested) for m in raw.objects(c, "volumeMounts")}
-    taken = {volume.get("name") for volume in raw.objects(requested, "volumes")}
+    used = {m.get("name") for c in list_containers(job.template.spec) for m in raw.objects(c, "volumeMounts")}
+    taken = {volume.get("name") for volume in raw.objects(job.template.spec, "volumes")}
     needed = {mount["name"] for mount in mounts} | (used - taken)
     volumes = [volume for volume in _list_runtime_volumes(job) if volume["name"] in needed]
     for entry in (*volumes, *mounts):
@@ -376,8 +359,8 @@ def _build_runtime_storage(job: Job, requested: Mapping[str, Any]) -> tuple[list
     return volumes, mounts
 
 
-def _list_mount_paths(container: Mapping[str, Any]) -> set[str]:
-    return {str(PurePosixPath("/", mount.get("mountPath", ""))) for mount in raw.objects(container, "volumeMounts")}
+def _list_mount_paths(job: Job) -> set[str]:
+    return {str(PurePosixPath("/", mount.get("mountPath", ""))) for mount in job.template.trainer.mounts}
 
 
 def _list_runtime_volumes(job: Job) -> Iterator[Manifest]:

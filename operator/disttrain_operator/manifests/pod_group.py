@@ -6,15 +6,12 @@ towards it, so a replacement is scheduled by itself.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
-
 from disttrain_contract import labels
 from disttrain_operator.core import finish, gang
 from disttrain_operator.core.model import GangPolicy, GangScheduler, Job
+from disttrain_operator.core.template import PodTemplate
 from disttrain_operator.manifests import raw
 from disttrain_operator.manifests.meta import Manifest
-from disttrain_operator.manifests.template import build_user_template
 
 DEFAULT_SCHEDULER_NAMES = {
     GangScheduler.KUBERNETES: "default-scheduler",
@@ -30,15 +27,14 @@ def build_spec(job: Job, policy: GangPolicy) -> Manifest | None:
     """Return the spec of the PodGroup, or None if the job has no pods or arranges its own scheduling."""
     if job.status.incarnation == 0 or job.spec.suspend or job.invalid is not None or finish.is_finished(job.status):
         return None
-    template = build_user_template(job.raw_spec)
-    if _has_own_scheduling(template, policy) or COSCHEDULING_GROUP in job.labels:
+    if _has_own_scheduling(job.template, policy) or COSCHEDULING_GROUP in job.labels:
         return None
     count = gang.count_required_pods(job)
-    priority = raw.text(raw.obj(template, "spec"), "priorityClassName")
+    priority = raw.text(job.template.spec, "priorityClassName")
     if policy.scheduler is GangScheduler.COSCHEDULING:
         return {"minMember": count}
     if policy.scheduler is GangScheduler.VOLCANO:
-        queue = raw.text(raw.obj(raw.obj(template, "metadata"), "annotations"), VOLCANO_QUEUE)
+        queue = job.template.annotations.get(VOLCANO_QUEUE)
         return {"minMember": count, "priorityClassName": priority} | ({"queue": queue} if queue else {})
     # The scheduler places no pod whose priority differs from that of its group.
     return {"schedulingPolicy": {"gang": {"minCount": count}}, "priorityClassName": priority}
@@ -62,13 +58,11 @@ def _get_scheduler_name(policy: GangPolicy) -> str:
     return policy.scheduler_name or DEFAULT_SCHEDULER_NAMES[policy.scheduler]
 
 
-def _has_own_scheduling(template: Mapping[str, Any], policy: GangPolicy) -> bool:
+def _has_own_scheduling(template: PodTemplate, policy: GangPolicy) -> bool:
     """Return whether the job names another scheduler or a group of its own."""
-    metadata = raw.obj(template, "metadata")
-    spec = raw.obj(template, "spec")
     return (
-        raw.text(spec, "schedulerName") not in (None, "default-scheduler", _get_scheduler_name(policy))
-        or "schedulingGroup" in spec
-        or VOLCANO_GROUP in raw.obj(metadata, "annotations")
-        or COSCHEDULING_GROUP in raw.obj(metadata, "labels")
+        raw.text(template.spec, "schedulerName") not in (None, "default-scheduler", _get_scheduler_name(policy))
+        or "schedulingGroup" in template.spec
+        or VOLCANO_GROUP in template.annotations
+        or COSCHEDULING_GROUP in template.labels
     )

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Mapping
 from typing import Any
 
 from disttrain_contract import env, paths
@@ -15,7 +14,6 @@ from disttrain_contract.env import WorkerEnv
 from disttrain_operator.core.model import Job
 from disttrain_operator.manifests import quantity, raw
 from disttrain_operator.manifests.errors import SpecError
-from disttrain_operator.manifests.template import build_user_pod_spec, get_trainer
 
 _DOWNWARD_API_ENV = {
     env.PREFIX + "POD_UID": "metadata.uid",
@@ -44,9 +42,7 @@ def container_env(job: Job, pod_name: str, index: int, *, operator_url: str, ope
     """Return the container's `env`. `spec.env` can override defaults such as HOME, but not the runtime's variables."""
     if (privacy := job.run.strategy.privacy) and not (privacy.noise_multiplier and privacy.max_grad_norm):
         raise SpecError("spec.strategy.privacy", "needs noiseMultiplier and maxGradNorm")
-    pod_spec = build_user_pod_spec(job.raw_spec)
-    trainer = get_trainer(pod_spec)
-    requested = _check_user_env(trainer)
+    requested = _check_user_env(job)
     contract = WorkerEnv(
         job=job.name,
         job_uid=job.uid,
@@ -66,43 +62,42 @@ def container_env(job: Job, pod_name: str, index: int, *, operator_url: str, ope
     fixed |= {name: _from_field(name, path) for name, path in _DOWNWARD_API_ENV.items()}
     if job.spec.has_storage:  # It precedes spec.env, so that values there can refer to `$(DISTTRAIN_JOB_DIR)`.
         fixed[env.JOB_DIR] = _literal(env.JOB_DIR, str(paths.job_dir(paths.CHECKPOINT_MOUNT, job.name)))
-        fixed |= {name: _literal(name, value) for name, value in _build_record_env(job, trainer).items()}
-    if pod_spec.get("hostNetwork"):
+        fixed |= {name: _literal(name, value) for name, value in _build_record_env(job).items()}
+    if job.template.spec.get("hostNetwork"):
         fixed[env.HOST_NETWORK] = _literal(env.HOST_NETWORK, "1")
-    defaults = HOME_ENV | {"OMP_NUM_THREADS": str(_count_threads(job, trainer)), "PYTHONUNBUFFERED": "1"}
+    defaults = HOME_ENV | {"OMP_NUM_THREADS": str(_count_threads(job)), "PYTHONUNBUFFERED": "1"}
     overridden = {variable["name"] for variable in requested}
     return [*fixed.values(), *(_literal(k, v) for k, v in defaults.items() if k not in overridden), *requested]
 
 
-def _build_record_env(job: Job, trainer: Mapping[str, Any]) -> dict[str, str]:
+def _build_record_env(job: Job) -> dict[str, str]:
     """Return the image and the hashes of the literal `spec.env` values, for the run record."""
     hashes = {
         name: hashlib.sha256(json.dumps([job.name, name, variable.get("value") or ""]).encode()).hexdigest()
-        for name, variable in {v["name"]: v for v in raw.objects(trainer, "env")}.items()
+        for name, variable in {v["name"]: v for v in job.template.trainer.env}.items()
         if not variable.get("valueFrom")
     }
-    return {env.IMAGE: raw.text(trainer, "image") or "", env.ENV_HASHES: json.dumps(hashes, sort_keys=True)}
+    return {env.IMAGE: job.template.trainer.image, env.ENV_HASHES: json.dumps(hashes, sort_keys=True)}
 
 
-def _check_user_env(trainer: Mapping[str, Any]) -> list[dict[str, Any]]:
+def _check_user_env(job: Job) -> list[dict[str, Any]]:
     """Return the variables that the job sets. Raises `SpecError` if one is reserved."""
-    for i, variable in enumerate(raw.objects(trainer, "env")):
+    variables = job.template.trainer.env
+    for i, variable in enumerate(variables):
         name = raw.required(variable, "name", f"spec.env[{i}]")
         if name in env.RESERVED or name.startswith(env.PREFIX):
             raise SpecError(f"spec.env[{i}]", f"{name} is set by the runtime: remove it")
-    return raw.items(trainer, "env")
+    return variables
 
 
-def _count_threads(job: Job, trainer: Mapping[str, Any]) -> int:
+def _count_threads(job: Job) -> int:
     """Return the CPU threads per rank: its share of the CPU limit or else the request, rounded down, and at least 1.
 
     Without either it is 1. The pod then shares its cores, and one thread per core of the node would only contend.
     """
-    resources = raw.obj(trainer, "resources")
-    limits = raw.obj(resources, "limits")
-    requests = raw.obj(resources, "requests")
-    gpus = quantity.parse(limits.get("nvidia.com/gpu"))  # `auto` starts one rank per GPU.
-    cpus = quantity.parse(limits.get("cpu")) or quantity.parse(requests.get("cpu")) or 1
+    trainer = job.template.trainer
+    gpus = quantity.parse(trainer.limits.get("nvidia.com/gpu"))  # `auto` starts one rank per GPU.
+    cpus = quantity.parse(trainer.limits.get("cpu")) or quantity.parse(trainer.requests.get("cpu")) or 1
     return max(1, int(cpus) // (job.spec.processes or int(gpus or 1) or 1))
 
 

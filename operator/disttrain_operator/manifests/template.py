@@ -11,6 +11,7 @@ from decimal import Decimal
 from typing import Any
 
 from disttrain_contract import names
+from disttrain_operator.core.template import PodTemplate
 from disttrain_operator.manifests import quantity, raw
 from disttrain_operator.manifests.errors import SpecError
 
@@ -78,6 +79,24 @@ def build_user_template(spec: Raw) -> dict[str, Any]:
     return merge_templates(raw.obj(spec, "template"), {"spec": pod})
 
 
+def parse_template(spec: Raw) -> PodTemplate:
+    """Merge the layers of a job's spec, which need not be valid."""
+    type_error = None
+    try:
+        check_template(spec)
+    except SpecError as error:
+        type_error = error.field, error.problem
+    merged = build_user_template(spec)
+    size = spec.get("sharedMemory")
+    return PodTemplate(
+        labels=raw.strings(raw.obj(merged, "metadata"), "labels"),
+        annotations=raw.strings(raw.obj(merged, "metadata"), "annotations"),
+        spec=merged["spec"],
+        shared_memory=str(size) if isinstance(size, str | int) else None,
+        type_error=type_error,
+    )
+
+
 def build_user_pod_spec(spec: Raw) -> Raw:
     """Return the pod spec of `build_user_template`."""
     return raw.obj(build_user_template(spec), "spec")
@@ -94,18 +113,11 @@ def list_containers(pod_spec: Raw) -> Iterator[Raw]:
         yield from raw.objects(pod_spec, kind)
 
 
-def get_limits(spec: Raw) -> Raw:
-    """Return the resource limits that a job's spec gives the trainer."""
-    return raw.obj(raw.obj(get_trainer(build_user_pod_spec(spec)), "resources"), "limits")
-
-
-def sum_requests(spec: Raw) -> dict[str, Decimal]:
+def sum_requests(template: PodTemplate) -> dict[str, Decimal]:
     """Return the least that a worker pod requests. Init containers and the cluster's defaults can add to it."""
     total: dict[str, Decimal] = {}
-    for container in raw.objects(build_user_pod_spec(spec), "containers"):
-        resources = raw.obj(container, "resources")
-        requests = {**raw.obj(resources, "limits"), **raw.obj(resources, "requests")}
-        for name, amount in quantity.parse_amounts(requests).items():
+    for container in template.containers:
+        for name, amount in quantity.parse_amounts({**container.limits, **container.requests}).items():
             total[name] = total.get(name, 0) + amount
     return total
 

@@ -57,19 +57,16 @@ def list_names(job: Job) -> tuple[str, str]:
     return first, f"{first}-resized"
 
 
-def build_request(job: Job, queue: str, template: Raw) -> Request:
-    """Return the request for all pods of a job.
+def build_request(job: Job, queue: str) -> Request:
+    """Return the request to a LocalQueue for all pods of a job.
 
-    Args:
-        job: The job.
-        queue: The name of the LocalQueue.
-        template: The pod template without the operator's additions, so that an upgrade does not requeue the job.
+    Its digest does not cover the operator's additions to the pod, so that an upgrade does not requeue the job.
     """
     spec = job.spec
     count = job.spec.workers + job.spec.standby
     # Kueue could grant a number of workers that does not form complete replicas.
     is_divisible = spec.ranks_per_replica == 1 and spec.min_workers is not None and spec.min_workers < count
-    text = json.dumps(_reduce_template(template), sort_keys=True)
+    text = json.dumps(_reduce_template(job.template.spec, job.template.annotations), sort_keys=True)
     return Request(
         queue=queue,
         count=count,
@@ -104,10 +101,12 @@ def build_workload(job: Job, request: Request, template: Raw, priority: Raw, pen
     annotations |= {_REQUEST: json.dumps(asdict(request)), _SLICE_NAME: first}
     if request.replaces is not None:
         annotations |= {_ELASTIC: "true", _REPLACES: f"{job.namespace}/{request.replaces}"}
-    pod_set: Manifest = {"name": POD_SET, "count": request.count, "template": _reduce_template(template)}
+    pod_annotations = raw.strings(raw.obj(template, "metadata"), "annotations")
+    reduced = _reduce_template(raw.obj(template, "spec"), pod_annotations)
+    pod_set: Manifest = {"name": POD_SET, "count": request.count, "template": reduced}
     if request.min_count is not None:
         pod_set["minCount"] = request.min_count
-    pod_set["topologyRequest"] = _build_topology_request(raw.strings(raw.obj(template, "metadata"), "annotations"))
+    pod_set["topologyRequest"] = _build_topology_request(pod_annotations)
     is_active = raw.obj(pending or {}, "spec").get("active", True)
     spec = {"queueName": request.queue, "podSets": [pod_set], "active": is_active, **priority}
     if request.max_seconds is not None:
@@ -120,10 +119,8 @@ def build_workload(job: Job, request: Request, template: Raw, priority: Raw, pen
     }
 
 
-def _reduce_template(template: Raw) -> Manifest:
+def _reduce_template(spec: Raw, annotations: Mapping[str, str]) -> Manifest:
     """Keep what Kueue needs for quota and placement. Its schema refuses some values that a pod accepts."""
-    spec = raw.obj(template, "spec")
-    annotations = raw.strings(raw.obj(template, "metadata"), "annotations")
     reduced = {key: spec[key] for key in _SCHEDULING_FIELDS if spec.get(key)} | _convert_resources(spec)
     for key in ("initContainers", "containers"):
         reduced[key] = [

@@ -18,7 +18,6 @@ from disttrain_operator.manifests import quantity, runtime
 from disttrain_operator.manifests.errors import SpecError
 from disttrain_operator.manifests.permissions import check_permissions
 from disttrain_operator.manifests.pod import AgentEndpoint, build_pod
-from disttrain_operator.manifests.template import build_user_template
 from support.cli import run_cli
 from support.documentation import ROOT
 from support.harness.apiserver import ApiServer
@@ -162,7 +161,8 @@ def test_example_passes_server_dry_run(
     pod = build_pod(job, 0, 1, AgentEndpoint(url=""))
     del pod["metadata"]["ownerReferences"]
     stored = server.kubectl("create", "--dry-run=server", "-o", "json", "-f", "-", text=json.dumps(pod))
-    assert_kept(build_user_template(job.raw_spec), json.loads(stored))
+    metadata = {"labels": job.template.labels, "annotations": job.template.annotations}
+    assert_kept({"metadata": metadata, "spec": job.template.spec}, json.loads(stored))
     check_permissions(pod, {namespace: needed})
     for name in needed:
         with pytest.raises(SpecError, match="has not allowed"):

@@ -50,7 +50,7 @@ from disttrain_contract.sizes import format_size
 from disttrain_operator.core.scheduling import ONE_NODE_FIXES, describe_node_shortage
 from disttrain_operator.manifests import quantity
 from disttrain_operator.manifests.runtime import apply_runtime, parse_ref
-from disttrain_operator.manifests.template import fill_short_fields, sum_requests
+from disttrain_operator.manifests.template import fill_short_fields, parse_template, sum_requests
 
 Raw = Mapping[str, Any]
 
@@ -298,7 +298,7 @@ class RunStarter:
             return
         nodes = (node for node in self._client.nodes() or () if node.has_labels(spec.get("nodeSelector") or {}))
         sizes = (quantity.parse_amounts(node.allocatable) for node in nodes)
-        if (shortage := describe_node_shortage(workers, sum_requests(spec), sizes)) is None:
+        if (shortage := describe_node_shortage(workers, sum_requests(parse_template(spec)), sizes)) is None:
             return
         if not storage.may_add_nodes(self._transport):
             note = choice.note.removesuffix(storage.BUCKET_ADVICE)  # The hint has the same advice.

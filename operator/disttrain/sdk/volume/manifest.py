@@ -13,7 +13,7 @@ from disttrain_contract.paths import CHECKPOINT_MOUNT
 from disttrain_operator.manifests import raw
 from disttrain_operator.manifests.pod import RuntimeImage
 from disttrain_operator.manifests.security import build_container_security_context, build_security_context
-from disttrain_operator.manifests.template import build_user_pod_spec, get_limits, get_trainer, list_mounts
+from disttrain_operator.manifests.template import build_user_pod_spec, get_trainer, list_mounts, parse_template
 
 Raw = Mapping[str, Any]
 
@@ -204,7 +204,7 @@ def count_devices_for_binding(request: AccessRequest, claim: Raw) -> dict[str, s
     """
     if is_bound(claim) or is_shared(claim):
         return {}
-    limits = get_limits(request.spec)
+    limits = parse_template(request.spec).trainer.limits
     workers = count_required_workers(request.spec)
     return {name: str(int(n) * workers) for name, n in limits.items() if "/" in name and str(n).isdigit() and int(n)}
 

@@ -166,7 +166,13 @@ def test_oversized_spec_is_rejected_and_dropped() -> None:
     long = [{"name": f"A{n}", "value": "x" * 30_000} for n in range(10)]
     obj = make_parsed_job(env=long)
     assert obj.invalid is not None and obj.invalid.startswith("spec is 293 KiB as JSON, but the limit is 256 KiB")
-    assert obj.raw_spec == {} and obj.spec.workers == make_parsed_job().spec.workers
+    assert obj.template.spec == {} and obj.spec.workers == make_parsed_job().spec.workers
+
+
+def test_only_a_changed_spec_is_parsed_again() -> None:
+    first = observe.parse_job(make_raw_job(image="a"))
+    assert observe.parse_job(make_raw_job(image="a"), first).template is first.template
+    assert observe.parse_job(make_raw_job(image="b"), first).template.trainer.image == "b"
 
 
 def test_queue_name_takes_precedence_over_label() -> None:

@@ -14,7 +14,7 @@ def build_workload(labels: dict[str, str] | None = None, **spec: Any) -> dict[st
     manifest["metadata"]["labels"] = labels or {}
     job = parse_job(manifest)
     assert job.invalid is None
-    return workload.build_workload(job, workload.build_request(job, "team", {}), {}, {})
+    return workload.build_workload(job, workload.build_request(job, "team"), {}, {})
 
 
 def test_label_limits_execution_time() -> None:
