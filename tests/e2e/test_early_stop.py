@@ -15,9 +15,9 @@ import json
 from pathlib import Path
 job_dir = Path("/checkpoints/enough")
 steps = sorted(int(d.name.removeprefix("step-")) for d in job_dir.glob("checkpoints/step-*"))
-lines = map(json.loads, (job_dir / "metrics.jsonl").read_text().splitlines())
+lines = map(json.loads, (job_dir / "logs/history.jsonl").read_text().splitlines())
 event_bytes = sum(f.stat().st_size for f in job_dir.glob("tensorboard/**/events.out.tfevents*"))
-print("found", json.dumps([steps, [line["step"] for line in lines if "evaluation" in line], event_bytes]))
+print("found", json.dumps([steps, [line["step"] for line in lines if line["kind"] == "evaluation"], event_bytes]))
 """
 
 

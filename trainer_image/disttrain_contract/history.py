@@ -35,6 +35,8 @@ class RecordKind(StrEnum):
     """A progress report, which has the latest value of each metric."""
     METRICS = "metrics"
     """Values that the program has logged at exactly this step."""
+    EVALUATION = "evaluation"
+    """The result of a task's evaluation of this step."""
     CHECKPOINT = "checkpoint"
 
 
@@ -148,7 +150,7 @@ class Curves:
                 self.checkpoints.pop()
             self.checkpoints.append(record)
         else:
-            series = self.logged if record.kind is RecordKind.METRICS else self.reported
+            series = self.reported if record.kind is RecordKind.PROGRESS else self.logged
             for name, value in record.values.items():
                 points = series.setdefault(name, [])
                 _drop_after(points, record.step - 1)

@@ -135,6 +135,7 @@ class LoggedMetrics:
 
     step: int
     values: Mapping[str, float]
+    is_evaluation: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -13,7 +13,7 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from multiprocessing.connection import Connection
@@ -30,6 +30,7 @@ from disttrain_contract.messages import (
     Failure,
     FailureClass,
     GroupAborted,
+    LoggedMetrics,
     Progress,
     RankEvent,
     Reconfigure,
@@ -75,6 +76,11 @@ class RankMessages:
     @property
     def progress(self) -> Progress:
         return self.of(Progress)[-1]
+
+    @property
+    def training_metrics(self) -> dict[int, Mapping[str, float]]:
+        """The loss and the other training metrics of each step, as they were last reported for the history."""
+        return {body.step: body.values for body in self.of(LoggedMetrics) if not body.is_evaluation}
 
     def failure(self, rank: int) -> Failure:
         (failure,) = self.of(Failure, rank)

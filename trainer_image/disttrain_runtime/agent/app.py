@@ -146,7 +146,7 @@ class App:
 
         self._output = PodOutput(get_job_directory(worker), worker.worker_index, self._on_output_drained)
         self._output.capture_logging()
-        self._history = HistoryWriter(get_job_directory(worker), worker.job_uid)
+        self._history = HistoryWriter(get_job_directory(worker), worker.job_uid, runs_task=self._config.runs_task)
         gpus = count_visible_gpus(environment)
         self._processes = resolve_processes_per_worker(worker.run.processes_per_worker, gpus)
         self._memory = MemoryMonitor(find_memory_cgroup())

@@ -1,7 +1,7 @@
 """Records the messages of the pod's ranks in the job's history on the volume, from which the dashboard draws curves.
 
 The agent does this instead of the rank, so that it works for every kind of program and takes no time from training. As
-with the logs, a volume that fails or hangs only loses records.
+with the logs, a volume that fails or hangs only loses records. The metrics of a `Task` also go to TensorBoard.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from disttrain_contract import history, paths
 from disttrain_contract.history import HistoryRecord, RecordKind
 from disttrain_contract.messages import Checkpoint, LoggedMetrics, Progress, RankBody, Restore
 from disttrain_runtime.agent.output import QueuedWriter
+from disttrain_runtime.agent.tensorboard import TensorBoardWriter
 from disttrain_runtime.system.durable import replace_file
 
 logger = logging.getLogger(__name__)
@@ -33,7 +34,7 @@ def build_history_record(body: RankBody, job_uid: str, incarnation: int, now: fl
             kind = RecordKind.PROGRESS
             values = {**body.metrics, history.LOSS: body.loss, **speeds}
         case LoggedMetrics():
-            kind = RecordKind.METRICS
+            kind = RecordKind.EVALUATION if body.is_evaluation else RecordKind.METRICS
             values = body.values
         case Checkpoint():
             kind = RecordKind.CHECKPOINT
@@ -68,9 +69,12 @@ def append_to_history(path: Path, line: bytes, limit: int = history.MAX_HISTORY_
 class HistoryWriter:
     """Appends records on a background thread. Only `drain` blocks, and no method raises."""
 
-    def __init__(self, job_directory: PurePosixPath | None, job_uid: str) -> None:
+    def __init__(self, job_directory: PurePosixPath | None, job_uid: str, *, runs_task: bool = False) -> None:
         self._path = str(paths.history_file(job_directory)) if job_directory is not None else ""
         self._job_uid = job_uid
+        self._tensorboard: TensorBoardWriter | None = None
+        if runs_task and job_directory is not None:
+            self._tensorboard = TensorBoardWriter(Path(job_directory, paths.TENSORBOARD), Path(self._path))
         self._queue: QueuedWriter | None = None
         self._has_warned = False
 
@@ -92,7 +96,11 @@ class HistoryWriter:
     def _write(self, path: str, line: bytes) -> None:
         try:
             append_to_history(Path(path), line)
+            if self._tensorboard is not None:
+                for record in history.decode_records(line):
+                    self._tensorboard.add(record)
         except OSError as error:
             if not self._has_warned:
-                logger.warning("the history on the volume is dropping records: %s: %s", error.strerror, path)
+                file = error.filename or path
+                logger.warning("the history on the volume is dropping records: %s: %s", error.strerror, file)
             self._has_warned = True

@@ -172,18 +172,15 @@ class Checkpointer:
         """Rank zero's claim on the job directory. It is None on other ranks and without a volume."""
         return self._store.fence
 
-    def protect_best(self, best: Sequence[int] | None, step: int) -> None:
+    def protect_best(self, best: Sequence[int], step: int) -> None:
         """Keep retention from deleting the checkpoint with the best evaluation.
 
         Args:
-            best: Steps from best to worst. The first one that is on the volume is kept. If None, the ranking is not
-                known yet and every checkpoint is kept.
+            best: Steps from best to worst. The first one that is on the volume is kept.
             step: The current step, which may be about to be saved.
         """
         if self._saver is not None:  # If the current step fails to save, the next best stays.
-            self._saver.best_steps = (
-                None if best is None else tuple(s for s in best if s == step or self.has_checkpoint(s))
-            )
+            self._saver.best_steps = tuple(s for s in best if s == step or self.has_checkpoint(s))
             self._store.best_steps = self._saver.best_steps
             self._protect_script_saves()
 
@@ -577,7 +574,7 @@ class Checkpointer:
     def _protect_script_saves(self) -> None:
         """Say which checkpoints may go. The script may save after training, which must not keep the state alive."""
         saver = self._saver
-        if saver is None or self.fence is None or saver.committed_step is None or saver.best_steps is None:
+        if saver is None or self.fence is None or saver.committed_step is None:
             self._store.protect_script_saves(lambda: None)
         else:
             self._store.protect_script_saves(

@@ -29,7 +29,7 @@ from disttrain_runtime.system.durable import replace_file, sync_directory
 
 _PARTIAL = ".partial-"
 """Prefix of an archive directory that is not complete yet."""
-_RUN_FILES = (paths.PRIVACY, paths.METRICS, paths.TENSORBOARD, paths.RUN_RECORD)
+_RUN_FILES = (paths.PRIVACY, paths.TENSORBOARD, paths.RUN_RECORD)
 """What is archived with the checkpoints. Logs and the task's own files stay, because the new job has them open."""
 
 
@@ -85,7 +85,7 @@ def archive_previous_run(volume: Volume, fence: Fence, run: RunRecord) -> Path |
     archive = job_dir / paths.PREVIOUS_RUNS / f"before-{run.job_uid}"
     with fence.locked():
         if not _is_same_job(read_record(job_dir), run):
-            has_files = any((job_dir / name).exists() for name in (paths.PRIVACY, paths.METRICS))
+            has_files = any((job_dir / name).exists() for name in (paths.PRIVACY, paths.TENSORBOARD))
             if not archive.exists() and (_has_checkpoints(volume) or has_files):
                 partial = archive.with_name(_PARTIAL + archive.name)
                 partial.mkdir(parents=True)

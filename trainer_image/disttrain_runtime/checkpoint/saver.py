@@ -6,7 +6,6 @@ a slow disk lengthens the interval between checkpoints and not the training step
 
 from __future__ import annotations
 
-import sys
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -97,8 +96,8 @@ class Saver:
         self._progressed_at = 0.0
         self._timeout_reported = False
         self._last_save_seconds = 0.0
-        self.best_steps: tuple[int, ...] | None = ()
-        """Steps with the best evaluations, best first. None means unknown, and no valid checkpoint is deleted."""
+        self.best_steps: tuple[int, ...] = ()
+        """Steps with the best evaluations, best first."""
         self.committed_step = committed
         """The step of the newest valid checkpoint."""
         self.stalled_seconds = 0.0
@@ -247,9 +246,9 @@ class Saver:
             holder=holder,
             claimant=self._fence.claimant,
             lazy_claim=self._fence.lazy_claim,
-            keep=self._keep if self.best_steps is not None else sys.maxsize,
+            keep=self._keep,
             rejected=self._rejected,
-            best=self.best_steps or (),
+            best=self.best_steps,
             began=began,
             metadata=metadata,
             snapshot=snapshot,

@@ -63,6 +63,13 @@ class Reporter:
         if finite := [(name, value) for name, value in values.items() if math.isfinite(value)]:
             self._send(RankEvent.METRICS, LoggedMetrics(step=step, values=dict(finite[:MAX_METRICS])))
 
+    def report_evaluation(self, step: int, values: Mapping[str, float]) -> None:
+        """Report all metrics of a task's evaluation, for the job's history. Rank zero only."""
+        finite = [(name, value) for name, value in values.items() if math.isfinite(value)]
+        for start in range(0, len(finite), MAX_METRICS):
+            part = dict(finite[start : start + MAX_METRICS])
+            self._send(RankEvent.METRICS, LoggedMetrics(step=step, values=part, is_evaluation=True))
+
     def report_instrumentation(self, instrumentation: Instrumentation) -> None:
         """Report what is attached to the program, and whether this rank can now outlive its process group."""
         self._send(RankEvent.INSTRUMENTATION, instrumentation)

@@ -48,7 +48,7 @@ logger = logging.getLogger(__name__)
 
 
 class TrainingHooks:
-    """Work that a client adds at sync points. Every hook but `before_save` runs on all ranks and may communicate."""
+    """Work that a client adds at sync points. Every hook runs on all ranks and may communicate."""
 
     needs_latest_loss = True
     """Whether a progress report waits for a loss that is still on the GPU."""
@@ -63,7 +63,7 @@ class TrainingHooks:
         """Run at every sync point, before a checkpoint is saved."""
 
     def before_save(self, engine: RecoveryEngine) -> None:
-        """Flush whatever must reach the volume before the next checkpoint, or before the process exits."""
+        """Run before a checkpoint is saved, whose commit deletes older ones."""
 
     def evaluate(self, engine: RecoveryEngine, *, is_final: bool) -> bool:
         """Evaluate if that is due, after any checkpoint. Return True to have progress reported at once."""
@@ -217,7 +217,6 @@ class RecoveryEngine:
         """Report the error that ends training, and wait for the writes that are in progress."""
         self._runtime.report_failure(error, to_optional_step(self.step), keep_group=self._keeps_group)
         self.checkpointer.wait_for_writes()
-        self._hooks.before_save(self)
 
     def save_without_group(self, *, is_awaited: bool) -> None:
         """Save this rank's state, if it is finite, when the rank must stop between two groups."""
@@ -605,6 +604,5 @@ class RecoveryEngine:
                 self._copies = None
         self._hooks.evaluate(self, is_final=True)
         self._report(now, is_final=True)
-        self._hooks.before_save(self)
         self._heartbeat.enter(Phase.REPORTING)
         self.group.barrier()

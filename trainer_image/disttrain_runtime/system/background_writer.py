@@ -1,6 +1,6 @@
 """Runs small writes on a background thread, so that training does not block on a slow or hung volume.
 
-Metrics and checkpoint code submit writes, which run in order. `wait` is bounded: once the oldest pending write is
+Writes, such as a claim of the fence, run in order. `wait` is bounded: once the oldest pending write is
 `WAIT_TIMEOUT_SECONDS` old, every call returns at once until that write completes.
 """
 
@@ -17,7 +17,7 @@ WAIT_TIMEOUT_SECONDS = 2.0
 A caller that waits should be in the SAVING phase, in which hang detection allows minutes.
 """
 MAX_PENDING = 10_000
-"""The queue limit, which corresponds to hours of metric lines. Further writes are rejected."""
+"""The queue limit. Further writes are rejected."""
 
 
 class BackgroundWriter:

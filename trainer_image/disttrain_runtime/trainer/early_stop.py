@@ -1,39 +1,38 @@
-"""Ranks evaluations and decides on early stopping, as pure functions of the metrics history."""
+"""Ranks evaluations and decides on early stopping, as pure functions of their results."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping
 
 from disttrain_contract.env import EvaluationConfig
 from disttrain_contract.messages import BestMetric, EarlyTermination
-from disttrain_runtime.trainer.history import MetricsRecord
 
 MIN = "min"
+Results = Mapping[int, Mapping[str, float]]
+"""The metrics of each evaluated step, ordered by step."""
 
 
-def rank_evaluations(records: Sequence[MetricsRecord], config: EvaluationConfig) -> list[BestMetric]:
+def rank_evaluations(results: Results, config: EvaluationConfig) -> list[BestMetric]:
     """Return the evaluations from best to worst. Ties go to the earlier step, and non-finite values are left out."""
     metric = config.metric
     if metric is None:
         return []
     candidate = [
-        BestMetric(metric=metric, value=record.evaluation[metric], step=record.step)
-        for record in records
-        if metric in record.evaluation
+        BestMetric(metric=metric, value=values[metric], step=step)
+        for step, values in results.items()
+        if metric in values
     ]
     sign = 1 if config.mode == MIN else -1
     return sorted((b for b in candidate if math.isfinite(b.value)), key=lambda b: (sign * b.value, b.step))
 
 
-def find_best(
-    records: Sequence[MetricsRecord], config: EvaluationConfig, has_checkpoint: Callable[[int], bool]
-) -> BestMetric | None:
+def find_best(results: Results, config: EvaluationConfig, has_checkpoint: Callable[[int], bool]) -> BestMetric | None:
     """Return the best evaluation among the steps that still have a checkpoint, or None."""
-    return next((candidate for candidate in rank_evaluations(records, config) if has_checkpoint(candidate.step)), None)
+    return next((candidate for candidate in rank_evaluations(results, config) if has_checkpoint(candidate.step)), None)
 
 
-def check_early_stop(records: Sequence[MetricsRecord], config: EvaluationConfig) -> EarlyTermination | None:
+def check_early_stop(results: Results, config: EvaluationConfig) -> EarlyTermination | None:
     """Return why training should stop, if `patience` evaluations in a row did not improve by more than `min_delta`."""
     patience = config.patience
     metric = config.metric
@@ -42,10 +41,10 @@ def check_early_stop(records: Sequence[MetricsRecord], config: EvaluationConfig)
     sign = -1.0 if config.mode == MIN else 1.0
     best_value: float | None = None
     bad_evaluations = 0
-    for record in records:
-        if metric not in record.evaluation:
+    for values in results.values():
+        if metric not in values:
             continue
-        value = sign * record.evaluation[metric]
+        value = sign * values[metric]
         if math.isfinite(value) and (best_value is None or value > best_value + config.min_delta):
             best_value = value
             bad_evaluations = 0
@@ -53,7 +52,7 @@ def check_early_stop(records: Sequence[MetricsRecord], config: EvaluationConfig)
             bad_evaluations += 1
     if bad_evaluations < patience:
         return None
-    top = next(iter(rank_evaluations(records, config)), None)  # Its checkpoint is kept, however small the gain.
+    top = next(iter(rank_evaluations(results, config)), None)  # Its checkpoint is kept, however small the gain.
     description = f"{top.value:.6g} at step {top.step}" if top is not None else "none was a number"
     return EarlyTermination(
         reason="EarlyStop", message=f"{metric} was no better for {patience} evaluations (best {description})"

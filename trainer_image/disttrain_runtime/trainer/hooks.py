@@ -1,7 +1,7 @@
-"""What a `Task` does at sync points besides recovery: evaluation, early stopping and the metrics history.
+"""What a `Task` does at sync points besides recovery: evaluation, early stopping and reporting metrics.
 
-`RecoveryEngine` calls these hooks on all ranks at the same points. Every rank keeps the history in memory, but only
-rank zero writes it and draws conclusions from it, which it then shares with the others.
+`RecoveryEngine` calls these hooks on all ranks at the same points. Rank zero reports the metrics to the agent, which
+writes the job's history. It also draws the conclusions from the evaluations, and shares them with the others.
 """
 
 from __future__ import annotations
@@ -21,10 +21,14 @@ from disttrain_runtime.strategies.strategy import Strategy
 from disttrain_runtime.task import Task
 from disttrain_runtime.task.sampler import SampleOrder
 from disttrain_runtime.trainer.callbacks import TaskCallbacks
+from disttrain_runtime.trainer.early_stop import check_early_stop, find_best, rank_evaluations
 from disttrain_runtime.trainer.evaluate import evaluate
-from disttrain_runtime.trainer.recorder import HISTORY_POINTS, MetricsRecorder
+from disttrain_runtime.trainer.evaluations import Evaluations
 from disttrain_runtime.trainer.step_metrics import StepMetrics
 from disttrain_runtime.trainer.stream import Stream
+
+HISTORY_POINTS = 50
+"""The number of training steps that a run records. This is enough for a curve and costs no measurable time."""
 
 
 class TaskHooks(TrainingHooks):
@@ -41,6 +45,7 @@ class TaskHooks(TrainingHooks):
         order: SampleOrder | Stream,
         runtime: RankRuntime,
         callbacks: TaskCallbacks,
+        evaluations: Evaluations,
     ) -> None:
         config = runtime.config
         self._task = task
@@ -50,7 +55,8 @@ class TaskHooks(TrainingHooks):
         self._callbacks = callbacks
         self._evaluate_every = callbacks.interval if task.eval_data is not None else 0
         self._record_every = max(1, task.total_steps // HISTORY_POINTS) if config.job_dir is not None else 0
-        self._recorder = MetricsRecorder(config.run.evaluation)
+        self._config = config.run.evaluation
+        self._evaluations = evaluations
         self._step_metrics = StepMetrics(strategy)
         self.eval_metrics: dict[str, float] = {}
         self._last_evaluated_step: int | None = None
@@ -65,28 +71,20 @@ class TaskHooks(TrainingHooks):
 
     @override
     def on_restore(self, engine: RecoveryEngine) -> None:
-        config = self._runtime.config
-        recorder = self._recorder
+        evaluations = self._evaluations
         step = engine.step
         if isinstance(self._order, Stream):
             self._order.resume(engine.group, step)
-        limit = self._strategy.begin(config, step)
+        limit = self._strategy.begin(self._runtime.config, step)
         engine.total_steps, self._early_termination = (
             (limit.step, limit.ending) if limit else (self._task.total_steps, None)
         )
-        peer_records = recorder.fetch_from_peers(engine.group)
-        is_missing = should_stop = False
-        if engine.group.is_rank_zero:
-            self._runtime.heartbeat.enter(Phase.SAVING)
-            recorder.resume_as_writer(config.job_dir, engine.checkpointer.fence, step)
-            recorder.merge(peer_records, step)
-            self.before_save(engine)
-            has_volume = config.job_dir is not None
-            is_missing = has_volume and self._is_evaluation_due(step) and not recorder.has_evaluation(step)
-            should_stop = recorder.early_stop is not None
-        else:
-            recorder.resume_as_follower(step)
         self._runtime.heartbeat.enter(Phase.STATE_TRANSFER)
+        evaluations.resume(engine.group, step)
+        self._protect_best(engine)
+        should_stop = engine.group.is_rank_zero and self._check_early_stop() is not None
+        is_due = self._is_evaluation_due(step) or evaluations.due_step == step
+        is_missing = is_due and not evaluations.has_result(step)
         is_missing |= self._is_evaluation_due(step) and self._callbacks.needs_evaluation(step)
         is_missing, should_stop = map(bool, engine.group.all_reduce_max([is_missing, should_stop]))
         if should_stop:
@@ -96,29 +94,26 @@ class TaskHooks(TrainingHooks):
 
     @override
     def on_resume(self, engine: RecoveryEngine) -> None:
-        if self._is_evaluation_missing:  # The job ended between the checkpoint of this step and its evaluation.
-            self._evaluate(engine)
+        if self._is_evaluation_missing:  # The checkpoint of a step precedes its evaluation.
+            self._evaluate(engine, is_final=engine.is_complete)
 
     @override
     def on_sync_point(self, engine: RecoveryEngine) -> None:
         step = engine.step
+        self._evaluations.due_step = step if engine.is_complete or self._is_evaluation_due(step) else None
         if self._record_every and self._strategy.is_interval_due(self._record_every, step):
             loss, metrics = self._step_metrics.collect(step)
-            self._recorder.add_training(step, self._order.epoch(step - 1), loss, metrics)
             if engine.group.is_rank_zero:
                 self._runtime.reporter.report_metrics(step, metrics if loss is None else {LOSS: loss, **metrics})
 
     @override
     def before_save(self, engine: RecoveryEngine) -> None:
-        # A checkpoint implies that the history up to its step is complete, and its commit deletes older checkpoints.
-        if engine.group.is_rank_zero:
-            self._recorder.flush()
-            engine.checkpointer.protect_best(self._recorder.best_steps, engine.step)
+        self._protect_best(engine)
 
     @override
     def evaluate(self, engine: RecoveryEngine, *, is_final: bool) -> bool:
         if is_due := is_final or self._is_evaluation_due(engine.step):
-            self._evaluate(engine)
+            self._evaluate(engine, is_final=is_final)
         if is_final:
             with engine.progress.paused():
                 self._callbacks.finish(engine.step, self.eval_metrics)
@@ -126,13 +121,13 @@ class TaskHooks(TrainingHooks):
 
     @override
     def extend_progress(self, engine: RecoveryEngine, progress: Progress, *, is_final: bool) -> Progress:
-        has_checkpoint = engine.checkpointer.has_checkpoint
+        best = find_best(self._evaluations.results, self._config, engine.checkpointer.has_checkpoint)
         return replace(
             progress,
             epoch=self._order.epoch(max(0, engine.step - 1)),
             loss=progress.loss if self._strategy.reports_loss else None,
             metrics={**self.eval_metrics, **self._step_metrics.collect_strategy_metrics()},
-            best=self._recorder.find_best(has_checkpoint) if engine.group.is_rank_zero else None,
+            best=best if engine.group.is_rank_zero else None,
             evaluated=bool(self.eval_metrics),
             ended=self._early_termination if is_final and engine.step == engine.total_steps else None,
         )
@@ -140,11 +135,18 @@ class TaskHooks(TrainingHooks):
     def _is_evaluation_due(self, step: int) -> bool:
         return self._evaluate_every > 0 and self._strategy.is_interval_due(self._evaluate_every, step)
 
-    def _evaluate(self, engine: RecoveryEngine) -> None:
+    def _check_early_stop(self) -> EarlyTermination | None:
+        return check_early_stop(self._evaluations.results, self._config)
+
+    def _protect_best(self, engine: RecoveryEngine) -> None:
+        ranked = rank_evaluations(self._evaluations.results, self._config)
+        engine.checkpointer.protect_best([evaluation.step for evaluation in ranked], engine.step)
+
+    def _evaluate(self, engine: RecoveryEngine, *, is_final: bool) -> None:
         """Evaluate, record the result, save it if it is the best, and stop early if it has stopped improving."""
         step = engine.step
         strategy = self._strategy
-        recorder = self._recorder
+        results = self._evaluations.results
         checkpointer = engine.checkpointer
         if self._task.eval_data is None or self._last_evaluated_step == step:
             return
@@ -161,14 +163,18 @@ class TaskHooks(TrainingHooks):
                 strategy.microbatches,
                 strategy.autocast,
             )
-            self._callbacks.after_evaluation(step, self.eval_metrics, is_periodic=self._is_evaluation_due(step))
+            # The final evaluation of a job that has since been extended only counts for the ranking.
+            if (is_periodic := self._is_evaluation_due(step)) or is_final:
+                self._callbacks.after_evaluation(step, self.eval_metrics, is_periodic=is_periodic)
+        results[step] = self.eval_metrics
+        decisions = [False, False]
         if engine.group.is_rank_zero:
-            self._runtime.reporter.report_metrics(step, self.eval_metrics)
-        is_best = recorder.add_evaluation(step, self.eval_metrics, checkpointer.has_checkpoint)
-        decisions = [is_best, recorder.early_stop is not None] if engine.group.is_rank_zero else [False, False]
+            self._runtime.reporter.report_evaluation(step, self.eval_metrics)
+            best = find_best(results, self._config, lambda other: other == step or checkpointer.has_checkpoint(other))
+            decisions = [best is not None and best.step == step, self._check_early_stop() is not None]
         should_save, should_stop = engine.group.all_reduce_max(decisions)
         self._runtime.heartbeat.enter(Phase.REPORTING)  # Until now, a rank may have waited for another's callback.
-        checkpointer.protect_best(recorder.best_steps, step)
+        self._protect_best(engine)
         if should_save:
             engine.save_best()
         if should_stop:
@@ -185,4 +191,4 @@ class TaskHooks(TrainingHooks):
     def _stop_early(self, engine: RecoveryEngine) -> None:
         if not engine.is_complete:
             engine.total_steps = engine.step
-            self._early_termination = self._recorder.early_stop if engine.group.is_rank_zero else None
+            self._early_termination = self._check_early_stop() if engine.group.is_rank_zero else None

@@ -2,7 +2,7 @@
 
 `TaskTrainer.train` is the whole loop: it fetches batches and lets the strategy take steps. Recovery, checkpoints,
 progress reports and graceful stops come from the context. `StrategyState` presents the strategy to it, and
-`TaskHooks` adds evaluation and the metrics history.
+`TaskHooks` adds evaluation and reports the metrics.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ from disttrain_runtime.task.loss import Pair, check_equal_weights, derive_weight
 from disttrain_runtime.task.sampler import SampleOrder, slice_batch
 from disttrain_runtime.trainer.callbacks import TaskCallbacks
 from disttrain_runtime.trainer.evaluate import check_metric, dry_run_evaluation
+from disttrain_runtime.trainer.evaluations import Evaluations
 from disttrain_runtime.trainer.export_plan import make_export_files
 from disttrain_runtime.trainer.hooks import TaskHooks
 from disttrain_runtime.trainer.strategy_state import StrategyState
@@ -76,8 +77,11 @@ class TaskTrainer:
         steps_per_epoch = self._order.steps_per_epoch if isinstance(self._order, SampleOrder) else None
         self._callbacks: TaskCallbacks = TaskCallbacks(task, self.strategy, run.evaluation, steps_per_epoch)
         self._warm_up()
-        self.hooks = TaskHooks(task, self.strategy, self._order, runtime, self._callbacks)
-        state = StrategyState(self.strategy, self._order, is_elastic=run.elastic, static_files=export_files)
+        evaluations = Evaluations(run.evaluation.metric)
+        self.hooks = TaskHooks(task, self.strategy, self._order, runtime, self._callbacks, evaluations)
+        state = StrategyState(
+            self.strategy, self._order, evaluations=evaluations, is_elastic=run.elastic, static_files=export_files
+        )
         self.context = TrainingContext(state, total_steps=task.total_steps, runtime=runtime, hooks=self.hooks)
 
     def run(self) -> None:

@@ -1,4 +1,4 @@
-"""Collects what the metrics history records about a single step: loss, learning rate and the strategy's metrics."""
+"""Collects what the job's history records about a single step: loss, learning rate and the strategy's metrics."""
 
 from __future__ import annotations
 

@@ -2,7 +2,7 @@
 
 The engine knows nothing about strategies, and a strategy knows nothing about the engine. Besides forwarding calls,
 the adapter adds what makes a step of a `Task` replayable: the sample order and the RNG seeds both follow from the step
-number, so neither has any state to save. Only a stream adds its position.
+number, so neither has any state to save. Only a stream adds its position. `Evaluations` are saved as well.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from disttrain_runtime.serialization.frozen import FrozenTensors
 from disttrain_runtime.strategies.combined_optimizer import list_optimizers
 from disttrain_runtime.strategies.strategy import Strategy
 from disttrain_runtime.task.sampler import SampleOrder
+from disttrain_runtime.trainer.evaluations import Evaluations
 from disttrain_runtime.trainer.stream import Stream
 
 _STREAM = "stream"
@@ -39,12 +40,14 @@ class StrategyState(TrainingState):
         strategy: Strategy,
         order: SampleOrder | Stream,
         *,
+        evaluations: Evaluations | None = None,
         is_elastic: bool = False,
         static_files: Mapping[str, bytes] | None = None,
     ) -> None:
         self._has_lost_state = False
         self._strategy = strategy
         self._order = order
+        self._evaluations = evaluations or Evaluations()
         self._is_elastic = is_elastic
         self._seed = order.seed
         self._rng_rank = 0
@@ -107,11 +110,13 @@ class StrategyState(TrainingState):
     def shards(self) -> ShardedState | None:
         return self._strategy if self._strategy.is_sharded else None
 
-    def _add_stream(self, state: Mapping[str, Any]) -> Mapping[str, Any]:
-        return {**state, _STREAM: self._order.state_dict()} if isinstance(self._order, Stream) else state
+    def _add_loop_state(self, state: Mapping[str, Any]) -> Mapping[str, Any]:
+        stream = {_STREAM: self._order.state_dict()} if isinstance(self._order, Stream) else {}
+        return {**state, **stream, **self._evaluations.state_dict()}
 
-    def _load_stream(self, state: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Load the position of a stream, and return the rest of the state."""
+    def _load_loop_state(self, state: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Load the evaluations and the position of a stream, and return the rest of the state."""
+        state = self._evaluations.load_from(state)
         if not isinstance(self._order, Stream):
             return state
         self._order.load_state_dict(read_tensors(state[_STREAM]))
@@ -196,20 +201,20 @@ class StrategyState(TrainingState):
 
     @override
     def state_dict(self) -> Mapping[str, Any]:
-        return self._add_stream(self._strategy.state_dict())
+        return self._add_loop_state(self._strategy.state_dict())
 
     @override
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        self._strategy.load_state_dict(self._load_stream(state))
+        self._strategy.load_state_dict(self._load_loop_state(state))
 
     @override
     def checkpoint_state(self) -> Mapping[str, Any]:
         state = self._strategy.checkpoint_state()
-        return self._add_stream(state) if self._strategy.group.is_rank_zero else state
+        return self._add_loop_state(state) if self._strategy.group.is_rank_zero else state
 
     @override
     def load_checkpoint_state(self, state: Mapping[str, Any]) -> None:
-        self._strategy.load_checkpoint_state(self._load_stream(state))
+        self._strategy.load_checkpoint_state(self._load_loop_state(state))
 
     @override
     def broadcast_initial_state(self) -> None:

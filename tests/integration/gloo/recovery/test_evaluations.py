@@ -1,21 +1,24 @@
-"""Tests evaluation, the metrics history, best checkpoints and early stopping in real groups with failures."""
+"""Tests evaluation, the job's history, best checkpoints and early stopping in real groups with failures."""
 
 from __future__ import annotations
 
-import json
 import signal
 import time
+from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 pytest.importorskip("torch")
 
 from disttrain_contract.env import CheckpointConfig, EvaluationConfig, RunConfig
-from disttrain_contract.messages import Restore
-from support.harness.gloo_ranks import DEADLINE, Ranks, StepGate
+from disttrain_contract.history import CurveBuilder, Point
+from disttrain_contract.messages import BestMetric, LoggedMetrics, Restore
+from disttrain_contract.strategy import Parallelism, StrategyConfig
+from disttrain_runtime.agent.history import build_history_record
+from support.cases import more
+from support.harness.gloo_ranks import DEADLINE, RankMessages, Ranks, StepGate
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
@@ -26,6 +29,7 @@ TASK = RunConfig(
     checkpoint=CheckpointConfig(every_steps=5, keep=1, asynchronous=False),
     evaluation=EvaluationConfig(every_steps=4),
 )
+WORSENING = replace(TASK, entrypoint="support.tasks.basic:build_worsening", args=(f"--steps={STEPS}",))
 
 
 def run(folder: Path, job_dir: Path, config: RunConfig = TASK, incarnation: int = 1) -> Ranks:
@@ -35,10 +39,28 @@ def run(folder: Path, job_dir: Path, config: RunConfig = TASK, incarnation: int 
         return ranks
 
 
-def read_history(job_dir: Path) -> list[dict[str, Any]]:
-    """Return the history without its timestamps."""
-    records = [json.loads(line) for line in (job_dir / "metrics.jsonl").read_text().splitlines()]
-    return [{k: v for k, v in line.items() if k != "time"} for line in records]
+def build_history(*incarnations: RankMessages) -> dict[str, list[Point]]:
+    """Return the logged metrics in the history that the agent would write for these messages."""
+    builder = CurveBuilder()
+    for number, reports in enumerate(incarnations):
+        builder.add(filter(None, (build_history_record(body, "uid", number, 0) for _, _, body in reports.messages)))
+    (curves,) = builder.get_curves()
+    return curves.logged
+
+
+def list_evaluations(reports: RankMessages) -> dict[int, Mapping[str, float]]:
+    return {body.step: body.values for body in reports.of(LoggedMetrics) if body.is_evaluation}
+
+
+def run_until_failure(folder: Path, config: RunConfig, step: int) -> RankMessages:
+    """Kill rank 1 in a step."""
+    gate = StepGate(folder, step)
+    config = replace(config, args=(*config.args, f"--gate_dir={folder}", f"--trigger_steps=[{step}]"))
+    with Ranks(folder / "logs", config, WORLD, job_dir=folder / "job") as ranks:
+        with gate:
+            ranks.kill(1)
+        ranks.wait_for_exit()
+    return ranks.reports
 
 
 def steps_on_volume(job_dir: Path) -> list[int]:
@@ -46,65 +68,46 @@ def steps_on_volume(job_dir: Path) -> list[int]:
 
 
 @pytest.fixture(scope="module")
-def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> list[dict[str, Any]]:
+def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> dict[str, list[Point]]:
     folder = tmp_path_factory.mktemp("undisturbed")
-    run(folder, folder / "job")
-    return read_history(folder / "job")
+    return build_history(run(folder, folder / "job").reports)
 
 
 @pytest.mark.more
-def test_history_has_every_due_record(undisturbed: list[dict[str, Any]]) -> None:
-    assert [line["step"] for line in undisturbed if "loss" in line] == list(range(1, STEPS + 1)), (
-        "a short run: every step"
-    )
-    rates = [line["training"]["lr"] for line in undisturbed if "training" in line]
+def test_history_has_every_due_record(undisturbed: dict[str, list[Point]]) -> None:
+    assert set(undisturbed) == {"loss", "lr", "evalLoss", "accuracy"}
+    assert [step for step, _ in undisturbed["loss"]] == list(range(1, STEPS + 1)), "a short run: every step"
+    rates = [rate for _, rate in undisturbed["lr"]]
     assert len(rates) == STEPS and rates == sorted(rates, reverse=True) and rates[-1] == pytest.approx(0), "a cosine"
-    evaluations = [line for line in undisturbed if "evaluation" in line]
-    assert [line["step"] for line in evaluations] == [4, 8, 12, 16, 20, 24]
-    assert set(evaluations[0]["evaluation"]) == {"evalLoss", "accuracy"}
+    for name in ("evalLoss", "accuracy"):
+        assert [step for step, _ in undisturbed[name]] == [4, 8, 12, 16, 20, 24]
 
 
 @pytest.mark.more
 @pytest.mark.parametrize("fault_step", [12, 14])
 def test_history_is_unchanged_by_restart_from_checkpoint(
-    tmp_path: Path, undisturbed: list[dict[str, Any]], fault_step: int
+    tmp_path: Path, undisturbed: dict[str, list[Point]], fault_step: int
 ) -> None:
     """With fault_step=12, a rank dies just after an evaluation. The latest checkpoint is of step 10."""
-    gate = StepGate(tmp_path, fault_step)
-    config = replace(TASK, args=(*TASK.args, f"--gate_dir={tmp_path}", f"--trigger_steps=[{fault_step}]"))
-    with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job") as ranks:
-        gate.wait_for_rank()
-        ranks.kill(1)
-        gate.open()
-        ranks.wait_for_exit()
-    assert read_history(tmp_path / "job")[-1]["step"] == fault_step
-    reports = run(tmp_path, tmp_path / "job", incarnation=2).reports
-    assert reports.restores[0].step == 10
-    assert read_history(tmp_path / "job") == undisturbed
+    first = run_until_failure(tmp_path, TASK, fault_step)
+    assert max(first.training_metrics) == fault_step
+    second = run(tmp_path, tmp_path / "job", incarnation=2).reports
+    assert second.restores[0].step == 10
+    assert build_history(first, second) == undisturbed
 
 
-def test_missing_evaluation_is_repeated_after_restart(tmp_path: Path, undisturbed: list[dict[str, Any]]) -> None:
+def test_missing_evaluation_is_repeated_after_restart(tmp_path: Path, undisturbed: dict[str, list[Point]]) -> None:
     """The checkpoint of step 20 exists but its evaluation does not, as after a crash between the two."""
-    gate = StepGate(tmp_path, 21)
-    config = replace(TASK, args=(*TASK.args, f"--gate_dir={tmp_path}", "--trigger_steps=[21]"))
-    with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job") as ranks:
-        gate.wait_for_rank()
-        ranks.kill(1)
-        gate.open()
-        ranks.wait_for_exit()
-    file = tmp_path / "job" / "metrics.jsonl"
-    kept = [
-        line
-        for line in file.read_text().splitlines(keepends=True)
-        if not ('"evaluation"' in line and '"step": 20' in line)
-    ]
-    file.write_text("".join(kept))
-    assert run(tmp_path, tmp_path / "job", incarnation=2).reports.restores[0].step == 20
-    assert read_history(tmp_path / "job") == undisturbed
+    first = run_until_failure(tmp_path, TASK, 21)
+    evaluation = [body for body in first.of(LoggedMetrics) if body.is_evaluation and body.step == 20]
+    first.messages = [message for message in first.messages if message[2] not in evaluation]
+    second = run(tmp_path, tmp_path / "job", incarnation=2).reports
+    assert second.restores[0].step == 20
+    assert build_history(first, second) == undisturbed
 
 
 @pytest.mark.more
-def test_new_rank_zero_continues_history(tmp_path: Path, undisturbed: list[dict[str, Any]]) -> None:
+def test_new_rank_zero_continues_history(tmp_path: Path, undisturbed: dict[str, list[Point]]) -> None:
     gate = StepGate(tmp_path, 13)
     config = replace(TASK, args=(*TASK.args, f"--gate_dir={tmp_path}", "--trigger_steps=[13]"))
     with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", reconfigurable=True) as ranks:
@@ -114,32 +117,61 @@ def test_new_rank_zero_continues_history(tmp_path: Path, undisturbed: list[dict[
         ranks.reconfigure(incarnation=2)
         assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(0)
     assert ranks.reports.of(Restore)[-1].source == "survivor"
-    assert read_history(tmp_path / "job") == undisturbed
+    assert build_history(ranks.reports) == undisturbed
 
 
 def test_best_checkpoint_is_retained(tmp_path: Path) -> None:
     """The model only gets worse, so retention keeps the first evaluation besides the latest checkpoint."""
     evaluation = EvaluationConfig(every_steps=4, metric="evalLoss")
-    config = replace(
-        TASK, entrypoint="support.tasks.basic:build_worsening", args=(f"--steps={STEPS}",), evaluation=evaluation
-    )
+    config = replace(WORSENING, evaluation=evaluation)
     reports = run(tmp_path, tmp_path / "job", config).reports
     assert reports.progress.best is not None
     assert reports.progress.best.step == 4
-    assert reports.progress.best.value == read_evaluation(tmp_path / "job", 4)["evalLoss"]
+    assert reports.progress.best.value == list_evaluations(reports)[4]["evalLoss"]
     assert steps_on_volume(tmp_path / "job") == [4, STEPS]
 
 
-def read_evaluation(job_dir: Path, step: int) -> dict[str, float]:
-    (records,) = (line["evaluation"] for line in read_history(job_dir) if line["step"] == step and "evaluation" in line)
-    return dict(records)
+def test_final_evaluation_counts_after_job_is_extended(tmp_path: Path) -> None:
+    """No checkpoint holds the result of the final evaluation."""
+    config = replace(WORSENING, args=("--steps=3",), evaluation=EvaluationConfig(metric="evalLoss"))
+    best = run(tmp_path, tmp_path / "job", config).reports.progress.best
+    longer = replace(config, args=("--steps=12",), checkpoint=replace(config.checkpoint, resume="Always"))
+    assert run(tmp_path, tmp_path / "job", longer, incarnation=2).reports.progress.best == best
+    assert steps_on_volume(tmp_path / "job") == [3, 12]
+
+
+@pytest.mark.parametrize(
+    ("shard", "source"), [("none", "volume"), *more(("none", "survivor"), ("full", "volume"), ("full", "buddy"))]
+)
+def test_early_stop_is_unchanged_by_recovery(tmp_path: Path, shard: str, source: str) -> None:
+    """No later evaluation gains `min_delta`. The third is that of step 12, and rank 0 is lost before the fourth."""
+    config = replace(
+        TASK,
+        evaluation=EvaluationConfig(every_steps=4, metric="evalLoss", mode="max", patience=3, min_delta=100),
+        strategy=StrategyConfig(parallelism=Parallelism(shard=shard)),
+        buddy_every_steps=1,
+    )
+    if source == "volume":
+        first = run_until_failure(tmp_path, config, 14)
+        reports = run(tmp_path, tmp_path / "job", config, incarnation=2).reports
+    else:
+        gate = StepGate(tmp_path, 14)
+        config = replace(config, args=(*config.args, f"--gate_dir={tmp_path}", "--trigger_steps=[14]"))
+        with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", reconfigurable=True) as ranks:
+            with gate:
+                ranks.kill(0)
+            ranks.reconfigure(incarnation=2)
+            assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(0)
+        first = reports = ranks.reports
+    assert reports.restores[-1].source == source
+    assert reports.progress.ended is not None and reports.progress.step == 16
+    assert reports.progress.best == BestMetric(metric="evalLoss", value=list_evaluations(first)[4]["evalLoss"], step=4)
+    assert steps_on_volume(tmp_path / "job") == [4, 16]
 
 
 def test_early_stop_succeeds_with_reason(tmp_path: Path) -> None:
     evaluation = EvaluationConfig(every_steps=4, metric="evalLoss", patience=2)
-    config = replace(
-        TASK, entrypoint="support.tasks.basic:build_worsening", args=(f"--steps={STEPS}",), evaluation=evaluation
-    )
+    config = replace(WORSENING, evaluation=evaluation)
     reports = run(tmp_path, tmp_path / "job", config).reports
     assert (reports.progress.step, reports.progress.total_steps) == (12, 12)
     assert reports.progress.ended is not None
@@ -198,4 +230,4 @@ def test_sigterm_cancels_evaluation_and_saves(tmp_path: Path) -> None:
         trigger.touch()
         assert ranks.wait_for_exit() == [143] * WORLD, ranks.output(0)
     assert steps_on_volume(tmp_path / "job") == [10]
-    assert not [line for line in read_history(tmp_path / "job") if "evaluation" in line]
+    assert not list_evaluations(ranks.reports)

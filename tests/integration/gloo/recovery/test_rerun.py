@@ -93,10 +93,11 @@ def test_always_continues_and_updates_the_record(job_dir: Path) -> None:
 def test_never_trains_from_step_0_once(job_dir: Path, tmp_path: Path) -> None:
     old, args = checkpoint_digests(job_dir, 8), ("--steps=4", "--noise=0.5")
     fresh = build_config(*args, resume="Never", remote=f"file://{tmp_path}/remote")
-    (start,) = run_job(job_dir, "second", fresh).reports.restores
+    reports = run_job(job_dir, "second", fresh).reports
+    (start,) = reports.restores
     assert (start.source, start.archive_path) == ("none", str(job_dir / "previous/before-second"))
     assert checkpoint_digests(Path(start.archive_path), 8) == old and Volume(job_dir).steps() == (4,)
-    assert max(json.loads(line)["step"] for line in (job_dir / "metrics.jsonl").read_text().splitlines()) == 4
+    assert list(reports.training_metrics) == [1, 2, 3, 4]
     run_job(tmp_path / "reference", "reference", build_config(*args))
     assert checkpoint_digests(job_dir, 4) == checkpoint_digests(tmp_path / "reference", 4)
     shutil.rmtree(job_dir)

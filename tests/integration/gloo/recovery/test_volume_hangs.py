@@ -17,8 +17,6 @@ pytest.importorskip("torch")
 
 from disttrain_contract.env import CheckpointConfig
 from disttrain_contract.messages import Restore
-from disttrain_contract.paths import METRICS
-from disttrain_runtime.trainer.history import decode
 from support.harness.gloo_ranks import DEADLINE, Ranks, StepGate, wait_for_checkpoint
 from support.scenarios.recovery import VOLUME_TASK
 
@@ -73,7 +71,7 @@ def wait_until_blocked(ranks: Ranks) -> None:
 
 @contextmanager
 def freeze_during_training(folder: Path, disk: HangingDisk, *later: int) -> Iterator[Ranks]:
-    """Freeze the disk in step 7, and yield once rank 0's metrics thread is blocked. `later` are further gates."""
+    """Freeze the disk in step 7. `later` are further gates."""
     gate = StepGate(folder, step=7)
     config = replace(
         VOLUME_TASK, args=(*VOLUME_TASK.args, "--norm=false", f"--gate_dir={folder}", f"--trigger_steps={[7, *later]}"),
@@ -85,15 +83,9 @@ def freeze_during_training(folder: Path, disk: HangingDisk, *later: int) -> Iter
                 # Otherwise the writer would block while it holds the fence, and rank 0 behind it.
                 wait_for_checkpoint(disk.path / "job", 5)
                 disk.freeze()
-            wait_until_blocked(ranks)
             yield ranks
         finally:
             disk.thaw()  # A process that is blocked on it cannot be killed.
-
-
-def list_recorded_steps(disk: HangingDisk) -> list[int]:
-    lines = decode((disk.path / "job" / METRICS).read_bytes())
-    return [line.step for line in lines if line.kind == "training"]
 
 
 @pytest.mark.more
@@ -106,14 +98,17 @@ def test_saving_resumes_after_volume_hung(tmp_path: Path, disk: HangingDisk) -> 
         second.open()
         assert ranks.wait_for_exit() == [0, 0], ranks.output()
     assert [c.step for c in ranks.reports.checkpoints][-1] == 24
-    assert list_recorded_steps(disk) == list(range(1, 25)), "none is missing, none is there twice"
+    assert list(ranks.reports.training_metrics) == list(range(1, 25))
 
 
 @pytest.mark.more
 def test_group_recovers_after_unkillable_rank_dies(tmp_path: Path, disk: HangingDisk) -> None:
     second = StepGate(tmp_path, step=9)
-    with freeze_during_training(tmp_path, disk, 9) as ranks:
+    with freeze_during_training(tmp_path, disk, 8, 9) as ranks:
+        with StepGate(tmp_path, step=8):
+            ranks.reconfigure(incarnation=2)
         second.wait_for_rank()
+        wait_until_blocked(ranks)  # Rank 0 claims the volume for the new incarnation.
         rank = ranks.processes[0]
         os.kill(rank.pid, signal.SIGKILL)
         rank.join(0.3)
@@ -121,12 +116,11 @@ def test_group_recovers_after_unkillable_rank_dies(tmp_path: Path, disk: Hanging
         disk.thaw()
         rank.join(DEADLINE)
         second.open()
-        ranks.wait_for_abort(1)
-        ranks.reconfigure(incarnation=2)
+        ranks.reconfigure(incarnation=3)
         assert ranks.wait_for_exit() == [0, 0], ranks.output(1)
     assert ranks.reports.restores[-1] == Restore(step=9, source="survivor")
     assert [c.step for c in ranks.reports.checkpoints][-1] == 24
-    assert list_recorded_steps(disk) == list(range(1, 25)), "this includes the records that rank 0 had not written"
+    assert list(ranks.reports.training_metrics) == list(range(1, 25))
 
 
 @pytest.mark.more
@@ -144,4 +138,4 @@ def test_recovery_does_not_wait_for_hanging_volume(tmp_path: Path, disk: Hanging
         assert ranks.wait_for_exit() == [0, 0], ranks.output(0)
     assert ranks.reports.restores[-1].source == "survivor"
     assert [c.step for c in ranks.reports.checkpoints][-1] == 24
-    assert list_recorded_steps(disk) == list(range(1, 25))
+    assert list(ranks.reports.training_metrics) == list(range(1, 25))

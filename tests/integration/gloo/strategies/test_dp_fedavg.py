@@ -109,14 +109,15 @@ def test_matches_reference(
     tmp_path: Path, world: int, method: str, outer_rate: float, outer_momentum: float, accumulate: int
 ) -> None:
     """The task uses AdamW and has 50 samples, which three or four workers cannot divide evenly."""
-    progress = run_private_job(tmp_path, with_strategy(make_job(method), accumulate=accumulate), world).reports.progress
+    reports = run_private_job(tmp_path, with_strategy(make_job(method), accumulate=accumulate), world).reports
+    progress = reports.progress
     (span,) = read_spans(tmp_path)
     assert (span.unit, span.world_size, span.sample_rate, span.first, span.end) == ("worker", world, 1.0, 0, 6)
     expected = train_reference(span, outer_rate, outer_momentum)
     torch.testing.assert_close(load_model(tmp_path, STEPS), expected, rtol=1e-4, atol=2e-5)
     assert progress.metrics["epsilon"] == pytest.approx(compute_epsilon(len(SYNC_STEPS)), rel=1e-9)
     assert progress.loss is None
-    assert '"loss"' not in (tmp_path / "job" / "metrics.jsonl").read_text()
+    assert reports.training_metrics and not any("loss" in values for values in reports.training_metrics.values())
 
 
 @pytest.mark.more

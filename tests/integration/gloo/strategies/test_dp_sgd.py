@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import json
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -187,16 +186,16 @@ def list_spans(folder: Path) -> list[tuple[int, int, int]]:
 def test_all_reduce_matches_reference(tmp_path: Path, world: int, accumulate: int) -> None:
     """Poisson batches leave some ranks without samples. A layer that the loss does not use gets only noise."""
     config = with_strategy(with_args(JOB, "--unused_layers=true"), accumulate=accumulate)
-    progress = run_private_job(tmp_path, config, world).reports.progress
+    reports = run_private_job(tmp_path, config, world).reports
+    progress = reports.progress
     (span,) = read_spans(tmp_path)
     assert (span.world_size, span.first, span.end) == (world, 0, STEPS)
     expected = train_reference(span, partial(build_basic_task, unused_layers=True))
     torch.testing.assert_close(load_model(tmp_path, STEPS), expected, rtol=2e-5, atol=2e-6)
     assert progress.metrics["epsilon"] == pytest.approx(compute_epsilon(STEPS), rel=1e-9)
     assert progress.loss is None, "epsilon does not cover the training loss"
-    history = (tmp_path / "job" / "metrics.jsonl").read_text()
-    assert '"loss"' not in history
-    records = [line["training"] for line in map(json.loads, history.splitlines()) if "training" in line]
+    records = list(reports.training_metrics.values())
+    assert not any("loss" in values for values in records)
     assert len(records) == STEPS and records[-1]["epsilon"] == progress.metrics["epsilon"]
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 
 import pytest
@@ -26,8 +25,7 @@ def test_matches_formula(tmp_path: Path, world: int, accumulate: int) -> None:
     torch.testing.assert_close(weights(tmp_path, "job"), simulate_gossip(world, 6), rtol=1e-4, atol=2e-5)
     distance = reports.progress.metrics["replicaDistance"]
     assert distance >= 0
-    lines = map(json.loads, (tmp_path / "job" / "metrics.jsonl").read_text().splitlines())
-    assert [line["training"]["replicaDistance"] for line in lines if "training" in line][-1] == distance
+    assert reports.training_metrics[STEPS]["replicaDistance"] == distance
 
 
 @pytest.mark.more

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import shutil
 import time
 from contextlib import nullcontext
@@ -137,9 +136,8 @@ def test_stale_server_is_replaced_between_sync_points(tmp_path: Path) -> None:
     kill_and_recover(ranks, gate, 0)
     assert list_restores(ranks)[-1] == (SYNC_EVERY_STEPS, "survivor")
     assert ranks.reports.progress.metrics["stalenessMax"] <= 2
-    lines = map(json.loads, (tmp_path / "job" / "metrics.jsonl").read_text().splitlines())
-    last = [line["training"] for line in lines if "training" in line][-1]
-    assert set(last) == {"lr", "stalenessMean", "stalenessMax"}
+    *_, last = ranks.reports.training_metrics.values()
+    assert set(last) == {"loss", "lr", "stalenessMean", "stalenessMax"}
     assert last["lr"] == pytest.approx(0), "the reported rate follows the cosine schedule"
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from functools import cache
 from pathlib import Path
 
@@ -21,6 +20,7 @@ from disttrain_runtime.errors import TaskError
 from disttrain_runtime.strategies import make_strategy
 from disttrain_runtime.task.sampler import SampleOrder
 from support.harness.gloo_group import run_on_ranks
+from support.harness.gloo_ranks import RankMessages
 from support.scenarios.jobs import assert_bitwise_equal, kill_and_recover, list_restores, run_job, start_paused
 from support.scenarios.strategies import run_each
 from support.tasks.tokens import PADDING, STEPS, build, train_and_evaluate
@@ -123,15 +123,14 @@ def test_round_robin_weights_updates_by_tokens() -> None:
 def test_reports_do_not_depend_on_world_size(tmp_path: Path) -> None:
     one, three = (run_job(tmp_path, f"{world}", TASK, world).reports for world in (1, 3))
     assert three.of(Progress)[0].loss == pytest.approx(one.of(Progress)[0].loss, rel=1e-5)
-    assert read_losses(tmp_path / "3") == pytest.approx(read_losses(tmp_path / "1"), rel=1e-4)
+    assert read_losses(three) == pytest.approx(read_losses(one), rel=1e-4)
     results = {name: value for name, value in three.progress.metrics.items() if name != SENT_BYTES_METRIC}
     assert results == pytest.approx({name: one.progress.metrics[name] for name in results}, rel=1e-4)
 
 
-def read_losses(job: Path) -> dict[int, float]:
+def read_losses(reports: RankMessages) -> dict[int, float]:
     """Return the recorded loss of each step."""
-    lines = map(json.loads, (job / "metrics.jsonl").read_text().splitlines())
-    return {line["step"]: line["loss"] for line in lines if "loss" in line}
+    return {step: values["loss"] for step, values in reports.training_metrics.items()}
 
 
 @pytest.mark.more

@@ -121,16 +121,6 @@ def test_best_evaluation_skips_hanging_disk(
     assert [step for step in (1, 2, 3) if rank.checkpoints.has_checkpoint(step)] == [1, 3]
 
 
-def test_nothing_is_deleted_while_best_is_unknown(tmp_path: Path) -> None:
-    """After a restart on a slow volume, earlier evaluations are still unread when the first checkpoint is due."""
-    rank = Rank(tmp_path / "job", CheckpointConfig(every_steps=100, keep=1))
-    for step, best in [(1, [1]), (2, None), (3, None), (4, [1])]:
-        rank.checkpoints.protect_best(best, step)
-        rank.checkpoints.save(step, float(step))
-        rank.checkpoints.wait_for_writes()
-    assert Volume(tmp_path / "job").steps() == (4, 1)
-
-
 def test_restored_checkpoint_counts_as_verified(tmp_path: Path) -> None:
     """Retention then keeps it until another checkpoint is verified."""
     rank = Rank(tmp_path / "job", CheckpointConfig(every_steps=100))

@@ -38,7 +38,7 @@ OLD = RunRecord(
 )
 SAME = replace(OLD, job_uid="new")
 CHANGED = replace(SAME, args=("--epochs", "4", "--lr", "0.2"))
-RUN_FILES = ("privacy.json", "metrics.jsonl", "tensorboard", "run.json")
+RUN_FILES = ("privacy.json", "tensorboard", "run.json")
 
 
 def start(job_dir: Path, run: RunRecord, policy: str = "IfUnchanged", incarnation: int = 1) -> CheckpointDir:
@@ -57,7 +57,7 @@ def start(job_dir: Path, run: RunRecord, policy: str = "IfUnchanged", incarnatio
 def make_old_run(job_dir: Path) -> Path:
     commit_fake_checkpoint(start(job_dir, OLD), 60)
     (job_dir / "tensorboard").mkdir()
-    for name in ("privacy.json", "metrics.jsonl", "tensorboard/events"):
+    for name in ("privacy.json", "tensorboard/events"):
         (job_dir / name).write_text(name)
     return job_dir
 
@@ -215,7 +215,7 @@ def test_another_job_never_sees_half_an_archive(tmp_path: Path) -> None:
         if not start_and_crash(job_dir, point):
             break
         has_steps = bool(start(job_dir, replace(OLD, job_uid="third")).volume.steps())
-        assert (job_dir / "privacy.json").exists() == (job_dir / "metrics.jsonl").exists() == has_steps, point
+        assert (job_dir / "privacy.json").exists() == (job_dir / "tensorboard").exists() == has_steps, point
         assert (job_dir / "previous/before-new/privacy.json").exists() != has_steps, point
         outcomes.add(has_steps)
     assert outcomes == {True, False}

@@ -8,7 +8,14 @@ import os
 
 import pytest
 
-from disttrain_contract.messages import Checkpoint, CheckpointProblem, Progress, Restore, decode_rank_message
+from disttrain_contract.messages import (
+    MAX_METRICS,
+    Checkpoint,
+    CheckpointProblem,
+    Progress,
+    Restore,
+    decode_rank_message,
+)
 from disttrain_runtime.rank.reporting import Reporter, format_progress
 
 SAVED = Checkpoint(
@@ -88,3 +95,10 @@ def test_closed_pipe_does_not_raise() -> None:
 
 def test_progress_line_omits_unknown_values() -> None:
     assert format_progress(Progress(step=7)) == "step 7"
+
+
+def test_evaluation_reports_every_finite_metric() -> None:
+    pipe, values = AgentPipe(), {f"class{index}": float(index) for index in range(MAX_METRICS + 1)}
+    Reporter(pipe.writer, lambda: 0.0).report_evaluation(5, values | {"f1": math.nan})
+    first, second = pipe.read_messages()
+    assert first.is_evaluation and second.is_evaluation and {**first.values, **second.values} == values

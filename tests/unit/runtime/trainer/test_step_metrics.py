@@ -1,4 +1,4 @@
-"""Tests what the metrics history records about a step."""
+"""Tests what the job's history records about a step."""
 
 from __future__ import annotations
 

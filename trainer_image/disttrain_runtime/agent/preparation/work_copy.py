@@ -31,8 +31,8 @@ logger = logging.getLogger(__name__)
 _BEING_REPLACED = ""
 """The fingerprint of a source file that may have its old content, its new content or none."""
 _RUNTIME_ENTRIES = frozenset({
-    paths.FENCE, paths.LOGS, paths.METRICS, paths.PACKAGES, paths.PREVIOUS_RUNS, paths.PRIVACY, paths.RUN_RECORD,
-    paths.SOURCES, paths.TENSORBOARD, paths.WORK, "best-models", "stages",
+    paths.FENCE, paths.LOGS, paths.PACKAGES, paths.PREVIOUS_RUNS, paths.PRIVACY, paths.RUN_RECORD, paths.SOURCES,
+    paths.TENSORBOARD, paths.WORK, "best-models", "stages",
 })  # fmt: skip
 """The entries of a job's directory that the runtime manages, besides hidden files and locks."""
 _NAMED_FILES = 3

@@ -64,7 +64,7 @@ _CHECKPOINT_STORE_FILES = re.compile(
     rf"|{paths.CHECKPOINTS}/({paths.CALL_PREFIX}\d+/)?(step-\d{{8,}}|\.(writing|removing|replacing)-.*))"
 )
 _RECORDS = re.compile(
-    rf"({paths.LOGS}|{paths.PREVIOUS_RUNS})/.*|{_STAGE}({paths.METRICS}|{paths.TENSORBOARD}/.*"
+    rf"({paths.LOGS}|{paths.PREVIOUS_RUNS})/.*|{_STAGE}({paths.TENSORBOARD}/.*"
     rf"|{paths.CHECKPOINTS}/({paths.CALL_PREFIX}\d+|rejected)/[^/]+)"
 )
 """What the runtime writes by itself. It is no reason to refuse a different run."""

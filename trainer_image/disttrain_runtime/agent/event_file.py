@@ -1,7 +1,6 @@
 """Encodes scalars in TensorBoard's event file format: protocol buffer messages in TFRecord frames.
 
-The libraries that write this format need NumPy and a matching version of protobuf. The user's image may have neither,
-and adding them to a rank would change which loggers Lightning and Transformers choose.
+The libraries that write this format need NumPy and a matching version of protobuf. The user's image may have neither.
 """
 
 from __future__ import annotations
