@@ -3,18 +3,18 @@
 That state consists of random generators, numbers that change, such as a count of passes, and short lists that are
 shuffled in place. Each is named by its path from the loader, which is the same in every process. A number that never
 changes is a setting, and is left alone. This is a guess, so `DataRecorder` verifies the batches that result from it.
+
+The search cannot use `ObjectGraph`, which stops at loaders, datasets and most objects of libraries, and which follows
+every global variable of the script. This one enters the former, and takes only generators from the latter.
 """
 
 from __future__ import annotations
 
 import copy
-import json
 import os
-import random
-import struct
 import sys
 from collections import Counter, deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache, partial
@@ -27,7 +27,7 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset, Sampler
 
 from disttrain_runtime.recovery.data.digests import digest_contents
 from disttrain_runtime.recovery.rank_local import get_state
-from disttrain_runtime.recovery.rank_state import from_bytes, to_bytes
+from disttrain_runtime.recovery.snapshot.kinds import Kind, classify_type, decode_generator, encode_generator
 
 Values = dict[str, Any]
 """By path: a number, a list, the state of a generator as a string, or None for a generator that is not created yet."""
@@ -40,7 +40,6 @@ _MAX_LIST_BYTES = 64 * 1024
 """A shuffled list is sent to the other ranks in every step."""
 _MAX_GENERATORS = 16
 _NUMBERS = (int, float)
-_PYTHON_WORDS = struct.Struct("=625I")
 _OTHER_MODULES = (
     "accelerate.", "disttrain_runtime.", "logging.", "multiprocessing.", "concurrent.", "asyncio.", "threading.",
     "queue.", "_io.", "fsspec.", "tqdm.", "torch.optim.", "torch.utils.data.dataloader.", "transformers.trainer.",
@@ -204,7 +203,7 @@ class LoaderAttributes:
         slot = self._slots[path]
         live = slot.read()
         if isinstance(value, str) and (live is None or _is_generator(live)):
-            slot.attributes[slot.name] = _restore_generator(live, value)
+            slot.attributes[slot.name] = decode_generator(value, live)
         elif _is_reordered(value, live):
             live[:] = value
         elif (type(value) in _NUMBERS and type(live) in _NUMBERS) or (value is None and _is_generator(live)):
@@ -375,38 +374,12 @@ def _is_generator(value: Any) -> bool:
 
 @cache
 def _is_generator_type(kind: type) -> bool:
-    numpy = sys.modules.get("numpy.random")
-    return kind in (random.Random, torch.Generator, *((numpy.Generator, numpy.RandomState) if numpy else ()))
+    # A script's subclass could not be created again from its state.
+    package = str(kind.__module__).partition(".")[0]
+    return package in ("random", "torch", "numpy") and classify_type(kind) is Kind.GENERATOR
 
 
 def _encode(value: Any) -> Any:
-    if not _is_generator(value):
-        return copy.copy(value) if type(value) in _NUMBERS or _is_plain_list(value) else None
-    if isinstance(value, torch.Generator):
-        return f"torch {value.device.type} {to_bytes(value.get_state()).hex()}"
-    if isinstance(value, random.Random):
-        _, words, variate = value.getstate()
-        return f"python {json.dumps(variate)} {_PYTHON_WORDS.pack(*words).hex()}"
-    state = value.bit_generator.state if hasattr(value, "bit_generator") else value.get_state(legacy=False)
-    return f"numpy {type(value).__name__} {json.dumps(state, default=lambda array: array.tolist())}"
-
-
-def _restore_generator(generator: Any, encoded: str) -> Any:
-    """Set the state of a generator, or of a new one if it is None. A generator of another library stays as it is."""
-    library, detail, data = encoded.split(" ", 2)
-    if generator is not None and not _encode(generator).startswith(library):
-        return generator
-    if library == "torch":
-        return (generator or torch.Generator(detail)).set_state(from_bytes(bytes.fromhex(data)))
-    if library == "python":
-        generator = generator or random.Random()
-        generator.setstate((3, _PYTHON_WORDS.unpack(bytes.fromhex(data)), json.loads(detail)))
-        return generator
-    numpy = sys.modules["numpy"].random
-    state: Mapping[str, Any] = json.loads(data)
-    generator = generator or getattr(numpy, detail)(getattr(numpy, state["bit_generator"])())
-    if hasattr(generator, "bit_generator"):
-        generator.bit_generator.state = state
-    else:
-        generator.set_state(state)
-    return generator
+    if _is_generator(value):
+        return encode_generator(value)
+    return copy.copy(value) if type(value) in _NUMBERS or _is_plain_list(value) else None

@@ -10,7 +10,6 @@ import datetime
 import enum
 import json
 import marshal
-import random
 import sys
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Hashable, Mapping
@@ -31,8 +30,8 @@ from disttrain_runtime.recovery.snapshot.kinds import (
     Kind,
     classify,
     classify_type,
+    make_generator,
     replace_items,
-    write_generator,
 )
 from disttrain_runtime.recovery.snapshot.watchers import list_parts
 from disttrain_runtime.serialization.digests import flatten_to_bytes
@@ -329,16 +328,8 @@ class Decoder:
         data = view_bytes(self._tensors[index]) if index is not None else b""
         return sys.modules["numpy"].frombuffer(data, dtype).reshape(shape).copy()
 
-    def _decode_generator(self, name: str, is_on_device: bool, encoded_state: Any) -> Any:
-        state = self._decode(encoded_state)
-        generator: Any = random.Random()
-        if isinstance(state, Tensor):
-            generator = torch.Generator(self._device if is_on_device else "cpu")
-        elif name.startswith("numpy"):
-            module = sys.modules["numpy"].random
-            generator = module.default_rng() if isinstance(state, dict) else module.RandomState()
-        write_generator(generator, state)
-        return generator
+    def _decode_generator(self, _name: str, is_on_device: bool, encoded_state: Any) -> Any:
+        return make_generator(self._decode(encoded_state), self._device if is_on_device else "cpu")
 
     def _find_class(self, name: str) -> Any:
         module, _, qualified_name = name.partition(":")

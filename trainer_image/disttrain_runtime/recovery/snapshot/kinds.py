@@ -11,7 +11,9 @@ import datetime
 import enum
 import functools
 import io
+import json
 import random
+import struct
 import sys
 import types
 from abc import ABC, abstractmethod
@@ -26,6 +28,8 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, Dataset, Sampler
 
+from disttrain_runtime.recovery.rank_state import from_bytes, to_bytes
+
 SCALAR_TYPES = frozenset({bool, int, float, str, type(None)})
 _OWN_PACKAGES = frozenset({"disttrain_runtime", "disttrain_contract"})
 _FRAMEWORKS = frozenset({"torch", "transformers", "accelerate", "lightning", "pytorch_lightning", "lightning_fabric"})
@@ -39,6 +43,7 @@ _PLAIN_OBJECTS = (
     UserDict,
 )  # fmt: skip
 _FUNCTIONS = (types.FunctionType, types.BuiltinFunctionType, types.MethodType, functools.partial)
+_PYTHON_WORDS = struct.Struct("=625I")
 
 
 class Kind(enum.Enum):
@@ -206,3 +211,49 @@ def write_generator(generator: Any, state: Any) -> None:
         generator.bit_generator.state = state
     else:
         generator.set_state(state)
+
+
+def make_generator(state: Any, device: torch.device | str) -> Any:
+    """Return a new generator with a state from `read_generator`. Only a generator of torch uses `device`."""
+    generator: Any = random.Random()
+    if isinstance(state, Tensor):
+        generator = torch.Generator(device)
+    elif isinstance(state, dict):
+        numpy = sys.modules["numpy"].random
+        cls = numpy.RandomState if "has_gauss" in state else numpy.Generator
+        generator = cls(getattr(numpy, state["bit_generator"])())
+    elif state[0] == "MT19937":
+        generator = sys.modules["numpy"].random.RandomState()
+    write_generator(generator, state)
+    return generator
+
+
+def encode_generator(generator: Any) -> str:
+    """Return the state of a generator as a string that starts with the name of its library."""
+    if isinstance(generator, torch.Generator):
+        return f"torch {generator.device.type} {to_bytes(read_generator(generator)).hex()}"
+    if isinstance(generator, random.Random):
+        _, words, variate = read_generator(generator)
+        return f"python {json.dumps(variate)} {_PYTHON_WORDS.pack(*words).hex()}"
+    state = read_generator(generator) if hasattr(generator, "bit_generator") else generator.get_state(legacy=False)
+    return f"numpy {type(generator).__name__} {json.dumps(state, default=lambda array: array.tolist())}"
+
+
+def decode_generator(encoded: str, generator: Any) -> Any:
+    """Load the result of `encode_generator` into a generator, or into a new one if it is None, and return that.
+
+    A generator of another library stays as it is.
+    """
+    library, detail, data = encoded.split(" ", 2)
+    state: Any
+    if library == "torch":
+        state = from_bytes(bytes.fromhex(data))
+    elif library == "python":
+        state = 3, _PYTHON_WORDS.unpack(bytes.fromhex(data)), json.loads(detail)
+    else:
+        state = json.loads(data)
+    if generator is None:
+        return make_generator(state, detail)
+    if encode_generator(generator).startswith(library):
+        write_generator(generator, state)
+    return generator
