@@ -127,13 +127,13 @@ class RankInventory:
     """The ID of the group in which the live shard reached its step."""
     last_group: int = 0
     """The ID of the last group that the rank belonged to."""
-    nonce: int = 0
-    """A random number. Rank zero's becomes the ID of the new group."""
+    new_group: int = 0
+    """A random ID for the new group. All ranks adopt that of rank zero."""
 
     def to_ints(self) -> list[int]:
         """Encode the inventory as a list of the same length on all ranks."""
         newest_first = sorted(self.copies, reverse=True)[:_MAX_LISTED_COPIES]
-        pairs = [nonce for version in newest_first for nonce in (version.step, version.shard, version.group)]
+        copies = [value for version in newest_first for value in (version.step, version.shard, version.group)]
         return [
             self.layout,
             self.saved_step,
@@ -142,19 +142,19 @@ class RankInventory:
             self.shard,
             self.live_group,
             self.last_group,
-            self.nonce,
-            *pairs,
-            *[NO_STATE] * (3 * _MAX_LISTED_COPIES - len(pairs)),
+            self.new_group,
+            *copies,
+            *[NO_STATE] * (3 * _MAX_LISTED_COPIES - len(copies)),
         ]
 
     @classmethod
-    def from_ints(cls, to_ints: Sequence[int]) -> RankInventory:
+    def from_ints(cls, values: Sequence[int]) -> RankInventory:
         """Invert `to_ints`."""
-        layout, saved_step, live_step, has_pending_update, shard, live_group, last_group, nonce, *pairs = to_ints
-        candidates = zip(pairs[::3], pairs[1::3], pairs[2::3], strict=True)
-        copies = frozenset(ShardVersion(*pair) for pair in candidates if pair[0] != NO_STATE)
+        layout, saved_step, live_step, has_pending_update, shard, live_group, last_group, new_group, *rest = values
+        triples = zip(rest[::3], rest[1::3], rest[2::3], strict=True)
+        copies = frozenset(ShardVersion(*triple) for triple in triples if triple[0] != NO_STATE)
         return cls(
-            layout, saved_step, live_step, copies, bool(has_pending_update), shard, live_group, last_group, nonce
+            layout, saved_step, live_step, copies, bool(has_pending_update), shard, live_group, last_group, new_group
         )
 
     @property
@@ -172,7 +172,7 @@ def select_layout(inventories: Sequence[RankInventory], num_shards: int) -> list
 
     A standby may still hold state from before the model was resharded.
     """
-    candidates = [
+    inventories_by_layout = [
         [
             m
             if m.layout == layout
@@ -182,7 +182,7 @@ def select_layout(inventories: Sequence[RankInventory], num_shards: int) -> list
         for layout in dict.fromkeys(m.layout for m in inventories if m.layout)
     ]
     return max(
-        candidates,
+        inventories_by_layout,
         key=lambda ms: s.step if (s := plan_shard_transfer(apply_pending_updates(ms), num_shards)) else NO_STATE,
         default=list(inventories),
     )
@@ -506,10 +506,10 @@ class BuddyCopies:
             else:
                 buffer.label = replace(label, attempts=label.attempts + 1)
                 num_shards = label.num_shards
-        nonce = random.SystemRandom().getrandbits(_GROUP_ID_BITS)
-        inventory = RankInventory(num_shards, 0, NO_STATE, frozenset(self.list_copies()), nonce=nonce)
+        new_group = random.SystemRandom().getrandbits(_GROUP_ID_BITS)
+        inventory = RankInventory(num_shards, 0, NO_STATE, frozenset(self.list_copies()), new_group=new_group)
         inventories = list(map(RankInventory.from_ints, group.all_gather_ints(inventory.to_ints())))
-        self.group_id = inventories[0].nonce
+        self.group_id = inventories[0].new_group
         num_shards = max(inventory.layout for inventory in inventories)
         plan = plan_shard_transfer(inventories, num_shards)
         self.discard(keep=(plan.step, plan.group) if plan else None)
@@ -573,17 +573,17 @@ class BuddyReplication:
         """
         last_sync_step = last_sync_step if self._committed_step is None else self._committed_step
         layout = json.dumps(self._state.layout()).encode() if last_sync_step != NO_STATE else b""
-        nonce = random.SystemRandom().getrandbits(_GROUP_ID_BITS)
+        new_group = random.SystemRandom().getrandbits(_GROUP_ID_BITS)
         if last_sync_step != NO_STATE and self._state.layout()["parts"] == self._state.num_shards:
             inventory = RankInventory(
                 _digest(layout), saved_step, last_sync_step, frozenset(self.copies.list_copies()),
                 self._state.has_pending_update, self._state.shard_index,
-                live_group=self._get_version(last_sync_step, 0).group, last_group=self._group_id, nonce=nonce,
+                live_group=self._get_version(last_sync_step, 0).group, last_group=self._group_id, new_group=new_group,
             )  # fmt: skip
         else:
-            inventory = RankInventory(0, saved_step, NO_STATE, frozenset(), nonce=nonce)
+            inventory = RankInventory(0, saved_step, NO_STATE, frozenset(), new_group=new_group)
         inventories = select_layout(
-            [RankInventory.from_ints(to_ints) for to_ints in self._group.all_gather_ints(inventory.to_ints())],
+            [RankInventory.from_ints(row) for row in self._group.all_gather_ints(inventory.to_ints())],
             self._state.num_shards,
         )
         if not inventories[self._group.rank].layout:
@@ -604,7 +604,7 @@ class BuddyReplication:
             self._state.load_shard_state_dict(
                 self._transfer_shards(plan, inventories[self._group.rank].live_version, on_chunk)
             )
-        self._group_id = inventories[0].nonce
+        self._group_id = inventories[0].new_group
         self._committed_step = None
         if plan is None:
             self._origin = NO_STATE, 0
@@ -619,10 +619,10 @@ class BuddyReplication:
 
     def _share_layout(self, inventories: Sequence[RankInventory], layout: bytes) -> bool:
         """Share the survivors' layout with new ranks, and return whether it fits this group. Collective."""
-        layouts = [m.layout for m in inventories]
-        if len({candidates for candidates in layouts if candidates}) != 1:
+        digests = [m.layout for m in inventories]
+        if len({digest for digest in digests if digest}) != 1:
             return False
-        first = next(rank for rank, candidates in enumerate(layouts) if candidates)
+        first = next(rank for rank, digest in enumerate(digests) if digest)
         agreed = json.loads(self._group.broadcast_bytes(layout if self._group.rank == first else None, first))
         if agreed["parts"] != self._state.num_shards:
             return False

@@ -8,7 +8,7 @@ rank-local state of all ranks for that step. State that is too large for this is
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Protocol
+from typing import Any, Protocol, runtime_checkable
 
 import torch
 from torch import Tensor, nn
@@ -25,12 +25,15 @@ MAX_TABLE_BYTES = 4 * 1024 * 1024
 """The most rank-local state of all ranks together that is exchanged in every step. It takes 3 ms at 10 Gbit/s."""
 
 
+@runtime_checkable
 class Stateful(Protocol):
     """An object that can be saved and restored, such as a module, an optimizer or a scheduler."""
 
-    def state_dict(self) -> Mapping[str, Any]: ...
+    def state_dict(self) -> Mapping[str, Any]:
+        """Return the state as tensors, numbers and strings, in any nesting of dicts and lists."""
 
-    def load_state_dict(self, state: Any, /) -> Any: ...
+    def load_state_dict(self, state: Any, /) -> Any:
+        """Load the result of `state_dict`."""
 
 
 class RankLocalObjects:

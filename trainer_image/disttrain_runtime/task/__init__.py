@@ -12,7 +12,7 @@ import inspect
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
 from dataclasses import dataclass, field, fields, is_dataclass
-from typing import Any, Protocol, runtime_checkable
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -21,6 +21,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from disttrain_contract.messages import EVAL_LOSS
 from disttrain_runtime.errors import TaskError
+from disttrain_runtime.recovery.rank_local import Stateful
 from disttrain_runtime.torch_compat.pytree import register_pytree_node, tree_leaves
 
 Loss = Callable[[Any, Any], Tensor]
@@ -89,17 +90,6 @@ class Counted:
     """Maps (outputs, targets) to a tensor of shape (n,), with the same n for every batch."""
     value: Callable[[Tensor], Tensor | float]
     """Maps the float64 sum of all counts to the metric."""
-
-
-@runtime_checkable
-class Stateful(Protocol):
-    """An object whose state can be saved, such as an `nn.Module`."""
-
-    def state_dict(self) -> Mapping[str, Any]:
-        """Return the state as tensors, numbers and strings, in any nesting of dicts and lists."""
-
-    def load_state_dict(self, state: Any, /) -> Any:
-        """Load the result of `state_dict`."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -13,7 +13,7 @@ from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.messages import Checkpoint, CheckpointProblem, RemoteCopy, Restore
 from disttrain_runtime.checkpoint.framework import CallIdentity, FrameworkCheckpoints
 from disttrain_runtime.checkpoint.framework.calls import CallRecord, choose_directories, hash_without_times
-from disttrain_runtime.checkpoint.framework.files import ScriptCheckpoint, SourceChangedError, seal_draft
+from disttrain_runtime.checkpoint.framework.files import CheckpointOverwrittenError, ScriptCheckpoint, seal_draft
 from disttrain_runtime.checkpoint.interval import FailureHistory, write_history
 from disttrain_runtime.checkpoint.manifest import RejectedError, decode, encode
 from disttrain_runtime.checkpoint.read_back import ALWAYS_VERIFY_BYTES
@@ -114,7 +114,7 @@ def test_overwritten_source_is_not_committed(tmp_path, link):
     (tmp_path / "last.ckpt").write_text("complete")
     source = ScriptCheckpoint(tmp_path / "last.ckpt", tmp_path / "draft", link=link)
     (tmp_path / "last.ckpt").write_text("torn")
-    with pytest.raises(SourceChangedError):
+    with pytest.raises(CheckpointOverwrittenError):
         seal_draft(tmp_path / "draft", source)
     source.close()
 

@@ -52,9 +52,9 @@ def test_position_and_end_follow_a_new_batch_size():
 
     old = data.Batching(samples_per_batch=8, batches_per_step=1, batches_per_epoch=12)
     new = data.Batching(samples_per_batch=12, batches_per_step=2, batches_per_epoch=8)
-    position = data.convert_position(data.DataPosition(epoch=1, batches=5), old, new)
+    position = data.convert_position(data.EpochPosition(epoch=1, batches=5), old, new)
     assert (position.epoch, position.batches) == (1, 2), "40 samples are one whole step of 24"
-    assert data.convert_position(data.DataPosition(batches=12), old, new).batches == 8
+    assert data.convert_position(data.EpochPosition(batches=12), old, new).batches == 8
     assert data.plan_remaining_training(position, new, step=17, max_steps=-1, epochs=3) == (17 + 3 + 4, 3)
     assert data.plan_remaining_training(position, new, step=17, max_steps=25, epochs=3) == (25, 4)
 

@@ -41,8 +41,8 @@ from disttrain_runtime.checkpoint.framework.calls import (
     rate_match,
 )
 from disttrain_runtime.checkpoint.framework.files import (
+    CheckpointOverwrittenError,
     ScriptCheckpoint,
-    SourceChangedError,
     parse_call_record,
     read_call_records,
     seal_draft,
@@ -474,7 +474,7 @@ class FrameworkCheckpoints:
                     list(space.delete_older(volume, fence, step, self._verifier, keep=self.script_limit))
                 self._make_room(committed.bytes)
             return replace(event, stalled_seconds=round(self._stalled_seconds, 3))
-        except (OSError, RejectedError, SourceChangedError) as error:
+        except (OSError, RejectedError, CheckpointOverwrittenError) as error:
             return self._describe_problem(step, error)
         finally:
             if script is not None:
@@ -514,7 +514,7 @@ class FrameworkCheckpoints:
         if isinstance(error, OSError):
             message = describe_os_error(error, Volume(self._config.job_dir))
             return CheckpointProblem(step=step, reason=classify_os_error(error), message=message)
-        reason = "NotVerified" if isinstance(error, RejectedError | SourceChangedError) else "IOError"
+        reason = "NotVerified" if isinstance(error, RejectedError | CheckpointOverwrittenError) else "IOError"
         return CheckpointProblem(step=step, reason=reason, message=str(error))
 
     def find_call_name(self) -> str:

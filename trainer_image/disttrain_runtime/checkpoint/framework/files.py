@@ -25,7 +25,7 @@ from disttrain_runtime.checkpoint.volume import CheckpointReader
 from disttrain_runtime.system.durable import CHUNK, sync_directory, write_file
 
 
-class SourceChangedError(Exception):
+class CheckpointOverwrittenError(Exception):
     """The script overwrote its checkpoint before it was hashed, so the digests may be those of a torn file."""
 
 
@@ -62,10 +62,10 @@ class ScriptCheckpoint:
         ]
 
     def check_unchanged(self) -> None:
-        """Raise SourceChangedError if a file was written to since it was opened."""
+        """Raise CheckpointOverwrittenError if a file was written to since it was opened."""
         for name, (file, version) in self._files.items():
             if _read_version(file) != version:
-                raise SourceChangedError(f"the script overwrote {name} while it was being verified")
+                raise CheckpointOverwrittenError(f"the script overwrote {name} while it was being verified")
 
     def close(self) -> None:
         """Close the files."""
@@ -82,7 +82,7 @@ def seal_draft(draft: Path, source: ScriptCheckpoint | None) -> tuple[FileEntry,
     """Make all files of a draft durable, whichever rank wrote them, and return their entries.
 
     Raises:
-        SourceChangedError: The script overwrote a file of `source`.
+        CheckpointOverwrittenError: The script overwrote a file of `source`.
     """
     entries = {entry.name: entry for entry in source.copy_unlinked()} if source is not None else {}
     for name in list_files(draft):

@@ -23,7 +23,7 @@ FEATURE = "continuation of tracker runs"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RunRecord:
+class TrackerRun:
     """A run that a rank has started."""
 
     run_id: str
@@ -36,7 +36,7 @@ class RunRecord:
 
 
 def select_run(
-    runs: Sequence[RunRecord], free: Collection[int], name: str, position: int, *, has_trained: bool, is_repeat: bool
+    runs: Sequence[TrackerRun], free: Collection[int], name: str, position: int, *, has_trained: bool, is_repeat: bool
 ) -> int | None:
     """Return the index of the run to continue, or None to start a new one.
 
@@ -87,7 +87,7 @@ class RunHistory:
         with self._lock:
             runs = self._read_runs()
             free = self._list_free_runs(runs)
-            record = RunRecord(run_id=run_id, name=_compute_digest(name), incarnation=records.get_incarnation())
+            record = TrackerRun(run_id=run_id, name=_compute_digest(name), incarnation=records.get_incarnation())
             index = next((index for index in free if runs[index].run_id == run_id), self._position)
             if index in free:
                 runs[index] = replace(record, follows_training=runs[index].follows_training)
@@ -102,13 +102,13 @@ class RunHistory:
             path.with_suffix(".tmp").write_text(json.dumps([asdict(run) for run in runs]))
             path.with_suffix(".tmp").replace(path)
 
-    def _list_free_runs(self, runs: Sequence[RunRecord]) -> list[int]:
+    def _list_free_runs(self, runs: Sequence[TrackerRun]) -> list[int]:
         incarnation = records.get_incarnation()
         return [index for index, run in enumerate(runs) if run.incarnation < incarnation and index not in self._used]
 
-    def _read_runs(self) -> list[RunRecord]:
+    def _read_runs(self) -> list[TrackerRun]:
         try:
-            return [RunRecord(**fields) for fields in json.loads(self._get_path().read_text())]
+            return [TrackerRun(**fields) for fields in json.loads(self._get_path().read_text())]
         except (FileNotFoundError, ValueError):
             return []
 

@@ -38,7 +38,7 @@ from disttrain_runtime.integrations.transformers.export import ShardedExport
 from disttrain_runtime.integrations.transformers.loop_state import (
     LoopState,
     SavedLoop,
-    Stage,
+    StepStage,
     get_rng,
     read_saved_loop,
     write_saved_loop,
@@ -193,7 +193,7 @@ class TrainerCall:
             self._record_metrics({name: value for name, value in logs.items() if name != "step"})
         return control
 
-    def _restore(self) -> Stage:
+    def _restore(self) -> StepStage:
         """Restore and check what the trainer has not loaded, and return how far the last step had come."""
         assert self._saved is not None
         stage = self._loop.restore(self._saved, is_finished=self._is_restored_result)
@@ -340,13 +340,13 @@ class TrainerCall:
             session.disable_snapshots("the training loop does not send on_train_begin and on_pre_optimizer_step")
         if local is None:
             session.before_update()
-        snapshot = self._loop.take_snapshot(Stage.UPDATE) if session.keeps_snapshots else {}
+        snapshot = self._loop.take_snapshot(StepStage.UPDATE) if session.keeps_snapshots else {}
         session.check_comm_hooks(trainer.model_wrapped)
         session.end_step(trainer.state.global_step, snapshot)
         trainer.control = original(*args, **kwargs)
         # A callback is not called twice for a step, unless that is the only way to draw its random numbers again.
         if snapshot and local and self._has_step_callback() and self._is_current(local):
-            session.set_snapshot(self._loop.take_snapshot(Stage.CALLBACKS))
+            session.set_snapshot(self._loop.take_snapshot(StepStage.CALLBACKS))
         self._run_sync_point()
         return trainer.control
 
@@ -377,7 +377,7 @@ class TrainerCall:
         self._update_status()
         flags = session.run_sync_point()
         if flags.copy or flags.save or flags.stop or control.should_save or control.should_training_stop:
-            session.copy_shard(partial(self._loop.take_snapshot, Stage.CALLBACKS), self._loop.capture_local)
+            session.copy_shard(partial(self._loop.take_snapshot, StepStage.CALLBACKS), self._loop.capture_local)
             self._copied_step = session.step
         if control.should_training_stop:  # The result is about to be saved, and completing is better than stopping.
             return
@@ -535,7 +535,7 @@ class TrainerCall:
         if is_best() and not self._is_on_volume(source):
             self._open_best_copies().add(source)
         if self._copied_step != session.step and not session.checks.is_pending:  # As at the end of an epoch.
-            stage = Stage.EPOCH if self._loop.is_epoch_ending else Stage.STEP
+            stage = StepStage.EPOCH if self._loop.is_epoch_ending else StepStage.STEP
             session.copy_shard(partial(self._loop.take_snapshot, stage), self._loop.capture_local)
 
     def _save(self, *, is_finished: bool = False) -> None:
@@ -578,7 +578,13 @@ class TrainerCall:
         """Add the state of the loop to a checkpoint. Collective."""
         session = self._session
         locals_ = session.group.all_gather_bytes(self._loop.capture_local())
-        stage = Stage.EPOCH if self._loop.is_epoch_ending else Stage.STEP if after_script_save else Stage.CALLBACKS
+        stage = (
+            StepStage.EPOCH
+            if self._loop.is_epoch_ending
+            else StepStage.STEP
+            if after_script_save
+            else StepStage.CALLBACKS
+        )
         if self._loop.grad_norm is not None:  # On all ranks, because reading a sharded norm may communicate.
             self._loop.grad_norm = float(self._loop.grad_norm)
         if draft is not None and session.group.is_rank_zero and self._trainer.state.global_step:

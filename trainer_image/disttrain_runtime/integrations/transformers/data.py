@@ -38,14 +38,14 @@ class Batching:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class DataPosition:
+class EpochPosition:
     """The batches of an epoch that each rank has consumed."""
 
     epoch: int = 0
     batches: int = 0
 
 
-def convert_position(position: DataPosition, old: Batching, new: Batching) -> DataPosition:
+def convert_position(position: EpochPosition, old: Batching, new: Batching) -> EpochPosition:
     """Return the position after the same samples, rounded down to a whole step so that no sample is left out."""
     batches = position.batches * old.samples_per_batch // new.samples_per_batch
     batches -= batches % new.batches_per_step
@@ -55,7 +55,7 @@ def convert_position(position: DataPosition, old: Batching, new: Batching) -> Da
 
 
 def plan_remaining_training(
-    position: DataPosition, batching: Batching, step: int, max_steps: int, epochs: float
+    position: EpochPosition, batching: Batching, step: int, max_steps: int, epochs: float
 ) -> tuple[int, int]:
     """Return the total steps and epochs of a run whose earlier steps had another size.
 

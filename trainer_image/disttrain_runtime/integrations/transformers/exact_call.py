@@ -17,8 +17,8 @@ from typing_extensions import override
 
 from disttrain_runtime.integrations.transformers import data
 from disttrain_runtime.integrations.transformers.call import Method, TrainerCall
-from disttrain_runtime.integrations.transformers.data import Batching, DataPosition
-from disttrain_runtime.integrations.transformers.loop_state import Stage
+from disttrain_runtime.integrations.transformers.data import Batching, EpochPosition
+from disttrain_runtime.integrations.transformers.loop_state import StepStage
 from disttrain_runtime.recovery.rank_state import (
     capture_rng,
     export_weights,
@@ -137,7 +137,7 @@ class ExactTrainerCall(TrainerCall):
         )
         if self._saved is not None:
             snapshot = self._saved.snapshot
-            self._loop.position = DataPosition(**snapshot["position"])
+            self._loop.position = EpochPosition(**snapshot["position"])
             old = Batching(**snapshot["batching"])
             has_changed = replace(old, batches_per_epoch=batches_per_epoch) != self._loop.batching
             self._loop.is_resized = snapshot["is_resized"] or has_changed
@@ -225,7 +225,7 @@ class ExactTrainerCall(TrainerCall):
         else:
             is_resumed = loop["epoch"] == loop["epochs_trained"]
             batches = loop["steps_trained_in_current_epoch"] if is_resumed else 0
-            self._loop.start_epoch(DataPosition(epoch=loop["epoch"], batches=batches))
+            self._loop.start_epoch(EpochPosition(epoch=loop["epoch"], batches=batches))
             original(**loop)
         self._loop.is_epoch_ending = True
 
@@ -249,16 +249,16 @@ class ExactTrainerCall(TrainerCall):
                 self._loop.restore_schedule(self._start.snapshot)
         stage = self._restore()
         batches = self._resume_data()
-        if stage < Stage.CALLBACKS:
+        if stage < StepStage.CALLBACKS:
             self._send_event("on_step_end")
-        if stage < Stage.STEP:
+        if stage < StepStage.STEP:
             self._log_save_evaluate(loop["start_time"])
         position = self._loop.position
         is_over = position.batches >= self._loop.batching.batches_per_epoch
         if is_over or trainer.control.should_epoch_stop or trainer.control.should_training_stop:
             self._loop.is_exhausted = True
             batches = iter(())
-        if stage is Stage.EPOCH:
+        if stage is StepStage.EPOCH:
             return
         with ExitStack() as patches:
             patches.enter_context(patch_attribute(self, "_is_repeating", True))

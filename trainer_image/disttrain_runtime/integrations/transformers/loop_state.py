@@ -2,7 +2,7 @@
 
 Training resumes just after an optimizer step, from memory or from a checkpoint. What follows that step in the trainer's
 loop (callbacks, logging, evaluation, saving and the end of the epoch) may not have happened yet, and it may draw random
-numbers or change the state. A `Stage` says how far it had come, and the rest is run before the next step.
+numbers or change the state. A `StepStage` says how far it had come, and the rest is run before the next step.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 
 from disttrain_contract.compat import IntEnum
-from disttrain_runtime.integrations.transformers.data import Batching, DataPosition
+from disttrain_runtime.integrations.transformers.data import Batching, EpochPosition
 from disttrain_runtime.recovery.data.recorder import DataRecorder
 from disttrain_runtime.recovery.dtensors import get_local_tensor
 from disttrain_runtime.recovery.rank_state import (
@@ -45,7 +45,7 @@ _SUMS = struct.Struct("=dd")
 """The loss and the floating-point operations that a rank has accumulated since it last logged them."""
 
 
-class Stage(IntEnum):
+class StepStage(IntEnum):
     """The last thing that is complete after an optimizer step."""
 
     UPDATE = 0
@@ -107,7 +107,7 @@ class LoopState:
     def __init__(self, trainer: Any, recorder: DataRecorder) -> None:
         self._trainer = trainer
         self.recorder = recorder
-        self.position = DataPosition()
+        self.position = EpochPosition()
         self.batching = Batching(samples_per_batch=1, batches_per_step=1, batches_per_epoch=1)
         self.loss = torch.zeros(())
         self.grad_norm: Tensor | float | None = None
@@ -121,7 +121,7 @@ class LoopState:
         """The training data loader."""
         return self._trainer.callback_handler.train_dataloader
 
-    def start_epoch(self, position: DataPosition) -> None:
+    def start_epoch(self, position: EpochPosition) -> None:
         """Record that the trainer is about to iterate over its loader, and skips to `position` by itself."""
         self.position = position
         self.is_exhausted = False
@@ -138,11 +138,11 @@ class LoopState:
         flos = self._trainer.current_flos
         return lambda: join_parts(capture_rng(), self.recorder.capture(), _SUMS.pack(float(loss.read()[0]), flos))
 
-    def describe(self, stage: Stage) -> dict[str, Any]:
+    def describe(self, stage: StepStage) -> dict[str, Any]:
         """Return the state that is equal on all ranks and that the trainer's own checkpoint lacks."""
         trainer = self._trainer
         control = dict(vars(trainer.control))
-        if stage >= Stage.STEP:
+        if stage >= StepStage.STEP:
             control.update(should_log=False, should_evaluate=False, should_save=False)
         return {
             "stage": int(stage),
@@ -156,7 +156,7 @@ class LoopState:
             "learning_rate": self.learning_rate,
         }
 
-    def take_snapshot(self, stage: Stage) -> dict[str, Any]:
+    def take_snapshot(self, stage: StepStage) -> dict[str, Any]:
         """Return the small state for a recovery from memory. It costs tens of microseconds."""
         trainer = self._trainer
         return self.describe(stage) | {
@@ -173,7 +173,7 @@ class LoopState:
         for group, rate in zip(trainer.optimizer.param_groups, snapshot["learning_rates"], strict=True):
             group["lr"] = copy.deepcopy(rate)
 
-    def restore(self, saved: SavedLoop, *, is_finished: bool) -> Stage:
+    def restore(self, saved: SavedLoop, *, is_finished: bool) -> StepStage:
         """Restore all but the position, and return how far the last step had come.
 
         A run that had made its last step continues if it now has more steps, unless `is_finished` is set.
@@ -189,15 +189,15 @@ class LoopState:
         vars(trainer.control).update(snapshot["control"])
         self.grad_norm = snapshot["grad_norm"]
         self.learning_rate = snapshot["learning_rate"]
-        stage = Stage(snapshot["stage"])
+        stage = StepStage(snapshot["stage"])
         if trainer.state.global_step >= trainer.state.max_steps or is_finished:
             trainer.control.should_training_stop = True
         elif trainer.state.global_step >= snapshot["max_steps"]:
             trainer.control.should_training_stop = False
             if self.position.batches < self.batching.batches_per_epoch:
-                stage = min(stage, Stage.STEP)
+                stage = min(stage, StepStage.STEP)
         self.is_exhausted = False
-        self.is_epoch_ending = stage is Stage.EPOCH
+        self.is_epoch_ending = stage is StepStage.EPOCH
         return stage
 
 

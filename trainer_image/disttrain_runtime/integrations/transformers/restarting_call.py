@@ -22,8 +22,8 @@ from typing_extensions import override
 from disttrain_runtime.integrations.requirements import find_mismatch
 from disttrain_runtime.integrations.transformers import data, private_api
 from disttrain_runtime.integrations.transformers.call import Method, TrainerCall
-from disttrain_runtime.integrations.transformers.data import Batching, DataPosition
-from disttrain_runtime.integrations.transformers.loop_state import SavedLoop, Stage
+from disttrain_runtime.integrations.transformers.data import Batching, EpochPosition
+from disttrain_runtime.integrations.transformers.loop_state import SavedLoop, StepStage
 from disttrain_runtime.recovery.data.recorder import find_length
 from disttrain_runtime.recovery.rank_state import capture_rng, restore_rng
 from disttrain_runtime.recovery.session import Start, TrainingSession
@@ -40,7 +40,7 @@ class RestartingTrainerCall(TrainerCall):
     def __init__(self, trainer: Any, session: TrainingSession, train: Method, arguments: Mapping[str, Any]) -> None:
         super().__init__(trainer, session, train, arguments)
         self._can_log = not find_mismatch(trainer, private_api.STEP_END)
-        self._next_epoch: DataPosition | None = None
+        self._next_epoch: EpochPosition | None = None
         """Where the trainer's next epoch starts, or None if it continues the restored one."""
         self._batches: Iterator[Any] | None = None
         """The rest of the restored epoch."""
@@ -102,7 +102,7 @@ class RestartingTrainerCall(TrainerCall):
             batches_per_epoch=find_length(self._loop.loader) or trainer.state.max_steps * accumulation,
         )
         epoch, steps = divmod(trainer.state.global_step, self._loop.batching.steps_per_epoch)
-        self._next_epoch = DataPosition(
+        self._next_epoch = EpochPosition(
             epoch=epoch, batches=0 if trainer.args.ignore_data_skip else steps * accumulation
         )
         if self._has_resumed:
@@ -116,7 +116,7 @@ class RestartingTrainerCall(TrainerCall):
         """Restore the state and complete the last step, and also its epoch if the trainer will start the next one."""
         trainer = self._trainer
         loop = self._loop
-        loop.position = DataPosition(**saved.snapshot["position"])
+        loop.position = EpochPosition(**saved.snapshot["position"])
         self._send_event("on_epoch_begin")
         stage = self._restore()
         batches = None
@@ -124,11 +124,11 @@ class RestartingTrainerCall(TrainerCall):
             batches = data.resume_epoch(
                 self._session, loop.recorder, loop.loader, loop.position.epoch, skip_first_batches
             )
-        if stage < Stage.CALLBACKS:
+        if stage < StepStage.CALLBACKS:
             self._send_event("on_step_end")
-        if stage < Stage.STEP:
+        if stage < StepStage.STEP:
             self._repeat_logging()
-        if stage < Stage.EPOCH and (is_epoch_over or trainer.control.should_training_stop):
+        if stage < StepStage.EPOCH and (is_epoch_over or trainer.control.should_training_stop):
             trainer.control = trainer.callback_handler.on_epoch_end(trainer.args, trainer.state, trainer.control)
             self._repeat_logging()
         control = trainer.control
@@ -149,7 +149,7 @@ class RestartingTrainerCall(TrainerCall):
         loop = self._loop
         position = loop.position
         if position.batches >= loop.batching.batches_per_epoch:
-            position = DataPosition(epoch=position.epoch + 1)
+            position = EpochPosition(epoch=position.epoch + 1)
         old = Batching(**saved.snapshot["batching"])
         if replace(old, batches_per_epoch=loop.batching.batches_per_epoch) != loop.batching:
             reason = "the number of ranks or the batch size has changed, so the Trainer repeats or skips samples"
@@ -197,7 +197,7 @@ class RestartingTrainerCall(TrainerCall):
             control = original(*args, **kwargs)
             self._batches = None
             self._loop.start_epoch(self._next_epoch)
-        self._next_epoch = DataPosition(epoch=self._loop.position.epoch + 1)
+        self._next_epoch = EpochPosition(epoch=self._loop.position.epoch + 1)
         self._has_epochs = True
         self._skips_evaluation = False
         return control

@@ -28,7 +28,7 @@ from disttrain_runtime.strategies.materialize.initializer import initialize_tens
 from disttrain_runtime.strategies.materialize.pretrained import PretrainedTensor, match_pretrained
 from disttrain_runtime.strategies.materialize.tensors import (
     ModelTensor,
-    ModuleSnapshot,
+    ModuleStructure,
     list_model_tensors,
     redirect,
 )
@@ -69,7 +69,7 @@ class Materializer:
         self.task = replace(task, optimizer=partial(self._build_optimizer, task.optimizer))
         self._tensors = list_model_tensors(task.model)
         self._rng_state = torch.get_rng_state()
-        self._snapshot: ModuleSnapshot | None = None
+        self._snapshot: ModuleStructure | None = None
         self._pretrained: dict[ModelTensor, PretrainedTensor] = {}
         if task.pretrained is not None:
             self._pretrained = match_pretrained(
@@ -116,7 +116,7 @@ class Materializer:
         """Undo the last partition, and put all tensors on the meta device."""
         if self._snapshot is None:
             self._release_originals()
-            self._snapshot = ModuleSnapshot(self._model.modules())
+            self._snapshot = ModuleStructure(self._model.modules())
         self._snapshot.restore()
         for module in self._snapshot.modules:
             module_state_mapping.pop(module, None)  # FSDP refuses a module that it has seen before.
@@ -259,7 +259,7 @@ class Materializer:
     @contextmanager
     def _unpartitioned(self) -> Iterator[None]:
         """Give the modules the structure that they were built with, while the tensors keep their current objects."""
-        current = ModuleSnapshot(self._snapshot.modules if self._snapshot else self._model.modules())
+        current = ModuleStructure(self._snapshot.modules if self._snapshot else self._model.modules())
         for tensor in self._tensors:
             tensor.pinned = tensor.list_current()
         try:

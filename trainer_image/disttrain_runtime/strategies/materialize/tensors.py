@@ -91,7 +91,7 @@ def list_model_tensors(model: nn.Module) -> list[ModelTensor]:
     return list(found.values())
 
 
-class ModuleSnapshot:
+class ModuleStructure:
     """The classes, attributes, children and hooks of some modules. Lists and other values are not copied."""
 
     _TABLES = tuple(name for name, value in vars(nn.Module()).items() if isinstance(value, (dict, set)))

@@ -10,7 +10,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from typing_extensions import override
 
-from disttrain_runtime.strategies.parallel.pipeline.segment import Segment
+from disttrain_runtime.strategies.parallel.pipeline.segment import TraceSegment
 from disttrain_runtime.strategies.parallel.pipeline.stage import StepState, VirtualStage
 from disttrain_runtime.task import Arguments
 
@@ -37,7 +37,7 @@ class PipelineEvaluator(nn.Module):
         stage_ranks: Sequence[int],
         group: dist.ProcessGroup,
         device: torch.device,
-        get_segments: Callable[[Any], Sequence[Segment]],
+        get_segments: Callable[[Any], Sequence[TraceSegment]],
     ) -> None:
         super().__init__()
         self.model = model  # Registered so that eval() reaches the whole model: a loss may read `model.training`.

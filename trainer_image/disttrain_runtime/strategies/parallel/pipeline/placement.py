@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from disttrain_contract.strategy import ALL_REDUCE, NONE, StrategyConfig
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.strategies.parallel.dtensor import to_local
-from disttrain_runtime.strategies.parallel.pipeline.segment import Segment
+from disttrain_runtime.strategies.parallel.pipeline.segment import TraceSegment
 from disttrain_runtime.torch_compat.modules import BatchNormBase, get_parameter_table
 
 
@@ -65,7 +65,7 @@ class Placement:
                     "of its own. Name layers in parallelism.pipeline.split that keep all its uses on one stage."
                 )
 
-    def check_holds(self, segments: Sequence[Segment]) -> None:
+    def check_holds(self, segments: Sequence[TraceSegment]) -> None:
         """Raise `TaskError` if the segments of another trace need a parameter that their stage does not hold."""
         for stage, segment in enumerate(segments):
             if missing := [name for name in segment.outer_parameters if stage not in self.holders[name]]:
@@ -75,7 +75,7 @@ class Placement:
                 )
 
 
-def place_tensors(model: nn.Module, segments: Sequence[Segment]) -> Placement:
+def place_tensors(model: nn.Module, segments: Sequence[TraceSegment]) -> Placement:
     """Place the tensors of a model on the virtual stages that run these segments.
 
     A stage holds its layers and what the outer code uses for it. Buffers outside the layers, such as the frequencies of

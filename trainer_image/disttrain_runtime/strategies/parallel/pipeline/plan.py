@@ -58,7 +58,12 @@ from disttrain_runtime.strategies.parallel.pipeline.placement import (
     sum_tied_gradients,
 )
 from disttrain_runtime.strategies.parallel.pipeline.schedules import Schedule, make_schedule
-from disttrain_runtime.strategies.parallel.pipeline.segment import Segment, SegmentRunner, split_trace, verify_segments
+from disttrain_runtime.strategies.parallel.pipeline.segment import (
+    SegmentRunner,
+    TraceSegment,
+    split_trace,
+    verify_segments,
+)
 from disttrain_runtime.strategies.parallel.pipeline.stage import PrefetchingStage, Stage, StepState, VirtualStage
 from disttrain_runtime.strategies.parallel.pipeline.trace import Trace, Tracer
 from disttrain_runtime.strategies.parallel.plan import DataParallelInfo, PlanContext, ShardedPlan
@@ -109,7 +114,7 @@ class Pipeline(ShardedPlan):
         self.chunks: dict[int, VirtualStage] = {}
         self._tied_ranks: dict[nn.Parameter, list[int]] = {}
         """This rank's trainable parameters that have copies, each with the stages that hold it."""
-        self._segments: dict[Trace, list[Segment]] = {}
+        self._segments: dict[Trace, list[TraceSegment]] = {}
         self._layer_costs: list[float] = []
         self._adopted_ranges: list[LayerRange] = []
         self._fsdp_axes: tuple[str, ...] = ()
@@ -393,7 +398,7 @@ class Pipeline(ShardedPlan):
             loss = compute_loss(self.task, outputs, microbatch.targets, terms=terms)
         return loss.detach(), self.precision.scale_loss(loss)
 
-    def _get_segments(self, inputs: Any, *, training: bool) -> list[Segment]:
+    def _get_segments(self, inputs: Any, *, training: bool) -> list[TraceSegment]:
         """Return what each chunk runs for a microbatch."""
         trace = self._tracer.trace(inputs, training=training)
         if trace not in self._segments:
@@ -402,7 +407,7 @@ class Pipeline(ShardedPlan):
             self._segments[trace] = segments
         return self._segments[trace]
 
-    def _get_schedule(self, segments: Sequence[Segment]) -> Schedule:
+    def _get_schedule(self, segments: Sequence[TraceSegment]) -> Schedule:
         """Return the schedule for a step whose largest microbatch has these segments."""
         trace = segments[0].trace
         if trace not in self._schedules:

@@ -39,7 +39,7 @@ _TOLERANCE = 1e-4
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Segment:
+class TraceSegment:
     """The part of a trace that one virtual stage runs.
 
     Attributes:
@@ -62,13 +62,13 @@ class Segment:
         return {source for source in self.trace.find_sources(self.first, self.end) if isinstance(source, str)}
 
 
-def split_trace(trace: Trace, ranges: Sequence[LayerRange]) -> list[Segment]:
+def split_trace(trace: Trace, ranges: Sequence[LayerRange]) -> list[TraceSegment]:
     """Return the segment of each virtual stage."""
     indices = [call.index for call in trace.calls]
     starts = [bisect_left(indices, first) for first, _ in ranges]
     crossing = [*map(trace.find_crossing, starts), []]
     return [
-        Segment(trace, first, end, crossing[number], crossing[number + 1])
+        TraceSegment(trace, first, end, crossing[number], crossing[number + 1])
         for number, (first, end) in enumerate(zip(starts, [*starts[1:], None], strict=True))
     ]
 
@@ -87,7 +87,7 @@ class SegmentRunner:
         self._chain = [model.get_submodule(name) for name in layers.names] if layers.is_chain else []
         self._placeholders: list[tuple[nn.Module, str, str, Tensor]] | None = None
 
-    def run(self, segment: Segment, inputs: Any, received: Sequence[Tensor], key: int) -> Any:
+    def run(self, segment: TraceSegment, inputs: Any, received: Sequence[Tensor], key: int) -> Any:
         """Return the activations to send as a tuple or, for the last segment, the outputs of the model.
 
         Args:
@@ -101,7 +101,7 @@ class SegmentRunner:
         outputs = run(segment, inputs, values, key)
         return outputs if segment.end is None else tuple(values[activation] for activation in segment.sent)
 
-    def _run_chain(self, segment: Segment, inputs: Any, values: dict[Activation, Tensor], key: int) -> Any:
+    def _run_chain(self, segment: TraceSegment, inputs: Any, values: dict[Activation, Tensor], key: int) -> Any:
         first = segment.first
         end = segment.end
         value = self._replay(segment, first - 1, values) if first else clone_inputs(inputs)
@@ -113,7 +113,7 @@ class SegmentRunner:
             _collect(segment, end - 1, value, values, copy=False)
         return value
 
-    def _run_forward(self, segment: Segment, inputs: Any, values: dict[Activation, Tensor], key: int) -> Any:
+    def _run_forward(self, segment: TraceSegment, inputs: Any, values: dict[Activation, Tensor], key: int) -> Any:
         calls = segment.trace.calls
         position = 0
 
@@ -141,7 +141,7 @@ class SegmentRunner:
             return outputs
         return None
 
-    def _replay(self, segment: Segment, position: int, values: dict[Activation, Tensor]) -> Any:
+    def _replay(self, segment: TraceSegment, position: int, values: dict[Activation, Tensor]) -> Any:
         """Return the outputs of a layer of an earlier stage."""
         call = segment.trace.calls[position]
         leaves = list(call.outputs)
@@ -192,14 +192,14 @@ def verify_segments(
     """
     trace = tracer.trace(inputs, training=training)
 
-    def run(segment: Segment, received: Any, names: Collection[str] | None) -> Any:
+    def run(segment: TraceSegment, received: Any, names: Collection[str] | None) -> Any:
         # Each stage gets a new stand-in, because it does not see what another one stores in a module either.
         with tracer.use_stand_in(training=training) as model, torch.no_grad():
             if names is not None:
                 _release_other_modules(model, names)
             return SegmentRunner(model, tracer.layers, tracer.device).run(segment, inputs, received, key=0)
 
-    expected = run(Segment(trace, 0, None, (), ()), (), None)
+    expected = run(TraceSegment(trace, 0, None, (), ()), (), None)
     actual: Any = ()
     try:
         for segment, names in zip(split_trace(trace, ranges), held, strict=True):
@@ -219,7 +219,9 @@ def verify_segments(
         )
 
 
-def _collect(segment: Segment, position: int, outputs: Any, values: dict[Activation, Tensor], *, copy: bool) -> None:
+def _collect(
+    segment: TraceSegment, position: int, outputs: Any, values: dict[Activation, Tensor], *, copy: bool
+) -> None:
     """Store the outputs of a layer that must be sent. `copy` protects them from in-place changes by the outer code."""
     call = segment.trace.calls[position]
     for number in (number for source, number in segment.sent if source == position):

@@ -21,7 +21,7 @@ from disttrain_contract.stall import Phase
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.recovery.rng import derive_key
 from disttrain_runtime.strategies.parallel.pipeline.prefetch import Messages, RecvPrefetcher, get_tag, set_tag
-from disttrain_runtime.strategies.parallel.pipeline.segment import Segment, SegmentRunner
+from disttrain_runtime.strategies.parallel.pipeline.segment import SegmentRunner, TraceSegment
 from disttrain_runtime.strategies.precision import Precision
 from disttrain_runtime.torch_compat.tensors import is_view
 
@@ -51,7 +51,7 @@ class StepState:
     """
 
     inputs: Sequence[Any] = ()
-    segments: Sequence[Segment] = ()
+    segments: Sequence[TraceSegment] = ()
     seed: int = 0
     compute_loss: Callable[[Any, int], Tensor] | None = None
     loss_weights: Sequence[float] = ()
