@@ -158,15 +158,6 @@ CASES = {
         synchronization={"method": "parameterServer"},
         compression={"method": "topK", "ratio": 0.1},
     ),
-    "private-servers-fsdp": replace(
-        with_strategy(
-            sharded(workers=2, sources=SURVIVOR, shard="hybrid"),
-            15,
-            synchronization={"method": "parameterServer"},
-            privacy=SAMPLE_PRIVACY | {"noiseMultiplier": 0.1},
-        ),
-        metrics=("epsilon",),
-    ),
     "diloco-top-k": with_strategy(
         method("diLoCo", 10, everySteps=10), 10, compression={"method": "topK", "ratio": 0.1}
     ),
@@ -220,14 +211,6 @@ CASES = {
     ),
     "fsdp-hybrid-power-sgd": with_strategy(
         sharded(workers=2, sources=SURVIVOR, shard="hybrid"), compression={"method": "powerSGD", "rank": 2}
-    ),
-    "private-fsdp": replace(
-        with_strategy(sharded(shard="full"), SAVED_EVERY, privacy=SAMPLE_PRIVACY | {"noiseMultiplier": 0.1}),
-        metrics=("epsilon",),
-    ),
-    "private-pipeline": replace(
-        with_strategy(sharded(pipeline=stages("1f1b")), SAVED_EVERY, privacy=SAMPLE_PRIVACY | {"noiseMultiplier": 0.1}),
-        metrics=("epsilon",),
     ),
     "private-workers-fsdp": replace(
         with_strategy(

@@ -103,11 +103,6 @@ def reject(*clauses: Clause, because: str) -> Conflict:
 METHOD = "synchronization.method"
 COMPRESSION = "compression.method"
 SHARDED = given("parallelism.tensor", "parallelism.pipeline.stages", "parallelism.shard")
-UNSHARDED = (
-    one_of("parallelism.tensor", 1),
-    one_of("parallelism.pipeline.stages", 1),
-    one_of("parallelism.shard", NONE),
-)
 FULLY_SHARDED = one_of("parallelism.shard", "full")
 DDP_OPTIONS = given("synchronization.staticGraph", "synchronization.bucketMegabytes")
 HALF_PRECISION_CODEC = one_of(COMPRESSION, "fp16", "bf16")
@@ -217,7 +212,6 @@ CONFLICTS = (
         SAMPLE_PRIVACY,
         one_of(METHOD, PARAMETER_SERVER),
         none_of("synchronization.maxStaleness", 0),
-        *UNSHARDED,
         because="privacy.unit sample reuses the noise of a step that is repeated after a failure, so the step must be "
         "reproducible. With maxStaleness its result depends on timing. Remove maxStaleness.",
     ),
@@ -270,9 +264,9 @@ CONFLICTS = (
     reject(
         SAMPLE_PRIVACY,
         SHARDED,
-        one_of("precision", "bf16"),
-        because="privacy with a sharded model computes each sample's gradient norm before the gradient, and with "
-        "precision bf16 rounding can make the gradient longer than that. Use fp32.",
+        because="privacy.unit sample (DP-SGD) needs the whole model on every rank, so it cannot be combined with "
+        "parallelism.tensor, pipeline or shard. Remove parallelism, and use accumulate to save memory. For a sharded "
+        "model, use privacy.unit worker (DP-FedAvg), which protects all the data of a worker.",
     ),
     reject(
         PRIVACY,

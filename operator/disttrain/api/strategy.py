@@ -182,8 +182,9 @@ class Privacy(ApiModel):
 
     unit: Literal["sample", "worker"] = Field(
         "sample",
-        description="What the guarantee protects. sample clips per-sample gradients and adds noise in every step. "
-        "worker gives each worker its own partition of the data, and clips and adds noise to the workers' updates.",
+        description="What the guarantee protects. sample clips per-sample gradients and adds noise in every step, and "
+        "needs the whole model on every rank. worker gives each worker its own partition of the data, and clips and "
+        "adds noise to the workers' updates.",
     )
     noise_multiplier: float = Field(
         gt=0, le=1000, description="Standard deviation of the noise divided by the clipping norm."

@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from functools import partial
-from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
 from disttrain_runtime.task import Task
-from support.tasks import parallel
 
 NUM_SAMPLES = 200
 
@@ -37,20 +34,3 @@ def build(steps: int = 150) -> Task:
         batch_size=40,
         steps=steps,
     )
-
-
-class WeightReuse(nn.Module):
-    """Uses the first layer's weight a second time, outside that layer."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.first, self.last = nn.Linear(12, 12), nn.Linear(12, 2)
-
-    def forward(self, x: Tensor) -> Tensor:
-        logits: Tensor = self.last(nn.functional.linear(self.first(x), self.first.weight))
-        return logits
-
-
-def build_with_weight_reuse(**arguments: Any) -> Task:
-    """Return a task whose per-sample gradients are larger than ghost clipping computes."""
-    return replace(parallel.build(**arguments), model=WeightReuse(), tensor_plan={})

@@ -73,10 +73,7 @@ def test_parameter_server_options_are_accepted(synchronization: dict[str, Any]) 
             {"compression": {"method": "bf16"}, "parallelism": {"shard": "full"}},
             "Set compression.errorFeedback to false",
         ),
-        (
-            {"privacy": NOISE, "parallelism": {"tensor": 2}, "precision": "bf16"},
-            "rounding can make the gradient longer than that. Use fp32",
-        ),
+        ({"privacy": NOISE, "parallelism": {"tensor": 2}}, "For a sharded model, use privacy.unit worker"),
         ({"synchronization": {"servers": 2}}, "servers is for parameterServer"),
         ({"synchronization": {"maxStaleness": 2}}, "maxStaleness is for parameterServer and asyncRing"),
         (

@@ -79,7 +79,7 @@ def make_strategy(
     privacy = make_privacy(config, task)
     synchronizer: type[Synchronizer] = resolve_name(config.synchronizer_class)
     # Opacus needs the complete gradient of each sample before anything is reduced, which rules out DDP.
-    uses_opacus = config.is_replicated and config.privacy is not None and config.privacy.unit == SAMPLE
+    uses_opacus = config.privacy is not None and config.privacy.unit == SAMPLE
     ctx = PlanContext(
         task,
         config,

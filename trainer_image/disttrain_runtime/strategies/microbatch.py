@@ -49,7 +49,7 @@ def split_batch(batch: Batch, count: int) -> Iterator[Microbatch]:
         return
     for index in range(num_microbatches):
         first, end = split_range(samples, index, num_microbatches)
-        loss_fraction = compute_loss_fraction(batch, first, end)
+        loss_fraction = _compute_loss_fraction(batch, first, end)
         yield Microbatch(
             slice_samples(batch.inputs, first, end, samples),
             slice_samples(batch.targets, first, end, samples),
@@ -61,7 +61,7 @@ def split_batch(batch: Batch, count: int) -> Iterator[Microbatch]:
         )
 
 
-def compute_loss_fraction(batch: Batch, first: int, end: int) -> float:
+def _compute_loss_fraction(batch: Batch, first: int, end: int) -> float:
     """Return the weight of samples `first` to `end` (exclusive) in the batch's mean loss, between 0 and 1."""
     samples = len(batch.share.indices)
     if batch.weights is None:

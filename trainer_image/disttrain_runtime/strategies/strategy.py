@@ -248,7 +248,7 @@ class Strategy:
 
     def _make_synchronizer(self, shard: ModelShard) -> Synchronizer:
         is_reduced = self.plan.reduces_gradients
-        if _privacy_unit(self.config) == SAMPLE and not self.is_sharded:
+        if _privacy_unit(self.config) == SAMPLE:
             is_reduced = self._synchronizer_class.overlaps_with_backward  # See `PrivacyMechanism.forward_backward`.
         private = self.privacy if _privacy_unit(self.config) == WORKER else None
         ctx = SyncContext(
@@ -341,8 +341,6 @@ class Strategy:
                     self.plan.restore_buffers()
         self.sync.reduce_gradients(step)
         self.plan.finish_reduction()
-        if privacy is not None:
-            privacy.after_reduction(index)
         self.hooks.after_backward(batch, loss)
         self.update(step)
         return loss

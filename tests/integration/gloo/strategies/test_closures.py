@@ -22,7 +22,7 @@ from typing_extensions import override
 
 from disttrain_contract.env import RunConfig
 from disttrain_contract.exits import ExitCode
-from disttrain_contract.strategy import Parallelism, Privacy, StrategyConfig, Synchronization
+from disttrain_contract.strategy import Parallelism, StrategyConfig, Synchronization
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.strategies import make_strategy
 from disttrain_runtime.task import Task
@@ -274,13 +274,10 @@ def build_penalty_task() -> Task:
     return replace(task, loss=loss)
 
 
-@pytest.mark.parametrize("name", chosen(["private-fsdp", "zero-bubble"]))
-def test_weight_penalty_is_refused_with_custom_backward(tmp_path: Path, name: str) -> None:
-    """These strategies differentiate the loss only with respect to the outputs or one stage's parameters."""
-    strategy = {
-        "private-fsdp": replace(PARTITIONED["full"], privacy=Privacy(noise_multiplier=1.0, max_grad_norm=1.0)),
-        "zero-bubble": StrategyConfig(parallelism=Parallelism(stages=2, schedule="zeroBubble", microbatches=2)),
-    }[name]
+@pytest.mark.more
+def test_weight_penalty_is_refused_with_split_backward(tmp_path: Path) -> None:
+    """This schedule differentiates the loss only with respect to one stage's inputs and parameters."""
+    strategy = StrategyConfig(parallelism=Parallelism(stages=2, schedule="zeroBubble", microbatches=2))
     config = RunConfig(entrypoint=f"{__name__}:build_penalty_task", strategy=strategy)
     with Ranks(tmp_path / "logs", config, 2, job_dir=tmp_path / "job") as ranks:
         assert ExitCode.USER_ERROR in ranks.wait_for_exit()

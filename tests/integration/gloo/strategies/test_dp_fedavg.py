@@ -134,6 +134,24 @@ def test_sharded_workers_match_unsharded_workers(tmp_path: Path, plan: str, meth
     assert progress.loss is None
 
 
+@pytest.mark.matrix
+@pytest.mark.parametrize("plan", REPLICA_PLANS)
+def test_every_shard_gets_independent_noise(tmp_path: Path, plan: str) -> None:
+    """Deltas are clipped to almost zero, so a round changes the weights only by the noise."""
+    strategy = StrategyConfig(
+        parallelism=REPLICA_PLANS[plan],
+        synchronization=Synchronization(method="modelAveraging", every_steps=1),
+        privacy=replace(PRIVACY, max_grad_norm=1e-6, noise_multiplier=1e5),
+    )
+    config = replace(make_job(save_every=1), entrypoint="support.tasks.parallel:build", strategy=strategy)
+    run_private_job(tmp_path, replace(config, args=("--steps=2", "--sgd=0.5", "--planned=true")), 4)
+    before, after = load_model(tmp_path, 1), load_model(tmp_path, 2)
+    noise = torch.cat([(after[name] - value).flatten() for name, value in before.items()])
+    assert len(noise.unique()) > 0.99 * len(noise), "only rounding makes two values equal"
+    assert float(noise.std()) == pytest.approx(0.1 / 2, rel=0.1), "σC / workers"
+    assert abs(float(noise.mean())) < 4 * 0.1 / 2 / math.sqrt(len(noise))
+
+
 def test_checkpoint_holds_only_noisy_state(finished_folder: Path) -> None:
     """AdamW's moments are computed from raw gradients, so they must not be saved."""
     path = finished_folder / "job" / "checkpoints" / f"step-{STEPS:08d}"

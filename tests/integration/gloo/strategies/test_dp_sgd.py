@@ -1,9 +1,8 @@
-"""DP-SGD under every plan and synchronizer: the trained weights, the size of the noise, and the privacy ledger."""
+"""DP-SGD under every synchronizer that supports it: the trained weights and the privacy ledger."""
 
 from __future__ import annotations
 
 import copy
-import math
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
@@ -20,7 +19,7 @@ from torch import Tensor, nn
 
 from disttrain_contract.env import CheckpointConfig, EvaluationConfig, RunConfig
 from disttrain_contract.messages import Progress
-from disttrain_contract.strategy import Parallelism, Privacy, StrategyConfig, Synchronization
+from disttrain_contract.strategy import Privacy, StrategyConfig, Synchronization
 from disttrain_runtime.recovery.rng import RngStream, reseed
 from disttrain_runtime.strategies.privacy.accountant import Span
 from disttrain_runtime.strategies.privacy.keys import derive_noise_key
@@ -31,7 +30,6 @@ from support.cases import more
 from support.harness.gloo_ranks import Ranks, checkpoint_digests
 from support.scenarios.jobs import assert_bitwise_equal, run_job, with_args, with_strategy
 from support.scenarios.privacy import (
-    REPLICA_PLANS,
     SECRET,
     assert_recovery_is_exact,
     compute_opacus_epsilon,
@@ -49,11 +47,7 @@ pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
 STEPS, SAMPLES, BATCH_SIZE, SYNC_INTERVAL = 12, 60, 10, 5
 PRIVACY = Privacy(noise_multiplier=1.1, max_grad_norm=0.5, delta=1e-3)
-NEGLIGIBLE_NOISE = replace(PRIVACY, noise_multiplier=1e-6)
-"""For sharded models, whose noise is drawn per shard and so differs from that of the reference."""
-ONLY_NOISE = replace(PRIVACY, max_grad_norm=1e-6, noise_multiplier=1e6)
 AVERAGING = Synchronization(method="modelAveraging", every_steps=SYNC_INTERVAL)
-SERVERS = Synchronization(method="parameterServer", max_staleness=0)
 
 SIZES: dict[str, Any] = {"steps": STEPS, "samples": SAMPLES, "batch_size": BATCH_SIZE}
 SIZE_ARGS = (f"--steps={STEPS}", f"--samples={SAMPLES}", f"--batch-size={BATCH_SIZE}")
@@ -65,57 +59,22 @@ JOB = RunConfig(
 )
 build_basic_task = partial(basic.build, **SIZES, noise=0, dropout=0, norm=False)
 compute_epsilon = partial(compute_opacus_epsilon, PRIVACY, BATCH_SIZE / SAMPLES)
-
-PLANS = {
-    "tensor": (2, Parallelism(tensor=2)),
-    "fsdp": (3, Parallelism(shard="full")),
-    "hybrid": (4, Parallelism(shard="hybrid")),
-    "pipeline": (2, Parallelism(stages=2, microbatches=2)),
-    "fsdp-tensor": (4, Parallelism(shard="full", tensor=2)),
-    "pipeline-data": (4, Parallelism(stages=2, microbatches=3, schedule="gpipe")),
-    "pipeline-tensor": (4, Parallelism(stages=2, microbatches=2, tensor=2)),
-    "pipeline-fsdp": (4, Parallelism(stages=2, microbatches=2, shard="full")),
-}
-"""World size and plan."""
-TRANSFORMER_PLANS = {
-    "sequence": (2, Parallelism(tensor=2, sequence=True)),
-    "zero-bubble": (2, Parallelism(stages=2, microbatches=2, schedule="zeroBubble")),
-    "fsdp-sequence": (4, Parallelism(shard="full", tensor=2, sequence=True)),
-    "pipeline-sequence": (4, Parallelism(stages=2, microbatches=2, tensor=2, sequence=True)),
-    "pipeline-hybrid": (4, Parallelism(stages=2, microbatches=2, shard="hybrid")),
-    "fsdp": PLANS["fsdp"],
-}
-
-
-def make_sharded_job(plan: Parallelism, privacy: Privacy, builder: str = "build", **fields: Any) -> RunConfig:
-    return replace(
-        JOB,
-        entrypoint=f"support.tasks.parallel:{builder}",
-        args=(*SIZE_ARGS, "--sgd=0.5", "--planned=true"),
-        strategy=StrategyConfig(privacy=privacy, parallelism=plan, **fields),
-    )
-
-
-def get_parallel_builder(builder: str = "build") -> Callable[[], Task]:
-    return partial(getattr(parallel, builder), **SIZES, sgd=0.5)
+build_sgd_task = partial(parallel.build, **SIZES, sgd=0.5)
 
 
 def train_reference(
     span: Span,
     build_task: Callable[[], Task] = build_basic_task,
-    privacy: Privacy = PRIVACY,
     *,
     secret: bytes = SECRET,
     max_grad_norm: float | None = None,
     replicas: int | None = None,
-    ranks_per_replica: int = 1,
 ) -> dict[str, Tensor]:
     """Train in one process by the formula of DP-SGD, one sample at a time.
 
     Args:
         max_grad_norm: Clips the total gradient after the noise is added.
         replicas: Number of replicas that add their own noise and average their models; None for synchronous steps.
-        ranks_per_replica: Ranks of a replica that have samples of their own.
     """
     reseed(0, RngStream.BUILD, 0, 0)
     task, count = build_task(), replicas or 1
@@ -123,12 +82,12 @@ def train_reference(
     optimizers = [task.optimizer(model.parameters()) for model in models]
     assert task.schedule is not None
     schedules = [task.schedule(optimizer) for optimizer in optimizers]
-    std = privacy.noise_multiplier * privacy.max_grad_norm
+    std = PRIVACY.noise_multiplier * PRIVACY.max_grad_norm
     for step in range(STEPS):
         batch = sample_poisson(secret, span, step, SAMPLES)
         for replica, model in enumerate(models):
-            indices = [i for i in batch if i % (count * ranks_per_replica) // ranks_per_replica == replica]
-            sums = sum_clipped_gradients(task, model, indices, privacy.max_grad_norm)
+            indices = [i for i in batch if i % count == replica]
+            sums = sum_clipped_gradients(task, model, indices, PRIVACY.max_grad_norm)
             key = derive_noise_key(secret, span, step, replica if replicas else None)
             for parameter, total in zip(model.parameters(), add_noise(sums, std, key), strict=True):
                 parameter.grad = total * count / BATCH_SIZE
@@ -164,20 +123,6 @@ def average_(states: Sequence[dict[Any, Tensor]]) -> None:
             state[key].copy_(mean)
 
 
-def assert_sharded_job_matches_reference(
-    folder: Path, config: RunConfig, world: int, builder: str = "build", **reference_options: Any
-) -> None:
-    reports = run_private_job(folder, config, world).reports
-    (span,) = read_spans(folder)
-    expected = train_reference(span, get_parallel_builder(builder), NEGLIGIBLE_NOISE, **reference_options)
-    torch.testing.assert_close(load_model(folder, STEPS), expected, rtol=1e-4, atol=2e-5)
-    assert reports.progress.loss is None
-
-
-def load_flat_model(folder: Path, step: int, name: str = "job") -> Tensor:
-    return torch.cat([value.flatten() for _, value in sorted(load_model(folder, step, name).items())])
-
-
 def list_spans(folder: Path) -> list[tuple[int, int, int]]:
     return sorted((span.world_size, span.first, span.end) for span in read_spans(folder))
 
@@ -209,7 +154,7 @@ def test_total_gradient_is_clipped_after_noise(tmp_path: Path, fields: dict[str,
     config = replace(JOB, entrypoint="support.tasks.parallel:build", args=(*SIZE_ARGS, "--sgd=0.5"))
     progress = run_private_job(tmp_path, with_strategy(config, max_grad_norm=0.2, **fields), 3).reports.progress
     (span,) = read_spans(tmp_path)
-    expected = train_reference(span, get_parallel_builder(), max_grad_norm=0.2)
+    expected = train_reference(span, build_sgd_task, max_grad_norm=0.2)
     torch.testing.assert_close(load_model(tmp_path, STEPS), expected, rtol=2e-5, atol=2e-6)
     assert progress.metrics["epsilon"] == pytest.approx(compute_epsilon(STEPS), rel=1e-9)
 
@@ -220,7 +165,7 @@ def test_bf16_matches_reference_within_rounding(tmp_path: Path) -> None:
     config = replace(JOB, entrypoint="support.tasks.parallel:build", args=(*SIZE_ARGS, "--sgd=0.5"))
     run_private_job(tmp_path, with_strategy(config, precision="bf16"), 2)
     (span,) = read_spans(tmp_path)
-    actual, expected = load_model(tmp_path, STEPS), train_reference(span, get_parallel_builder())
+    actual, expected = load_model(tmp_path, STEPS), train_reference(span, build_sgd_task)
     assert any(not torch.equal(actual[name], value) for name, value in expected.items())
     torch.testing.assert_close(actual, expected, rtol=1e-2, atol=2e-3)
 
@@ -235,75 +180,6 @@ def test_model_averaging_matches_reference(tmp_path: Path, world: int) -> None:
     torch.testing.assert_close(load_model(tmp_path, STEPS), train_reference(span, replicas=world), rtol=2e-4, atol=2e-5)
     assert progress.metrics["epsilon"] == pytest.approx(compute_epsilon(STEPS), rel=1e-9)
     assert progress.loss is None
-
-
-@pytest.mark.more
-@pytest.mark.parametrize("builder", ["build", "build_sequences"])
-@pytest.mark.parametrize("plan", PLANS)
-def test_sharded_all_reduce_matches_reference(tmp_path: Path, plan: str, builder: str) -> None:
-    """Most samples are clipped, and some replicas get no samples."""
-    world, parallelism = PLANS[plan]
-    config = make_sharded_job(parallelism, NEGLIGIBLE_NOISE, builder)
-    assert_sharded_job_matches_reference(tmp_path, config, world, builder)
-
-
-@pytest.mark.more
-@pytest.mark.parametrize("checkpointing", [True, False])
-@pytest.mark.parametrize("plan", TRANSFORMER_PLANS)
-def test_ghost_clipping_counts_each_layer_once(tmp_path: Path, plan: str, checkpointing: bool) -> None:
-    """Covers sharded sequences, split backward passes and recomputed blocks, with the total gradient clipped too."""
-    world, parallelism = TRANSFORMER_PLANS[plan]
-    config = make_sharded_job(
-        parallelism, NEGLIGIBLE_NOISE, "build_sequences", activation_checkpointing=checkpointing, max_grad_norm=0.2
-    )
-    assert_sharded_job_matches_reference(tmp_path, config, world, "build_sequences", max_grad_norm=0.2)
-
-
-@pytest.mark.more
-@pytest.mark.parametrize("style", ["row", "column"])
-def test_sharded_embedding_matches_reference(tmp_path: Path, style: str) -> None:
-    config = make_sharded_job(Parallelism(tensor=2), NEGLIGIBLE_NOISE, "build_words")
-    config = replace(config, args=(*SIZE_ARGS, "--sgd=0.5", f"--by={style}"))
-    assert_sharded_job_matches_reference(tmp_path, config, 2, "build_words")
-
-
-@pytest.mark.more
-@pytest.mark.parametrize("synchronization", [AVERAGING, SERVERS], ids=lambda value: value.method)
-@pytest.mark.parametrize("plan", REPLICA_PLANS)
-def test_two_sharded_replicas_match_reference(tmp_path: Path, plan: str, synchronization: Synchronization) -> None:
-    config = make_sharded_job(REPLICA_PLANS[plan], NEGLIGIBLE_NOISE, synchronization=synchronization)
-    replicas = 2 if synchronization is AVERAGING else None
-    ranks_per_replica = 2 if plan == "hybrid" else 1
-    assert_sharded_job_matches_reference(tmp_path, config, 4, replicas=replicas, ranks_per_replica=ranks_per_replica)
-
-
-@pytest.mark.matrix
-@pytest.mark.parametrize("plan", ["tensor", "pipeline-fsdp", *more("fsdp", "hybrid", "pipeline-tensor")])
-def test_every_shard_gets_independent_noise(tmp_path: Path, plan: str) -> None:
-    """Gradients are clipped to almost zero, so one step of SGD changes the weights only by the noise."""
-    world, parallelism = PLANS[plan]
-    config = with_args(make_sharded_job(parallelism, ONLY_NOISE), "--steps=2")
-    run_private_job(tmp_path, replace(config, checkpoint=replace(JOB.checkpoint, every_steps=1)), world)
-    noise = load_flat_model(tmp_path, 2) - load_flat_model(tmp_path, 1)
-    assert len(noise.unique()) > 0.99 * len(noise), "only rounding makes two values equal"
-    assert float(noise.std()) == pytest.approx(0.1 * 0.25, rel=0.1), "σC / batch size × learning rate"
-    assert abs(float(noise.mean())) < 0.1 / math.sqrt(len(noise))
-
-
-@pytest.mark.more
-@pytest.mark.parametrize(
-    ("synchronization", "factor"),
-    [(SERVERS, 1.0), (AVERAGING, math.sqrt(2))],
-    ids=["parameterServer", "modelAveraging"],
-)
-def test_noise_size_with_two_sharded_replicas(tmp_path: Path, synchronization: Synchronization, factor: float) -> None:
-    """Servers get the noise once. With model averaging, each replica adds its own."""
-    for name, multiplier in (("noisy", 1e6), ("clean", 1e-6)):
-        privacy = replace(ONLY_NOISE, noise_multiplier=multiplier)
-        config = make_sharded_job(Parallelism(tensor=2), privacy, synchronization=synchronization)
-        run_private_job(tmp_path, with_args(config, "--steps=1"), 4, name)
-    noise = load_flat_model(tmp_path, 1, "noisy") - load_flat_model(tmp_path, 1, "clean")
-    assert float(noise.std()) == pytest.approx(factor * 0.1 * 0.5, rel=0.1), "σC / batch size × learning rate"
 
 
 @pytest.mark.parametrize(
@@ -325,22 +201,6 @@ def test_repeated_steps_are_the_same_releases(
 
 
 @pytest.mark.more
-@pytest.mark.parametrize(
-    ("synchronization", "fault_step", "back_to"),
-    [(Synchronization(), 7, 7), (AVERAGING, 8, 5), (replace(SERVERS, max_staleness=2), 7, 0)],
-    ids=["allReduce", "modelAveraging", "parameterServer"],
-)
-def test_repeated_sharded_steps_are_the_same_releases(
-    tmp_path: Path, synchronization: Synchronization, fault_step: int, back_to: int
-) -> None:
-    config = make_sharded_job(Parallelism(tensor=2), PRIVACY, synchronization=synchronization)
-    epsilon = compute_epsilon(STEPS)
-    assert_recovery_is_exact(
-        tmp_path, config, 4, victim=2, fault_step=fault_step, back_to=back_to, steps=STEPS, epsilon=epsilon
-    )
-
-
-@pytest.mark.more
 def test_restore_is_exact_and_epsilon_never_falls(tmp_path: Path) -> None:
     config, gate = with_gate(JOB, tmp_path, 8)
     run_through_gate(tmp_path, config, 2, gate, "baseline", kill=False)
@@ -353,16 +213,6 @@ def test_restore_is_exact_and_epsilon_never_falls(tmp_path: Path) -> None:
     assert first.metrics["epsilon"] == pytest.approx(compute_epsilon(9), rel=1e-9), "the lost steps still count"
     assert reports.progress.metrics["epsilon"] == pytest.approx(compute_epsilon(STEPS), rel=1e-9)
     assert_bitwise_equal(tmp_path, STEPS)
-
-
-@pytest.mark.more
-def test_sharded_restore_is_exact(tmp_path: Path) -> None:
-    config = make_sharded_job(Parallelism(shard="full"), PRIVACY)
-    run_private_job(tmp_path, config, 2)
-    expected = checkpoint_digests(tmp_path / "job", STEPS)
-    delete_checkpoints(tmp_path, 10, STEPS)
-    assert run_private_job(tmp_path, config, 2, incarnation=2).reports.restores[0].step == 5
-    assert checkpoint_digests(tmp_path / "job", STEPS) == expected
 
 
 @pytest.mark.more
@@ -436,15 +286,6 @@ def test_unsupported_job_is_rejected(tmp_path: Path, args: tuple[str, ...], has_
     with Ranks(tmp_path / "logs", config, 1, job_dir=tmp_path / "job" if has_volume else None) as ranks:
         assert ranks.wait_for_exit() == [64]
     assert message in ranks.reports.failure(0).message
-
-
-def test_ghost_clipping_rejects_weight_used_outside_its_layer(tmp_path: Path) -> None:
-    config = make_sharded_job(Parallelism(shard="full"), PRIVACY)
-    config = replace(config, entrypoint="support.tasks.private:build_with_weight_reuse", args=SIZE_ARGS)
-    with start_private_job(tmp_path, config, 2) as ranks:
-        assert ranks.wait_for_exit() != [0, 0]
-        assert "is used outside its own layer" in ranks.output(0) + ranks.output(1)
-    assert read_spans(tmp_path) == ()
 
 
 def test_non_private_model_cannot_become_private(tmp_path: Path) -> None:

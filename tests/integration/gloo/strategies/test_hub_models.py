@@ -69,8 +69,6 @@ def test_privacy_trains_or_is_refused_before_training(tmp_path: Path) -> None:
     jobs = {row: Job(row, private, entrypoint=f"{VARIANTS}:build_without_padding") for row in ROWS}
     jobs["positions"] = Job("gpt2", private, entrypoint=f"{VARIANTS}:build_with_positions")
     jobs["padded"] = Job("llama", private)
-    for column in ("full shard", "tensor 2", "pipeline 2"):
-        jobs[column] = replace(jobs["lora"], strategy=replace(COLUMNS[column], privacy=private.privacy))
     outcomes = run_jobs(jobs, tmp_path)
     assert not (failures := describe_failures(outcomes)), failures
     assert outcomes["lora"].kind == outcomes["positions"].kind == TRAINS

@@ -212,18 +212,12 @@ class ParallelPlan(metaclass=ABCMeta):
         Raises:
             NonFiniteError: The loss is NaN or infinite.
         """
-        return self.accumulate_gradients(batch, total, self.backward_microbatch)
-
-    def accumulate_gradients(
-        self, batch: Batch, total: float, backward: Callable[[Microbatch, float, int], Tensor]
-    ) -> Tensor:
-        """Run `forward_backward` with `backward` in place of `backward_microbatch`. Pipelines do not use this."""
         scale = batch.loss_weight * self.num_averaged_ranks / total if total else 0.0
         losses: list[Tensor] = []
         self.save_buffers()
         for microbatch in self.split_batch(batch):
             with nullcontext() if microbatch.is_last else self.no_sync():
-                loss = backward(microbatch, microbatch.loss_fraction * scale, batch.share.step)
+                loss = self.backward_microbatch(microbatch, microbatch.loss_fraction * scale, batch.share.step)
             losses.append(_multiply(loss, microbatch.loss_fraction).float())
         self.finish_backward()
         return sum(losses[1:], losses[0])

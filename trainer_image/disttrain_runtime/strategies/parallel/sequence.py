@@ -35,7 +35,7 @@ from disttrain_runtime.strategies.parallel.shard import all_reduce_gradients
 from disttrain_runtime.strategies.parallel.tensor_plan import COLUMN, ROW
 
 SEQUENCE_DIM = 1
-NORMS = (nn.LayerNorm, nn.RMSNorm)
+_NORMS = (nn.LayerNorm, nn.RMSNorm)
 
 
 def apply_sequence_parallel(chain: Sequence[tuple[str, nn.Module]], plan: Mapping[str, str], mesh: DeviceMesh) -> None:
@@ -78,7 +78,7 @@ def get_parallel_styles(name: str, block: nn.Module, plan: Mapping[str, str]) ->
                 if plan[full_name] == COLUMN
                 else RowwiseParallel(output_layouts=Shard(SEQUENCE_DIM))
             )
-        elif isinstance(module, NORMS):
+        elif isinstance(module, _NORMS):
             _check_norm_shape(full_name, module)
             if any(True for _ in module.parameters()):
                 styles[local_name] = SequenceParallel(sequence_dim=SEQUENCE_DIM, use_local_output=True)

@@ -2,9 +2,9 @@
 
 There are two mechanisms, which `Strategy` uses through `PrivacyMechanism`:
 
-- `dp_sgd` protects single samples. It clips with `per_sample_clipping` (Opacus) if each rank has the whole model, and
-  with `ghost_clipping` otherwise.
-- `dp_fedavg` protects all the data of a worker.
+- `dp_sgd` protects single samples. It clips with `per_sample_clipping` (Opacus), and needs the whole model on each
+  rank.
+- `dp_fedavg` protects all the data of a worker. It also supports sharded models.
 
 Both record every release in the `ledger` through a `budget` before they make it. The `accountant` computes epsilon from
 the ledger. All `sampling` and `noise` is derived from `keys` that depend on a secret and on the model's `lineage`, so a
@@ -37,4 +37,4 @@ def make_privacy(config: StrategyConfig, task: Task) -> PrivacyMechanism | None:
         return DPFedAvg(config.privacy, task)
     from disttrain_runtime.strategies.privacy.dp_sgd import DPSGD
 
-    return DPSGD(config.privacy, task, is_sharded=not config.is_replicated)
+    return DPSGD(config.privacy, task)

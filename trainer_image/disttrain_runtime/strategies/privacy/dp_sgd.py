@@ -5,7 +5,8 @@ samples. Each sample's gradient g_i is clipped to the norm C, and the sum gets G
 
     g = ( Σ_i g_i · min(1, C / ‖g_i‖) + N(0, (σC)² I) ) / B
 
-The divisor is the expected batch size, because the actual one is secret. Every step is one release.
+The divisor is the expected batch size, because the actual one is secret. Every step is one release. Clipping
+needs each sample's norm over the whole model, so the model cannot be sharded.
 
 The synchronizer's `NoisePlacement` decides who adds the noise:
 
@@ -27,19 +28,15 @@ from typing_extensions import override
 
 from disttrain_contract.stall import Phase
 from disttrain_contract.strategy import Privacy
-from disttrain_runtime.config import WorkerConfig
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.strategies.parallel.plan import ParallelPlan
 from disttrain_runtime.strategies.privacy.budget import ReleaseSchedule
 from disttrain_runtime.strategies.privacy.gaussian import GaussianMechanism
-from disttrain_runtime.strategies.privacy.ghost_clipping import GhostClipper, make_ghost_clipper
 from disttrain_runtime.strategies.privacy.keys import derive_rng_seed
-from disttrain_runtime.strategies.privacy.mechanism import StepLimit
-from disttrain_runtime.strategies.privacy.noise import add_noise, add_shard_noise_
+from disttrain_runtime.strategies.privacy.noise import add_noise
 from disttrain_runtime.strategies.privacy.per_sample_clipping import PerSampleClipper
-from disttrain_runtime.strategies.privacy.sample_norms import check_layers_supported
 from disttrain_runtime.strategies.privacy.sampling import sample_poisson, slice_by_index, slice_evenly
-from disttrain_runtime.strategies.privacy.validation import check_buffers_unchanged, check_samples_independent
+from disttrain_runtime.strategies.privacy.validation import check_samples_independent
 from disttrain_runtime.strategies.sync.synchronizer import LossScope, NoisePlacement, Synchronizer
 from disttrain_runtime.task import Task
 from disttrain_runtime.task.data import Batch
@@ -51,19 +48,18 @@ class DPSGD(GaussianMechanism):
 
     Args:
         config: The job's privacy settings.
-        task: The task, whose model has not been sharded yet.
-        is_sharded: Whether the model will be sharded, which requires ghost clipping.
+        task: The task to train.
 
     Attributes:
-        clipper: Computes the clipped gradients of the current shard.
+        clipper: Computes the clipped gradients.
 
     Raises:
         TaskError: The batch size or the model is unsuitable.
     """
 
-    clipper: PerSampleClipper | GhostClipper
+    clipper: PerSampleClipper
 
-    def __init__(self, config: Privacy, task: Task, *, is_sharded: bool) -> None:
+    def __init__(self, config: Privacy, task: Task) -> None:
         if task.batch_size > len(task.train_data):
             raise TaskError(
                 f"Task: batch_size ({task.batch_size}) exceeds the number of samples ({len(task.train_data)}), but "
@@ -71,33 +67,17 @@ class DPSGD(GaussianMechanism):
                 "Choose a smaller batch_size."
             )
         check_samples_independent(task.model)
-        if is_sharded:
-            check_layers_supported(task.model)
         super().__init__(config, task)
-        self._are_norms_verified = False
 
     @override
     def attach(self, plan: ParallelPlan, sync: Synchronizer) -> None:
         assert sync.noise_placement is not None, "make_strategy rejects methods that do not support DP-SGD"
         super().attach(plan, sync)
-        if not sync.shard.is_sharded:
-            self.clipper = PerSampleClipper(plan, sync.state.optimizer, self.config.max_grad_norm)
-        elif not sync.shard.is_placeholder:
-            self.clipper = make_ghost_clipper(plan, self.config.max_grad_norm)
+        self.clipper = PerSampleClipper(plan, sync.state.optimizer, self.config.max_grad_norm)
 
     @override
     def warm_up(self, batch: Batch) -> None:
-        (self.plan if self.sync.shard.is_sharded else self._per_sample_clipper).warm_up(batch)
-
-    @override
-    def begin(self, config: WorkerConfig, step: int) -> StepLimit | None:
-        limit = super().begin(config, step)
-        if isinstance(self.clipper, GhostClipper):
-            # The check is a collective, and one rank that has passed it vouches for the model.
-            if not self.plan.group.all_reduce_max([self._are_norms_verified])[0]:
-                self.clipper.verify_norms()
-            self._are_norms_verified = True
-        return limit
+        self.clipper.warm_up(batch)
 
     @override
     def rng_seed(self, seed: int) -> int:
@@ -121,22 +101,9 @@ class DPSGD(GaussianMechanism):
 
     @override
     def forward_backward(self, batch: Batch) -> Tensor:
-        step = batch.share.step
-        if isinstance(self.clipper, PerSampleClipper):
-            loss, sums = self.clipper.sum_clipped_gradients(batch)
-            self._set_unsharded_gradients(sums, step)
-            return loss
-        expected_samples = self.task.batch_size / self._num_averaged_replicas
-        loss = self.clipper.forward_backward(batch, expected_samples)
-        check_buffers_unchanged(self.plan.model, self.plan.saved_buffers)
-        if self.sync.noise_placement is not NoisePlacement.AFTER_REDUCTION and (key := self._derive_local_key(step)):
-            self._add_shard_noise(self.noise_std / expected_samples, key)
+        loss, sums = self.clipper.sum_clipped_gradients(batch)
+        self._set_gradients(sums, batch.share.step)
         return loss
-
-    @override
-    def after_reduction(self, step: int) -> None:
-        if self.sync.shard.is_sharded and self.sync.noise_placement is NoisePlacement.AFTER_REDUCTION:
-            self._add_shard_noise(self.noise_std / self.task.batch_size, self.budget.derive_noise_key(step))
 
     @override
     def _make_schedule(self) -> ReleaseSchedule:
@@ -147,11 +114,6 @@ class DPSGD(GaussianMechanism):
             sample_rate=self.task.batch_size / samples,
             world_size=self.plan.group.world_size,
         )
-
-    @property
-    def _per_sample_clipper(self) -> PerSampleClipper:
-        assert isinstance(self.clipper, PerSampleClipper)
-        return self.clipper
 
     @property
     def _num_averaged_replicas(self) -> int:
@@ -165,7 +127,7 @@ class DPSGD(GaussianMechanism):
             return self.budget.derive_noise_key(step, replica)
         return self.budget.derive_noise_key(step) if replica == 0 else None
 
-    def _set_unsharded_gradients(self, sums: Sequence[Tensor], step: int) -> None:
+    def _set_gradients(self, sums: Sequence[Tensor], step: int) -> None:
         """Add noise to this rank's sums of clipped gradients, scale them, and store them in `grad`.
 
         Noise for the sum over all replicas is added by the first one. The result is the same as after the reduction,
@@ -173,7 +135,7 @@ class DPSGD(GaussianMechanism):
         """
         if (key := self._derive_local_key(step)) is not None:
             sums = add_noise(sums, self.noise_std, key)
-        params = self._per_sample_clipper.params
+        params = self.clipper.params
         if self.sync.ctx.gradients_are_reduced:
             # This takes the place of DDP. Clipping needs the norm over all layers, so nothing could be sent earlier.
             self.plan.hooks.enter(Phase.SYNCHRONIZING)
@@ -185,7 +147,3 @@ class DPSGD(GaussianMechanism):
             gradients = [total * (self._num_averaged_replicas / self.task.batch_size) for total in sums]
         for param, gradient in zip(params, gradients, strict=True):
             param.grad = gradient.view_as(param)
-
-    def _add_shard_noise(self, std: float, key: bytes) -> None:
-        shard = self.sync.shard
-        add_shard_noise_(shard, shard.materialize_gradients(), std, key)

@@ -70,12 +70,9 @@ class PrivacyMechanism(metaclass=ABCMeta):
     def forward_backward(self, batch: Batch) -> Tensor:
         """Compute clipped gradients in place of `plan.forward_backward`, and return the mean loss. DP-SGD only.
 
-        For an unsharded model with `NoisePlacement.AFTER_REDUCTION`, this also sums them over the replicas.
+        If the synchronizer's `overlaps_with_backward` is set, this also sums them over the replicas.
         """
         raise NotImplementedError
-
-    def after_reduction(self, step: int) -> None:  # noqa: B027 - Optional.
-        """Act after `sync.reduce_gradients` in the step with this zero-based index."""
 
     def average_deltas(
         self, finished: int, global_params: Mapping[str, Tensor], local_params: Mapping[str, Tensor]

@@ -1,4 +1,4 @@
-"""Clipping with explicit per-sample gradients from Opacus, for DP-SGD on an unsharded model.
+"""Clipping with explicit per-sample gradients from Opacus, for DP-SGD.
 
 Opacus hooks into each layer and stores per-sample gradients in `param.grad_sample`, of shape (samples, *param.shape).
 This supports almost any layer, but needs memory for a copy of the gradients per sample of a microbatch. It also fails
@@ -24,8 +24,9 @@ from disttrain_runtime.errors import TaskError, classify_failure
 from disttrain_runtime.recovery.consistency import require_finite
 from disttrain_runtime.strategies.blocks import is_recomputing
 from disttrain_runtime.strategies.parallel.plan import ParallelPlan
-from disttrain_runtime.strategies.privacy.validation import check_buffers_unchanged, has_approximate_gradients
+from disttrain_runtime.strategies.privacy.validation import check_buffers_unchanged
 from disttrain_runtime.task.data import Batch
+from disttrain_runtime.torch_compat.modules import ConvBase
 
 _GRADIENT_TOLERANCE = 0.02
 """Allowed mismatch with the true gradient, relative to a sample's gradient norm. Rounding to bf16 causes less."""
@@ -169,7 +170,7 @@ def _check_sample_gradients_add_up(model: nn.Module) -> None:
     )
     embeddings = [layer for layer in model.modules() if isinstance(layer, (nn.Embedding, nn.EmbeddingBag))]
     padding_rows = {layer.weight: layer.padding_idx for layer in embeddings if layer.padding_idx is not None}
-    approximate = {p for m in model.modules() if has_approximate_gradients(m) for p in m.parameters(recurse=False)}
+    approximate = {p for m in model.modules() if _has_approximate_gradients(m) for p in m.parameters(recurse=False)}
     for name, param in params.items():
         if param in approximate:
             continue
@@ -178,6 +179,14 @@ def _check_sample_gradients_add_up(model: nn.Module) -> None:
             difference[padding_rows[param]] = 0
         if float(difference.norm()) > _GRADIENT_TOLERANCE * sample_norm:
             raise _make_incomplete_error(name)
+
+
+def _has_approximate_gradients(layer: nn.Module) -> bool:
+    """Return whether Opacus only approximates the layer's per-sample gradients.
+
+    It counts a repeated token of an EmbeddingBag once per sample, and assumes that convolutions pad with zeros.
+    """
+    return isinstance(layer, nn.EmbeddingBag) or (isinstance(layer, ConvBase) and layer.padding_mode != "zeros")
 
 
 def _make_incomplete_error(name: str) -> TaskError:

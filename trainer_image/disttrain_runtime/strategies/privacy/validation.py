@@ -1,7 +1,7 @@
 """Checks that a model reveals its training data only through gradients that can be clipped.
 
-Each check raises TaskError with the layer at fault. Checks that depend on the clipping method are in that method's
-module.
+Each check raises TaskError with the layer at fault. Checks of the per-sample gradients themselves are in
+`per_sample_clipping`.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from opacus.validators import ModuleValidator
 from torch import Tensor, nn
 
 from disttrain_runtime.errors import TaskError
-from disttrain_runtime.torch_compat.modules import BatchNormBase, ConvBase
+from disttrain_runtime.torch_compat.modules import BatchNormBase
 
 
 def check_samples_independent(model: nn.Module) -> None:
@@ -53,11 +53,3 @@ def check_buffers_unchanged(model: nn.Module, before: Mapping[str, Tensor]) -> N
                 f"Task: the buffer {name!r} changes in training, and strategy.privacy adds no noise to buffers. Remove "
                 "running statistics, and use layer or group normalization instead of batch normalization."
             )
-
-
-def has_approximate_gradients(layer: nn.Module) -> bool:
-    """Return whether Opacus only approximates the layer's per-sample gradients.
-
-    It counts a repeated token of an EmbeddingBag once per sample, and assumes that convolutions pad with zeros.
-    """
-    return isinstance(layer, nn.EmbeddingBag) or (isinstance(layer, ConvBase) and layer.padding_mode != "zeros")

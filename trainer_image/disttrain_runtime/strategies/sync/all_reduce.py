@@ -21,7 +21,7 @@ class AllReduce(Synchronizer):
     """Synchronous data-parallel training, optionally with compressed gradients."""
 
     overlaps_with_backward = True
-    noise_placement = NoisePlacement.AFTER_REDUCTION
+    noise_placement = NoisePlacement.ONCE
 
     def __init__(self, ctx: SyncContext) -> None:
         super().__init__(ctx)

@@ -55,10 +55,8 @@ class LossScope(Enum):
 class NoisePlacement(Enum):
     """Where DP-SGD adds its noise under a synchronization method."""
 
-    AFTER_REDUCTION = auto()
-    """Once, to the sum of the replicas' gradients."""
-    BEFORE_REDUCTION = auto()
-    """The first replica adds all of it to its own gradients, because no training rank sees the sum."""
+    ONCE = auto()
+    """The first replica adds all of it to its own gradients, so that the sum over the replicas has it once."""
     PER_REPLICA = auto()
     """Each replica adds all of it, because replicas update their models independently."""
 

@@ -1,10 +1,9 @@
-"""Which models the two clipping methods of DP-SGD accept, and the clipped gradients in a single process."""
+"""Which models DP-SGD accepts, and the clipped gradients in a single process."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 from typing import Any
-from unittest.mock import patch
 
 import pytest
 
@@ -13,20 +12,18 @@ pytest.importorskip("opacus")
 import torch
 from torch import Tensor, nn
 
-from disttrain_contract.strategy import Parallelism, Privacy, StrategyConfig
+from disttrain_contract.strategy import Privacy, StrategyConfig
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.rendezvous import single_rank_group
-from disttrain_runtime.errors import PeerGoneError, TaskError
+from disttrain_runtime.errors import TaskError
 from disttrain_runtime.strategies import make_strategy
 from disttrain_runtime.strategies.privacy.dp_sgd import DPSGD
-from disttrain_runtime.strategies.privacy.ghost_clipping import GhostClipper
 from disttrain_runtime.strategies.privacy.per_sample_clipping import PerSampleClipper
-from disttrain_runtime.strategies.privacy.sample_norms import check_layers_supported
 from disttrain_runtime.strategies.privacy.validation import check_samples_independent
 from disttrain_runtime.task import Task
 from disttrain_runtime.task.data import Batch, training_batches
 from disttrain_runtime.task.sampler import SampleOrder
-from support.tasks import basic, parallel
+from support.tasks import basic
 
 pytestmark = pytest.mark.torch
 
@@ -121,7 +118,7 @@ def make_clipper(model: nn.Module, **fields: Any) -> PerSampleClipper:
     strategy = make_strategy(StrategyConfig(privacy=PRIVACY, **fields), build_task(model=model), CPU)
     with single_rank_group():
         strategy.join(Group(0, 1, CPU))
-    assert isinstance(strategy.privacy, DPSGD) and isinstance(strategy.privacy.clipper, PerSampleClipper)
+    assert isinstance(strategy.privacy, DPSGD)
     return strategy.privacy.clipper
 
 
@@ -196,40 +193,3 @@ def test_layers_that_mix_samples_are_rejected(layer: nn.Module, message: str) ->
 
 def test_frozen_batch_norm_is_accepted() -> None:
     check_samples_independent(nn.Sequential(nn.BatchNorm1d(12, affine=False), nn.Linear(12, 2)))
-
-
-@pytest.mark.parametrize(
-    ("model", "message"),
-    [
-        (nn.Sequential(nn.EmbeddingBag(4, 8), nn.Linear(8, 2)), r"not for '0' \(EmbeddingBag\)"),
-        (nn.Sequential(nn.Conv1d(1, 2, 3, padding=1, padding_mode="reflect")), "zero-padded convolutions"),
-        (nn.Sequential(nn.Linear(4, 4), nn.MultiheadAttention(4, 2)), "MultiheadAttention"),
-    ],
-)
-def test_ghost_clipping_rejects_unsupported_layer(model: nn.Module, message: str) -> None:
-    with pytest.raises(TaskError, match=message):
-        check_layers_supported(model)
-
-
-def test_ghost_clipping_rejects_shared_parameter() -> None:
-    model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4))
-    model[1].weight = model[0].weight
-    with pytest.raises(TaskError, match="'0' and '1' share a parameter"):
-        check_layers_supported(model)
-
-
-def test_aborted_norm_check_restores_weights() -> None:
-    config = StrategyConfig(privacy=PRIVACY, parallelism=Parallelism(shard="full"))
-    strategy = make_strategy(config, parallel.build(**SIZES, sgd=0.5), CPU)
-    with single_rank_group():
-        strategy.join(Group(0, 1, CPU))
-        strategy.broadcast_initial_state()
-        assert isinstance(strategy.privacy, DPSGD) and isinstance(clipper := strategy.privacy.clipper, GhostClipper)
-        before = [tensor.clone() for tensor in strategy.rank_local_tensors()]
-        with (
-            patch.object(clipper, "_probe", side_effect=PeerGoneError("rank 1 is gone")),
-            pytest.raises(PeerGoneError),
-        ):
-            clipper.verify_norms()
-        assert all(map(torch.equal, strategy.rank_local_tensors(), before))
-    assert strategy.model.training

@@ -15,7 +15,8 @@ from __future__ import annotations
 import json
 import logging
 import math
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from itertools import pairwise
 from typing import Any
@@ -26,13 +27,14 @@ from torch.distributed.fsdp import FSDPModule
 from typing_extensions import override
 
 from disttrain_contract.stall import Phase
-from disttrain_contract.strategy import NONE, SAMPLE
+from disttrain_contract.strategy import NONE
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.mesh import DATA, DP_SHARD, STAGE, TENSOR, Mesh, get_coordinate
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.recovery.consistency import require_finite
 from disttrain_runtime.strategies.blocks import apply_activation_checkpointing
 from disttrain_runtime.strategies.compression import make_half_cast
+from disttrain_runtime.strategies.microbatch import Microbatch, split_batch
 from disttrain_runtime.strategies.parallel.fsdp import (
     apply_fsdp,
     fsdp_spans_all_ranks,
@@ -41,7 +43,6 @@ from disttrain_runtime.strategies.parallel.fsdp import (
 )
 from disttrain_runtime.strategies.parallel.pipeline.evaluation import PipelineEvaluator
 from disttrain_runtime.strategies.parallel.pipeline.layers import find_layers
-from disttrain_runtime.strategies.parallel.pipeline.padding import PaddedMicrobatch, split_evenly, strip_padding
 from disttrain_runtime.strategies.parallel.pipeline.partition import (
     VIRTUAL_STAGES_PER_RANK,
     LayerRange,
@@ -82,9 +83,6 @@ _MAX_SCHEDULES = 16
 _DEFAULT_MICROBATCHES_PER_STAGE = 4
 """This limits the pipeline bubble to a fifth of the step."""
 
-MicrobatchLoss = Callable[[Any, PaddedMicrobatch], tuple[Tensor, Tensor]]
-"""Maps the unpadded outputs of a microbatch to its detached mean loss and the scalar to differentiate."""
-
 
 class Pipeline(ShardedPlan):
     """Implements pipeline parallelism, optionally combined with tensor parallelism and FSDP.
@@ -98,12 +96,6 @@ class Pipeline(ShardedPlan):
         self._options = options = ctx.config.parallelism
         self._root = unwrap_compiled(ctx.task.model)
         self._layers = find_layers(self._root, options.split)
-        if not self._layers.is_chain and ctx.config.privacy is not None and ctx.config.privacy.unit == SAMPLE:
-            raise TaskError(
-                "Task: in a pipeline, strategy.privacy needs a model that is split between the layers of an "
-                f"nn.Sequential or of its method stages(), but the model is a {type(self._root).__name__}. Remove "
-                "parallelism.pipeline."
-            )
         self._num_chunks = VIRTUAL_STAGES_PER_RANK[options.schedule] * options.stages
         self._layer_names: list[str] = []
         """The layer of each call in a forward pass."""
@@ -120,7 +112,6 @@ class Pipeline(ShardedPlan):
         self._fsdp_axes: tuple[str, ...] = ()
         """FSDP averages gradients over these axes and shards over the last of them."""
         self._schedules: dict[Trace, Schedule] = {}
-        self._loss_function: MicrobatchLoss = self._compute_task_loss
         self._losses: list[tuple[Tensor, float]] = []
         """The mean loss and the weight of each microbatch of the current step."""
 
@@ -314,21 +305,23 @@ class Pipeline(ShardedPlan):
             )
 
     @override
-    def forward_backward(self, batch: Batch, total: float) -> Tensor:
-        return self.run_step(batch, total, split_evenly, self.run_schedule)
+    def split_batch(self, batch: Batch) -> Sequence[Microbatch]:
+        """Return as many microbatches as the schedule runs, the larger ones first.
 
-    def run_step(
-        self,
-        batch: Batch,
-        total: float,
-        split: Callable[[Batch, int, float], Sequence[PaddedMicrobatch]],
-        run: Callable[[Sequence[PaddedMicrobatch]], None],
-    ) -> Tensor:
-        """Run `forward_backward` with `split` in place of `split_evenly`, and `run` in place of `run_schedule`."""
+        If there are too few samples, the remaining microbatches repeat the first with weight zero.
+        """
+        microbatches = list(split_batch(batch, self.num_microbatches))
+        filler = replace(microbatches[0], loss_fraction=0.0, empty=True)
+        return microbatches + [filler] * (self.num_microbatches - len(microbatches))
+
+    @override
+    def forward_backward(self, batch: Batch, total: float) -> Tensor:
         self.save_buffers()
         self.hooks.enter(Phase.SYNCHRONIZING)  # Most stages now wait for the first microbatch.
         total /= self.num_averaged_ranks
-        run(split(batch, self.num_microbatches, total))
+        microbatches = self.split_batch(batch)
+        weights = [m.loss_fraction * batch.loss_weight / total if total else 0.0 for m in microbatches]
+        self._run_schedule(microbatches, weights)
         loss = _sum_weighted(self._losses) if self._losses else torch.zeros((), device=self.device)
         require_finite(loss, batch.share.step, self.group.rank)  # One check is enough, as nothing was updated yet.
         self.finish_backward()
@@ -347,56 +340,45 @@ class Pipeline(ShardedPlan):
             self.hooks.enter(Phase.SYNCHRONIZING)
             sum_tied_gradients(self._tied_ranks, self._mesh.get_group(STAGE))
 
-    def run_schedule(
-        self,
-        microbatches: Sequence[PaddedMicrobatch],
-        loss_function: MicrobatchLoss | None = None,
-        *,
-        allow_split_backward: bool = True,
-    ) -> None:
+    def _run_schedule(self, microbatches: Sequence[Microbatch], weights: Sequence[float]) -> None:
         """Run the forward and backward passes of all microbatches, accumulating their gradients. Collective.
 
         Args:
             microbatches: Exactly `num_microbatches` microbatches, of which the first is the largest.
-            loss_function: Replaces the task's loss.
-            allow_split_backward: Whether the schedule may compute input and weight gradients in separate passes.
+            weights: The weight of each microbatch's mean loss in the mean loss of the global batch.
         """
-        by_size = {m.size: m.inputs for m in microbatches}
+        by_size = {m.samples: m.inputs for m in microbatches}
         segments = {size: self._get_segments(inputs, training=True) for size, inputs in by_size.items()}
-        schedule = self._get_schedule(segments[microbatches[0].size])
+        schedule = self._get_schedule(segments[microbatches[0].samples])
         # This must come second: building a schedule moves the layers, which makes FSDP free what it has gathered.
         for module in self.model.modules() if self._fsdp_axes else ():
             if isinstance(module, FSDPModule):
                 module.unshard()
         inputs = [m.inputs for m in microbatches]
-        weights = [m.weight for m in microbatches]
         seed = torch.initial_seed()
-        loss = partial(self._compute_microbatch_loss, microbatches)
+        loss = partial(self._compute_microbatch_loss, microbatches, weights)
         for index, chunk in self.chunks.items():
-            own = [segments[m.size][index] for m in microbatches]
+            own = [segments[m.samples][index] for m in microbatches]
             # PyTorch finds the weight gradients of a split pass only along the paths from one input to one output.
             can_split = self._layers.is_chain or (
                 len(own[0].received) <= 1 and len(own[0].sent) <= 1 and not self._placement.outer_parameters[index]
             )
-            chunk.step_state = StepState(inputs, own, seed, loss, weights, allow_split_backward and can_split)
+            chunk.step_state = StepState(inputs, own, seed, loss, weights, can_split)
         self._losses = []
-        self._loss_function = loss_function or self._compute_task_loss
         schedule.step(arg_mbs=[()] * self.num_microbatches, target_mbs=microbatches, return_outputs=False)
 
-    def _compute_microbatch_loss(self, microbatches: Sequence[PaddedMicrobatch], outputs: Any, index: int) -> Tensor:
+    def _compute_microbatch_loss(
+        self, microbatches: Sequence[Microbatch], weights: Sequence[float], outputs: Any, index: int
+    ) -> Tensor:
         """Return the loss from which the last chunk starts its backward pass."""
         microbatch = microbatches[index]
-        if not microbatch.valid_samples:
+        if microbatch.empty:
             return zero_loss(outputs)
-        loss, objective = self._loss_function(strip_padding(microbatch, outputs), microbatch)
-        self._losses.append((loss, microbatch.weight))
-        return objective
-
-    def _compute_task_loss(self, outputs: Any, microbatch: PaddedMicrobatch) -> tuple[Tensor, Tensor]:
         terms = microbatch.terms if self.config.privacy is None else None  # With privacy, samples have no weights.
         with self.precision.autocast():
             loss = compute_loss(self.task, outputs, microbatch.targets, terms=terms)
-        return loss.detach(), self.precision.scale_loss(loss)
+        self._losses.append((loss.detach(), weights[index]))
+        return self.precision.scale_loss(loss)
 
     def _get_segments(self, inputs: Any, *, training: bool) -> list[TraceSegment]:
         """Return what each chunk runs for a microbatch."""

@@ -74,7 +74,7 @@ class ParameterServer(Synchronizer):
     uses_snapshot = True
     owns_update = True
     uses_channel = True
-    noise_placement = NoisePlacement.BEFORE_REDUCTION
+    noise_placement = NoisePlacement.ONCE
 
     def __init__(self, ctx: SyncContext) -> None:
         super().__init__(ctx)
