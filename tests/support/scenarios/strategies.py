@@ -29,7 +29,7 @@ from disttrain_runtime.strategies.sync.parameter_server.push_pull import SyncInt
 from disttrain_runtime.task import Task
 from disttrain_runtime.task.data import training_batches
 from disttrain_runtime.task.sampler import SampleOrder
-from disttrain_runtime.trainer.loop import add_derived_weight
+from disttrain_runtime.trainer.loop import add_transformers_weight
 from support.tasks.basic import Points
 
 JoinGroup = Callable[[], tuple[Group, GroupSockets]]
@@ -72,7 +72,7 @@ class RankTrainer:
         hooks: StrategyHooks | None = None,
     ) -> None:
         leave_group()  # A previous scenario may have left one.
-        task = add_derived_weight(task, config, torch.device("cpu"))
+        task = add_transformers_weight(task, config)
         self.task, self.order = task, SampleOrder(seed=seed, samples=len(task.train_data), batch_size=task.batch_size)
         device = torch.device("cpu")
         self.strategy = make_strategy(config, task, device, hooks)

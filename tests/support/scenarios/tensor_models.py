@@ -21,7 +21,7 @@ from disttrain_runtime.task import Task
 from disttrain_runtime.task.data import training_batches
 from support.scenarios.reference import find_differences, train_reference
 from support.scenarios.strategies import JoinGroup, RankTrainer
-from support.tasks.hub_models import WORDS, make_gpt2, make_llama, make_model, make_task
+from support.tasks.hub_models import WORDS, is_label, make_gpt2, make_llama, make_model, make_task
 from support.tasks.linear_pairs import WeightReader, build_wrong_plan, make_pair_task
 
 TENSOR = StrategyConfig(parallelism=Parallelism(tensor=2))
@@ -37,7 +37,9 @@ GPT2_MLP_PLAN = {"*.mlp.c_fc": "column", "*.mlp.c_proj": "row"}
 
 def make_text_task(make: Callable[[], nn.Module], **fields: Any) -> Task:
     torch.manual_seed(3)
-    return make_task("llama", model=make(), **fields)
+    model = make()
+    weight = is_label if type(model).__name__.endswith("ForMaskedLM") else None
+    return make_task("llama", model=model, weight=weight, **fields)
 
 
 def make_text_model(architecture: str, **changes: Any) -> nn.Module:

@@ -80,6 +80,11 @@ def make_text(generator: torch.Generator) -> Sample:
     return {"input_ids": ids * mask, "attention_mask": mask.long(), "labels": ids.masked_fill(~mask, IGNORED)}
 
 
+def is_label(labels: Tensor) -> Tensor:
+    """Return the `Task.weight` of a masked language model, which has no convention."""
+    return labels != IGNORED
+
+
 def make_translation(generator: torch.Generator) -> Sample:
     return make_text(generator) | {"labels": make_text(generator)["labels"]}
 

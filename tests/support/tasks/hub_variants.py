@@ -36,7 +36,8 @@ def build_with_prefix(name: str) -> Task:
     from peft import PrefixTuningConfig, get_peft_model
 
     prefix = PrefixTuningConfig(task_type="CAUSAL_LM", num_virtual_tokens=3)
-    return make_task(name, model=get_peft_model(make_model(name), prefix))
+    model = get_peft_model(make_model(name), prefix)
+    return make_task(name, model=model, weight=lambda labels: labels[:, 1:] != IGNORED)
 
 
 class _OrderedStream(IterableDataset[Any]):

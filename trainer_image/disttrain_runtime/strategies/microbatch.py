@@ -28,7 +28,7 @@ class Microbatch:
         loss_fraction: Weight of this microbatch's mean loss in that of the batch. The fractions sum to 1.
         is_last: Whether this is the last microbatch of the batch.
         empty: Whether the loss has nothing to average over, for example because all tokens are padding.
-        terms: The sum of the samples' weights, unless the microbatch is the whole global batch or does not count.
+        terms: The sum of the samples' weights, or None if they do not count.
     """
 
     inputs: Any
@@ -42,7 +42,7 @@ class Microbatch:
 
 def split_batch(batch: Batch, count: int) -> Iterator[Microbatch]:
     """Yield `count` microbatches of nearly equal size, or one per sample if there are fewer samples."""
-    samples = len(batch.share.indices)
+    samples = batch.samples
     num_microbatches = min(count, samples)
     if num_microbatches == 1:
         yield Microbatch(batch.inputs, batch.targets, samples, 1.0, is_last=True, empty=batch.empty, terms=batch.terms)
@@ -63,7 +63,7 @@ def split_batch(batch: Batch, count: int) -> Iterator[Microbatch]:
 
 def _compute_loss_fraction(batch: Batch, first: int, end: int) -> float:
     """Return the weight of samples `first` to `end` (exclusive) in the batch's mean loss, between 0 and 1."""
-    samples = len(batch.share.indices)
+    samples = batch.samples
     if batch.weights is None:
         return (end - first) / samples
     return (

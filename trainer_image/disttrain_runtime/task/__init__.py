@@ -143,8 +143,8 @@ class Task:
     weight: Weight | None = None
     """What the loss averages over, if not the samples, for example `lambda targets: targets != PADDING`.
 
-    It makes the gradient independent of how a batch is split, and is called on the CPU. It is derived automatically for
-    a cross-entropy loss over padded tokens and for a masked mean, also inside the model, so few tasks need to set it.
+    It makes the gradient independent of how a batch is split, and is called on the CPU. A loss over padded tokens needs
+    it, except in a text generation model of transformers that gets `labels`.
     """
     schedule: Callable[[Optimizer], LRScheduler] | None = None
     """Creates the learning rate scheduler of each optimizer, which is stepped once per training step.

@@ -44,6 +44,11 @@ class Batch:
     """
 
     @property
+    def samples(self) -> int:
+        """The number of collated samples. A rank without samples of its own has one that does not count."""
+        return len(self.share.indices)
+
+    @property
     def loss_weight(self) -> float:
         """The number of samples, or the sum of their weights, that this rank's mean loss averages over."""
         return self.share.num_samples if self.weights is None else float(self.weights.sum())
@@ -55,8 +60,8 @@ class Batch:
 
     @property
     def terms(self) -> float | None:
-        """`loss_weight` if other ranks train on further samples of the step, so that it affects the gradient."""
-        return self.loss_weight if 0 < self.share.num_samples < self.share.global_batch_size else None
+        """`loss_weight`, or None if no sample counts."""
+        return self.loss_weight or None
 
 
 def training_batches(
@@ -178,7 +183,7 @@ class BatchDataset(Dataset[Any]):
         inputs, targets = self.format.split(self._collate(share), len(share.indices))
         if self.weight is None:
             return share, inputs, targets, None
-        weights = self.weight((inputs, targets) if isinstance(self.weight, TokenCount) else targets)
+        weights = self.weight(inputs if isinstance(self.weight, TokenCount) else targets)
         return share, inputs, targets, _to_sample_weights(weights, share)
 
     def _collate(self, share: BatchSlice) -> Any:

@@ -7,13 +7,11 @@ from operator import attrgetter
 import torch
 
 get_input_metadata = attrgetter("_input_metadata")
-get_saved_ignore_index = attrgetter("_saved_ignore_index")
 get_saved_other = attrgetter("_saved_other")
 get_saved_reduction = attrgetter("_saved_reduction")
 get_saved_self_sym_numel = attrgetter("_saved_self_sym_numel")
 get_saved_target = attrgetter("_saved_target")
 get_saved_total_weight = attrgetter("_saved_total_weight")
-get_saved_weight = attrgetter("_saved_weight")
 
 
 def is_backward_running() -> bool:

@@ -11,7 +11,6 @@ import copy
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
-from functools import cache
 
 import torch
 from torch import nn
@@ -26,7 +25,7 @@ from disttrain_runtime.recovery.data.attributes import LoaderAttributes
 from disttrain_runtime.strategies import StrategyHooks, make_strategy
 from disttrain_runtime.task import Task
 from disttrain_runtime.task.data import Batch, load_example_batch, training_batches
-from disttrain_runtime.task.loss import Pair, check_equal_weights, derive_weight
+from disttrain_runtime.task.loss import get_transformers_weight
 from disttrain_runtime.task.sampler import SampleOrder, slice_batch
 from disttrain_runtime.trainer.callbacks import TaskCallbacks
 from disttrain_runtime.trainer.evaluate import check_metric, dry_run_evaluation
@@ -37,8 +36,8 @@ from disttrain_runtime.trainer.strategy_state import StrategyState
 from disttrain_runtime.trainer.stream import Stream
 
 _MAX_PRESERVED_BYTES = 256 * 1024 * 1024
-_STREAM_EXAMPLES = 32
-"""How many samples of a stream are examined for padding."""
+_EXAMPLE_SAMPLES = 2
+"""How many samples are loaded to see the format of a batch."""
 
 
 class TaskTrainer:
@@ -58,11 +57,11 @@ class TaskTrainer:
         self._order: SampleOrder | Stream
         if task.is_streaming:
             self._order = Stream(task, run, self._enter_phase, runtime.is_aborted)
-            examples = replace(task, train_data=self._order.read_examples(min(task.batch_size, _STREAM_EXAMPLES)))
-            task = replace(task, weight=add_derived_weight(examples, run.strategy, device).weight)
+            examples = replace(task, train_data=self._order.read_examples(min(task.batch_size, _EXAMPLE_SAMPLES)))
+            task = replace(task, weight=add_transformers_weight(examples, run.strategy).weight)
         else:
             self._order = SampleOrder(seed=run.seed, samples=len(task.train_data), batch_size=task.batch_size)
-            task = add_derived_weight(task, run.strategy, device)
+            task = add_transformers_weight(task, run.strategy)
         self._task = task
         hooks = StrategyHooks(
             enter=self._enter_phase,
@@ -163,21 +162,11 @@ def _preserve_state(model: nn.Module) -> Iterator[None]:
         parameter.data.copy_(values)
 
 
-def add_derived_weight(task: Task, config: StrategyConfig, device: torch.device) -> Task:
-    """Return the task with a `weight` if its loss averages over tokens. Call this before `make_strategy`."""
-    if task.weight is not None:
+def add_transformers_weight(task: Task, config: StrategyConfig) -> Task:
+    """Return the task with a `weight` if the convention of transformers applies. Call this before `make_strategy`."""
+    if task.weight is not None or config.privacy is not None:  # With privacy, samples have no weights.
         return task
-    if not config.is_replicated or any(param.is_meta for param in task.model.parameters()):
-        device = torch.device("cpu")
-
-    @cache
-    def load(count: int) -> Pair:
-        batch = load_example_batch(task, count, device)
-        return batch.inputs, batch.targets
-
     with torch.random.fork_rng(devices=[]):  # Loading a batch seeds the generator.
-        weight = derive_weight(task, load, device)
-        if weight is not None and config.privacy is not None:
-            check_equal_weights(weight, load)
-            return task
+        inputs = load_example_batch(task, _EXAMPLE_SAMPLES, torch.device("cpu")).inputs
+    weight = get_transformers_weight(task.model, inputs)
     return task if weight is None else replace(task, weight=weight)

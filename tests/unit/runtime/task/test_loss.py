@@ -1,4 +1,4 @@
-"""A padded batch gives the same gradient however it is split, without `Task.weight`."""
+"""A padded batch gives the same gradient however it is split, or its loss is refused."""
 
 from __future__ import annotations
 
@@ -13,23 +13,23 @@ pytest.importorskip("torch")
 
 import torch
 from torch import Tensor, nn
-from torch.nn.functional import cross_entropy
+from torch.nn.functional import cross_entropy, mse_loss
 
 from disttrain_contract.strategy import Privacy, StrategyConfig
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.strategies.microbatch import split_batch
-from disttrain_runtime.task import Task, call_model
-from disttrain_runtime.task import loss as loss_module
+from disttrain_runtime.task import Task, Weight, call_model
 from disttrain_runtime.task.data import load_example_batch
-from disttrain_runtime.task.loss import TokenCount, compute_loss
-from disttrain_runtime.trainer.loop import add_derived_weight
+from disttrain_runtime.task.loss import MeanCheck, compute_loss
+from disttrain_runtime.trainer.loop import add_transformers_weight
 from support.tasks.recipes import make_plain_task
 
 pytestmark = pytest.mark.torch
 
 CPU = torch.device("cpu")
+PLAIN = StrategyConfig()
+PRIVATE = StrategyConfig(privacy=Privacy(noise_multiplier=1.0, max_grad_norm=1.0, delta=1e-5))
 LENGTHS = (6, 2, 7, 3, 5, 8, 2, 4)
-"""The model is probed on samples 0, 2, 4 and 7. With padding on the left, none of them shows a shift by its count."""
 
 
 def make_token_task(loss: Callable[[Tensor, Tensor], Tensor], padding: int = -100, *, left: bool = False) -> Task:
@@ -54,100 +54,132 @@ def average_samples(logits: Tensor, labels: Tensor) -> Any:
     return sum(map(cross_entropy, logits, labels)) / len(labels)
 
 
-def compute_gradients(task: Task, parts: int) -> list[Tensor]:
-    task.model.zero_grad()
-    for part in split_batch(load_example_batch(task, 8, CPU), parts):
-        loss = compute_loss(task, call_model(task.model, part.inputs), part.targets, empty=part.empty, terms=part.terms)
-        torch.autograd.backward(loss * part.loss_fraction)
+def compute_gradients(task: Task, parts: int, config: StrategyConfig = PLAIN) -> list[Tensor]:
+    """Return the gradients of one batch, after a warm-up on two samples as in the training loop."""
+    task = add_transformers_weight(task, config)
+    check = MeanCheck(task, is_private=config.privacy is not None)
+    for samples, count in ((2, 1), (8, parts)):
+        task.model.zero_grad()
+        for part in split_batch(load_example_batch(task, samples, CPU), count):
+            outputs = call_model(task.model, part.inputs)
+            loss = compute_loss(task, outputs, part.targets, empty=part.empty)
+            check.validate(loss, outputs, part.targets, part.samples, part.terms)
+            torch.autograd.backward(loss * part.loss_fraction)
     return [param.grad.clone() for param in task.model.parameters() if param.grad is not None]
 
 
 def assert_split_is_exact(task: Task) -> None:
     expected = compute_gradients(task, 1)
-    derived = add_derived_weight(task, StrategyConfig(), CPU)
     for parts in (3, 8):
-        torch.testing.assert_close(compute_gradients(derived, parts), expected)
+        torch.testing.assert_close(compute_gradients(task, parts), expected)
 
 
-WEIGHTED = nn.CrossEntropyLoss(torch.arange(1.0, 5.0))
-TASKS: dict[str, Callable[[], Task]] = {
-    "ignored": lambda: make_token_task(average_tokens),
-    "zero": lambda: make_token_task(lambda o, t: average_tokens(o, t, ignore_index=0), 0),
-    "shifted": lambda: make_token_task(average_next_tokens),
-    "left": lambda: make_token_task(average_next_tokens, left=True),
-    "channels": lambda: make_token_task(lambda o, t: cross_entropy(o.transpose(1, 2), t)),
-    "smoothed": lambda: make_token_task(lambda o, t: 2 * average_tokens(o, t, label_smoothing=0.1)),
-    "classes": lambda: make_token_task(lambda o, t: average_tokens(o, t, weight=torch.arange(1.0, 11.0))),
-    "masked": lambda: make_token_task(lambda o, t: (o.square().sum(-1) * (t != 11)).sum() / (t != 11).sum(), 11),
-    "selected": lambda: make_token_task(lambda o, t: cross_entropy(o[t != 0], t[t != 0]), 0),
-    "samples": lambda: make_token_task(average_samples),
-    "function": lambda: make_plain_task(loss=lambda o, t: cross_entropy(o, t, weight=torch.arange(1.0, 5.0))),
-    "criterion": lambda: make_plain_task(loss=lambda o, t: 2 * WEIGHTED(o, t)),
-    "partial": lambda: make_plain_task(loss=partial(cross_entropy, weight=torch.arange(1.0, 5.0))),
+def assert_needs_weight(task: Task, weight: Weight) -> None:
+    for parts in (1, 3, 8):
+        with pytest.raises(TaskError, match="Set Task.weight"):
+            compute_gradients(task, parts)
+    assert_split_is_exact(replace(task, weight=weight))
+
+
+def average_mask(logits: Tensor, labels: Tensor) -> Tensor:
+    return (logits.square().sum(-1) * (labels != 11)).sum() / (labels != 11).sum()
+
+
+CLASSES, WORDS = torch.arange(1.0, 5.0), torch.arange(1.0, 11.0)
+CRITERION = nn.CrossEntropyLoss(CLASSES)
+WEIGHTED_TASKS: dict[str, tuple[Callable[[], Task], Weight]] = {
+    "ignored": (lambda: make_token_task(average_tokens), lambda t: t != -100),
+    "zero": (lambda: make_token_task(partial(average_tokens, ignore_index=0), 0), lambda t: t != 0),
+    "shifted": (lambda: make_token_task(average_next_tokens), lambda t: t[:, 1:] != -100),
+    "left": (lambda: make_token_task(average_next_tokens, left=True), lambda t: t[:, 1:] != -100),
+    "channels": (lambda: make_token_task(lambda o, t: cross_entropy(o.transpose(1, 2), t)), lambda t: t != -100),
+    "smoothed": (
+        lambda: make_token_task(lambda o, t: 2 * average_tokens(o, t, label_smoothing=0.1)),
+        lambda t: t != -100,
+    ),
+    "two heads": (
+        lambda: make_token_task(lambda o, t: (average_tokens(o, t) + average_tokens(-o, t)) / 2),
+        lambda t: t != -100,
+    ),
+    "classes": (
+        lambda: make_token_task(partial(average_tokens, weight=WORDS)),
+        lambda t: WORDS[t.clamp(min=0)] * (t != -100),
+    ),
+    "masked": (lambda: make_token_task(average_mask, 11), lambda t: t != 11),
+    "selected": (lambda: make_token_task(lambda o, t: cross_entropy(o[t != 0], t[t != 0]), 0), lambda t: t != 0),
+    "selected mean": (lambda: make_token_task(lambda o, t: o[t != 0].square().mean(), 0), lambda t: t != 0),
+    "criterion": (lambda: make_plain_task(loss=lambda o, t: 2 * CRITERION(o, t)), lambda t: CLASSES[t]),
+    "partial": (lambda: make_plain_task(loss=partial(cross_entropy, weight=CLASSES)), lambda t: CLASSES[t]),
 }
 
 
-@pytest.mark.parametrize("name", TASKS)
-def test_split_batch_gives_gradient_of_whole_batch(name: str) -> None:
-    assert_split_is_exact(TASKS[name]())
+@pytest.mark.parametrize("name", WEIGHTED_TASKS)
+def test_mean_over_unequal_samples_needs_weight(name: str) -> None:
+    make_task, weight = WEIGHTED_TASKS[name]
+    assert_needs_weight(make_task(), weight)
 
 
-def test_task_without_padding_gets_no_weight() -> None:
-    """A weight costs a collective in each step."""
-    for task in (make_plain_task(), make_token_task(average_tokens, padding=1)):
-        assert add_derived_weight(task, StrategyConfig(), CPU).weight is None
+UNWEIGHTED_TASKS: dict[str, Callable[[], Task]] = {
+    "plain": make_plain_task,
+    "unpadded": lambda: make_token_task(average_tokens, padding=1),
+    "samples": lambda: make_token_task(average_samples),
+    "constant divisor": lambda: make_token_task(lambda o, t: o.square().mean() / 5),
+}
 
 
-def test_probe_leaves_model_unchanged() -> None:
-    task = make_token_task(average_tokens)
-    model: Any = task.model
-    model.register_buffer("passes", torch.zeros(()))
-
-    def record(module: Any, inputs: Any, output: Tensor) -> None:
-        module.passes += 1
-        module.output = output
-
-    model.register_forward_hook(record)
-    assert add_derived_weight(task, StrategyConfig(), CPU).weight is not None
-    assert model.passes == 0 and not hasattr(model, "output")
+@pytest.mark.parametrize("name", UNWEIGHTED_TASKS)
+def test_mean_over_samples_needs_no_weight(name: str) -> None:
+    task = UNWEIGHTED_TASKS[name]()
+    assert add_transformers_weight(task, PLAIN).weight is None, "a weight costs a collective in each step"
+    assert_split_is_exact(task)
 
 
-def test_meta_model_is_probed_without_values() -> None:
-    task = make_token_task(average_next_tokens)
-    task.model.to("meta")
-    assert add_derived_weight(task, StrategyConfig(), CPU).weight == TokenCount((1,), -100, (1, None))
-    assert all(param.is_meta for param in task.model.parameters()) and task.model.training
+def test_changing_scale_is_accepted() -> None:
+    assert compute_gradients(make_token_task(lambda o, t: o.square().mean() / o.detach().std()), 3)
+
+
+def test_two_heads_on_two_samples_are_refused() -> None:
+    task = WEIGHTED_TASKS["two heads"][0]()
+    with pytest.raises(TaskError, match="the loss divides by 10 where 16 was expected"):
+        compute_gradients(task, 4)
 
 
 def test_means_over_different_terms_are_refused() -> None:
     task = make_token_task(lambda o, t: average_tokens(o, t) + cross_entropy(o[:, 0], t[:, 0]))
     with pytest.raises(TaskError, match="the loss divides by .* Set Task.weight"):
-        compute_gradients(add_derived_weight(task, StrategyConfig(), CPU), 2)
+        compute_gradients(task, 2)
     assert compute_gradients(replace(task, weight=lambda labels: labels != -100), 2)
 
 
-def test_padding_that_was_not_foreseen_is_refused() -> None:
-    with pytest.raises(TaskError, match="the loss divides by 18 where 32 was expected"):
-        compute_gradients(make_token_task(average_tokens), 2)
+@pytest.mark.more
+def test_compiled_loss_needs_weight_unless_targets_are_classes() -> None:
+    compile_loss = partial(torch.compile, backend="aot_eager", dynamic=True)
+    task = make_token_task(compile_loss(average_tokens))
+    with pytest.raises(TaskError, match="compiled code.*Set Task.weight"):
+        compute_gradients(task, 1)
+    assert compute_gradients(replace(task, weight=lambda labels: labels != -100), 1)
+    assert compute_gradients(make_plain_task(loss=compile_loss(lambda o, t: cross_entropy(o, t))), 1)
 
 
-def test_privacy_refuses_mean_over_padded_tokens() -> None:
-    config = StrategyConfig(privacy=Privacy(noise_multiplier=1.0, max_grad_norm=1.0, delta=1e-5))
+@pytest.mark.parametrize("name", WEIGHTED_TASKS)
+def test_privacy_refuses_mean_over_unequal_samples(name: str) -> None:
     with pytest.raises(TaskError, match="strategy.privacy does not support a loss that averages over the tokens"):
-        add_derived_weight(make_token_task(average_tokens), config, CPU)
-    assert add_derived_weight(make_token_task(average_samples), config, CPU).weight is None
+        compute_gradients(WEIGHTED_TASKS[name][0](), 3, PRIVATE)
+
+
+def test_privacy_accepts_samples_of_equal_weight() -> None:
+    assert compute_gradients(make_token_task(average_samples), 3, PRIVATE)
+    task = make_token_task(average_tokens, padding=1)
+    for _, labels in task.train_data:
+        labels[:2] = -100
+    assert compute_gradients(task, 3, PRIVATE)
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("is_large", [False, True])
 @pytest.mark.parametrize("name", ["llama", "gpt2", "t5", "whisper", "lora", "vit"])
-def test_hub_model_is_weighted_by_tokens(name: str, is_large: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A large model is not run, so its weight follows from the convention of the library."""
+def test_hub_model_is_weighted_by_tokens(name: str) -> None:
     from support.tasks.hub_models import make_task
 
-    if is_large:
-        monkeypatch.setattr(loss_module, "_MAX_PROBED_PARAMETERS", 0)
-        monkeypatch.setattr(loss_module, "_probe_loss", lambda *_: [])
     assert_split_is_exact(make_task(name))
 
 
@@ -160,13 +192,30 @@ def test_hub_model_in_pairs_is_weighted_by_tokens() -> None:
 
 
 @pytest.mark.more
-def test_masked_language_model_is_weighted_by_tokens() -> None:
+@pytest.mark.parametrize(
+    "loss",
+    [
+        lambda outputs, labels: average_samples(outputs.logits[:, :-1], labels[:, 1:]),
+        lambda outputs, _: mse_loss(outputs.logits, torch.zeros_like(outputs.logits)),
+    ],
+    ids=["samples", "fused"],
+)
+def test_hub_model_with_other_mean_needs_weight(loss: Callable[[Any, Tensor], Tensor]) -> None:
+    from support.tasks.hub_models import make_task
+
+    assert_needs_weight(make_task("llama", loss=loss), lambda labels: torch.ones(len(labels)))
+
+
+@pytest.mark.more
+def test_masked_language_model_needs_weight() -> None:
     """Some samples have no label at all."""
     import transformers
 
-    from support.tasks.hub_models import WORDS, make_samples, make_task
+    from support.tasks import hub_models
 
     sizes = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
-    config = transformers.BertConfig(vocab_size=WORDS, hidden_dropout_prob=0, attention_probs_dropout_prob=0, **sizes)
-    samples = [s | {"labels": s["labels"].masked_fill(s["labels"] % 6 != 0, -100)} for s in make_samples("llama")]
-    assert_split_is_exact(make_task("llama", model=transformers.BertForMaskedLM(config), train_data=samples))
+    no_dropout = {"hidden_dropout_prob": 0, "attention_probs_dropout_prob": 0}
+    model = transformers.BertForMaskedLM(transformers.BertConfig(vocab_size=hub_models.WORDS, **no_dropout, **sizes))
+    texts = hub_models.make_samples("llama")
+    samples = [text | {"labels": text["labels"].masked_fill(text["labels"] % 6 != 0, -100)} for text in texts]
+    assert_needs_weight(hub_models.make_task("llama", model=model, train_data=samples), hub_models.is_label)

@@ -38,7 +38,7 @@ from disttrain_runtime.strategies.precision import Precision
 from disttrain_runtime.system.allocator import map_large_allocations, release_free_memory
 from disttrain_runtime.task import Task, call_model
 from disttrain_runtime.task.data import Batch
-from disttrain_runtime.task.loss import compute_loss
+from disttrain_runtime.task.loss import MeanCheck, compute_loss
 from disttrain_runtime.torch_compat.c10d import GradBucket
 
 logger = logging.getLogger(__name__)
@@ -125,6 +125,7 @@ class ParallelPlan(metaclass=ABCMeta):
             if isinstance(function, nn.Module):  # It may hold tensors, such as class weights.
                 function.to(ctx.device)
         self._batch_norm_check = BatchNormCheck(ctx.task.model)
+        self._mean_check = MeanCheck(ctx.task, is_private=ctx.config.privacy is not None)
 
     @property
     def model(self) -> nn.Module:
@@ -235,9 +236,13 @@ class ParallelPlan(metaclass=ABCMeta):
         """Run the forward pass and return the mean loss with its graph."""
         self.hooks.enter(Phase.SYNCHRONIZING)
         with self.precision.autocast():
-            outputs = call_model(self.forward_module, batch.inputs)
-            terms = batch.terms if self.config.privacy is None else None  # With privacy, samples have no weights.
-            return compute_loss(self.task, outputs, batch.targets, empty=batch.empty, terms=terms)
+            return self._compute_task_loss(call_model(self.forward_module, batch.inputs), batch)
+
+    def _compute_task_loss(self, outputs: Any, batch: Batch | Microbatch) -> Tensor:
+        """Return the mean loss of the model's outputs, after checking what it averages over."""
+        loss = compute_loss(self.task, outputs, batch.targets, empty=batch.empty)
+        self._mean_check.validate(loss, outputs, batch.targets, batch.samples, batch.terms)
+        return loss
 
     @property
     def forward_module(self) -> nn.Module:

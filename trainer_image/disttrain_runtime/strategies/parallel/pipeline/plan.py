@@ -73,7 +73,6 @@ from disttrain_runtime.strategies.parallel.shard import ModelShard, unwrap_compi
 from disttrain_runtime.strategies.parallel.tensor_plan import find_stage_starts
 from disttrain_runtime.task import Task, zero_loss
 from disttrain_runtime.task.data import Batch
-from disttrain_runtime.task.loss import compute_loss
 from disttrain_runtime.torch_compat.modules import BatchNormBase
 
 logger = logging.getLogger(__name__)
@@ -374,9 +373,8 @@ class Pipeline(ShardedPlan):
         microbatch = microbatches[index]
         if microbatch.empty:
             return zero_loss(outputs)
-        terms = microbatch.terms if self.config.privacy is None else None  # With privacy, samples have no weights.
         with self.precision.autocast():
-            loss = compute_loss(self.task, outputs, microbatch.targets, terms=terms)
+            loss = self._compute_task_loss(outputs, microbatch)
         self._losses.append((loss.detach(), weights[index]))
         return self.precision.scale_loss(loss)
 
