@@ -1191,18 +1191,15 @@ spec:
                   rule: '!(has(self.synchronization) && has(self.synchronization.staticGraph) && !(self.synchronization.staticGraph
                     in [false]) || has(self.synchronization) && has(self.synchronization.bucketMegabytes)) || !(has(self.privacy)
                     && has(self.privacy.unit))'
-                - message: compression powerSGD, topK and sign send all gradients in one message, which synchronization.bucketMegabytes
+                - message: compression powerSGD and topK send all gradients in one message, which synchronization.bucketMegabytes
                     would only split up. Remove bucketMegabytes.
                   rule: '!(has(self.synchronization) && has(self.synchronization.bucketMegabytes)) || !(has(self.compression)
-                    && has(self.compression.method) && (self.compression.method in ["powerSGD", "topK", "sign"]))'
+                    && has(self.compression.method) && (self.compression.method in ["powerSGD", "topK"]))'
                 - message: privacy.unit sample reuses the noise of a step that is repeated after a failure, so the step must
                     be reproducible. With maxStaleness its result depends on timing. Remove maxStaleness.
                   rule: '!(has(self.privacy) && has(self.privacy.unit) && (self.privacy.unit in ["sample"])) || !(has(self.synchronization)
                     && has(self.synchronization.method) && (self.synchronization.method in ["parameterServer"])) || !(has(self.synchronization)
-                    && has(self.synchronization.maxStaleness) && !(self.synchronization.maxStaleness in [0])) || !(!has(self.parallelism)
-                    || !has(self.parallelism.tensor) || (self.parallelism.tensor in [1])) || !(!has(self.parallelism) || !has(self.parallelism.pipeline)
-                    || !has(self.parallelism.pipeline.stages) || (self.parallelism.pipeline.stages in [1])) || !(!has(self.parallelism)
-                    || !has(self.parallelism.shard) || (self.parallelism.shard in ["none"]))'
+                    && has(self.synchronization.maxStaleness) && !(self.synchronization.maxStaleness in [0]))'
                 - message: privacy.unit sample reuses the noise of a step that is repeated after a failure, so the step must
                     be reproducible, or the two results would reveal what the noise hides. With this synchronization.method
                     a failed rank loses state of its own, and steps are not reproducible. Choose modelAveraging, allReduce
@@ -1236,22 +1233,20 @@ spec:
                     a sum, but a rank's compression error depends on all of its data. Remove compression.
                   rule: '!(has(self.privacy) && has(self.privacy.unit)) || !(has(self.compression) && has(self.compression.method)
                     && !(self.compression.method in ["none"]))'
-                - message: privacy with a sharded model computes each sample's gradient norm before the gradient, and with
-                    precision bf16 rounding can make the gradient longer than that. Use fp32.
+                - message: privacy.unit sample (DP-SGD) needs the whole model on every rank, so it cannot be combined with
+                    parallelism.tensor, pipeline or shard. Remove parallelism, and use accumulate to save memory. For a sharded
+                    model, use privacy.unit worker (DP-FedAvg), which protects all the data of a worker.
                   rule: '!(has(self.privacy) && has(self.privacy.unit) && (self.privacy.unit in ["sample"])) || !(has(self.parallelism)
                     && has(self.parallelism.tensor) && !(self.parallelism.tensor in [1]) || has(self.parallelism) && has(self.parallelism.pipeline)
                     && has(self.parallelism.pipeline.stages) && !(self.parallelism.pipeline.stages in [1]) || has(self.parallelism)
-                    && has(self.parallelism.shard) && !(self.parallelism.shard in ["none"])) || !(has(self.precision) && (self.precision
-                    in ["bf16"]))'
+                    && has(self.parallelism.shard) && !(self.parallelism.shard in ["none"]))'
                 - message: privacy cannot be combined with precision fp16, whose loss scale depends on the data and has no
                     noise. Use fp32 or bf16.
                   rule: '!(has(self.privacy) && has(self.privacy.unit)) || !(has(self.precision) && (self.precision in ["fp16"]))'
-                - message: 'compression powerSGD, topK and sign need error feedback, whose residual would put a whole model
-                    on every rank and defeat parallelism.shard: full. Use shard: hybrid, or fp16 or bf16 with errorFeedback:
-                    false.'
+                - message: 'compression powerSGD and topK need error feedback, whose residual would put a whole model on every
+                    rank and defeat parallelism.shard: full. Use shard: hybrid, or fp16 or bf16 with errorFeedback: false.'
                   rule: '!(has(self.compression) && has(self.compression.method) && (self.compression.method in ["powerSGD",
-                    "topK", "sign"])) || !(has(self.parallelism) && has(self.parallelism.shard) && (self.parallelism.shard
-                    in ["full"]))'
+                    "topK"])) || !(has(self.parallelism) && has(self.parallelism.shard) && (self.parallelism.shard in ["full"]))'
                 - message: 'The residual of error feedback would put a whole model on every rank and defeat parallelism.shard:
                     full. Set compression.errorFeedback to false, or use shard: hybrid.'
                   rule: '!(has(self.compression) && has(self.compression.method) && (self.compression.method in ["fp16", "bf16"]))
@@ -1434,7 +1429,6 @@ spec:
                         - bf16
                         - powerSGD
                         - topK
-                        - sign
                         type: string
                       errorFeedback:
                         default: true
@@ -1462,8 +1456,8 @@ spec:
                       unit:
                         default: sample
                         description: What the guarantee protects. sample clips per-sample gradients and adds noise in every
-                          step. worker gives each worker its own partition of the data, and clips and adds noise to the workers'
-                          updates.
+                          step, and needs the whole model on every rank. worker gives each worker its own partition of the
+                          data, and clips and adds noise to the workers' updates.
                         enum:
                         - sample
                         - worker
@@ -2297,10 +2291,6 @@ spec:
                         maxLength: 32768
                         type: string
                         description: The methods that were given up, each with the reason.
-                      drill:
-                        maxLength: 64
-                        type: string
-                        description: The injected fault, if the failure was caused by disttrain drill.
                   history:
                     maxItems: 64
                     type: array
@@ -2373,10 +2363,6 @@ spec:
                           maxLength: 32768
                           type: string
                           description: The methods that were given up, each with the reason.
-                        drill:
-                          maxLength: 64
-                          type: string
-                          description: The injected fault, if the failure was caused by disttrain drill.
                   checks:
                     description: What was verified after recoveries and resumes.
                     type: object
@@ -2513,69 +2499,6 @@ spec:
                           description: When the interval began.
                           format: date-time
                           type: string
-              drills:
-                maxItems: 64
-                type: array
-                description: The most recent results of disttrain drill, oldest first.
-                items:
-                  description: The measured result of a drill.
-                  required:
-                  - fault
-                  - where
-                  - step
-                  - recovered
-                  type: object
-                  properties:
-                    fault:
-                      description: The injected fault.
-                      enum:
-                      - kill-rank
-                      - stop-rank
-                      - fill-disk
-                      - kill-pod
-                      - evict
-                      - kill-operator
-                      - partition
-                      type: string
-                    where:
-                      description: The rank, pod or disk that the fault targeted.
-                      maxLength: 32768
-                      type: string
-                    step:
-                      description: The last known step when the fault was injected.
-                      maximum: 9007199254740992
-                      minimum: 0
-                      type: integer
-                    recovered:
-                      description: Whether the job recovered in time.
-                      type: boolean
-                    class:
-                      maxLength: 32768
-                      type: string
-                      description: How the operator classified the failure.
-                    cause:
-                      maxLength: 32768
-                      type: string
-                      description: The operator's description of the failure.
-                    detectSeconds:
-                      maximum: 9007199254740992
-                      minimum: 0
-                      type: number
-                      description: Time from the fault until the job status showed it.
-                    recoverSeconds:
-                      maximum: 9007199254740992
-                      minimum: 0
-                      type: number
-                      description: Time from then to the first new step.
-                    source:
-                      maxLength: 32768
-                      type: string
-                      description: Where the state was restored from. Unset if no restore was needed.
-                    lostSteps:
-                      maximum: 9007199254740992
-                      minimum: 0
-                      type: integer
-                      description: Completed steps that had to be repeated.
         x-kubernetes-validations:
         - rule: size(self.metadata.name) <= 52
           message: metadata.name must have at most 52 characters, because pods are named NAME-INDEX and a host name has at
