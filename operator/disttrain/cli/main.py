@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import io
-import itertools
 import os
 import sys
 from typing import TYPE_CHECKING
@@ -33,7 +32,7 @@ if TYPE_CHECKING:
 DEBUG = "DISTTRAIN_DEBUG"
 """If this variable is set, errors are raised with their tracebacks."""
 
-REMOVED: dict[str, str] = {
+REMOVED_COMMANDS = {
     "drill": "use `disttrain verify` to test a program's recovery, or `kubectl delete pod` to disturb a running job",
     "nodes": (
         "to list the nodes that jobs have started to avoid: kubectl get events -A --field-selector reason=NodeAvoided; "
@@ -41,7 +40,7 @@ REMOVED: dict[str, str] = {
         "'custom-columns=JOB:.metadata.name,FAILURES:.status.recovery.nodeFailures'"
     ),
 }
-"""What replaces each removed command ("drill") and option ("explain --brief")."""
+"""What replaces each removed command."""
 
 app = typer.Typer(
     name="disttrain",
@@ -95,7 +94,7 @@ def run(args: list[str]) -> int:
             stream.reconfigure(errors="replace")
     try:
         args = args or ["--help"]
-        _refuse_removed(args)
+        _refuse_removed_command(args[0])
         code = typer.main.get_command(app).main(args=args, prog_name=session.prog(), standalone_mode=False)
         sys.stdout.flush()
         return int(code or 0)
@@ -113,14 +112,11 @@ def run(args: list[str]) -> int:
         return _report_error(problem)
 
 
-def _refuse_removed(args: list[str]) -> None:
-    """Raise DisttrainError for a removed command or option. The arguments after `--` belong to the user's program."""
-    command, options = args[0], itertools.takewhile(lambda word: word != "--", args[1:])
-    for name in (command, *(f"{command} {option.partition('=')[0]}" for option in options)):
-        if name in REMOVED:
-            from disttrain.sdk.errors import DisttrainError
+def _refuse_removed_command(name: str) -> None:
+    if name in REMOVED_COMMANDS:
+        from disttrain.sdk.errors import BadInput
 
-            raise DisttrainError(f"`{session.prog()} {name}` was removed", hint=REMOVED[name])
+        raise BadInput(f"`{session.prog()} {name}` was removed", hint=REMOVED_COMMANDS[name])
 
 
 def _handle_closed_pipe() -> int:

@@ -1,4 +1,4 @@
-"""A removed value of a field is refused with its replacement."""
+"""A removed command, option or value of a field is refused with its replacement."""
 
 from __future__ import annotations
 
@@ -13,6 +13,19 @@ from support.api_objects import job
 from support.cli import Cli
 
 FIELD = "spec.strategy.compression.method"
+
+
+@pytest.mark.parametrize(
+    ("arguments", "replacement"),
+    [
+        (("drill", "train", "--fault", "kill-rank"), "disttrain verify"),
+        (("drill", "--help"), "kubectl delete pod"),
+        (("nodes",), "kubectl get events"),
+    ],
+)
+def test_removed_command_names_its_replacement(cli: Cli, arguments: tuple[str, ...], replacement: str) -> None:
+    done = cli(*arguments)
+    assert done.code == 2 and f"{arguments[0]}` was removed" in done.err and replacement in done.err
 
 
 @pytest.mark.parametrize("command", [("explain",), ("run", "--local")], ids=" ".join)
