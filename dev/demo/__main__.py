@@ -52,10 +52,14 @@ def find_reason_for_local_demo() -> str:
     return find_obstacle(current_paths())
 
 
+def select_job_target() -> str:
+    """Return the build target of the job's image. An external cluster pulls the two images that its user has pushed."""
+    return "trainer" if select_provider(current_paths()).provider is Provider.EXTERNAL else DEMO_TARGET
+
+
 def run_cluster_demo() -> DemoOutcome:
     """Train the job on a cluster, kill one of its workers, and return what happened."""
-    # An external cluster pulls the two images that its user has pushed.
-    target = "trainer" if select_provider(current_paths()).provider is Provider.EXTERNAL else DEMO_TARGET
+    target = select_job_target()
     set_up_cluster(target)
     env = environment()
     submit_job(env, image(target, env))

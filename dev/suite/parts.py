@@ -124,7 +124,8 @@ QUICK_PARTS = {
 """The parts of `make test`."""
 
 INTEGRATION_PARTS = {
-    "server": Part([_select_server(_SERVER - _UNIT, _OTHER_CASES)], "server"),
+    # Each pytest worker would start an API server of its own.
+    "server": Part([Selection(_SERVER - _UNIT, _OTHER_CASES, ("-n0",))], "server"),
     "local": Part([Selection(_LOCAL - _UNIT, _OTHER_CASES)]),
     "cluster": Part(_select_all_cluster(_OTHER_CASES), "cluster"),
 }

@@ -9,7 +9,7 @@ import json
 
 import pytest
 
-from support.harness.cluster import SLOW_HANG_DETECTION, Cluster, job, python
+from support.harness.cluster import SLOW_HANG_DETECTION, Cluster, create_endless_job, job, python
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
 
@@ -35,9 +35,7 @@ touch "$DISTTRAIN_JOB_DIR/own" && echo own
 
 def test_every_probe_is_denied(cluster: Cluster, other_cluster: Cluster) -> None:
     checkpoint = {"volume": {"size": "64Mi"}, "everySteps": 20}
-    cluster.apply(
-        job("victim", workers=2, args=["--epochs=100000"], checkpoint=checkpoint, recovery=SLOW_HANG_DETECTION)
-    )
+    create_endless_job(cluster, "victim", workers=2, checkpoint=checkpoint, recovery=SLOW_HANG_DETECTION)
     idle, shared = python("import time; time.sleep(600)"), {"claimName": "victim-checkpoints"}
     cluster.apply(
         job("neighbor", command=idle, checkpoint={"volume": shared}),

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from support.harness.cluster import SLOW_HANG_DETECTION, Cluster, job, python
+from support.harness.cluster import SLOW_HANG_DETECTION, Cluster, create_endless_job, demo_image, job, python
 
 pytestmark = pytest.mark.cluster
 
@@ -19,6 +19,7 @@ def test_torchrun_script_runs_unchanged(cluster: Cluster) -> None:
     cluster.job("text").wait("Succeeded", timeout=300)
 
 
+@pytest.mark.quick
 def test_ranks_get_torchrun_variables(cluster: Cluster) -> None:
     names = [
         "RANK",
@@ -31,9 +32,8 @@ def test_ranks_get_torchrun_variables(cluster: Cluster) -> None:
         "USER_VALUE",
     ]
     code = f"import os, json; print(json.dumps({{n: os.environ.get(n) for n in {names}}}))"
-    cluster.apply(
-        job("env", workers=2, processesPerWorker=2, command=python(code), env=[{"name": "USER_VALUE", "value": "hi"}])
-    )
+    env = [{"name": "USER_VALUE", "value": "hi"}]
+    cluster.apply(job("env", image=demo_image(), workers=2, processesPerWorker=2, command=python(code), env=env))
     cluster.job("env").wait("Succeeded")
     log = cluster.job("env").wait_logs(1, "[rank 2] {", "[rank 3] {")
     lines = [line.split("] ", 1) for line in log.splitlines() if "RANK" in line and "] " in line]
@@ -46,10 +46,8 @@ def test_ranks_get_torchrun_variables(cluster: Cluster) -> None:
 
 
 def test_suspend_saves_and_resume_restores(cluster: Cluster) -> None:
-    long_run = ["--epochs", "100"]  # 1,500 steps, because the operator may take seconds to react.
     checkpoint = {"volume": {"size": "256Mi"}, "everySteps": 100000}
-    cluster.apply(job("pause", workers=2, args=long_run, checkpoint=checkpoint, recovery=SLOW_HANG_DETECTION))
-    train = cluster.job("pause")
+    train = create_endless_job(cluster, "pause", workers=2, checkpoint=checkpoint, recovery=SLOW_HANG_DETECTION)
     train.wait("Running")
     train.wait_logs(0, "[rank 0] step ")  # The first step is logged at once, but the status lags by seconds.
     train.patch({"suspend": True})

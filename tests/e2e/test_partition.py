@@ -21,7 +21,7 @@ from dev.cluster.addresses import NodeNet, node_number
 from dev.cluster.command import run
 from dev.cluster.paths import current_paths
 from dev.cluster.render import CGROUP_ROOT
-from support.harness.cluster import Cluster, Job, job
+from support.harness.cluster import Cluster, Job, create_endless_job
 
 pytestmark = [pytest.mark.cluster, pytest.mark.disruptive, pytest.mark.timeout(600)]
 
@@ -51,14 +51,11 @@ def create_elastic_job(cluster: Cluster, name: str) -> Job:
     """Create an elastic job with one worker on each node and a minimum of one worker."""
     same_job = {"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": {"disttrain.dev/job": name}}}
     anti_affinity = {"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 100, "podAffinityTerm": same_job}]}
-    cluster.apply(
-        job(
-            name, workers=2, args=["--epochs", "100000"], elastic={"minWorkers": 1, "maxWorkers": 2},
-            template={"spec": {"affinity": {"podAntiAffinity": anti_affinity}}},
-            checkpoint={"volume": {"size": "256Mi"}, "everySteps": 20, "keep": 1000},  # Keep every checkpoint.
-        )
+    return create_endless_job(
+        cluster, name, {"affinity": {"podAntiAffinity": anti_affinity}},
+        workers=2, elastic={"minWorkers": 1, "maxWorkers": 2},
+        checkpoint={"volume": {"size": "256Mi"}, "everySteps": 10, "keep": 1000},  # Keep every checkpoint.
     )  # fmt: skip
-    return cluster.job(name)
 
 
 def move_rank_zero_to(train: Job, node: str) -> None:
@@ -97,7 +94,7 @@ def run_python(train: Job, worker: int, script: str, *args: str) -> str:
 
 def test_partitioned_node_is_fenced_and_rejoins(cluster: Cluster, node_network: NodeNet) -> None:
     train = create_elastic_job(cluster, "split")
-    train.wait_checkpoint(20)
+    train.wait_checkpoint(10)
     move_rank_zero_to(train, node_network.name)
     lost = {name for name, pod in train.pods().items() if pod["spec"]["nodeName"] == node_network.name}
     assert len(lost) == 1, "the scheduler has put one worker on each node"

@@ -38,7 +38,7 @@ def test_trainer_script_survives_killed_pod_and_is_downloaded(project: Project) 
     pause = "    trainer.model.register_forward_hook(lambda *_: __import__('time').sleep(float(os.environ['PAUSE'])))\n"
     assert call, "the script has changed"
     (project.directory / "train.py").write_text(before + pause + call + after)
-    line = ["--workers=2", "--image", image("stock", environment()), "--", "python", "train.py", "--steps=80"]
+    line = ["--image", image("stock", environment()), "--", "python", "train.py", "--steps=80"]
 
     def download(output: str) -> bytes:
         program, *arguments = shlex.split(output.splitlines()[-1])
@@ -46,7 +46,7 @@ def test_trainer_script_survives_killed_pod_and_is_downloaded(project: Project) 
         project.run(*arguments)
         return (project.directory / arguments[2] / "out/final/model.safetensors").read_bytes()
 
-    with project.start("run", "--env=PAUSE=0.25", *line) as process:
+    with project.start("run", "--env=PAUSE=0.25", "--workers=2", *line) as process:
         train = cluster.job(project.wait_for(process, r"job (\S+) created")[1])
         train.wait_step(10, timeout=300)
         (project.directory / "train.py").rename(project.directory / "moved.py")  # The new pod must not need it.
@@ -58,7 +58,7 @@ def test_trainer_script_survives_killed_pod_and_is_downloaded(project: Project) 
     disturbed = download(output)
 
     (project.directory / "moved.py").rename(project.directory / "train.py")
-    assert download(project.run("run", "--env=PAUSE=0", *line)) == disturbed
+    assert download(project.run("run", "--env=PAUSE=0", "--workers=1", "--processes-per-worker=2", *line)) == disturbed
     assert len({job["spec"]["source"]["archive"]["sha256"] for job in cluster.list("dtj")}) == 1
 
 

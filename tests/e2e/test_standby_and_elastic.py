@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from support.harness.cluster import SLOW_HANG_DETECTION, Cluster, Job, job
+from support.harness.cluster import SLOW_HANG_DETECTION, Cluster, Job, create_endless_job, demo_image, job
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
 
@@ -25,8 +25,11 @@ def force_delete(cluster: Cluster, pod: str) -> None:
     cluster.kubectl("delete", "pod", pod, "--grace-period=0", "--force")
 
 
+@pytest.mark.quick
 def test_standby_replaces_deleted_pod(cluster: Cluster) -> None:
-    train = create_digits_job(cluster, "spared", workers=2, standby=1)
+    train = create_endless_job(
+        cluster, "spared", image=demo_image(), workers=2, standby=1, checkpoint=CHECKPOINT, recovery=SLOW_HANG_DETECTION
+    )
     train.wait_checkpoint(10)
     train.wait("StandbyReady")
     before = train.uids()

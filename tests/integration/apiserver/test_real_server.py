@@ -41,6 +41,7 @@ FULL_SPEC = {
 }  # fmt: skip
 
 
+@pytest.mark.quick
 async def test_manifests_pass_restricted_pod_security(harness: OperatorHarness) -> None:
     job = await harness.submit("whole", **FULL_SPEC)
     parsed = make_parsed_job("whole", uid=job["metadata"]["uid"], **FULL_SPEC)
@@ -54,6 +55,7 @@ async def test_manifests_pass_restricted_pod_security(harness: OperatorHarness) 
         assert manifest["metadata"].items() <= made["metadata"].items(), "no field was pruned"
 
 
+@pytest.mark.quick
 async def test_job_runs_to_success(harness: OperatorHarness) -> None:
     operator = harness.start_operator()
     agents = await harness.run_job("mnist", checkpoint={"volume": {"size": "1Gi"}})
@@ -85,6 +87,7 @@ async def test_job_runs_to_success(harness: OperatorHarness) -> None:
     assert metrics['disttrain_watch_events_total{resource="pods"}'] > 2
 
 
+@pytest.mark.quick
 async def test_printer_columns(harness: OperatorHarness) -> None:
     harness.start_operator()
     await harness.run_job("mnist")

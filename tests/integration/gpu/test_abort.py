@@ -8,6 +8,7 @@ import signal
 import pytest
 
 from tests.support.gpu.jobs import parse_evaluations, parse_results, simulator_only
+from tests.support.harness.local_run import ONE_POD
 
 pytestmark = pytest.mark.torch
 PROGRAMS = ["own_loop", "hf_trainer", "lightning_fit"]
@@ -18,7 +19,7 @@ def list_kept_steps(log: str) -> list[int]:
 
 
 def test_no_collective_returns_aborted_result(gpus):
-    run = gpus.run("collectives", recovery={"budget": {"failures": 10}})
+    run = gpus.run("collectives", recovery={"budget": {"failures": 10}}, **ONE_POD)
     assert list_kept_steps(run.log) == [3, 6, 9, 12, 15, 18]
     assert [result.partition(" ")[2] for result in parse_results(run.log).values()] == ["{1.0}"] * 2
 

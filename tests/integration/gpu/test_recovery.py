@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.cases import chosen
 from tests.support.gpu.jobs import USES_REAL_GPUS, parse_evaluations, parse_results
-from tests.support.harness.local_run import SCRIPTS, parse_digests
+from tests.support.harness.local_run import ONE_POD, SCRIPTS, parse_digests
 
 pytestmark = pytest.mark.torch
 
@@ -25,7 +25,7 @@ def assert_exact_recovery(run, undisturbed: str, source: str = "survivor") -> No
 
 @pytest.mark.parametrize("program", chosen(PROGRAMS, "hf_trainer"))
 def test_killed_rank_recovers_exactly(gpus, program):
-    run = gpus.run(program, "kill")
+    run = gpus.run(program, "kill", **ONE_POD)
     assert_exact_recovery(run, gpus.run_undisturbed(program))
     assert run.status["attempts"] == 1
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from dev.overlays import ensure_overlay
-from tests.support.harness.local_run import OUT, SCRIPTS, LocalRun, build_environment, reference_digests
+from tests.support.harness.local_run import ONE_POD, OUT, SCRIPTS, LocalRun, build_environment, reference_digests
 
 pytestmark = pytest.mark.torch
 
@@ -36,7 +36,7 @@ def run_with_faults(folder: Path, arguments: str, faults: str) -> LocalRun:
     command = ["python", folder / "main.py", "--output-dir", OUT, *arguments.split()]
     env = {"FAULTS": faults, **build_overlay_environment(arguments)}
     recovery = {"budget": {"failures": 20}, "spares": False}
-    with LocalRun(folder, command, env=env, workers=2, checkpoint={"everySteps": 5}, recovery=recovery) as run:
+    with LocalRun(folder, command, env=env, checkpoint={"everySteps": 5}, recovery=recovery, **ONE_POD) as run:
         assert run.wait()["status"]["state"] == "Succeeded"
     assert set(re.findall(r"fault: (\S+)", run.log)) == set(faults.split())
     return run

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from support.harness.gloo_ranks import StepGate
-from tests.support.harness.local_run import LocalRun, reference_digests, with_fault
+from tests.support.harness.local_run import ONE_POD, LocalRun, reference_digests, with_fault
 
 pytestmark = pytest.mark.torch
 
@@ -89,7 +89,7 @@ def wait_for_recoveries(run: LocalRun) -> list[dict[str, Any]]:
 def test_methods_are_tried_in_order(tmp_path: Path) -> None:
     survivor_fails = {(1, 0, 7): "kill", (2, 1, 7): "raise"}
     restart_fails_too = {(3, 1, 13): "kill", (4, 1, 13): "raise", (5, 1, 13): "raise"}
-    with start(tmp_path, survivor_fails | restart_fails_too) as run:
+    with start(tmp_path, survivor_fails | restart_fails_too, **ONE_POD) as run:
         first, second = wait_for_recoveries(run)
     assert (first["class"], first["method"], first["lostSteps"]) == ("Signal", "SurvivorCheckpoint", 0)
     assert re.fullmatch("InProcess: rank 1 .*a bug", first["fallback"])

@@ -24,7 +24,7 @@ def read_last_steps(log):
     return dict(re.findall(r"counts rank=(\d) (.*)", log))
 
 
-@pytest.mark.parametrize("loop", ["trainer", "lightning", "context", "task"])
+@pytest.mark.parametrize("loop", [pytest.param("trainer", marks=pytest.mark.quick), "lightning", "context", "task"])
 @pytest.mark.parametrize("device", ["cpu", *(pytest.param(name, marks=pytest.mark.more) for name in ("gpu", "full"))])
 def test_every_kind_of_state_is_restored(tmp_path, loop, device):
     """On a GPU that is full, the copies of large tensors are in host memory."""

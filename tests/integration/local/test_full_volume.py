@@ -25,7 +25,8 @@ def start(folder: Path, mebibytes: int, *arguments: str, wait: int = 120, keep: 
             folder,
             ["python", str(SCRIPTS / "full_volume.py"), *arguments],
             env={"_DISTTRAIN_VOLUME_WAIT_SECONDS": str(wait)},
-            workers=2 if arguments[0] in ("context", "shards") else 1,
+            workers=2 if arguments[0] == "shards" else 1,
+            processesPerWorker=2 if arguments[0] == "context" else 1,
             checkpoint={"everySteps": 10, "async": False, "keep": keep},
         ) as run:
             yield run

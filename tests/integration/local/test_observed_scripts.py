@@ -7,7 +7,15 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.harness.local_run import SCRIPTS, LocalRun, Raw, find_condition, reference_digests, with_fault
+from tests.support.harness.local_run import (
+    ONE_POD,
+    SCRIPTS,
+    LocalRun,
+    Raw,
+    find_condition,
+    reference_digests,
+    with_fault,
+)
 
 pytestmark = pytest.mark.torch
 
@@ -60,7 +68,7 @@ def describe_recovery(job: Raw) -> tuple[object, ...]:
 
 
 def test_kill_during_save_resumes_from_previous_snapshot(tmp_path: Path) -> None:
-    with LocalRun(tmp_path, with_fault("kill-save", 0, 3, "ddp_loop.py", "--resume"), workers=2) as run:
+    with LocalRun(tmp_path, with_fault("kill-save", 0, 3, "ddp_loop.py", "--resume"), **ONE_POD) as run:
         job = run.wait()
     assert describe_recovery(job) == ("Succeeded", 30, 20, 10)
     assert job["status"]["progress"]["step"] == 40 and job["status"]["recovery"]["last"]["recoverSeconds"] > 0

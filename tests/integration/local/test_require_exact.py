@@ -36,7 +36,7 @@ TrainingContext({"model": model, "optimizer": optimizer}).run(train)
 @pytest.mark.parametrize(("options", "reason"), [(["--require-exact"], "InexactRecovery"), ([], "WorkersFinished")])
 def test_unrestored_state_is_named(tmp_path: Path, options: list[str], reason: str) -> None:
     (tmp_path / "train.py").write_text(LOSES_STATE)
-    with LocalRun(tmp_path, cli=[*options, "--workers", "2", "--", "python", "train.py"]) as run:
+    with LocalRun(tmp_path, cli=[*options, "--processes-per-worker", "2", "--", "python", "train.py"]) as run:
         job = run.wait()
     assert find_condition(job, "Succeeded")["reason"] == reason
     assert find_condition(job, "RecoveryExact")["status"] == "False"

@@ -26,7 +26,7 @@ from dev.cluster.command import ClusterError
 from disttrain.local.environment import list_gpus
 from tests.support.cases import skip_unless_ci
 from tests.support.gpu.simulator import build_simulator_environment
-from tests.support.harness.local_run import LocalRun
+from tests.support.harness.local_run import ONE_POD, LocalRun
 
 PROGRAMS = Path(__file__).with_name("programs")
 USES_REAL_GPUS = os.environ.get("TEST_GPUS") == "real"
@@ -102,7 +102,8 @@ class GpuJobs:
         return run
 
     def run_undisturbed(self, program: str | Path, cases: str = "", **options: Any) -> str:
-        """Return the log of a job without faults, which runs only once in a test session."""
+        """Return the log of a job without faults, which runs only once in a test session. By default it has one pod."""
+        options = options or ONE_POD
         script = program if isinstance(program, Path) else PROGRAMS / f"{program}.py"
         inputs = [script.read_text(), (PROGRAMS / "common.py").read_text(), cases, options]
         key = hashlib.sha256(json.dumps(inputs, sort_keys=True).encode()).hexdigest()[:12]

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from dev.access import environment, image
+from dev.demo.__main__ import select_job_target
 from disttrain.sdk.connection import connect
 from disttrain.sdk.errors import NotFound
 from disttrain.sdk.transport import Request, Transport
@@ -79,6 +80,20 @@ while not any(pathlib.Path(sys.argv[3]).glob("step-*")):
     time.sleep(0.02)
 """
 """A prefix for SIGNAL_RANK that waits for the first checkpoint in the directory that the third argument names."""
+PACED_TASK = """
+import dataclasses, time
+import digits.task
+from disttrain_runtime import Task
+
+def build() -> Task:
+    task = digits.task.build(epochs=100_000)
+
+    def loss(outputs, targets):
+        time.sleep(0.05)
+        return task.loss(outputs, targets)
+
+    return dataclasses.replace(task, loss=loss)
+"""
 
 
 @dataclass(frozen=True)
@@ -272,6 +287,12 @@ def trainer_image() -> str:
     return image("trainer", environment())
 
 
+@cache
+def demo_image() -> str:
+    """Return the image of the demo's job, which is the only one that `make test` builds for jobs."""
+    return image(select_job_target(), environment())
+
+
 def job(name: str, *, namespace: str | None = None, **spec: Any) -> Wire:
     """Return a DistTrainJob manifest. Without a command or an entrypoint, it trains the digits example."""
     spec.setdefault("image", trainer_image())
@@ -279,6 +300,17 @@ def job(name: str, *, namespace: str | None = None, **spec: Any) -> Wire:
         spec["entrypoint"] = "digits.task:build"
     meta = {"name": name} | ({"namespace": namespace} if namespace else {})
     return {"apiVersion": "disttrain.dev/v1alpha1", "kind": "DistTrainJob", "metadata": meta, "spec": spec}
+
+
+def create_endless_job(cluster: Cluster, name: str, pod_spec: Wire | None = None, **spec: Any) -> Job:
+    """Create a job that trains the digits example until it is deleted. Each step sleeps, to leave the cores free."""
+    code = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "paced"}, "data": {"task.py": PACED_TASK}}
+    mounts = {
+        "volumes": [{"name": "paced", "configMap": {"name": "paced"}}],
+        "containers": [{"name": "trainer", "volumeMounts": [{"name": "paced", "mountPath": "/opt/disttrain/paced"}]}],
+    }
+    cluster.apply(code, job(name, entrypoint="paced.task:build", template={"spec": mounts | (pod_spec or {})}, **spec))
+    return cluster.job(name)
 
 
 def python(code: str) -> list[str]:

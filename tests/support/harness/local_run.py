@@ -37,6 +37,8 @@ ROOT = Path(__file__).resolve().parents[3]
 SCRIPTS = ROOT / "tests/support/scripts"
 """Training scripts that know nothing of disttrain, and `with_fault.py`, which gives any of them one fault."""
 OUT = "$(DISTTRAIN_JOB_DIR)/out"
+ONE_POD = {"workers": 1, "processesPerWorker": 2}
+"""Two ranks for a test that is not about pods. Each pod imports the script's libraries once."""
 CLI = (sys.executable, "-m", "disttrain.cli.main")
 _FINAL_LINE = re.compile(r"final rank=(\d+) world=\d+ step=\d+ digest=(\w+)")
 

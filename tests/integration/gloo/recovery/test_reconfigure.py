@@ -51,6 +51,7 @@ def lose_rank_1(ranks: Ranks) -> None:
         assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(0)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(("victim", "extra"), [(1, ()), (0, PLAIN), *more((2, ()))])
 def test_killed_rank_loses_no_step_and_changes_no_bit(tmp_path: Path, victim: int, extra: tuple[str, ...]) -> None:
     """This includes rank 0, which hosts the store, reports progress and saves checkpoints."""

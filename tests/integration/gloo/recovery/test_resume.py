@@ -52,6 +52,7 @@ def interrupt(tmp_path: Path, number: int, fault_step: int, config: RunConfig = 
         return ranks
 
 
+@pytest.mark.quick
 def test_resume_after_kill_is_bit_identical(tmp_path: Path, undisturbed: dict[str, str]) -> None:
     interrupt(tmp_path, signal.SIGKILL, fault_step=13)
     reports = finish(tmp_path, tmp_path / "job", incarnation=2).reports
