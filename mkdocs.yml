@@ -142,7 +142,6 @@ nav:
   - Project:
       - architecture.md
       - benchmarks/README.md
-      - benchmarks/faults.md
       - Design records: design/README.md
       - Security: repository/SECURITY.md
       - Contributing: repository/CONTRIBUTING.md

@@ -1,7 +1,7 @@
 """Measure the target `own_loop_recovery`: `make bench NAME=own-loop`.
 
 Rank 1 of three is killed in a `TrainingContext` loop with 40 MB of state, in the same loop under torchrun with its own
-resume code, and under torchft. The method is that of `make bench NAME=recovery` (see README.md). The results go to
+resume code, and under torchft. README.md in this directory describes the method. The results go to
 benchmarks/results/own_loop.json and .md, and to the table of targets.
 """
 
@@ -16,14 +16,14 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.recovery import report
-from benchmarks.recovery.__main__ import EVERY_STEPS, OUT, rotate
-from benchmarks.recovery.session import draw_faults, run_session
+from benchmarks.recovery.session import EVERY_STEPS, draw_faults, rotate, run_session
 from benchmarks.recovery.step_log import audit_run
 from benchmarks.recovery.systems.base import Run, System
 from benchmarks.recovery.systems.own_loop import OwnLoop
 from benchmarks.recovery.systems.torchft import Torchft
 from benchmarks.recovery.systems.torchrun import Torchrun
 from benchmarks.recovery.workload import SAMPLES, STEPS_PER_EPOCH
+from benchmarks.report import RESULTS
 from benchmarks.targets import record_target
 from dev.cluster.progress import print_line, step
 from disttrain_runtime.agent.spares import SPARE_DELAY_SECONDS
@@ -59,8 +59,8 @@ def main() -> None:
     print(table := report.table(samples))
     results = {system: row for (_, _, system), row in report.summary(samples).items()}
     if args.trials >= TARGET_TRIALS and {"disttrain", "torchrun"} <= results.keys():
-        (OUT / "own_loop.json").write_text(json.dumps({"samples": samples}, indent=1) + "\n")
-        (OUT / "own_loop.md").write_text(table + "\n")
+        (RESULTS / "own_loop.json").write_text(json.dumps({"samples": samples}, indent=1) + "\n")
+        (RESULTS / "own_loop.md").write_text(table + "\n")
         _record(results, [sample for sample in samples if sample["arm"] == "disttrain"])
 
 

@@ -13,11 +13,11 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.recovery import report
-from benchmarks.recovery.__main__ import EVERY_STEPS, OUT, rotate
-from benchmarks.recovery.session import draw_faults, run_session
+from benchmarks.recovery.session import EVERY_STEPS, draw_faults, rotate, run_session
 from benchmarks.recovery.systems.base import Run, System
 from benchmarks.recovery.systems.disttrain import Disttrain
 from benchmarks.recovery.systems.jobs import Job, JobSet
+from benchmarks.report import RESULTS
 from dev.cluster.progress import print_line, step
 
 SYSTEMS: dict[str, System] = {system.name: system for system in (JobSet(), Job(), Disttrain(), Disttrain(standby=1))}
@@ -35,7 +35,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--megabytes", type=int, default=4, choices=sorted(EVERY_STEPS))
     parser.add_argument("--systems", "--arms", nargs="+", default=list(SYSTEMS), choices=SYSTEMS)
-    parser.add_argument("--out", type=Path, default=OUT)
+    parser.add_argument("--out", type=Path, default=RESULTS)
     args = parser.parse_args()
     systems = []
     for name in args.systems:

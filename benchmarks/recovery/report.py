@@ -59,7 +59,7 @@ def table(samples: Sequence[Sample], reference_name: str = "disttrain") -> str:
     return "\n".join(lines)
 
 
-def write(results: dict[str, Any], out: Path, name: str = "recovery") -> None:
+def write(results: dict[str, Any], out: Path, name: str) -> None:
     """Write `NAME.json`, `NAME.md` and `NAME.png`."""
     out.mkdir(parents=True, exist_ok=True)
     (out / f"{name}.json").write_text(json.dumps(results, indent=1) + "\n")

@@ -13,13 +13,13 @@ from typing import Any, Literal
 from benchmarks.recovery.step_log import Recovery, StepLog, complete_steps, find_recovery
 from benchmarks.recovery.systems.base import RANKS, Run, RunningJob, System
 
+EVERY_STEPS = {4: 50, 40: 20, 400: 10}
+"""Checkpoint interval by state size in MB. It is the same for all systems, about one checkpoint per second."""
 START_SECONDS = 180.0
 RECOVERY_SECONDS = 180.0
 FAST_POLL_SECONDS = 0.002
 """Poll interval while waiting for the step at which to inject. Recovery times come from the log, not from polling."""
 POLL_SECONDS = 0.05
-SETTLE_SECONDS = 2.0
-"""Pause after a recovery, so that spares are replaced and reports are written before the next fault."""
 RECENT_RECORDS = 60
 """Records before a fault to consider (20 steps of 3 ranks). Scanning more would take CPU time from the job."""
 
@@ -50,6 +50,12 @@ def draw_faults(
     return [Fault(target, r, rng.randrange(1, every_steps - 2), rng.uniform(0, 0.02)) for r in ranks]
 
 
+def rotate(systems: list[System], by: int) -> list[System]:
+    """Rotate the list so that no system always runs first."""
+    by %= len(systems)
+    return systems[by:] + systems[:by]
+
+
 @dataclass(frozen=True, slots=True)
 class SessionResult:
     """The measurements of one session."""
@@ -63,8 +69,7 @@ def run_session(
     system: System,
     run: Run,
     faults: Sequence[Fault],
-    min_steps: int = 0,
-    settle: float = SETTLE_SECONDS,
+    settle: float,
     warm_up: float = 0.0,
 ) -> SessionResult:
     """Start a job, inject the faults and train on to the next checkpoint step.
@@ -73,8 +78,7 @@ def run_session(
         system: The system that runs the job.
         run: The workload and its directory.
         faults: The faults, in order.
-        min_steps: Train at least this far, so that there are digests to compare.
-        settle: Seconds to wait after each recovery.
+        settle: Seconds to wait after each recovery, so that spares are replaced and reports are written.
         warm_up: Seconds to wait before the first fault.
 
     Raises:
@@ -92,7 +96,7 @@ def run_session(
         for fault in faults:
             result = _measure_fault(job, run, step_log, fault, settle, step_seconds)
             samples.append({"arm": system.name, "megabytes": run.megabytes, "start": ready, **result})
-        last_step = max(min_steps, step_log.latest_step) // run.every_steps * run.every_steps + run.every_steps
+        last_step = step_log.latest_step // run.every_steps * run.every_steps + run.every_steps
         wait_for_step(last_step + 1, RECOVERY_SECONDS + last_step * step_seconds, job, run, step_log)
     return SessionResult(samples, step_seconds, step_log.refresh())
 

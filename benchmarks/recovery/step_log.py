@@ -155,20 +155,16 @@ def _seconds_since(fault: int, at: int) -> float:
 
 @dataclass(frozen=True, slots=True)
 class Audit:
-    """Exactness counters of one run over all its incarnations. The field names are keys of recovery.json."""
+    """Exactness counters of one run over all its incarnations."""
 
-    steps: int
     doubled: int
     """Samples that were used twice in one epoch."""
     missed: int
     """Samples that were not used in a finished, fully logged epoch."""
-    unwitnessed: int
-    """Steps that a rank finished but was killed before logging. The digests still cover its gradient."""
     changed: int
     """Steps that were repeated with different samples."""
     replicas_differ: int
     """Steps after which two ranks had different parameters."""
-    digests: dict[int, str]
 
 
 def audit_run(records: Sequence[StepRecord], steps_per_epoch: int, samples: int) -> Audit:
@@ -193,7 +189,6 @@ def audit_run(records: Sequence[StepRecord], steps_per_epoch: int, samples: int)
             missed += samples - len(set(seen))
     digests = {step: {m.digest for m in ranks} - {NO_DIGEST} for step, ranks in by_step.items()}
     return Audit(
-        steps=len(by_step), doubled=doubled, missed=missed, unwitnessed=len(incomplete), changed=len(changed),
+        doubled=doubled, missed=missed, changed=len(changed),
         replicas_differ=sum(len(values) > 1 for values in digests.values()),
-        digests={step: min(values) for step, values in digests.items() if values},
     )  # fmt: skip

@@ -1,6 +1,6 @@
 """`task_throughput`: the steps per second of a `Task` without faults, relative to a DDP script under torchrun.
 
-The workload and the systems are those of `make bench NAME=recovery` at 40 MB. Both save after the same number of
+README.md describes the workload, which has 40 MB of state, and the systems. Both save after the same number of
 steps, and the torchrun script calls fsync too. disttrain shares the cores with its operator, the API server and etcd.
 """
 
@@ -9,7 +9,7 @@ from __future__ import annotations
 import argparse
 from dataclasses import replace
 
-from benchmarks.recovery.__main__ import EVERY_STEPS
+from benchmarks.recovery.session import EVERY_STEPS
 from benchmarks.recovery.systems.base import Run, System
 from benchmarks.recovery.systems.disttrain import Disttrain
 from benchmarks.recovery.systems.torchrun import Torchrun

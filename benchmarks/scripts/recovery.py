@@ -53,7 +53,7 @@ Sample = dict[str, Any]
 TRIALS = 10
 TURNS = 2
 EVERY_STEPS = 20
-"""The script's own checkpoint interval, as in `make bench NAME=recovery` at this size."""
+"""The script's own checkpoint interval, as in `make bench NAME=own-loop` at this size."""
 SETTLE_SECONDS = 3.0
 TARGETS = {"trainer": "<= 0.1", "lightning": "<= 0.1", "fallback": "<= 0.2", "fsdp": "<= 0.25"}
 CHECKED_TARGET = "<= 0.05"

@@ -86,7 +86,7 @@ def time_blocks(name: str, blocks: int, batch: int = BATCH) -> dict[str, list[fl
     Both run in the same processes. The first block of each is a warm-up.
     """
     row = get_row(name)
-    # The baseline has no buddy copies. The recoverable_step benchmark measures their cost.
+    # The baseline has no buddy copies.
     loop = InstrumentedLoop(partial(MODELS[row.model], MAX_STEPS, row.width, batch), row.config, buddy_every=0)
     loop.join()
     baseline = make_baseline(row, row.width, batch)

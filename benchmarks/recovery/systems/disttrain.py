@@ -26,9 +26,8 @@ START_SECONDS = 60
 class Disttrain:
     """disttrain, optionally with standby pods."""
 
-    def __init__(self, standby: int = 0, entrypoint: str = "benchmarks.recovery.workload:build") -> None:
+    def __init__(self, standby: int = 0) -> None:
         self._standby = standby
-        self._entrypoint = entrypoint
         self.name = f"disttrain, {standby} standby" if standby else "disttrain"
 
     def find_missing_requirement(self) -> str | None:
@@ -51,7 +50,7 @@ class Disttrain:
         environment = RANK_ENV | {"PYTHONPATH": source_path()}
         spec = {
             "image": "none", "workers": RANKS, "processesPerWorker": 1,
-            "entrypoint": self._entrypoint,
+            "entrypoint": "benchmarks.recovery.workload:build",
             "args": [
                 f"--megabytes={run.megabytes}", f"--steps={STEPS}", f"--step_log={run.step_log}",
                 f"--digest_every={run.every_steps}",
@@ -71,10 +70,6 @@ class _RunningJob:
         self._server = server
         self._operator = operator
 
-    @property
-    def operator_pid(self) -> int:
-        return self._operator.process.pid
-
     def delete_pod(self, rank: int, pid: int) -> None:
         """Look up the pod name in the process's environment, because a standby may have taken over the rank."""
         environment = Path(f"/proc/{pid}/environ").read_text().split("\0")
@@ -86,10 +81,6 @@ class _RunningJob:
         status = self._status()
         last = status.get("recovery", {}).get("last", {})
         return {k: last.get(k) for k in ("detectSeconds", "recoverSeconds", "lostSteps", "source", "class")}
-
-    def recoveries(self) -> int:
-        """Return the number of recoveries in the job status."""
-        return int(self._status().get("recovery", {}).get("count", 0))
 
     def is_alive(self) -> bool:
         return self._operator.process.poll() is None and self._status().get("state") != "Failed"

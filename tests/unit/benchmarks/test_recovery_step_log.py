@@ -74,8 +74,7 @@ def test_repeated_step_counts_samples_once() -> None:
         step(1, 1.0, OLD) + step(2, 2.0, OLD, digest="a") + step(2, 3.0, ALL_NEW, digest="a") + step(3, 4.0, ALL_NEW)
     )
     audit = audit_run(records, EPOCH, SAMPLES)
-    assert (audit.doubled, audit.missed, audit.changed, audit.unwitnessed, audit.replicas_differ) == (0, 0, 0, 0, 0)
-    assert audit.digests == {2: "a"}
+    assert (audit.doubled, audit.missed, audit.changed, audit.replicas_differ) == (0, 0, 0, 0)
 
 
 def test_duplicate_and_missed_samples_are_counted() -> None:
@@ -91,7 +90,7 @@ def test_step_repeated_with_other_samples_is_counted() -> None:
 
 def test_unlogged_step_is_not_a_missed_sample() -> None:
     audit = audit_run(step(1, 1.0, OLD) + step(2, 2.0, {0: 10, 2: 12}), EPOCH, SAMPLES)
-    assert (audit.missed, audit.unwitnessed) == (0, 1)
+    assert audit.missed == 0
 
 
 def test_differing_replicas_are_counted() -> None:
