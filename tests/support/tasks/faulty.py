@@ -80,6 +80,14 @@ class ReceivingBackward(torch.autograd.Function):
         dist.recv(torch.zeros(1), src=0)
 
 
+class BlockedBackward(ReceivingBackward):
+    """Waits like `ReceivingBackward`, but without a frame in its stack that shows a wait for another rank."""
+
+    @staticmethod
+    def backward(ctx: Any, *gradients: Tensor) -> Any:
+        dist.irecv(torch.zeros(1), src=0).wait()
+
+
 class NanGradient(torch.autograd.Function):
     """Passes its input through, but returns a NaN gradient."""
 
@@ -156,6 +164,7 @@ ACTIONS: dict[str, Callable[[int], None]] = {
 
 GRADIENTS: dict[str, type[torch.autograd.Function]] = {
     "backward": SpinningBackward,
+    "backward_blocked": BlockedBackward,
     "backward_deadlock": DeadlockingBackward,
     "backward_recv": ReceivingBackward,
     "nan_gradient": NanGradient,

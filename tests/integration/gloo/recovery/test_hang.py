@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import time
 from pathlib import Path
@@ -207,20 +208,26 @@ async def test_rank_that_ignores_abort_is_blamed(start: StartAgent, rig: Rig) ->
 
 
 @pytest.mark.more
-async def test_deadlocked_ranks_are_dumped_and_recover(start: StartAgent, rig: Rig, tmp_path: Path) -> None:
-    """The ranks call different collectives, so the agent cannot blame any one of them."""
-    agent = start_connected(start, rig, "--fault=backward_recv")
+@pytest.mark.parametrize(
+    ("fault", "frame", "blamed"),
+    [("backward_blocked", r"faulty\.py.* in backward\n", 1), ("backward_recv", r"in recv\n", None)],
+)
+async def test_deadlocked_ranks_are_dumped_and_recover(
+    start: StartAgent, rig: Rig, tmp_path: Path, fault: str, frame: str, blamed: int | None
+) -> None:
+    """Rank 1 misses an all-reduce. It is blamed unless its stack shows a receive, as that of a pipeline stage does."""
+    agent = start_connected(start, rig, f"--fault={fault}")
     stall = await wait_for_stall(rig)
     assert "backward" in stall.traceback
     assert stall.collective.startswith("gloo:all_")
-    assert not stall.is_absent, "a rank in a receive waits too, like a pipeline stage"
+    assert (stall.rank if stall.is_absent else None) == blamed
     rig.hub.assign(UID, assignment(2))
     await until(lambda: (r := latest_report(rig, 2)) and r.restore, "the next group", seconds=60)
     report = latest_report(rig, 2)
     assert report is not None and report.restore is not None
     assert (report.restore.source, report.restore.step) == ("survivor", 30)
     text = read_stacks(tmp_path)
-    assert text.count("---- rank ") == 3 and text.count("in recv\n") == 1, (
+    assert text.count("---- rank ") == 3 and len(re.findall(frame, text)) == 1, (
         "one rank receives while the other two all-reduce"
     )
     await until(lambda: "exiting: " in agent.output, "the end", seconds=60)
