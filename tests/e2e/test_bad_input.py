@@ -1,4 +1,4 @@
-"""Tests that an invalid job is rejected at apply time where possible, and otherwise explained in a condition."""
+"""Tests that a condition explains a mistake that shows only when the job's pods run."""
 
 from __future__ import annotations
 
@@ -9,22 +9,6 @@ from support.harness.cluster import Cluster, job, python
 pytestmark = pytest.mark.cluster
 
 IDLE = python("import time; time.sleep(600)")
-REFUSED = {
-    "an unknown field": ({"wrkers": 2}, 'unknown field "spec.wrkers"'),
-    "a wrong type": ({"workers": "many"}, "spec.workers"),
-    "no workers": ({"workers": 0}, "greater than or equal to 1"),
-    "both command and entrypoint": ({"entrypoint": "a:b"}, "exactly one of entrypoint"),
-    "a name that the runtime sets": ({"env": [{"name": "RANK", "value": "1"}]}, "spec.env sets a name"),
-    "a command with a strategy": ({"strategy": {"precision": "bf16"}}, "spec.strategy applies only to"),
-    "a command with a seed": ({"seed": 7}, "spec.seed applies only to"),
-    "a command with an evaluation": ({"evaluation": {"everySteps": 10}}, "spec.evaluation applies only to"),
-    "no size and no claim": ({"checkpoint": {"volume": {}}}, "exactly one of claimName"),
-}
-
-
-@pytest.mark.parametrize(("spec", "expected"), REFUSED.values(), ids=REFUSED.keys())
-def test_refused_at_apply_time(cluster: Cluster, spec: dict, expected: str) -> None:
-    assert expected in cluster.refused(job("bad", command=IDLE, **spec))
 
 
 @pytest.mark.more
@@ -35,13 +19,6 @@ def test_job_waits_for_missing_claim(cluster: Cluster) -> None:
     assert "'later'" in waiting.condition("Admitted")["message"] and waiting.pods() == {}
     cluster.apply(claim("later", "ReadWriteMany"))
     waiting.wait("Succeeded")
-
-
-def test_read_only_claim(cluster: Cluster) -> None:
-    cluster.apply(
-        claim("frozen", "ReadOnlyMany"), job("reads", command=IDLE, checkpoint={"volume": {"claimName": "frozen"}})
-    )
-    cluster.job("reads").wait_state("ClaimReadOnly")
 
 
 @pytest.mark.more

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import io
-import uuid
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -16,34 +15,31 @@ from disttrain.sdk.check import check
 from disttrain.sdk.connection import connect
 from disttrain.sdk.transport import Request
 from support.cli import Cli, CliResult, run_cli
+from support.harness.apiserver import ApiServer
+from support.harness.control_plane import run_controllers
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.server, pytest.mark.timeout(300)]
 
 IMAGE = "nowhere.invalid/trainer:dev"
 """Never pulled, because no pod is started."""
+NAMESPACE = "team"
 
 
 @pytest.fixture(scope="module")
-def namespace(kubeconfig: Path) -> Iterator[str]:
-    """Create a namespace for this module, and delete it afterwards."""
-    name = f"cli-{uuid.uuid4().hex[:6]}"
-    transport, _ = connect(kubeconfig)
-    body = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}}
-    transport.send(Request(method="POST", path="/api/v1/namespaces", body=body))
-    yield name
-    transport.send(Request(method="DELETE", path=f"/api/v1/namespaces/{name}"))
+def kubeconfig(server: ApiServer) -> Iterator[Path]:
+    """Return the administrator's kubeconfig, and delete this module's jobs afterwards."""
+    yield server.kubeconfig("admin")
+    server.kubectl("delete", "dtj", "--all", "-n", NAMESPACE, "--wait=false")
 
 
 @pytest.fixture
-def real_cli(
-    kubeconfig: Path, namespace: str, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
-) -> Cli:
+def real_cli(kubeconfig: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> Cli:
     """Return a function that runs the CLI against the real API server, as in `real_cli("list")`."""
     monkeypatch.setattr("sys.argv", ["disttrain"])
 
     def call(*args: str, stdin: dict[str, Any] | None = None) -> CliResult:
         monkeypatch.setattr("sys.stdin", io.StringIO(yaml.safe_dump(stdin)))
-        return run_cli([*args, "--kubeconfig", str(kubeconfig), "-n", namespace], capfd)
+        return run_cli([*args, "--kubeconfig", str(kubeconfig), "-n", NAMESPACE], capfd)
 
     return call
 
@@ -92,9 +88,9 @@ def test_submit_uses_server_side_apply(real_cli: Cli) -> None:
     assert "spec.args: spec.args cannot be changed after creation" in refused.err
 
 
-def test_field_of_another_manager_conflicts(real_cli: Cli, kubeconfig: Path, namespace: str) -> None:
+def test_field_of_another_manager_conflicts(real_cli: Cli, kubeconfig: Path) -> None:
     real_cli("submit", "-f", "-", stdin=job("contested"))
-    path = f"/apis/disttrain.dev/v1alpha1/namespaces/{namespace}/disttrainjobs/contested"
+    path = f"/apis/disttrain.dev/v1alpha1/namespaces/{NAMESPACE}/disttrainjobs/contested"
     patch = Request(
         method="PATCH",
         path=path,
@@ -118,7 +114,7 @@ def test_submit_overrides_own_suspend(real_cli: Cli) -> None:
     assert "suspend: false" in real_cli("get", "own", "-o", "yaml").out
 
 
-def test_list_describe_wait_and_delete(real_cli: Cli) -> None:
+def test_list_describe_wait_and_delete(real_cli: Cli, server: ApiServer, tmp_path: Path) -> None:
     real_cli("submit", "-f", "-", stdin=job("seen", checkpoint={"volume": {"size": "1Gi"}}))
     assert "seen" in real_cli("list", "-o", "wide").out
     assert "python" not in real_cli("describe", "seen").err
@@ -126,7 +122,8 @@ def test_list_describe_wait_and_delete(real_cli: Cli) -> None:
     done = real_cli("wait", "seen", "--timeout", "1")
     assert (done.code, "the job was not stopped" in done.err) == (124, True)
     assert real_cli("logs", "seen").code == 0
-    deleted = real_cli("delete", "seen", "--wait", "--timeout", "60")
+    with run_controllers(server, tmp_path, "garbage-collector"):  # It completes a deletion in the foreground.
+        deleted = real_cli("delete", "seen", "--wait", "--timeout", "60")
     assert deleted.code == 0
     assert "kubectl delete pvc seen-checkpoints" in deleted.err
     assert real_cli("get", "seen").err == 'error: disttrainjobs.disttrain.dev "seen" not found\n'
@@ -183,8 +180,8 @@ CANDIDATES: list[dict[str, Any]] = [
 """Valid and invalid specs that cover all parts of the API."""
 
 
-def test_offline_check_matches_server(kubeconfig: Path, namespace: str) -> None:
-    client = Client(kubeconfig=kubeconfig, namespace=namespace)
+def test_offline_check_matches_server(kubeconfig: Path) -> None:
+    client = Client(kubeconfig=kubeconfig, namespace=NAMESPACE)
 
     def accepted(raw: dict[str, Any]) -> bool:
         try:
