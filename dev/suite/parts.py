@@ -94,7 +94,7 @@ def _assign_files(candidates: Mapping[str, frozenset[Path]]) -> dict[str, frozen
 
 
 _CLUSTER = find_files("e2e")
-_SERVER = find_files("integration/apiserver") | find_files("integration/release") | find_files("unit/helm")
+_SERVER = find_files("integration/apiserver") | find_files("integration/release") | find_files("integration/helm")
 _LOCAL = find_files(".") - _CLUSTER - _SERVER
 _FIRST_CASES = "not more and not accuracy"
 _UNIT = find_files("unit")

@@ -17,7 +17,7 @@ from support.helm import CHART, Objects, Render, require_helm
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark the tests that need helm as `server`, so that `make test` runs them after it has installed helm."""
+    """Mark the tests that need helm as `server`, so that they run after helm has been installed."""
     for item in items:
         if item.path.is_relative_to(Path(__file__).parent) and "helm" in getattr(item, "fixturenames", ()):
             item.add_marker(pytest.mark.server)

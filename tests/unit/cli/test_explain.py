@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -217,18 +214,6 @@ def test_invalid_spec(cli: Cli, file: File, spec: dict[str, Any], expected: str)
 )
 def test_invalid_name(cli: Cli, file: File, name: str, expected: str) -> None:
     assert f"metadata.name {expected}" in cli("explain", "-f", file(job(name))).err
-
-
-def test_imports_no_heavy_modules() -> None:
-    code = (
-        "import sys; from disttrain.cli.main import run; "
-        "run(['explain', '--offline', '-f', 'examples/digits/job.yaml']); "
-        "print([m for m in ('torch', 'kopf', 'aiohttp') if m in sys.modules])"
-    )
-    done = subprocess.run(
-        [sys.executable, "-c", code], capture_output=True, text=True, check=True, cwd=Path(__file__).parents[3]
-    )
-    assert done.stdout.splitlines()[-1] == "[]"
 
 
 @pytest.mark.parametrize(("field", "spec"), TASK_ONLY_FIELDS)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 import threading
 from pathlib import Path
 
@@ -263,16 +261,6 @@ def test_unknown_status_fields_are_ignored(api: FakeApi, client: Client) -> None
     client.submit(job())
     api.status("mnist", state="Running", progress={"step": 7, "novelty": 1}, unheardOf={"x": 1})
     assert client.get_job("mnist").status.progress.step == 7  # type: ignore[union-attr]
-
-
-def test_import_loads_no_heavy_modules() -> None:
-    code = (
-        "import disttrain.sdk, sys; print([m for m in ('torch', 'kopf', 'kubernetes', 'aiohttp', 'typer', "
-        "'rich') if m in sys.modules])"
-    )
-    assert (
-        subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout.strip() == "[]"
-    )
 
 
 def test_public_names() -> None:

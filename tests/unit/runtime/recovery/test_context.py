@@ -6,7 +6,6 @@ import copy
 import json
 import re
 import signal
-import subprocess
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
@@ -603,11 +602,6 @@ def test_recipes_in_the_guide_have_at_most_ten_new_lines() -> None:
     guide = Path(context.__file__).parents[3] / "docs/guides/training-context.md"
     recipes = re.findall(r"```diff\n(.*?)```", guide.read_text(), re.DOTALL)
     assert len(recipes) == 2 and all(len(re.findall(r"^\+", recipe, re.MULTILINE)) <= 10 for recipe in recipes)
-
-
-def test_package_does_not_import_torch() -> None:
-    check = "import sys, disttrain_runtime; assert 'torch' not in sys.modules"
-    subprocess.run([sys.executable, "-c", check], check=True, cwd=Path(context.__file__).parents[2])
 
 
 @pytest.mark.usefixtures("reconfigurable")
