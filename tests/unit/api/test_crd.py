@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -25,6 +26,7 @@ def walk(node: dict, path: str = "") -> Iterator[tuple[str, dict]]:
             yield from walk(node[key], f"{path}[]")
 
 
+@cache
 def root() -> dict:
     return crd.crd()["spec"]["versions"][0]["schema"]["openAPIV3Schema"]
 

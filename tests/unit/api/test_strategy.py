@@ -7,8 +7,8 @@ from itertools import product
 from pathlib import Path
 from typing import Any
 
+import cel
 import pytest
-from cel import evaluate
 
 from disttrain.api import crd, schema
 from disttrain.api.spec import DistTrainJobSpec
@@ -17,6 +17,8 @@ from disttrain_contract import combinations
 from disttrain_operator.kube.observe_spec import parse_strategy
 
 NOISE = {"noiseMultiplier": 1.0, "maxGradNorm": 1.0, "delta": 1e-5}
+
+compile_rule = cache(cel.compile)
 
 
 def validation_errors(spec: dict[str, Any]) -> list[str]:
@@ -36,7 +38,7 @@ def spec_node() -> dict[str, Any]:
 
 def collect_rule_errors(node: dict[str, Any], value: Any, results: list[str]) -> None:
     at_creation = [r for r in node.get(schema.RULES, []) if "oldSelf" not in r["rule"]]
-    results += [r["message"] for r in at_creation if not evaluate(r["rule"], {"self": value})]
+    results += [r["message"] for r in at_creation if not compile_rule(r["rule"]).execute({"self": value})]
     for name, child in node.get("properties", {}).items():
         if isinstance(value, dict) and name in value:
             collect_rule_errors(child, value[name], results)

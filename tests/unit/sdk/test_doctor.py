@@ -19,9 +19,16 @@ from support.api_objects import job, node
 Raw = dict[str, Any]
 NOW = datetime(2030, 1, 1, 1, tzinfo=UTC)
 EARLIER = "2030-01-01T00:00:00Z"
-SCHEMA = crd()["spec"]["versions"][0]["schema"]["openAPIV3Schema"]
+CRD = crd()
+SCHEMA = copy.deepcopy(CRD)["spec"]["versions"][0]["schema"]["openAPIV3Schema"]
 FORBIDDEN = Unknown("you may not list them")
 OK, WARNING, ERROR = Severity.OK, Severity.WARNING, Severity.ERROR
+
+
+@pytest.fixture(autouse=True)
+def reuse_crd(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Generating the client's CRD takes longer than all of the checks."""
+    monkeypatch.setattr("disttrain.sdk.doctor.checks.crd", lambda: CRD)
 
 
 def operator(ready: int = 2, replicas: int = 2, watched: str = "") -> Raw:

@@ -121,7 +121,8 @@ def follow(running: FakeApi, client: Client, monkeypatch: pytest.MonkeyPatch) ->
         assert not thread.is_alive()
 
 
-def test_reconnect_yields_each_line_once(running: FakeApi, follow: Follow) -> None:
+def test_reconnect_yields_each_line_once(running: FakeApi, follow: Follow, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(logs, "RECONNECT_SECONDS", 0.05)
     seen: list[LogLine] = []
     follow(seen)
     for n in range(6):

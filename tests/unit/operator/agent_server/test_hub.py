@@ -241,14 +241,15 @@ async def test_failure_age_change_does_not_notify(rig: Rig) -> None:
         assert len(rig.changes) == before
 
 
-async def test_silent_agent_loses_lease(rig: Rig) -> None:
+async def test_silent_agent_loses_lease(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(hub_module, "LEASE_SECONDS", 1.5)
     proxy = Proxy(rig.port)
     async with agent(rig, port=await proxy.start(), ping_interval=None) as stream:
         await stream.send(encode(RUNNING))
         await rig.until(lambda: rig.view("a").report)
         proxy.freeze()
         await rig.until(lambda: not rig.view("a").connected)
-        assert (age := rig.view("a").last_seen_age) is not None and age > LEASE_SECONDS
+        assert (age := rig.view("a").last_seen_age) is not None and age > hub_module.LEASE_SECONDS
         await rig.until(lambda: rig.view("a").lost and rig.hub.connected == 0)
         await proxy.stop()
 
