@@ -125,7 +125,7 @@ QUICK_PARTS = {
 
 INTEGRATION_PARTS = {
     # Each pytest worker would start an API server of its own.
-    "server": Part([Selection(_SERVER - _UNIT, _OTHER_CASES, ("-n0",))], "server"),
+    "server": Part([Selection(_SERVER, _OTHER_CASES, ("-n0",))], "server"),
     "local": Part([Selection(_LOCAL - _UNIT, _OTHER_CASES)]),
     "cluster": Part(_select_all_cluster(_OTHER_CASES), "cluster"),
 }
