@@ -184,7 +184,7 @@ class BatchDataset(Dataset[Any]):
         if self.weight is None:
             return share, inputs, targets, None
         weights = self.weight(inputs if isinstance(self.weight, TokenCount) else targets)
-        return share, inputs, targets, _to_sample_weights(weights, share)
+        return share, inputs, targets, _to_sample_weights(weights, targets, share)
 
     def _collate(self, share: BatchSlice) -> Any:
         """Load and collate the samples, with one call if the dataset has `__getitems__` or is a TensorDataset."""
@@ -200,11 +200,16 @@ class BatchDataset(Dataset[Any]):
         return self.collate(get_items(indices) if get_items else [self.data[i] for i in indices])
 
 
-def _to_sample_weights(result: Any, share: BatchSlice) -> Tensor:
+def _to_sample_weights(result: Any, targets: Any, share: BatchSlice) -> Tensor:
     """Validate the result of `Task.weight` and return float64 weights of shape (samples,). Padding gets zeros."""
     values = torch.as_tensor(result).double()
     if not bool((values.isfinite() & (values >= 0)).all()):
         raise TaskError("Task: weight must return finite numbers of at least 0, one for each sample or token")
+    if values.dim() == 1 and not isinstance(targets, Tensor) and len(values) != len(share.indices):
+        raise TaskError(
+            f"Task: weight returned {len(values)} numbers for {len(share.indices)} samples. The targets are a "
+            f"{type(targets).__name__}, so take the number of samples from one of its tensors"
+        )
     per_sample = values.flatten(1).sum(1) if values.dim() > 1 else values
     return per_sample if share.num_samples else torch.zeros_like(per_sample)
 

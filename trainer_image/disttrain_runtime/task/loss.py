@@ -18,6 +18,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from disttrain_contract.strategy import WORKER, Privacy
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.task import OWN_LOOP_ADVICE, Task, get_model_loss, zero_loss
 from disttrain_runtime.torch_compat.autograd import (
@@ -28,13 +29,14 @@ from disttrain_runtime.torch_compat.autograd import (
     get_saved_target,
     get_saved_total_weight,
 )
+from disttrain_runtime.torch_compat.pytree import tree_leaves, tree_map
 
 IGNORE_INDEX = -100
 """The label that torch's losses skip by default."""
 _WEIGHT_ADVICE = (
     "Set Task.weight to a function that returns the weight of each target, such as `lambda labels: labels != -100`. "
     "Use `labels[:, 1:] != -100` if the loss shifts the labels, and `torch.ones(len(labels))` if all samples weigh the "
-    "same"
+    "same. The function gets only the targets, so make a mask part of them"
 )
 
 
@@ -141,12 +143,12 @@ class MeanCheck:
 
     Args:
         task: The task to train.
-        is_private: Whether the job has `strategy.privacy`, which needs the same number of terms from every sample.
+        privacy: The job's `strategy.privacy`, which needs the same number of terms from every sample.
     """
 
-    def __init__(self, task: Task, *, is_private: bool) -> None:
+    def __init__(self, task: Task, privacy: Privacy | None) -> None:
         self._task = task
-        self._is_private = is_private
+        self._privacy = privacy
         self._first_batches: dict[int, tuple[int, Sequence[_Mean]]] = {}
         """By the number of means in the loss: the size of the first batch that had so many, and its means."""
 
@@ -175,8 +177,11 @@ class MeanCheck:
             if not isinstance(targets, Tensor) or targets.dim() > 1 or _has_negative_labels(targets):
                 raise self._make_error("the loss is computed in compiled code, which hides what it averages over")
         else:
-            if not self._is_private:  # A private job cannot set weights, so its samples may ignore equally many labels.
+            # A private job cannot set weights, so its samples may ignore equally many labels.
+            if self._privacy is None:
                 _check_terms(means, None, samples)
+            elif self._privacy.unit == WORKER:  # Whole updates are clipped, so a loss may also compare samples.
+                means = [mean for mean in means if mean.labels is not None]
             self._check_terms_per_sample(means, samples)
 
     def _check_terms_per_sample(self, means: Sequence[_Mean], samples: int) -> None:
@@ -189,10 +194,13 @@ class MeanCheck:
         for mean, first in zip(means, first_means, strict=True):
             is_expected = mean.matches(first.count * samples / first_samples) or mean.matches(first.count)
             if not is_expected and mean.is_counting and first.is_counting:
-                raise self._make_error("the loss divides by a number of terms that differs between samples")
+                raise self._make_error(
+                    f"the loss divides by {mean.count:g} for {samples} samples, but by {first.count:g} for "
+                    f"{first_samples}"
+                )
 
     def _make_error(self, cause: str) -> TaskError:
-        if self._is_private:
+        if self._privacy is not None:
             return TaskError(
                 f"Task: {cause}. strategy.privacy does not support a loss that averages over the tokens of padded "
                 "samples, or over class weights, because a sample's gradient would depend on the other samples in its "
@@ -200,6 +208,30 @@ class MeanCheck:
                 "samples' own losses"
             )
         return TaskError(f"Task: {cause}, so the gradient could depend on how the batch is split. {_WEIGHT_ADVICE}")
+
+
+def check_evaluation_loss(task: Task, outputs: Any, targets: Any) -> None:
+    """Refuse an unweighted mean over padded labels, which the training data of the task may not have.
+
+    Raises:
+        TaskError: The loss of the evaluation would depend on how its samples are split into batches.
+    """
+    if task.weight is not None:
+        return
+    labels = [leaf for leaf in _list_tensors(targets) if leaf.dim() and not leaf.is_floating_point()]
+    ignored = [(leaf.long() == IGNORE_INDEX).unsqueeze(-1).flatten(1).sum(1) for leaf in labels]
+    if samples := next((len(counts) for counts in ignored if bool((counts != counts[:1]).any())), 0):
+        with torch.enable_grad():  # Evaluation builds no graph, so the loss is computed again.
+            loss = task.loss(tree_map(_require_grad, outputs), targets)
+        _check_terms(_find_means(loss, targets, samples) or (), None, samples)
+
+
+def _require_grad(value: Any) -> Any:
+    return value.detach().requires_grad_().clone() if isinstance(value, Tensor) and value.is_floating_point() else value
+
+
+def _list_tensors(value: Any) -> list[Tensor]:
+    return [leaf for leaf in tree_leaves(value) if isinstance(leaf, Tensor)]
 
 
 def _check_terms(means: Sequence[_Mean], terms: float | None, samples: int) -> None:
@@ -230,7 +262,7 @@ def _has_negative_labels(targets: Tensor) -> bool:
 def _find_means(loss: Tensor, targets: Any, samples: int) -> list[_Mean] | None:
     """Return the divisions among the scalar operations at the end of the graph, or only those with labels if any.
 
-    The result is None if there are none to be seen, but compiled code may hide some.
+    The result is None if compiled code may hide a division, and none with labels is to be seen.
     """
     means = []
     is_compiled = False
@@ -243,7 +275,9 @@ def _find_means(loss: Tensor, targets: Any, samples: int) -> list[_Mean] | None:
             if get_saved_reduction(node) == 1:  # The mean.
                 labels = get_saved_target(node).numel()
                 # The average of two losses over a batch of two samples looks like a loop over the samples.
-                has_many_samples = isinstance(targets, Tensor) and labels * samples > targets.numel()
+                leaves = _list_tensors(targets)
+                is_batched = isinstance(targets, Tensor) or {leaf.shape[:1] for leaf in leaves} == {(samples,)}
+                has_many_samples = is_batched and labels * samples > max(leaf.numel() for leaf in leaves)
                 means.append(_make_mean(get_saved_total_weight(node), labels, is_per_sample and not has_many_samples))
             continue
         is_compiled = is_compiled or name.startswith("CompiledFunction")
@@ -257,7 +291,7 @@ def _find_means(loss: Tensor, targets: Any, samples: int) -> list[_Mean] | None:
             if source is not None and source not in visited and not get_input_metadata(source)[index].shape:
                 visited.add(source)
                 pending.append((source, *flags))
-    return None if is_compiled and not means else [mean for mean in means if mean.labels is not None] or means
+    return [mean for mean in means if mean.labels is not None] or (None if is_compiled else means)
 
 
 def _make_mean(count: Tensor | float, labels: int | None, is_per_sample: bool) -> _Mean:

@@ -26,7 +26,7 @@ from disttrain_runtime.recovery.rng import RngStream, reseed
 from disttrain_runtime.strategies.strategy import DataParallelInfo, Strategy
 from disttrain_runtime.task import LOSS, Counted, Task, call_model, dataclass_to_dict
 from disttrain_runtime.task.data import Batch, evaluation_batches
-from disttrain_runtime.task.loss import compute_loss
+from disttrain_runtime.task.loss import check_evaluation_loss, compute_loss
 from disttrain_runtime.task.sampler import BatchSlice, evaluation_slices
 from disttrain_runtime.torch_compat.pytree import tree_map
 
@@ -167,6 +167,7 @@ def _iterate_batches(task: Task, group: Group, dp_info: DataParallelInfo, microb
 def _measure(task: Task, outputs: Any, batch: Batch) -> Iterator[tuple[str, Tensor]]:
     """Yield the vector to accumulate for each metric: (sum, count), or the counts of a `Counted` metric."""
     loss = compute_loss(task, outputs, batch.targets, empty=batch.empty).double() * batch.loss_weight
+    check_evaluation_loss(task, outputs, batch.targets)
     yield LOSS, torch.stack([loss, loss.new_tensor(batch.loss_weight)])
     for name, metric in task.metrics.items():
         if isinstance(metric, Counted):

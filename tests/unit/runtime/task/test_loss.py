@@ -20,7 +20,7 @@ from disttrain_runtime.errors import TaskError
 from disttrain_runtime.strategies.microbatch import split_batch
 from disttrain_runtime.task import Task, Weight, call_model
 from disttrain_runtime.task.data import load_example_batch
-from disttrain_runtime.task.loss import MeanCheck, compute_loss
+from disttrain_runtime.task.loss import MeanCheck, check_evaluation_loss, compute_loss
 from disttrain_runtime.trainer.loop import add_transformers_weight
 from support.tasks.recipes import make_plain_task
 
@@ -57,7 +57,7 @@ def average_samples(logits: Tensor, labels: Tensor) -> Any:
 def compute_gradients(task: Task, parts: int, config: StrategyConfig = PLAIN) -> list[Tensor]:
     """Return the gradients of one batch, after a warm-up on two samples as in the training loop."""
     task = add_transformers_weight(task, config)
-    check = MeanCheck(task, is_private=config.privacy is not None)
+    check = MeanCheck(task, config.privacy)
     for samples, count in ((2, 1), (8, parts)):
         task.model.zero_grad()
         for part in split_batch(load_example_batch(task, samples, CPU), count):
@@ -144,6 +144,35 @@ def test_two_heads_on_two_samples_are_refused() -> None:
         compute_gradients(task, 4)
 
 
+def make_named_targets_task(loss: Callable[[Tensor, dict[str, Tensor]], Tensor]) -> Task:
+    task = make_token_task(average_tokens)
+    return replace(task, train_data=[(x, {"first": y, "second": y}) for x, y in task.train_data], loss=loss)
+
+
+def test_two_named_heads_on_two_samples_are_refused() -> None:
+    task = make_named_targets_task(lambda o, t: (average_tokens(o, t["first"]) + average_tokens(-o, t["second"])) / 2)
+    with pytest.raises(TaskError, match="the loss divides by 10 where 16 was expected"):
+        compute_gradients(task, 4)
+
+
+def test_weight_for_each_key_is_refused() -> None:
+    task = make_named_targets_task(lambda o, t: average_samples(o, t["first"]))
+    with pytest.raises(TaskError, match="weight returned 2 numbers for 8 samples. The targets are a dict"):
+        compute_gradients(replace(task, weight=lambda targets: torch.ones(len(targets))), 1)
+    assert_split_is_exact(replace(task, weight=lambda targets: torch.ones(len(targets["first"]))))
+
+
+def test_padded_evaluation_needs_weight() -> None:
+    task = make_token_task(average_tokens)
+    batch = load_example_batch(task, 8, CPU)
+    with torch.no_grad():
+        outputs = call_model(task.model, batch.inputs)
+        with pytest.raises(TaskError, match="the loss divides by 37 where 64 was expected"):
+            check_evaluation_loss(task, outputs, batch.targets)
+        check_evaluation_loss(replace(task, loss=average_samples), outputs, batch.targets)
+        check_evaluation_loss(replace(task, weight=lambda labels: labels != -100), outputs, batch.targets)
+
+
 def test_means_over_different_terms_are_refused() -> None:
     task = make_token_task(lambda o, t: average_tokens(o, t) + cross_entropy(o[:, 0], t[:, 0]))
     with pytest.raises(TaskError, match="the loss divides by .* Set Task.weight"):
@@ -157,6 +186,8 @@ def test_compiled_loss_needs_weight_unless_targets_are_classes() -> None:
     task = make_token_task(compile_loss(average_tokens))
     with pytest.raises(TaskError, match="compiled code.*Set Task.weight"):
         compute_gradients(task, 1)
+    with pytest.raises(TaskError, match="compiled code.*Set Task.weight"):
+        compute_gradients(replace(task, loss=lambda o, t: task.loss(o, t) / 2 + o.mean()), 1)
     assert compute_gradients(replace(task, weight=lambda labels: labels != -100), 1)
     assert compute_gradients(make_plain_task(loss=compile_loss(lambda o, t: cross_entropy(o, t))), 1)
 
@@ -165,6 +196,13 @@ def test_compiled_loss_needs_weight_unless_targets_are_classes() -> None:
 def test_privacy_refuses_mean_over_unequal_samples(name: str) -> None:
     with pytest.raises(TaskError, match="strategy.privacy does not support a loss that averages over the tokens"):
         compute_gradients(WEIGHTED_TASKS[name][0](), 3, PRIVATE)
+
+
+def test_worker_privacy_accepts_mean_over_pairs() -> None:
+    config = StrategyConfig(privacy=replace(PRIVATE.privacy, unit="worker"))
+    assert compute_gradients(make_plain_task(loss=lambda o, _: (o @ o.T).mean()), 1, config)
+    with pytest.raises(TaskError, match="the loss divides by 37 for 8 samples, but by 10 for 2"):
+        compute_gradients(make_token_task(average_tokens), 1, config)
 
 
 def test_privacy_accepts_samples_of_equal_weight() -> None:

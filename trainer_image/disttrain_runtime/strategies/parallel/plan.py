@@ -125,7 +125,7 @@ class ParallelPlan(metaclass=ABCMeta):
             if isinstance(function, nn.Module):  # It may hold tensors, such as class weights.
                 function.to(ctx.device)
         self._batch_norm_check = BatchNormCheck(ctx.task.model)
-        self._mean_check = MeanCheck(ctx.task, is_private=ctx.config.privacy is not None)
+        self._mean_check = MeanCheck(ctx.task, ctx.config.privacy)
 
     @property
     def model(self) -> nn.Module:
