@@ -101,7 +101,17 @@ def _list_outside_names(function: FunctionType, source: str) -> list[str]:
     enclosed = f"def {code.co_name}({', '.join(code.co_freevars)}):\n{textwrap.indent(source, ' ')}"
     names = set(_find_global_names(symtable.symtable(enclosed, SCRIPT_NAME, "exec"))) - _IMPLICIT_NAMES
     outside = {name for name in names if not _is_builtin(name, function.__globals__)}
-    return sorted(outside.union(code.co_freevars) - {code.co_name})
+    return sorted(outside.union(code.co_freevars, _find_shadowed_defaults(function, source)) - {code.co_name})
+
+
+def _find_shadowed_defaults(function: FunctionType, source: str) -> Iterator[str]:
+    """Yield the built-in names that are defaults, but stood for a variable of an enclosing function."""
+    arguments = next(node for node in ast.walk(ast.parse(source)) if isinstance(node, ast.FunctionDef)).args
+    expressions = [*arguments.defaults, *filter(None, arguments.kw_defaults)]
+    values = [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()]
+    for expression, value in zip(expressions, values, strict=False):
+        if isinstance(expression, ast.Name) and not _is_builtin(expression.id, {expression.id: value}):
+            yield expression.id
 
 
 def _find_global_names(table: symtable.SymbolTable) -> Iterator[str]:

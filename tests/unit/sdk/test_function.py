@@ -109,6 +109,18 @@ def test_notebook_function_is_sent(monkeypatch: pytest.MonkeyPatch) -> None:
     assert run_script(build_script(train)) == "open\n"
 
 
+def test_default_that_shadows_a_builtin_is_refused(load: Loader) -> None:
+    train = load("""
+        def make(input):
+            def train(kind=float, *, path=input): pass
+            return train
+
+        train = make("data.csv")
+    """)
+    with pytest.raises(BadInput, match="train uses 'input' from outside"):
+        build_script(train)
+
+
 def test_notebook_names_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(BadInput, match="train uses 'STEPS', 'display' from outside"):
         build_script(run_cells(monkeypatch, "STEPS = 1", "def train(): display(STEPS)"))
