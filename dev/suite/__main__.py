@@ -11,6 +11,7 @@ import hashlib
 import json
 import os
 import shlex
+import signal
 import subprocess
 import sys
 import tempfile
@@ -66,7 +67,8 @@ class Settings:
 
     Attributes:
         root: The working directory of all commands.
-        folder: The folder with the records and logs of this code.
+        folder: The folder with the records of this code.
+        logs: The folder with the output of each part.
         resumes: Whether to omit the tests and parts that have passed.
         jobs: The number of pytest workers of a session that does not set its own.
         options: Further pytest options.
@@ -74,6 +76,7 @@ class Settings:
 
     root: Path
     folder: Path
+    logs: Path
     resumes: bool
     jobs: int
     options: Sequence[str] = ()
@@ -84,7 +87,7 @@ class PartRunner:
 
     def __init__(self, name: str, part: Part, settings: Settings) -> None:
         self.name = name
-        self.log = settings.folder / f"{name}.log"
+        self.log = settings.logs / f"{name}.log"
         self._part = part
         self._settings = settings
         self._files = {file for selection in part.selections for file in selection.files}
@@ -154,7 +157,11 @@ class PartRunner:
         return None
 
     def _run_tests(self, passed: list[str]) -> Result:
-        codes = {self._run_pytest(selection, passed) for selection in self._part.selections}
+        codes = set()
+        for selection in self._part.selections:
+            codes.add(code := self._run_pytest(selection, passed))
+            if code in (pytest.ExitCode.INTERRUPTED, -signal.SIGINT):  # Ctrl-C raises only in the main thread.
+                break
         entries = self._read_entries(self._offset)
         if passed or (self._settings.options and entries):
             codes.discard(pytest.ExitCode.NO_TESTS_COLLECTED)
@@ -191,7 +198,8 @@ def _count_outcomes(entries: Sequence[Mapping[str, Any]]) -> str:
 
 def run_parts(parts: Mapping[str, Part], settings: Settings, concurrency: int) -> dict[str, Result]:
     """Run at most `concurrency` parts at a time, in order. Print the progress, and the output of a part that fails."""
-    settings.folder.mkdir(parents=True, exist_ok=True)
+    for folder in (settings.folder, settings.logs):
+        folder.mkdir(parents=True, exist_ok=True)
     start = time.monotonic()
     pool = ThreadPoolExecutor(concurrency)
     runners = {pool.submit(runner.run): runner for runner in (PartRunner(*item, settings) for item in parts.items())}
@@ -200,7 +208,9 @@ def run_parts(parts: Mapping[str, Part], settings: Settings, concurrency: int) -
         while pending:
             finished, pending = wait(pending, PROGRESS_SECONDS, FIRST_COMPLETED)
             for future in finished:
-                if future.result().outcome == "failed":
+                if (
+                    future.result().outcome == "failed" or settings.options
+                ):  # --durations, for example, prints a report.
                     print(runners[future].log.read_text(errors="replace"))
             states = [f"{runners[future].name}: finished ({future.result().outcome})" for future in finished]
             states += [runner.describe_progress() for future, runner in runners.items() if future.running()]
@@ -224,9 +234,16 @@ def main() -> int:
 
     runs_all = arguments.level == "all"
     folder = REPOSITORY / "build/tests" / digest_code(REPOSITORY)
-    settings = Settings(REPOSITORY, folder, runs_all, arguments.jobs, shlex.split(os.environ.get("PYTEST_OPTIONS", "")))
+    settings = Settings(
+        REPOSITORY,
+        folder,
+        folder / arguments.level,
+        runs_all,
+        arguments.jobs,
+        shlex.split(os.environ.get("PYTEST_OPTIONS", "")),
+    )
     print(
-        f"\n==> [{time.strftime('%H:%M:%S')}] {', '.join(names)} (logs are in {folder.relative_to(REPOSITORY)})",
+        f"\n==> [{time.strftime('%H:%M:%S')}] {', '.join(names)} (logs are in {settings.logs.relative_to(REPOSITORY)})",
         flush=True,
     )
     # The parts of `make test-all` replace the cluster and the second virtual environment, so they cannot overlap.

@@ -82,7 +82,7 @@ def test_run_continues_after_failure_and_resumes(
         "a": Part([Selection(frozenset([tmp_path / "test_a.py"]), options=("-n1", "--dist=loadgroup"))]),
         "b": Part([Selection(frozenset([tmp_path / "test_b.py"]))]),
     }
-    settings = Settings(tmp_path, tmp_path / "records", resumes=True, jobs=0)
+    settings = Settings(tmp_path, tmp_path / "records", tmp_path / "logs", resumes=True, jobs=0)
 
     a, b = run_parts(parts, settings, concurrency=2).values()
     assert (a.outcome, b.outcome) == ("failed", "passed")
@@ -97,11 +97,23 @@ def test_run_continues_after_failure_and_resumes(
     assert (a.outcome, a.lines[0], b.lines[0]) == ("passed", "1 passed, 1 skipped", "in an earlier run")
 
 
+def test_interrupt_starts_no_further_session(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PYTHONPATH", str(REPOSITORY))
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+    monkeypatch.setenv("PYTEST_PLUGINS", "xdist.plugin")
+    (tmp_path / "pytest.ini").touch()
+    (tmp_path / "test_a.py").write_text("def test_interrupted(): raise KeyboardInterrupt")
+    (tmp_path / "test_b.py").write_text("def test_later(): pass")
+    part = Part([Selection(frozenset([tmp_path / name])) for name in ("test_a.py", "test_b.py")])
+    (result,) = run_parts({"a": part}, Settings(tmp_path, tmp_path, tmp_path, resumes=False, jobs=0), 1).values()
+    assert (result.outcome, result.lines) == ("failed", ["no tests ran", "pytest exited with 2"])
+
+
 @pytest.mark.parametrize(("ci", "outcome"), [("", "skipped"), ("true", "failed")])
 def test_missing_layer_fails_only_in_ci(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ci: str, outcome: str) -> None:
     monkeypatch.setenv("CI", ci)
     monkeypatch.setattr("dev.suite.__main__.CLUSTER", ("sh", "-c", "echo no cgroups; exit 77"))
-    settings = Settings(tmp_path, tmp_path, resumes=True, jobs=0)
+    settings = Settings(tmp_path, tmp_path, tmp_path, resumes=True, jobs=0)
     for _ in range(2):
         (result,) = run_parts({"cluster": QUICK_PARTS["cluster"]}, settings, concurrency=1).values()
         assert (result.outcome, result.lines) == (outcome, ["cannot run here: no cgroups"])
