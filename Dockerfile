@@ -15,7 +15,7 @@ ARG TORCH_VARIANT=cuda
 
 # ---------------------------------------------------------------- installer: Python, uv, a user and an empty environment
 # A .pth file puts /opt/disttrain on the import path, so a code change only rebuilds the layers that copy code.
-# uv (45 MB) stays in the image for users who add packages (docs/guides/install.md).
+# uv (45 MB) stays in the image for users who add packages (docs/guides/install.md). BusyBox is the bundle's shell.
 FROM ${BASE_IMAGE} AS installer
 ENV PATH=/opt/venv/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin \
     PYTHONUNBUFFERED=1 \
@@ -25,7 +25,7 @@ ENV PATH=/opt/venv/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/
 RUN --mount=type=secret,id=packages --mount=type=secret,id=certificates \
     if [ -f /run/secrets/packages ]; then . /run/secrets/packages; fi \
  && export DEBIAN_FRONTEND=noninteractive \
- && packages="python3 python3-distutils python3-pip-whl ca-certificates" \
+ && packages="python3 python3-distutils python3-pip-whl ca-certificates busybox-static" \
  && { dpkg --status $packages > /dev/null 2>&1 \
       || { apt-get update -qq && apt-get install -y -qq --no-install-recommends $packages > /dev/null; }; } \
  && PYTHONPATH="$(echo /usr/share/python-wheels/pip-*.whl)" \
@@ -64,7 +64,7 @@ RUN --mount=type=secret,id=packages --mount=type=secret,id=certificates \
  && uv pip install --quiet --compile-bytecode ${TORCH_INDEX:+--index "$TORCH_INDEX"} "torch==${TORCH_VERSION}.*"
 
 # conda-forge's torch needs conda-forge's Python, so a conda environment replaces the empty virtual environment.
-# torch uses none of the MKL interfaces that are removed. /run/disttrain/conda, if mounted, has the unpacked packages.
+# torch uses none of the MKL interfaces that are removed.
 FROM installer AS torch-cpu
 COPY dev/conda.py dev/locks/torch-cpu.json /tmp/conda/
 COPY --from=requirements /tmp/conda.txt /tmp/conda/
@@ -72,10 +72,17 @@ RUN --mount=type=secret,id=packages --mount=type=secret,id=certificates \
     if [ -f /run/secrets/packages ]; then . /run/secrets/packages; fi \
  && uv pip install --quiet --no-deps --require-hashes --target /tmp/conda --requirements /tmp/conda/conda.txt \
  && rm -rf /opt/venv \
- && /usr/bin/python3 /tmp/conda/conda.py /tmp/conda/torch-cpu.json /opt/venv /run/disttrain/conda \
+ && /usr/bin/python3 /tmp/conda/conda.py /tmp/conda/torch-cpu.json /opt/venv \
  && echo /opt/disttrain > "$(python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/disttrain.pth" \
  && cd /opt/venv/lib \
  && rm -rf /tmp/conda libmkl_*ilp64* libmkl_gf_* libmkl_tbb_* libmkl_scalapack_* libmkl_blacs_* libarcher* libompd*
+
+# Only for the demo image of the local cluster, whose builder mounts the packages of the `cpu` variant at /opt/venv and
+# later loads that directory as a layer (dev/cluster/images/mounted.py). A change to the lock repeats the later steps.
+FROM installer AS torch-mounted
+LABEL dev.disttrain.mounted=/opt/venv
+COPY dev/locks/torch-cpu.json /tmp/conda/
+RUN echo /opt/disttrain > "$(python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/disttrain.pth"
 
 FROM torch-${TORCH_VARIANT} AS torch
 
@@ -83,9 +90,6 @@ FROM torch-${TORCH_VARIANT} AS torch
 # Importing the example compiles only the modules that it uses, which are a fraction of all.
 FROM torch AS demo
 COPY --from=requirements /tmp/constraints.txt /tmp/
-COPY examples/digits /opt/disttrain/digits
-# As in the trainer image, this copy lends the job its bytecode.
-COPY trainer_image /opt/disttrain
 RUN --mount=type=secret,id=packages --mount=type=secret,id=certificates \
     if [ -f /run/secrets/packages ]; then . /run/secrets/packages; fi \
  && unset PYTHONDONTWRITEBYTECODE \
@@ -93,8 +97,11 @@ RUN --mount=type=secret,id=packages --mount=type=secret,id=certificates \
  && grep -v '^numpy==' /tmp/constraints.txt > /tmp/others.txt \
  && uv pip install --quiet --constraints /tmp/others.txt scikit-learn \
  && python -c 'import sklearn.datasets, asyncio, ssl' \
- && python -m compileall -q --invalidation-mode checked-hash /opt/disttrain \
  && wait $torch
+COPY examples/digits /opt/disttrain/digits
+# As in the trainer image, this copy lends the job its bytecode.
+COPY trainer_image /opt/disttrain
+RUN python -m compileall -q --invalidation-mode checked-hash /opt/disttrain
 ENV HOME=/home/disttrain
 USER 1000:1000
 
@@ -168,13 +175,12 @@ RUN --mount=type=secret,id=packages --mount=type=secret,id=certificates \
  && add 3.10 remote /tmp/bundle-remote.txt && add 3.11 /tmp/remote /tmp/bundle-remote.txt \
  && cp /tmp/remote/obstore/*.abi3.so remote/obstore \
  && (cd /tmp/pip && python -m zipfile --create /opt/bundle/pip.zip pip) \
- && apt-get update -qq && (cd /tmp && apt-get download -qq busybox-static 2> /dev/null && dpkg --extract busybox-static_*.deb busybox) \
- && install -D "$(find /tmp/busybox -type f -name busybox -perm -u+x -size +100k)" bin/sh \
- && rm -rf packages/bin git/bin packages/.lock remote/.lock git/.lock /tmp/* /var/lib/apt/lists/* /var/cache/apt
+ && install -D /bin/busybox bin/sh \
+ && rm -rf packages/bin git/bin packages/.lock remote/.lock git/.lock /tmp/*
 
 # ---------------------------------------------------------------- operator
 # The operator does not import the generated classes of the Kubernetes client, which would take most of the time to compile.
-FROM installer AS operator-packages
+FROM bundle-packages AS operator-packages
 COPY --from=requirements /tmp/operator.txt /tmp/requirements.txt
 RUN --mount=type=secret,id=packages --mount=type=secret,id=certificates \
     if [ -f /run/secrets/packages ]; then . /run/secrets/packages; fi \
@@ -182,7 +188,6 @@ RUN --mount=type=secret,id=packages --mount=type=secret,id=certificates \
  && python -m compileall -q -x '/kubernetes/(.*/)?(api|models|test|e2e_test)/[^_]' /opt/venv/lib
 
 FROM operator-packages AS operator
-COPY --from=bundle-packages /opt/bundle /opt/bundle
 COPY trainer_image/bundle /opt/bundle
 COPY trainer_image/disttrain_runtime /opt/bundle/lib/disttrain_runtime
 COPY trainer_image/disttrain_contract /opt/bundle/lib/disttrain_contract

@@ -12,6 +12,7 @@ export PYTEST_OPTIONS ?=
 # The libraries whose newest releases `make test-newest` tests.
 NEWEST := torch transformers accelerate lightning peft torchdata
 PY := .venv/bin/python
+INSTALL_UV := install --quiet --disable-pip-version-check uv==0.13.15
 PYTEST = $(PY) -m pytest -q -n $(JOBS) $(PYTEST_OPTIONS)
 STEP = @printf '\n==> [%s] %s\n' "$$(date +%H:%M:%S)"
 export OMP_NUM_THREADS ?= 1
@@ -24,11 +25,12 @@ unexport PYTHONDONTWRITEBYTECODE
 help: ## list the targets
 	@awk -F':.*## ' '/^[a-z-]+:.*## /{printf "  %-20s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
+# Copying pip into the environment takes longer than everything else, so the machine's own pip is tried first.
 .venv/bin/uv:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { echo "Python 3.11 or newer is required: make PYTHON=/path/to/python3.11 ..."; exit 2; }
 	@$(PYTHON) -c 'import ensurepip, venv' || { echo "Python's venv module is missing: apt-get install python3-venv"; exit 2; }
-	@$(PYTHON) -m venv --clear .venv
-	@$(PY) -m pip install --quiet --disable-pip-version-check uv==0.13.15
+	@$(PYTHON) -m venv --clear --without-pip .venv
+	@$(PYTHON) -m pip --python $(PY) $(INSTALL_UV) 2> /dev/null || { $(PY) -m ensurepip > /dev/null && $(PY) -m pip $(INSTALL_UV); }
 
 # Installs the given extras at the versions and checksums in uv.lock. Unlike `uv sync`, this uses the machine's package index.
 define install_locked

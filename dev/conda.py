@@ -2,7 +2,7 @@
 
 The Dockerfile runs this file as a script, so it imports nothing else from the project:
 
-    python dev/conda.py dev/locks/torch-cpu.json /opt/venv [CACHE]
+    python dev/conda.py dev/locks/torch-cpu.json /opt/venv [FINAL_PREFIX]
 
 Set CONDA_CHANNEL_ALIAS to download from a mirror.
 """
@@ -42,10 +42,10 @@ def resolve_packages(specs: list[str]) -> list[dict[str, Any]]:
     return [_to_entry(record) for record in sorted(records, key=lambda record: record.file_name)]
 
 
-def install_packages(lock: Path, prefix: Path, cache: Path | None = None) -> None:
+def install_packages(lock: Path, prefix: Path, final_prefix: Path | None = None) -> None:
     """Download the packages of a lock file, verify their SHA-256 checksums and install them into `prefix`.
 
-    If the directory `cache` exists, the unpacked packages are looked up and kept there.
+    `final_prefix` is the path under which the environment will be used, if that is not `prefix`.
 
     Raises:
         rattler.exceptions.InstallerError: If a download fails or does not match its checksum.
@@ -54,9 +54,12 @@ def install_packages(lock: Path, prefix: Path, cache: Path | None = None) -> Non
     records = [_to_record(entry, channel) for entry in json.loads(lock.read_text())["packages"]]
     prefix.parent.mkdir(parents=True, exist_ok=True)
     # On the same file system the files are hard-linked from the cache instead of copied.
-    with tempfile.TemporaryDirectory(prefix=".conda-cache-", dir=prefix.parent) as temporary:
-        cache_dir = cache if cache is not None and cache.is_dir() else Path(temporary)
-        asyncio.run(rattler.install(records, prefix, cache_dir=cache_dir, show_progress=False))
+    with tempfile.TemporaryDirectory(prefix=".conda-cache-", dir=prefix.parent) as cache:
+        asyncio.run(
+            rattler.install(
+                records, prefix, cache_dir=Path(cache), show_progress=False, alternative_target_prefix=final_prefix
+            )
+        )
 
 
 def _make_channel() -> rattler.Channel:

@@ -7,8 +7,8 @@ from collections.abc import Iterable
 from dev.cluster.versions import Bundle, Tool
 
 # Measured sizes (see docs/guides/local-cluster.md), rounded up.
-# Both images by torch variant. While a layer is committed, its container and its copy exist side by side.
-IMAGES_MEGABYTES = {"cpu": 3_000, "cuda": 8_000}
+# The images by torch variant. While a layer is committed, its container and its copy exist side by side.
+IMAGES_MEGABYTES = {"cpu": 5_000, "cuda": 8_000}
 BUILD_PEAK_MEGABYTES = {"cpu": 2_000, "cuda": 6_000}
 TOOLS_MEGABYTES = 1_100  # Go modules and the build cache are removed after the last tool is compiled
 VENV_MEGABYTES = 6_500  # with PyTorch and its CUDA libraries; uv's cache hard-links the same files

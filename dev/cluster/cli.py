@@ -160,19 +160,22 @@ def image_build(
     known = build.ALL_TARGETS
     if unknown := [target for target in targets if target not in known]:
         raise ClusterError(f"there is no image {unknown[0]}. Choose from {', '.join(known)}.")
-    if succeeds(["docker", "info"]) and select_provider(paths).provider is not Provider.LOCAL:
+    is_local = select_provider(paths).provider is Provider.LOCAL
+    if not is_local and succeeds(["docker", "info"]):
         build.build(paths, os.environ, docker=True, targets=targets)
     else:
-        build_with_buildah(paths, os.environ, targets)
+        build_with_buildah(paths, os.environ, targets, for_local_cluster=is_local)
 
 
-def build_with_buildah(paths: Paths, env: Mapping[str, str], targets: Sequence[str]) -> None:
+def build_with_buildah(
+    paths: Paths, env: Mapping[str, str], targets: Sequence[str], *, for_local_cluster: bool = False
+) -> None:
     """Check the machine, install buildah if it is missing, and build the images."""
     prerequisites.check_machine(paths)
     _install_packages(paths, *prerequisites.IMAGES)
     with local.locked(paths, "images"):
         prerequisites.check_disk(paths, (), env)
-        build.build(paths, env, docker=False, targets=targets)
+        build.build(paths, env, docker=False, targets=targets, for_local_cluster=for_local_cluster)
 
 
 @app.command("image-load")

@@ -131,7 +131,7 @@ def list_missing_packages(needed: Iterable[Prerequisite]) -> list[str]:
 
 def check_disk(paths: Paths, missing_tools: Iterable[Tool | Bundle], env: Mapping[str, str]) -> None:
     """Raise ClusterError if the disk is too small for the missing tools and images."""
-    images_built = (paths.images / "torch.json").exists()
+    images_built = any((paths.images / f"{stage}.json").exists() for stage in ("torch", build.DEMO_TARGET))
     variant = build.arguments(env)["TORCH_VARIANT"]
     needed = budget.needed_megabytes(missing_tools, images_built=images_built, variant=variant)
     free = shutil.disk_usage(paths.root).free // 1_000_000

@@ -27,6 +27,8 @@ from dev.install import install
 NAMESPACE = "disttrain-demo"
 JOB = "digits"
 MANIFEST = "examples/digits/job.yaml"
+EPOCHS = 15
+"""Fewer than the example's, but enough to kill a worker on the way and to reach the expected accuracy."""
 
 
 def main() -> int:
@@ -97,14 +99,16 @@ def submit_job(env: dict[str, str], job_image: str) -> None:
         run(["kubectl", "create", "namespace", NAMESPACE], env, quiet=True)
     run([*kubectl, "delete", "dtj", JOB, "--ignore-not-found", "--timeout=60s"], env, quiet=True)
     run([*kubectl, "delete", "pvc", f"{JOB}-checkpoints", "--ignore-not-found", "--timeout=60s"], env, quiet=True)
-    print_line(f"\n$ kubectl --namespace {NAMESPACE} apply -f {MANIFEST}")
+    print_line(f"\n$ kubectl --namespace {NAMESPACE} apply -f {MANIFEST}    # with --epochs {EPOCHS}")
     run([*kubectl, "apply", "-f", "-"], env, text=render_manifest(job_image))
 
 
 def render_manifest(job_image: str) -> str:
-    """Return the example's manifest with another image."""
+    """Return the example's manifest with another image and a shorter training."""
     job = yaml.safe_load((REPOSITORY / MANIFEST).read_text())
     job["spec"]["image"] = job_image
+    arguments = job["spec"]["args"]
+    arguments[arguments.index("--epochs") + 1] = str(EPOCHS)
     return yaml.safe_dump(job, sort_keys=False)
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import re
 import shutil
-import sys
 import tempfile
 import threading
 from collections.abc import Iterator, Mapping, Sequence
@@ -16,9 +15,9 @@ from pathlib import Path
 
 from dev.cluster import prebuilt
 from dev.cluster.command import ClusterError, run, stream
-from dev.cluster.images import base, inputs, settings, storage
+from dev.cluster.images import base, inputs, mounted, settings, storage
 from dev.cluster.images.settings import FIND_LINKS, PackageSettings
-from dev.cluster.paths import LOCKS, REPOSITORY, Paths
+from dev.cluster.paths import REPOSITORY, Paths
 from dev.cluster.progress import print_line, step
 
 TARGETS = ("operator", "trainer")
@@ -26,14 +25,12 @@ TEST_TARGETS = ("stock", "stock-oldest", "stock-newest")
 """Images that contain nothing of disttrain. They are built only on request."""
 DEMO_TARGET = "demo"
 ALL_TARGETS = (*TARGETS, DEMO_TARGET, *TEST_TARGETS)
-CONDA_CACHE = "/run/disttrain/conda"
 SHARED_MEMORY = Path("/dev/shm")
 MIN_FREE_MEMORY_BYTES = 10_000_000_000
 """About twice the estimated size of the temporary files of a CPU image."""
 # Stages that take long and rarely change are built first and tagged, so that pruning keeps them.
 SHARED_STAGES = ("installer", "requirements")
 STAGES = {
-    "operator": ("bundle-packages", "operator-packages"),
     "trainer": ("torch", "frameworks"),
     "stock": ("torch", "frameworks"),
     DEMO_TARGET: ("torch",),
@@ -103,15 +100,25 @@ class Buildah:
 
 
 def build(
-    paths: Paths, env: Mapping[str, str], *, docker: bool, targets: Sequence[str] = TARGETS, platforms: str = ""
+    paths: Paths,
+    env: Mapping[str, str],
+    *,
+    docker: bool,
+    targets: Sequence[str] = TARGETS,
+    platforms: str = "",
+    for_local_cluster: bool = False,
 ) -> list[str]:
     """Build each of the targets whose inputs have changed, and return their names.
 
-    `platforms` is the value of Docker's `--platform`. buildah builds only for this machine.
+    `platforms` is the value of Docker's `--platform`. buildah builds only for this machine. With `for_local_cluster`,
+    the demo image gets a mounted environment.
     """
     build_args = arguments(env)
+    target_args = dict.fromkeys(targets, build_args)
+    if for_local_cluster and DEMO_TARGET in targets and build_args["TORCH_VARIANT"] == "cpu":
+        target_args[DEMO_TARGET] = build_args | {"TORCH_VARIANT": mounted.VARIANT}
     paths.images.mkdir(parents=True, exist_ok=True)
-    digests = {target: inputs.digest(REPOSITORY, target, build_args) + platforms for target in targets}
+    digests = {target: inputs.digest(REPOSITORY, target, target_args[target]) + platforms for target in targets}
     stale = [target for target in targets if not _is_current(paths, target, digests[target], docker)]
     for target in targets:
         if target not in stale:
@@ -121,7 +128,7 @@ def build(
     machine = settings.read_machine_settings(env, can_mount=not docker)
     if not docker:
         with _open_scratch(paths, build_args) as scratch:
-            _StageBuilder(paths, build_args, machine, scratch).build(stale)
+            _StageBuilder(paths, build_args, machine, scratch).build({target: target_args[target] for target in stale})
         return stale
 
     def build_target(target: str) -> None:
@@ -179,50 +186,58 @@ class _StageBuilder:
         self._machine = machine
         self._scratch = scratch
         self._buildah = Buildah(paths)
-        self._conda_cache = scratch / "conda"
         self._locks: dict[str, threading.Lock] = {}
 
-    def build(self, targets: Sequence[str]) -> None:
-        """Build the targets at the same time, because most steps use one core."""
+    def build(self, targets: Mapping[str, Mapping[str, str]]) -> None:
+        """Build the targets with their build arguments. They are built together, because most steps use one core."""
         buildah = self._buildah
-        chains = [(*STAGES.get(target, ()), target) for target in targets]
         run([*buildah.argv, "rm", "--all"])  # Containers of a killed build take up gigabytes.
+        installs_torch = any(map(_is_mounted, targets.values())) and not mounted.is_installed(buildah.storage)
+        if installs_torch:  # The steps that added files to the old environment must not be taken from the cache.
+            run([*buildah.argv, "rmi", image_name(DEMO_TARGET)], check=False)
+            self._prune()
         with ThreadPoolExecutor() as pool:
+            torch = pool.submit(mounted.install, buildah.storage) if installs_torch else None
             if storage.image_id(buildah.storage, self._build_args["BASE_IMAGE"]) is None:
-                if self._build_args["TORCH_VARIANT"] == "cpu" and any("torch" in chain for chain in chains):
-                    pool.submit(self._download_torch)
-                base.make(buildah.argv, self._build_args["BASE_IMAGE"], buildah.scratch)
-            self._update_stages(SHARED_STAGES)
-        with ThreadPoolExecutor() as pool:
-            list(pool.map(self._update_stages, chains))
-        # Removes what the new images replaced. The tagged stages and their ancestors stay.
-        run([*buildah.argv, "rmi", "--prune", "--force"], check=False)
+                base.provide(buildah.argv, self._build_args["BASE_IMAGE"], self._scratch)
+            self._update_stages(SHARED_STAGES, self._build_args)
 
-    def _download_torch(self) -> None:
-        """Fill the cache while Debian is bootstrapped. After an error, the build downloads what is missing."""
-        self._conda_cache.mkdir()
-        arguments = (LOCKS / "torch-cpu.json", self._scratch / "unused-prefix", self._conda_cache)
-        run(["nice", sys.executable, str(REPOSITORY / "dev/conda.py"), *map(str, arguments)], check=False)
+            def build_target(target: str, build_args: Mapping[str, str]) -> None:
+                if torch and _is_mounted(build_args):
+                    torch.result()
+                stages = () if _is_mounted(build_args) else STAGES.get(target, ())
+                self._update_stages((*stages, target), build_args)
 
-    def _update_stages(self, stages: Sequence[str]) -> None:
+            list(pool.map(build_target, targets, targets.values()))
+        self._prune()
+
+    def _prune(self) -> None:
+        """Remove the images that have lost their name. The tagged stages and their ancestors stay."""
+        run([*self._buildah.argv, "rmi", "--prune", "--force"], check=False)
+
+    def _update_stages(self, stages: Sequence[str], build_args: Mapping[str, str]) -> None:
         for stage in stages:
             with self._locks.setdefault(stage, threading.Lock()):
-                wanted = inputs.digest(REPOSITORY, stage, self._build_args)
+                wanted = inputs.digest(REPOSITORY, stage, build_args)
                 if not _is_current(self._paths, stage, wanted, docker=False):
-                    self._build_stage(stage)
+                    self._build_stage(stage, build_args)
                     _record(self._paths, stage, wanted, docker=False)
 
-    def _build_stage(self, stage: str) -> None:
+    def _build_stage(self, stage: str, build_args: Mapping[str, str]) -> None:
         with _secrets(self._machine, self._scratch) as (secrets, mounts), step(f"image: {stage}") as current:
-            if stage == "torch" and self._conda_cache.is_dir():
-                mounts += ["--volume", f"{self._conda_cache}:{CONDA_CACHE}"]
+            if _is_mounted(build_args):
+                mounts += ["--volume", f"{mounted.get_environment(self._buildah.storage)}:{mounted.PREFIX}"]
             argv = [*self._buildah.argv, "build", "--isolation", "chroot", "--layers", "--pull-never", *secrets,
-                    *mounts, *_format_build_args(self._build_args), "--target", stage, "--tag", get_stage_tag(stage),
+                    *mounts, *_format_build_args(build_args), "--target", stage, "--tag", get_stage_tag(stage),
                     "--file", str(REPOSITORY / "Dockerfile"), str(REPOSITORY)]  # fmt: skip
             env = {"TMPDIR": str(self._scratch)}
             log = self._paths.images / f"{stage}.log"
             stream(argv, lambda text: setattr(current, "note", text.strip()), env=env, log=log)
             current.note = ""
+
+
+def _is_mounted(build_args: Mapping[str, str]) -> bool:
+    return build_args["TORCH_VARIANT"] == mounted.VARIANT
 
 
 def _build_with_docker(target: str, build_args: Mapping[str, str], machine: PackageSettings, platforms: str) -> None:

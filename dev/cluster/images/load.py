@@ -107,7 +107,7 @@ def _link_command(source: Path, target: Path) -> list[str]:
     buildah leaves its overlay directory mounted on itself, and hard links cannot cross mounts even within one file
     system. The command therefore runs in a mount namespace without that mount.
     """
-    overlay = source.parents[1]
+    overlay = source.parents[1] if source.name == "diff" else source  # The mounted layer is not in that directory.
     script = 'umount --recursive "$0" 2> /dev/null || true; exec cp --archive --link --no-target-directory "$1" "$2"'
     return [
         "unshare",

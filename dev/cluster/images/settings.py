@@ -6,6 +6,7 @@ repository.
 
 from __future__ import annotations
 
+import os
 import shlex
 import shutil
 import sys
@@ -13,7 +14,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from dev.cluster.command import run, succeeds
+from dev.cluster.command import run
 
 CERTIFICATES = "/run/secrets/certificates"
 FIND_LINKS = "/run/disttrain/find-links"
@@ -96,10 +97,12 @@ def derive(
 
 def read_machine_settings(env: Mapping[str, str], *, can_mount: bool) -> PackageSettings:
     """Return the build settings for this machine's pip configuration and environment."""
-    pip = [sys.executable, "-m", "pip"]
-    if not succeeds([*pip, "--version"]):
-        pip = [shutil.which("pip3") or shutil.which("pip") or "pip"]
-    listing = run([*pip, "config", "list"]) if succeeds([*pip, "--version"]) else ""
+    # The virtual environment may have no pip, but then the interpreter from which it was created has one.
+    listings = (
+        run([python, "-m", "pip", "config", "list"], check=False)
+        for python in (sys.executable, os.path.realpath(sys.executable))
+    )
+    listing = next(filter(None, listings), "")
     settings = pip_settings(listing)
     links = settings.get("find-links", "")
     return derive(settings, env, {links: Path(links).is_dir()} if links else {}, can_mount=can_mount)

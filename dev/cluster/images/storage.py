@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from dev.cluster.command import ClusterError
+from dev.cluster.images import mounted
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,7 +75,26 @@ def read(root: Path, name: str) -> Image:
     if compute_digest(config) != wanted:
         raise ClusterError(f"the stored image {name} is damaged: `python -m dev.cluster clean`, then build again")
     diff_ids = [str(item) for item in json.loads(config)["rootfs"]["diff_ids"]]
-    return Image(identity, manifest, config, _layers(root, identity, diff_ids))
+    image = Image(identity, manifest, config, _layers(root, identity, diff_ids))
+    labels = json.loads(config).get("config", {}).get("Labels") or {}
+    return _add_layer(image, mounted.get_layer(root)) if mounted.LABEL in labels else image
+
+
+def _add_layer(image: Image, folder: Path) -> Image:
+    """Return the image with a directory as its top layer.
+
+    containerd uses the layer's digest only as a name. The directory changes only in a build, which changes the image's
+    ID, so the digest is derived from that ID instead of the contents.
+    """
+    diff_id = compute_digest(image.id.encode())
+    config, manifest = json.loads(image.config), json.loads(image.manifest)
+    config["rootfs"]["diff_ids"].append(diff_id)
+    config["history"].append({"comment": "the directory that was mounted during the build"})
+    content = json.dumps(config).encode()
+    manifest["config"] |= {"digest": compute_digest(content), "size": len(content)}
+    manifest["layers"].append(manifest["layers"][-1] | {"digest": diff_id})
+    layer = Layer(diff_id, chain_ids(config["rootfs"]["diff_ids"])[-1], image.layers[-1].chain_id, folder)
+    return Image(image.id, json.dumps(manifest).encode(), content, (*image.layers, layer))
 
 
 def _layers(root: Path, identity: str, diff_ids: list[str]) -> tuple[Layer, ...]:

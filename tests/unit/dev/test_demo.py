@@ -6,7 +6,9 @@ from collections.abc import Iterator
 from typing import Any, cast
 
 import pytest
+import yaml
 
+from dev.demo.__main__ import EPOCHS, render_manifest
 from dev.demo.report import print_report
 from dev.demo.watcher import DemoOutcome, JobWatcher
 from disttrain.sdk import Client, Job, JobDeleted, JobUpdated
@@ -30,6 +32,11 @@ def make_succeeded_job(**status: Any) -> Job:
 
 def make_outcome(current: Job | None, killed: str | None = "digits-2") -> DemoOutcome:
     return DemoOutcome(job=current, killed=killed, killed_at_step=181, resumed_seconds=1.7, seconds=40.0)
+
+
+def test_manifest_has_demo_image_and_epochs() -> None:
+    spec = yaml.safe_load(render_manifest("demo:dev"))["spec"]
+    assert (spec["image"], spec["args"]) == ("demo:dev", ["--epochs", str(EPOCHS), "--lr", "0.004"])
 
 
 def test_recovered_job_passes_and_shows_figures(capsys: pytest.CaptureFixture[str]) -> None:

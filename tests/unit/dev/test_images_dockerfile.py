@@ -1,7 +1,7 @@
 import pytest
 
 from dev.cluster.command import ClusterError
-from dev.cluster.images import build
+from dev.cluster.images import build, mounted
 from dev.cluster.images.dockerfile import inputs, instructions, stages
 from dev.cluster.paths import REPOSITORY
 
@@ -46,7 +46,7 @@ def _project():
 def test_project_dockerfile_has_all_stages():
     names = stages(_project())
     for target in build.TARGETS:
-        assert {target, *build.SHARED_STAGES, *build.STAGES[target]} <= set(names)
+        assert {target, *build.SHARED_STAGES, *build.STAGES.get(target, ())} <= set(names)
 
 
 @pytest.mark.parametrize("target", build.TEST_TARGETS)
@@ -63,6 +63,11 @@ def test_torch_stage_does_not_depend_on_project_code():
     assert inputs(_project(), "torch", CPU) == ("dev/conda.py", "dev/locks/torch-cpu.json", "pyproject.toml", "uv.lock")
 
 
+def test_mounted_variant_is_labeled_and_depends_on_lock():
+    assert f"LABEL {mounted.LABEL}={mounted.PREFIX}" in instructions(_project())
+    assert inputs(_project(), "torch", {"TORCH_VARIANT": mounted.VARIANT}) == ("dev/locks/torch-cpu.json",)
+
+
 def test_release_image_defaults_to_cuda():
     assert "ARG TORCH_VARIANT=cuda" in instructions(_project())
 
@@ -75,7 +80,9 @@ def test_development_image_variant(env, variant, monkeypatch):
     assert build.arguments(env)["TORCH_VARIANT"] == variant
 
 
-@pytest.mark.parametrize("env", [{"TORCH_VARIANT": "rocm"}, {"TORCH_VARIANT": "cpu", "TORCH_VERSION": "2.16"}])
+@pytest.mark.parametrize(
+    "env", [{"TORCH_VARIANT": "rocm"}, {"TORCH_VARIANT": "mounted"}, {"TORCH_VARIANT": "cpu", "TORCH_VERSION": "2.16"}]
+)
 def test_invalid_variant_is_refused(env):
     with pytest.raises(ClusterError, match="TORCH_VARIANT"):
         build.arguments(env)

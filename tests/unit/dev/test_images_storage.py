@@ -4,18 +4,24 @@ import json
 import pytest
 
 from dev.cluster.command import ClusterError
-from dev.cluster.images import storage
+from dev.cluster.images import mounted, storage
 from dev.cluster.images.storage import chain_ids, compute_digest
 
 NAME = "docker.io/disttrain/trainer:dev"
 
 
 @pytest.fixture
-def root(tmp_path):
+def labels():
+    return None
+
+
+@pytest.fixture
+def root(tmp_path, labels):
     """A buildah storage with one image of two layers."""
     diff_ids = [compute_digest(b"lower"), compute_digest(b"upper")]
-    config = json.dumps({"rootfs": {"diff_ids": diff_ids}}).encode()
-    manifest = json.dumps({"config": {"digest": compute_digest(config)}}).encode()
+    config = json.dumps({"rootfs": {"diff_ids": diff_ids}, "config": {"Labels": labels}, "history": [{}, {}]}).encode()
+    descriptors = [{"digest": diff_id} for diff_id in diff_ids]
+    manifest = json.dumps({"config": {"digest": compute_digest(config)}, "layers": descriptors}).encode()
     folder = tmp_path / "overlay-images" / "abc"
     folder.mkdir(parents=True)
     (folder / "manifest").write_bytes(manifest)
@@ -34,6 +40,18 @@ def test_layers_are_read_bottom_up(root):
     assert [layer.folder for layer in image.layers] == [root / "overlay" / name / "diff" for name in ("one", "two")]
     assert [layer.parent for layer in image.layers] == ["", image.layers[0].chain_id]
     assert image.digest == compute_digest(image.manifest)
+
+
+@pytest.mark.parametrize("labels", [{mounted.LABEL: mounted.PREFIX}])
+def test_mounted_environment_is_top_layer(root):
+    image = storage.read(root, NAME)
+    manifest, config = json.loads(image.manifest), json.loads(image.config)
+    _, below, top = image.layers
+    assert (top.folder, top.parent) == (mounted.get_layer(root), below.chain_id)
+    assert [layer.chain_id for layer in image.layers] == chain_ids(config["rootfs"]["diff_ids"])
+    assert [layer["digest"] for layer in manifest["layers"]] == config["rootfs"]["diff_ids"]
+    assert manifest["config"] == {"digest": compute_digest(image.config), "size": len(image.config)}
+    assert storage.read(root, NAME) == image
 
 
 def test_missing_image_suggests_build(root):
