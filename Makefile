@@ -32,11 +32,15 @@ help: ## list the targets
 	@$(PYTHON) -m venv --clear --without-pip .venv
 	@$(PYTHON) -m pip --python $(PY) $(INSTALL_UV) 2> /dev/null || { $(PY) -m ensurepip > /dev/null && $(PY) -m pip $(INSTALL_UV); }
 
+# Compiles the libraries once, instead of in each of the first ranks. Few of the omitted files are ever imported.
+COMPILE = @$(PY) -W ignore -m compileall -qq -j 0 -x '/(tests?|testing|transformers/models|kubernetes)/' .venv/lib || true
+
 # Installs the given extras at the versions and checksums in uv.lock. Unlike `uv sync`, this uses the machine's package index.
 define install_locked
 @.venv/bin/uv export --quiet --frozen --no-emit-project $(1) --output-file .venv/requirements.txt
-@cd .venv && bin/uv pip install --quiet --python bin/python --no-deps --require-hashes $(2) --requirements requirements.txt
+@cd .venv && bin/uv pip install --quiet --python bin/python --no-deps --require-hashes --requirements requirements.txt
 @.venv/bin/uv pip install --quiet --python $(PY) --no-deps --editable .
+$(2)
 @touch $@
 endef
 
@@ -48,7 +52,7 @@ endef
 .venv/.training-ready: pyproject.toml uv.lock | .venv/bin/uv
 	$(STEP) "torch for the virtual environment (6 GB)"
 	@test -e $@ || $(PY) -m dev.disk_check
-	$(call install_locked,--extra demo --extra worker --extra examples,--compile-bytecode)
+	$(call install_locked,--extra demo --extra worker --extra examples,$(COMPILE))
 
 .venv/.docs-ready: pyproject.toml uv.lock | .venv/bin/uv
 	$(STEP) "documentation tools for the virtual environment"
@@ -57,7 +61,7 @@ endef
 .venv/.ready: pyproject.toml uv.lock | .venv/bin/uv
 	$(STEP) "virtual environment (.venv) with torch and the test tools (6 GB)"
 	@test -e $@ || $(PY) -m dev.disk_check
-	$(call install_locked,--all-extras,--compile-bytecode)
+	$(call install_locked,--all-extras,$(COMPILE))
 	@touch .venv/.demo-ready .venv/.docs-ready
 
 .PHONY: setup

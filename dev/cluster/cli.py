@@ -89,7 +89,7 @@ def _local_up(paths: Paths, nodes: int, control_plane_only: bool) -> None:
     with local.locked(paths):
         local.claim_machine(paths)
         version = _choose_version(paths)
-        _install_packages(paths, *prerequisites.NODE, *prerequisites.IMAGES)
+        prerequisites.ensure_packages([*prerequisites.NODE, *prerequisites.IMAGES], os.environ)
         prerequisites.check_disk(paths, toolchain.list_missing_cluster_tools(paths, version), os.environ)
         toolchain.ensure_cluster_tools(paths, version)
         local.up(paths, nodes, version, control_plane_only=control_plane_only)
@@ -102,12 +102,6 @@ def _local_up(paths: Paths, nodes: int, control_plane_only: bool) -> None:
 def _choose_version(paths: Paths) -> str:
     requested = os.environ.get(VERSION_VARIABLE, "")
     return choose_version(requested, local.read_version(paths), prebuilt_supported=prebuilt.is_supported())
-
-
-def _install_packages(paths: Paths, *needed: prerequisites.Prerequisite) -> None:
-    # `up` and `image-build` run at the same time in the demo, and apt-get update does not wait for its own lock.
-    with local.locked(paths, "packages"):
-        prerequisites.ensure_packages(needed, os.environ)
 
 
 @app.command()
@@ -172,7 +166,7 @@ def build_with_buildah(
 ) -> None:
     """Check the machine, install buildah if it is missing, and build the images."""
     prerequisites.check_machine(paths)
-    _install_packages(paths, *prerequisites.IMAGES)
+    prerequisites.ensure_packages(prerequisites.IMAGES, os.environ)
     with local.locked(paths, "images"):
         prerequisites.check_disk(paths, (), env)
         build.build(paths, env, docker=False, targets=targets, for_local_cluster=for_local_cluster)

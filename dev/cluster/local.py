@@ -28,7 +28,7 @@ BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 @contextmanager
 def locked(paths: Paths, resource: str = "cluster") -> Iterator[None]:
-    """Hold the lock of one resource: "cluster", "images" or "packages". Take "cluster" first if you need two."""
+    """Hold the lock of one resource: "cluster" or "images". Take "cluster" first if you need both."""
     paths.root.mkdir(parents=True, exist_ok=True)
     with (paths.root / f"{resource}.lock").open("w") as file:
         try:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import platform
 import re
@@ -111,7 +112,10 @@ def ensure_packages(needed: Iterable[Prerequisite], env: Mapping[str, str]) -> N
     if env.get(NO_APT):
         raise ClusterError(f"missing: {', '.join(packages)}. Install them with: {command} ({NO_APT} is set)")
     quiet = {"DEBIAN_FRONTEND": "noninteractive"}
-    with step(f"installing {' '.join(packages)} (set {NO_APT}=1 to do it yourself)") as current:
+    title = f"installing {' '.join(packages)} (set {NO_APT}=1 to do it yourself)"
+    with step(title) as current, Path(__file__).open() as lock:
+        # The demo and the tests install from several processes, and apt-get update does not wait for its own lock.
+        fcntl.flock(lock, fcntl.LOCK_EX)
         current.note = "apt-get update"
         apt = ["apt-get", "-o", "DPkg::Lock::Timeout=600"]  # A freshly booted machine may be updating itself.
         run([*apt, "update", "-qq"], env=quiet)

@@ -27,8 +27,8 @@ from dev.install import install
 NAMESPACE = "disttrain-demo"
 JOB = "digits"
 MANIFEST = "examples/digits/job.yaml"
-EPOCHS = 15
-"""Fewer than the example's, but enough to kill a worker on the way and to reach the expected accuracy."""
+EPOCHS = 25
+"""Fewer than the example's. With much fewer, a fast machine could finish before the kubelet has killed the worker."""
 
 
 def main() -> int:
