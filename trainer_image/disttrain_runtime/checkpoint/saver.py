@@ -306,7 +306,7 @@ class Saver:
             self._rejected = tuple(step for step in self._rejected if step != event.step)
             return [replace(event, stalled_seconds=round(self.stalled_seconds, 3))]
         if event.reason == FENCED:
-            raise FencedError(event.message)
+            raise FencedError(event.message, event.fenced_by)
         return [event]
 
     def close(self) -> None:

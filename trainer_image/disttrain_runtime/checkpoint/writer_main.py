@@ -138,7 +138,7 @@ def _execute(
             return CheckpointProblem(step=step, reason="DiskFull", message=message)
         return CheckpointProblem(step=step, reason=error.reason, message=str(error))
     except FencedError as error:
-        return CheckpointProblem(step=step, reason=FENCED, message=str(error))
+        return CheckpointProblem(step=step, reason=FENCED, message=str(error), fenced_by=error.fenced_by)
     except OSError as error:
         return CheckpointProblem(step=step, reason=classify_os_error(error), message=describe_os_error(error, volume))
 
