@@ -3,7 +3,7 @@ PYTHON ?= python3
 NODES ?= 1
 # Some systems, such as WSL, export NAME.
 NAME =
-# Tests that run at the same time. This is one more than two cores because most tests spend time waiting.
+# Integration tests that run at the same time. This is one more than two cores because most tests spend time waiting.
 JOBS ?= 3
 # The parts that `make test`, `make test-integration` or `make test-all` runs, by default all. See dev/suite/parts.py.
 PARTS ?=

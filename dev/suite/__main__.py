@@ -225,9 +225,10 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m dev.suite", description=__doc__)
     parser.add_argument("level", choices=LEVELS, help="`all` omits the tests that have passed on this code")
     parser.add_argument("parts", nargs="*", help="the parts to run")
-    parser.add_argument("--jobs", type=int, default=3, help="tests that run at the same time, except on the cluster")
+    parser.add_argument("--jobs", type=int, default=3, help="pytest workers of the parts that do not set their own")
     arguments = parser.parse_args()
-    known = LEVELS[arguments.level]
+    level = LEVELS[arguments.level]
+    known = level.parts
     names = arguments.parts or [name for name, part in known.items() if part.stack.is_pinned]
     if unknown := [name for name in names if name not in known]:
         parser.error(f"there is no part {unknown[0]}. Choose from {', '.join(known)}.")
@@ -246,8 +247,7 @@ def main() -> int:
         f"\n==> [{time.strftime('%H:%M:%S')}] {', '.join(names)} (logs are in {settings.logs.relative_to(REPOSITORY)})",
         flush=True,
     )
-    # The parts of `make test-all` replace the cluster and the second virtual environment, so they cannot overlap.
-    results = run_parts({name: known[name] for name in names}, settings, 1 if runs_all else len(names))
+    results = run_parts({name: known[name] for name in names}, settings, level.concurrency)
     print(f"\n==> [{time.strftime('%H:%M:%S')}] summary")
     for name, result in results.items():
         print(f"{name:20}{result.outcome:8}{result.seconds / 60:5.1f} min  " + "\n    ".join(result.lines))

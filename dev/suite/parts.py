@@ -112,7 +112,10 @@ def _select_all_cluster(markers: str) -> list[Selection]:
 QUICK_PARTS = {
     "check": Part([], "check"),
     "server": Part([Selection(_find_quick_files(_SERVER), _QUICK_CASES, ("-n0",))], "server"),
-    "local": Part([Selection(_find_quick_files(_LOCAL), _QUICK_CASES)]),
+    # Unit tests hardly wait, and each further worker imports all of them.
+    "local": Part(
+        [Selection(_find_quick_files(_LOCAL), _QUICK_CASES, ("-nauto", "--maxprocesses=4", "--dist=worksteal"))]
+    ),
     # The demo leaves this cluster behind.
     "cluster": Part(
         [Selection(_find_quick_files(_CLUSTER), _QUICK_CASES, ("-n0",))],
@@ -209,4 +212,19 @@ ALL_PARTS = {
 }
 """The parts of `make test-all`."""
 
-LEVELS = {"quick": QUICK_PARTS, "integration": INTEGRATION_PARTS, "all": ALL_PARTS}
+
+@dataclass(frozen=True)
+class Level:
+    """The parts of one make target, and how many of them run at the same time."""
+
+    parts: Mapping[str, Part]
+    concurrency: int
+
+
+LEVELS = {
+    "quick": Level(QUICK_PARTS, len(QUICK_PARTS)),
+    # Beside both other parts, pods get so little CPU time that the cluster's tests come close to their timeouts.
+    "integration": Level(INTEGRATION_PARTS, 2),
+    # These parts replace the cluster and the second virtual environment.
+    "all": Level(ALL_PARTS, 1),
+}
