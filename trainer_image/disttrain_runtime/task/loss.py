@@ -2,9 +2,8 @@
 
 The gradient of a split batch equals that of the whole batch only if each part is weighted by the number of terms in its
 mean, such as the tokens that are not padding. These numbers are needed before the forward pass. They come from
-`Task.weight` or from the convention of transformers, and otherwise all samples weigh the same. Unless the task has set
-its own weights, `MeanCheck` reads the denominators from the autograd graph in every step, and refuses a loss that
-contradicts them.
+`Task.weight` or from the convention of transformers, and otherwise all samples weigh the same. `MeanCheck` reads the
+denominators from the autograd graph in every step, and refuses a loss that contradicts them.
 """
 
 from __future__ import annotations
@@ -34,9 +33,10 @@ from disttrain_runtime.torch_compat.pytree import tree_leaves, tree_map
 IGNORE_INDEX = -100
 """The label that torch's losses skip by default."""
 _WEIGHT_ADVICE = (
-    "Set Task.weight to a function that returns the weight of each target, such as `lambda labels: labels != -100`. "
-    "Use `labels[:, 1:] != -100` if the loss shifts the labels, and `torch.ones(len(labels))` if all samples weigh the "
-    "same. The function gets only the targets, so make a mask part of them"
+    "Set Task.weight to a function that returns the weight of each target, such as `lambda labels: labels != PAD`, "
+    "where PAD is the label that your loss ignores. Use `labels[:, 1:] != PAD` if the loss shifts the labels, and "
+    "`torch.ones(len(labels))` if all samples weigh the same. The function gets only the targets, so make a mask part "
+    "of them"
 )
 
 
@@ -139,7 +139,7 @@ class _Mean:
 
 
 class MeanCheck:
-    """Refuses a loss that does not average over what its samples are weighted by. It trusts a task's own `weight`.
+    """Refuses a loss that does not average over what its samples are weighted by.
 
     Args:
         task: The task to train.
@@ -166,10 +166,14 @@ class MeanCheck:
             TaskError: The gradient or the reported losses would depend on how the samples are split into batches.
         """
         task = self._task
-        if terms is None or not (task.weight is None or isinstance(task.weight, TokenCount)):
+        if terms is None:
             return
         means = _find_means(loss, targets, samples)
-        if task.weight is not None:
+        if task.weight is not None and not isinstance(task.weight, TokenCount):
+            # A task's own weights are trusted, unless they count every token, as with the wrong padding label.
+            if means and len(means) == 1 and means[0].labels == terms != samples:
+                _check_terms(means, terms, samples)
+        elif task.weight is not None:
             if not means and task.loss is not get_model_loss and loss is not getattr(outputs, "loss", None):
                 raise self._make_error("it is unknown whether the loss averages over the model's labels")
             _check_terms(means or (), terms, samples)

@@ -134,6 +134,15 @@ def test_mean_over_samples_needs_no_weight(name: str) -> None:
     assert_split_is_exact(task)
 
 
+def test_weight_with_wrong_padding_label_is_refused() -> None:
+    task = WEIGHTED_TASKS["zero"][0]()
+    with pytest.raises(
+        TaskError, match="the loss divides by 10 where 16 was expected.*the label that your loss ignores"
+    ):
+        compute_gradients(replace(task, weight=lambda labels: labels != -100), 1)
+    assert compute_gradients(replace(task, weight=lambda labels: torch.ones(len(labels))), 1)
+
+
 def test_changing_scale_is_accepted() -> None:
     assert compute_gradients(make_token_task(lambda o, t: o.square().mean() / o.detach().std()), 3)
 
