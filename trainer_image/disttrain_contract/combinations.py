@@ -266,7 +266,8 @@ CONFLICTS = (
         SHARDED,
         because="privacy.unit sample (DP-SGD) needs the whole model on every rank, so it cannot be combined with "
         "parallelism.tensor, pipeline or shard. Remove parallelism, and use accumulate to save memory. For a sharded "
-        "model, use privacy.unit worker (DP-FedAvg), which protects all the data of a worker.",
+        "model, use privacy.unit worker (DP-FedAvg), which protects all the data of a worker, with "
+        "synchronization.method diLoCo, and with shard hybrid over the processesPerWorker of each worker.",
     ),
     reject(
         PRIVACY,

@@ -1235,7 +1235,8 @@ spec:
                     && !(self.compression.method in ["none"]))'
                 - message: privacy.unit sample (DP-SGD) needs the whole model on every rank, so it cannot be combined with
                     parallelism.tensor, pipeline or shard. Remove parallelism, and use accumulate to save memory. For a sharded
-                    model, use privacy.unit worker (DP-FedAvg), which protects all the data of a worker.
+                    model, use privacy.unit worker (DP-FedAvg), which protects all the data of a worker, with synchronization.method
+                    diLoCo, and with shard hybrid over the processesPerWorker of each worker.
                   rule: '!(has(self.privacy) && has(self.privacy.unit) && (self.privacy.unit in ["sample"])) || !(has(self.parallelism)
                     && has(self.parallelism.tensor) && !(self.parallelism.tensor in [1]) || has(self.parallelism) && has(self.parallelism.pipeline)
                     && has(self.parallelism.pipeline.stages) && !(self.parallelism.pipeline.stages in [1]) || has(self.parallelism)

@@ -248,7 +248,7 @@ def _check_undisturbed(run: RecordedRun, log: Path) -> None:
     if len(steps) < MIN_STEPS:
         raise BadInput(
             f"the program made {len(steps)} optimizer steps, but at least {MIN_STEPS} are needed",
-            hint=f"let it train for longer; {exclude}",
+            hint=f"let it train for longer with an optimizer of torch.optim; {exclude}",
         )
     if count := next((count for count, (a, b) in enumerate(pairwise(steps), 1) if b <= a), None):
         raise BadInput(
