@@ -48,14 +48,18 @@ def node_network(system: Cluster) -> Iterator[NodeNet]:
 
 
 def create_elastic_job(cluster: Cluster, name: str) -> Job:
-    """Create an elastic job with one worker on each node and a minimum of one worker."""
+    """Create an elastic job with one worker on each node and a minimum of one, and wait until both train."""
     same_job = {"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": {"disttrain.dev/job": name}}}
     anti_affinity = {"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 100, "podAffinityTerm": same_job}]}
-    return create_endless_job(
+    train = create_endless_job(
         cluster, name, {"affinity": {"podAntiAffinity": anti_affinity}},
         workers=2, elastic={"minWorkers": 1, "maxWorkers": 2},
         checkpoint={"volume": {"size": "256Mi"}, "everySteps": 10, "keep": 1000},  # Keep every checkpoint.
     )  # fmt: skip
+    train.wait_checkpoint(10)
+    # If one pod is late, the job starts without it.
+    cluster.until(f"{name} trains on both nodes", lambda: both_active(train.status), timeout=180)
+    return train
 
 
 def move_rank_zero_to(train: Job, node: str) -> None:
@@ -94,8 +98,8 @@ def run_python(train: Job, worker: int, script: str, *args: str) -> str:
 
 def test_partitioned_node_is_fenced_and_rejoins(cluster: Cluster, node_network: NodeNet) -> None:
     train = create_elastic_job(cluster, "split")
-    train.wait_checkpoint(10)
     move_rank_zero_to(train, node_network.name)
+    train.wait_step(train.wait_step(1) + 20)  # The last worker to join must have the state.
     lost = {name for name, pod in train.pods().items() if pod["spec"]["nodeName"] == node_network.name}
     assert len(lost) == 1, "the scheduler has put one worker on each node"
     survivor = next(int(name.rpartition("-")[2]) for name in train.pods() if name not in lost)
@@ -161,7 +165,7 @@ def restored_node(node_network: NodeNet) -> Iterator[NodeNet]:
 @pytest.mark.more
 def test_rebooted_node_rejoins(cluster: Cluster, restored_node: NodeNet) -> None:
     train = create_elastic_job(cluster, "rebooted")
-    train.wait_checkpoint(20)
+    train.wait_step(train.wait_step(1) + 20)  # The last worker to join must have the state.
     pods, before = train.pods(), train.status
     (lost,) = (name for name, pod in pods.items() if pod["spec"]["nodeName"] == restored_node.name)
     power_off(restored_node)
