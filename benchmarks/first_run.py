@@ -1,7 +1,8 @@
 """Measure `make demo` and `make test` from a bare clone, and then `.ci/run` (`make bench NAME=first-run`).
 
 Each commit is cloned into a new folder and runs with an empty HOME, so no download or build is cached. Debian packages
-that are already installed stay installed. Run this as root on an idle machine with no local cluster. It takes an hour.
+that are already installed stay installed. Run this as root on an idle machine with no local cluster. It takes about
+90 minutes.
 """
 
 from __future__ import annotations
@@ -75,7 +76,10 @@ def measure(commit: str) -> dict[str, float]:
     for name in TEMPORARY_CACHES:
         shutil.rmtree(Path(tempfile.gettempdir(), f"{name}-{os.getuid()}"), ignore_errors=True)
     with make_clone(commit) as clone:
-        return {command: clone.time_command(command) for command, _ in TARGETS.values()}
+        seconds = {command: clone.time_command(command) for command in ("make demo", "make test")}
+        if commit != BASELINE:  # There, `make test` is the whole gate and has filled the caches.
+            clone.time_command("make test-integration")
+        return seconds | {".ci/run": clone.time_command(".ci/run")}
 
 
 def main() -> None:
