@@ -387,8 +387,8 @@ def _handler(api: FakeApi) -> type[BaseHTTPRequestHandler]:  # noqa: C901 (a clo
         def _stream(self, lines: Iterator[bytes]) -> None:
             self.send_response(200)
             self.send_header("Transfer-Encoding", "chunked")
+            self.send_header("Connection", "close")  # Otherwise the client may reuse it before it is closed.
             self.end_headers()
-            self.close_connection = True
             with suppress(BrokenPipeError, ConnectionResetError, ConnectionAbortedError):
                 self.wfile.flush()
                 for line in lines:
