@@ -25,7 +25,7 @@ def test_job_waits_for_missing_claim(cluster: Cluster) -> None:
 def test_image_pull_error(cluster: Cluster) -> None:
     cluster.apply(job("noimage", command=IDLE, image="nowhere.invalid/no-such-image:never"))
     noimage = cluster.job("noimage")
-    noimage.wait_state("ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull", timeout=120)
+    noimage.wait_state("ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull")
     assert "no-such-image" in noimage.condition("WorkersReady")["message"]
     cluster.wait_event("noimage", "ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull")
 

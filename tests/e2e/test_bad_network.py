@@ -46,7 +46,7 @@ def test_lossy_link_causes_no_recovery(cluster: Cluster, degrade_link: Callable[
     train = cluster.job("far")
     train.wait_checkpoint(20)
     before, link = train.uids(), degrade_link(train, 1)
-    train.wait_step(train.status["progress"]["step"] + STEPS, timeout=240)
+    train.wait_step(train.status["progress"]["step"] + STEPS)
     status = train.status
     assert link.lost > 20 and link.forwarded > 10 * link.lost
     assert (status["incarnation"], status.get("recovery", {}).get("count", 0)) == (1, 0), status["recovery"]

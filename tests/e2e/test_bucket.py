@@ -50,7 +50,7 @@ def wait_for_recovery(train: Job, count: int) -> Wire:
         recovery = train.status["recovery"]
         return recovery["last"] if recovery["count"] > count and "recoverSeconds" in recovery["last"] else None
 
-    return train.cluster.until("the job has recovered", check, 300)
+    return train.cluster.until("the job has recovered", check)
 
 
 @pytest.mark.usefixtures("server")
@@ -83,7 +83,7 @@ def test_trainer_survives_drain_loss_of_all_pods_and_outage(project: Project, se
 
     with project.start("run", "--name=first", *STORAGE, *options, *slowed) as process:
         project.wait_for(process, "job first created")
-        train.wait_checkpoint(20, timeout=300)
+        train.wait_checkpoint(20)
         train.wait("RemoteCopied")
         assert not cluster.list("pvc")
 

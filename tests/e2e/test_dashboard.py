@@ -44,9 +44,9 @@ def test_page_shows_failures_live_and_after_the_pods_are_gone(cluster: Cluster, 
     train, options = cluster.job("train"), ("--kubeconfig", str(cluster.kubeconfig), "-n", cluster.namespace)
     with serve_dashboard(tmp_path, *options) as url, open_page(url) as page:
         follow_failures(page, kill_pod, lambda name: train.sh(0, f"touch /checkpoints/train/{name}"))
-    cluster.until("the pod that read the volume is deleted", lambda: not list_readers(), 60)
+    cluster.until("the pod that read the volume is deleted", lambda: not list_readers())
 
     cluster.kubectl("delete", "pod", *train.pods())
     with serve_dashboard(tmp_path, "train", *options) as url, open_page(url) as page:
         check_finished_page(page, "train-1|rank 1")
-        cluster.until("the open page no longer needs a pod", lambda: not list_readers(), 90)
+        cluster.until("the open page no longer needs a pod", lambda: not list_readers())

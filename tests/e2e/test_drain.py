@@ -33,7 +33,7 @@ def test_drained_worker_trains_until_replacement_is_ready(cluster: Cluster) -> N
     slowed = ["python", "/code/with_fault.py", "none", "0", "0", *script]
     cluster.apply(job("train", command=slowed, env=[{"name": "STEP_SECONDS", "value": "0.4"}], **spec))
     train = cluster.job("train")
-    train.wait_step(5, timeout=300)
+    train.wait_step(5)
     node = train.pods()["train-1"]["spec"]["nodeName"]
     try:
         cluster.kubectl(

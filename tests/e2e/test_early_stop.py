@@ -28,7 +28,7 @@ def test_early_stop_keeps_best_checkpoint(cluster: Cluster) -> None:
     checkpoint = {"volume": {"size": "64Mi"}, "everySteps": 10, "keep": 1}
     cluster.apply(job("enough", processesPerWorker=2, evaluation=evaluation, checkpoint=checkpoint))
     train = cluster.job("enough")
-    assert train.wait("Succeeded", timeout=180)["reason"] == "EarlyStop"
+    assert train.wait("Succeeded")["reason"] == "EarlyStop"
     progress = train.status["progress"]
     assert (progress["step"], progress["best"]["step"]) == (60, 20)
     assert progress["best"]["value"] < progress["metrics"]["accuracy"]
@@ -50,5 +50,5 @@ def test_job_stops_at_target_epsilon(cluster: Cluster) -> None:
     privacy = {"noiseMultiplier": 1.0, "maxGradNorm": 1.0, "delta": 1e-5, "targetEpsilon": 3}
     volume = {"volume": {"size": "64Mi"}}
     cluster.apply(job("spent", processesPerWorker=2, strategy={"privacy": privacy}, checkpoint=volume))
-    assert cluster.job("spent").wait("Succeeded", timeout=180)["reason"] == "TargetEpsilonReached"
+    assert cluster.job("spent").wait("Succeeded")["reason"] == "TargetEpsilonReached"
     assert 2.9 < cluster.job("spent").status["progress"]["metrics"]["epsilon"] <= 3

@@ -43,7 +43,7 @@ def test_every_probe_is_denied(cluster: Cluster, other_cluster: Cluster) -> None
     )
     other_cluster.apply(job("victim", command=idle))  # Its pod has the same labels as the victim's.
     victim, neighbor, invited = (cluster.job(name) for name in ("victim", "neighbor", "invited"))
-    victim.wait_checkpoint(20, timeout=240)
+    victim.wait_checkpoint(20)
     for probe in (neighbor, invited, other_cluster.job("victim")):
         probe.wait("Running")
 

@@ -101,7 +101,7 @@ def run_torchrun(cluster: Cluster, target: str, *command: str, path: str = "") -
 
 
 def read_digests(train: Job) -> set[str]:
-    train.wait("Succeeded", timeout=300)
+    train.wait("Succeeded")
     return {digest for worker in (0, 1) for digest in re.findall(r"digest=(\w+)", train.wait_logs(worker, "digest="))}
 
 
@@ -113,7 +113,7 @@ def wait_for_recovery(train: Job, count: int) -> Wire:
         assert train.condition("Failed").get("status") != "True", train.condition("Failed")
         return recovery["last"] if recovery.get("count", 0) >= count and "recoverSeconds" in recovery["last"] else None
 
-    return train.cluster.until(f"recovery {count}", check, 240)
+    return train.cluster.until(f"recovery {count}", check)
 
 
 @pytest.mark.more
@@ -255,7 +255,7 @@ def test_task_recovers_in_process(cluster: Cluster) -> None:
         recovery=SLOW_HANG_DETECTION,
     )
     task.kill_rank(1, worker=1)
-    task.wait("Succeeded", timeout=300)
+    task.wait("Succeeded")
     status = task.status
     assert (status["recovery"]["last"]["source"], status["checkpoint"]["lastCommitted"]["step"]) == ("survivor", 3000)
 
@@ -287,5 +287,5 @@ def test_remote_storage_needs_no_package(cluster: Cluster) -> None:
     command = ["python", "/code/hf_trainer.py", "--steps=4", *OUT]
     checkpoint = VOLUME | {"remote": "file:///tmp/bucket"}
     train = submit(cluster, "train", "stock", command=command, workers=1, checkpoint=checkpoint)
-    train.wait("Succeeded", timeout=300)
+    train.wait("Succeeded")
     assert train.condition("RemoteCopied")["message"].startswith("step 4 is at")

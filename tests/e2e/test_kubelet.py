@@ -48,12 +48,12 @@ def test_recovery_works_with_frozen_kubelet(cluster: Cluster) -> None:
     before, node = train.uids(), train.pods()["unwatched-1"]["spec"]["nodeName"]
     train.sh(1, DELAYED_KILL)
     with stopped_kubelet(node):
-        cluster.until("recovered", lambda: train.status.get("recovery", {}).get("count") == 1, timeout=90)
+        cluster.until("recovered", lambda: train.status.get("recovery", {}).get("count") == 1)
         cluster.until(
             "the node's readiness is unknown", lambda: get_node_readiness(cluster, node) == "Unknown", timeout=150
         )
         train.wait_step(train.status["progress"]["step"] + 20)
-    cluster.until("the node is back", lambda: get_node_readiness(cluster, node) == "True", timeout=60)
+    cluster.until("the node is back", lambda: get_node_readiness(cluster, node) == "True")
     train.wait_step(train.status["progress"]["step"] + 20)
     status = train.status
     last = status["recovery"]["last"]
@@ -77,8 +77,8 @@ def test_ephemeral_storage_eviction_is_charged(cluster: Cluster) -> None:
     train.wait_checkpoint(20)
     before = train.uids()
     train.sh(1, "head -c 200M /dev/zero > /tmp/ballast")
-    cluster.until("evicted", lambda: train.status.get("recovery", {}).get("count") == 1, timeout=180)
-    last = cluster.until("recovered", lambda: (r := train.status["recovery"]["last"]).get("recoverSeconds") and r, 60)
+    cluster.until("evicted", lambda: train.status.get("recovery", {}).get("count") == 1)
+    last = cluster.until("recovered", lambda: (r := train.status["recovery"]["last"]).get("recoverSeconds") and r)
     assert last["pod"] == "greedy-1" and "limits.ephemeral-storage" in last["cause"], last
     assert (last["source"], last["lostSteps"], train.status.get("attempts", 0)) == ("survivor", 0, 1)
     after = train.uids()

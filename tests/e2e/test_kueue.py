@@ -61,12 +61,12 @@ def test_preempted_trainer_job_ends_with_the_same_weights(cluster: Cluster, queu
     slowed = ["python", "/code/with_fault.py", "none", "0", "0", *script]
     cluster.apply(job("low", command=slowed, env=[{"name": "STEP_SECONDS", "value": "0.4"}], **spec))
     low, high = cluster.job("low"), cluster.job("high")
-    reached = low.wait_step(5, timeout=300)
+    reached = low.wait_step(5)
 
     urgent = job("high", command=["python", *script], **spec)  # It is also the undisturbed run.
     urgent["metadata"]["labels"] = {"kueue.x-k8s.io/priority-class": queue}
     cluster.apply(urgent)
-    high.wait("Running", timeout=300)
+    high.wait("Running")
     preempted = low.status
     saved = preempted["checkpoint"]["lastCommitted"]["step"]
     assert preempted["state"] == "Preempted" and not low.pods()

@@ -38,7 +38,7 @@ def test_only_sharded_job_fits_into_memory(cluster: Cluster) -> None:
     failed = replicated.wait("Failed", timeout=400)
     assert replicated.status["recovery"]["last"]["class"] == "OutOfMemory", failed
     cluster.kubectl("delete", "dtj", "replicated")
-    cluster.until("the pods of the replicated job are gone", lambda: not replicated.pods(), 120)
+    cluster.until("the pods of the replicated job are gone", lambda: not replicated.pods())
 
     sharded = start(cluster, "sharded", {"buddyEverySteps": 0}, strategy={"parallelism": {"shard": "full"}})
     try:

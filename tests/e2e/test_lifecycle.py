@@ -16,7 +16,7 @@ def test_torchrun_script_runs_unchanged(cluster: Cluster) -> None:
     cluster.apply(
         job("text", workers=2, command=["python", "/workspace/examples/text/train.py"], args=["--steps", "20"])
     )
-    cluster.job("text").wait("Succeeded", timeout=300)
+    cluster.job("text").wait("Succeeded")
 
 
 @pytest.mark.quick
@@ -66,7 +66,7 @@ def test_active_deadline_and_ttl(cluster: Cluster) -> None:
     cluster.apply(job("short", command=python("print('done')"), ttlSecondsAfterFinished=3))
     cluster.apply(job("late", command=python("import time; time.sleep(600)"), activeDeadlineSeconds=8))
     assert cluster.job("late").wait("Failed")["reason"] == "DeadlineExceeded"
-    cluster.until("deleted", lambda: cluster.get("dtj", "short") is None and not cluster.pods("short"), 120)
+    cluster.until("deleted", lambda: cluster.get("dtj", "short") is None and not cluster.pods("short"))
 
 
 def test_finished_job_keeps_logs_and_causes_no_writes(cluster: Cluster) -> None:
@@ -98,6 +98,6 @@ def test_pods_are_restricted_and_deleted_with_the_job(cluster: Cluster) -> None:
     assert shm["emptyDir"]["sizeLimit"]
 
     cluster.kubectl("delete", "dtj", "safe", "--timeout=60s", timeout=90)
-    cluster.until("pods gone", lambda: not cluster.pods("safe"), 120)
-    cluster.until("service gone", lambda: cluster.get("service", "safe") is None, 60)
+    cluster.until("pods gone", lambda: not cluster.pods("safe"))
+    cluster.until("service gone", lambda: cluster.get("service", "safe") is None)
     assert cluster.get("pvc", "safe-checkpoints") is not None

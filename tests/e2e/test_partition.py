@@ -38,7 +38,7 @@ def node_network(system: Cluster) -> Iterator[NodeNet]:
         pods = [pod for pod in system.list("pods") if "deletionTimestamp" not in pod["metadata"]]
         return next((pod["spec"]["nodeName"] for pod in pods if holder.startswith(pod["metadata"]["name"])), None)
 
-    leader_node = system.until("an operator holds the lease", find_leader_node, timeout=60)
+    leader_node = system.until("an operator holds the lease", find_leader_node)
     names = local.node_names(current_paths())
     if len(names) < 2:
         pytest.skip("two nodes of the local cluster are needed: make cluster-up NODES=2")
@@ -58,7 +58,7 @@ def create_elastic_job(cluster: Cluster, name: str) -> Job:
     )  # fmt: skip
     train.wait_checkpoint(10)
     # If one pod is late, the job starts without it.
-    cluster.until(f"{name} trains on both nodes", lambda: both_active(train.status), timeout=180)
+    cluster.until(f"{name} trains on both nodes", lambda: both_active(train.status))
     return train
 
 
@@ -77,7 +77,7 @@ def move_rank_zero_to(train: Job, node: str) -> None:
         status = train.status
         return status["incarnation"] > before["incarnation"] and both_active(status)
 
-    train.cluster.until(f"{train.name} has rank 0 on {node}", both_train, timeout=180)
+    train.cluster.until(f"{train.name} has rank 0 on {node}", both_train)
     leader = f"{train.name}-{train.status['members'][0]}"
     assert train.pods()[leader]["spec"]["nodeName"] == node
 
@@ -169,7 +169,7 @@ def test_rebooted_node_rejoins(cluster: Cluster, restored_node: NodeNet) -> None
     pods, before = train.pods(), train.status
     (lost,) = (name for name, pod in pods.items() if pod["spec"]["nodeName"] == restored_node.name)
     power_off(restored_node)
-    cluster.until("a new step on the remaining node", lambda: has_recovered(train.status, before), timeout=120)
+    cluster.until("a new step on the remaining node", lambda: has_recovered(train.status, before))
     last = train.status["recovery"]["last"]
     assert (last["class"], last["node"], last["source"], last["lostSteps"]) == (
         "Node",
@@ -184,7 +184,7 @@ def test_rebooted_node_rejoins(cluster: Cluster, restored_node: NodeNet) -> None
         status = train.status
         return status["workers"].get("active") == 2 and status["state"] == "Running"
 
-    cluster.until("both train together again", is_complete, timeout=180)
+    cluster.until("both train together again", is_complete)
     train.wait_step(train.status["progress"]["step"] + 20)
     assert train.status.get("attempts", 0) == 0, "a node failure is not charged to the job"
     uids = train.uids()

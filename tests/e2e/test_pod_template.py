@@ -79,7 +79,7 @@ def injected_proxy(cluster: Cluster) -> Iterator[None]:
     )
     try:
         trial = ("run", "trial", "--image=x", "--dry-run=server", "-o=json")
-        cluster.until("the policy applies", lambda: '"proxy"' in cluster.kubectl(*trial, check=False).stdout, 60)
+        cluster.until("the policy applies", lambda: '"proxy"' in cluster.kubectl(*trial, check=False).stdout)
         yield
     finally:
         cluster.kubectl("delete", "mutatingadmissionpolicy,mutatingadmissionpolicybinding", cluster.namespace)
@@ -98,7 +98,7 @@ def test_sidecar_is_stopped_and_logs_remain(
     cluster.apply(job("meshed", command=["sh", "-c", "echo accuracy 0.98"], workers=2, template=template))
     meshed = cluster.job("meshed")
     meshed.wait("Succeeded")
-    cluster.until("the pods end", lambda: [p["status"]["phase"] for p in meshed.pods().values()] == ["Failed"] * 2, 120)
+    cluster.until("the pods end", lambda: [p["status"]["phase"] for p in meshed.pods().values()] == ["Failed"] * 2)
     assert meshed.status["state"] == "Succeeded"
     meshed.wait_logs(0, "accuracy 0.98")
     assert "accuracy 0.98" in call(cluster, capfd, "logs", "meshed")
@@ -154,7 +154,7 @@ def test_jobs_with_host_networking_share_a_node(cluster: Cluster, system: Cluste
             cluster.apply(job(f"host{value}", command=python(ALL_REDUCE), workers=2, env=variables, template=template))
         for value in (1, 5):
             cluster.job(f"host{value}").wait("Running")
-        logs = [cluster.job(f"host{value}").wait_logs(0, f"sum {2 * value}", timeout=180) for value in (1, 5)]
+        logs = [cluster.job(f"host{value}").wait_logs(0, f"sum {2 * value}") for value in (1, 5)]
         assert len({re.findall(r"port (\d+) sum", log)[-1] for log in logs}) == 2
     finally:
         cluster.kubectl("delete", "dtj", "--all")

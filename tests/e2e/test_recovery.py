@@ -32,7 +32,7 @@ def wait_for_pod_uids(train: Job, workers: int = 2) -> dict[str, str]:
 
     Once it trains, each poll costs about a hundred steps.
     """
-    return train.cluster.until("all pods exist", lambda: len(u := train.uids()) == workers and u, 60)
+    return train.cluster.until("all pods exist", lambda: len(u := train.uids()) == workers and u)
 
 
 @pytest.mark.more
@@ -41,7 +41,7 @@ def test_pod_deletion(cluster: Cluster) -> None:
     before = wait_for_pod_uids(train)
     train.wait_checkpoint(10)
     cluster.kubectl("delete", "pod", "podkill-1", "--grace-period=0", "--force")
-    train.wait("Succeeded", timeout=180)
+    train.wait("Succeeded")
     status = train.status
     last = status["recovery"]["last"]
     assert status["recovery"]["count"] == 1 and status.get("attempts", 0) == 0, "a deleted pod is not the job's fault"
@@ -59,7 +59,7 @@ def test_rank_kill_keeps_pod(cluster: Cluster) -> None:
     train = create_digits_job(cluster, "rankkill")
     before = wait_for_pod_uids(train)
     train.kill_rank(1, worker=1)
-    train.wait("Succeeded", timeout=180)
+    train.wait("Succeeded")
     last = train.status["recovery"]["last"]
     assert last["class"] == "Signal" and last["rank"] == 1 and "SIGKILL" in last["cause"]
     assert train.status["attempts"] == 1 and train.uids() == before
@@ -72,7 +72,7 @@ def test_operator_restart_during_recovery(cluster: Cluster, system: Cluster) -> 
     train.wait_checkpoint(10)
     cluster.kubectl("delete", "pod", "opkill-1", "--grace-period=0", "--force", "--wait=false")
     system.kubectl("delete", "pod", "-l", "app.kubernetes.io/name=disttrain", "--grace-period=0", "--force")
-    train.wait("Succeeded", timeout=240)
+    train.wait("Succeeded")
     assert train.status["recovery"]["count"] == 1, "the recovery is counted once"
 
 
@@ -104,7 +104,7 @@ def test_corrupt_checkpoint_is_skipped(cluster: Cluster) -> None:
         "restored", lambda: (c := train.condition("RestoreSourceValid")) and c["reason"] == "SkippedCorrupt" and c, 120
     )
     assert f"{newest['step']}" in verified["message"]
-    train.wait("Succeeded", timeout=180)
+    train.wait("Succeeded")
 
 
 def run_on_volume(cluster: Cluster, claim: str, script: str) -> None:
@@ -148,12 +148,12 @@ def test_full_disk_does_not_stop_training(cluster: Cluster) -> None:
         train.sh(0, "head -c 64M /dev/zero >> /checkpoints/ballast || true")
         return (c := train.condition("Checkpointed")) and c["reason"] == "DiskFull" and c
 
-    condition = cluster.until("disk full", fill_and_check, 90)
+    condition = cluster.until("disk full", fill_and_check)
     assert "training continues" in condition["message"]
     step = train.status["progress"]["step"]
     train.wait_step(step + 10)
     train.sh(0, "rm /checkpoints/ballast")
-    cluster.until("saved again", lambda: train.condition("Checkpointed")["reason"] == "Committed", 90)
+    cluster.until("saved again", lambda: train.condition("Checkpointed")["reason"] == "Committed")
     cluster.kubectl("delete", "dtj", "diskfull", "--wait=false")
 
 

@@ -15,7 +15,7 @@ VOLUME = {"volume": {"size": "64Mi"}, "everySteps": 20}
 
 def resubmit(cluster: Cluster, lr: str, **checkpoint: str) -> Job:
     cluster.kubectl("delete", "dtj", "again", "--ignore-not-found", "--timeout=60s", timeout=90)
-    cluster.until("the old pods are gone", lambda: not cluster.pods("again"), 120)
+    cluster.until("the old pods are gone", lambda: not cluster.pods("again"))
     args = ["--epochs", "4", "--width", "8", "--lr", lr]
     cluster.apply(job("again", args=args, checkpoint=VOLUME | checkpoint))
     return cluster.job("again")

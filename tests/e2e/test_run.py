@@ -48,7 +48,7 @@ def test_trainer_script_survives_killed_pod_and_is_downloaded(project: Project) 
 
     with project.start("run", "--env=PAUSE=0.25", "--workers=2", *line) as process:
         train = cluster.job(project.wait_for(process, r"job (\S+) created")[1])
-        train.wait_step(10, timeout=300)
+        train.wait_step(10)
         (project.directory / "train.py").rename(project.directory / "moved.py")  # The new pod must not need it.
         cluster.kubectl("delete", "pod", f"{train.name}-1", "--force", "--grace-period=0")
         assert process.wait(400) == 0, project.output
@@ -74,7 +74,7 @@ def test_pretrained_vit_survives_deleted_pod_and_preemption(project: Project) ->
         train = cluster.job(project.wait_for(process, r"job (\S+) created")[1])
         project.wait_for(process, "1 steps are done")
         cluster.kubectl("delete", "pod", f"{train.name}-1", "--force", "--grace-period=0")
-        train.wait("RecoveryExact", timeout=300)
+        train.wait("RecoveryExact")
         assert train.status["recovery"]["last"]["source"] == "survivor"
         # A scheduler preempts pods by deleting them with their grace period.
         cluster.kubectl("delete", "pod", *train.pods(), "--wait=false")
@@ -102,7 +102,7 @@ def test_large_upload_interruptions_and_resume(project: Project) -> None:
         project.wait_for(process, "uploading 2 files")
         process.send_signal(signal.SIGINT)
         assert process.wait(60) == 130
-    cluster.until("nothing is left", lambda: not any(cluster.list(kind) for kind in ("dtj", "pvc", "pods")), 60)
+    cluster.until("nothing is left", lambda: not any(cluster.list(kind) for kind in ("dtj", "pvc", "pods")))
 
     with project.start("run", *line) as process:
         project.wait_for(process, "uploading 2 files")  # Leaving the block kills it.

@@ -90,7 +90,7 @@ def test_advice_fits_cause(cluster: Cluster, capfd: pytest.CaptureFixture[str]) 
         assert expected in call(cluster, capfd, "describe", name).out
 
     cluster.kubectl("create", "quota", "team", "--hard=pods=4")
-    cluster.until("the quota counts", lambda: (cluster.get("resourcequota", "team") or {})["status"].get("used"), 60)
+    cluster.until("the quota counts", lambda: (cluster.get("resourcequota", "team") or {})["status"].get("used"))
     cluster.apply(job("quota", command=["true"]))
     cluster.job("quota").wait_state("PodRefused")
     assert "ResourceQuota team is exhausted (pods: 4 of 4 used)" in call(cluster, capfd, "describe", "quota").out
@@ -116,7 +116,7 @@ def test_doctor(cluster: Cluster, tmp_path: Path, capfd: pytest.CaptureFixture[s
 
     account = f"--serviceaccount={cluster.namespace}:user"
     cluster.kubectl("create", "rolebinding", "user", "--clusterrole=disttrain-editor", account)
-    cluster.until("the role applies", lambda: diagnose(user)[0] == 0, 30)
+    cluster.until("the role applies", lambda: diagnose(user)[0] == 0)
     statuses = diagnose(user)[1]
     assert (statuses["permissions"], statuses["quotas"], statuses["nodes"]) == ("ok", "ok", "unknown")
 

@@ -49,7 +49,7 @@ def test_replacement_pod_needs_no_config_map(cluster: Cluster) -> None:
 
     cluster.kubectl("delete", "configmap", "code")
     cluster.kubectl("delete", "pod", "code-1", "--wait=false")
-    running.wait("Succeeded", timeout=180)
+    running.wait("Succeeded")
     log = running.wait_logs(1, "started with 1 script of extra 1 in /checkpoints/code/work")
     assert "installing" not in log and running.status["source"]["digest"].startswith("sha256:")
 
@@ -68,7 +68,7 @@ def test_git_repository_on_a_volume(cluster: Cluster, tmp_path: Path) -> None:
     cluster.apply(seed)
     cluster.job("seed").wait_state("WaitingForSource")
     cluster.apply(make_config_map({"repository.tgz": archive.getvalue()}))
-    cluster.job("seed").wait("Succeeded", timeout=200)
+    cluster.job("seed").wait("Succeeded")
 
     for name, revision in (("good", "v1"), ("bad", "typo")):
         source = {"git": {"repository": "file:///checkpoints/seed/work/repository", "revision": revision}}

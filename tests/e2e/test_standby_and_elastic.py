@@ -34,13 +34,13 @@ def test_standby_replaces_deleted_pod(cluster: Cluster) -> None:
     train.wait("StandbyReady")
     before = train.uids()
     force_delete(cluster, "spared-1")
-    cluster.until("recovered", lambda: train.status.get("recovery", {}).get("last", {}).get("recoverSeconds"), 60)
+    cluster.until("recovered", lambda: train.status.get("recovery", {}).get("last", {}).get("recoverSeconds"))
     status = train.status
     assert status["members"] == [0, 2] and status.get("attempts", 0) == 0
     last = status["recovery"]["last"]
     assert last["class"] == "PodLost" and last["source"] == "survivor" and last["lostSteps"] == 0
     train.wait_step(status["progress"]["step"] + 10)
-    new = cluster.until("a new standby", lambda: (u := train.uids()).get("spared-1") and u, 60)
+    new = cluster.until("a new standby", lambda: (u := train.uids()).get("spared-1") and u)
     assert new["spared-2"] == before["spared-2"] and new["spared-1"] != before["spared-1"]
     train.wait("StandbyReady")
     assert train.status["recovery"]["count"] == 1 and train.status["incarnation"] == 2, (
@@ -59,13 +59,13 @@ def test_elastic_job_shrinks_and_grows(cluster: Cluster) -> None:
         "the quota is enforced", lambda: (cluster.get("resourcequota", "full") or {}).get("status", {}).get("used"), 60
     )
     force_delete(cluster, "elastic-1")
-    smaller = cluster.until("smaller", lambda: (s := train.status).get("members") == [0, 2] and s, 120)
-    last = cluster.until("recovered", lambda: (r := train.status["recovery"]["last"]).get("recoverSeconds") and r, 60)
+    smaller = cluster.until("smaller", lambda: (s := train.status).get("members") == [0, 2] and s)
+    last = cluster.until("recovered", lambda: (r := train.status["recovery"]["last"]).get("recoverSeconds") and r)
     assert last["class"] == "PodLost" and last["source"] == "survivor" and last["lostSteps"] == 0
     train.wait_step(smaller["progress"]["step"] + 20)
     assert train.condition("WorkersReady")["reason"] == "Shrunk", train.condition("WorkersReady")
     cluster.kubectl("delete", "resourcequota", "full")
-    grown = cluster.until("grown", lambda: len((s := train.status).get("members", [0, 1, 2])) == 3 and s, 180)
+    grown = cluster.until("grown", lambda: len((s := train.status).get("members", [0, 1, 2])) == 3 and s)
     train.wait_step(grown["progress"]["step"] + 10)
     status = train.status
     assert status["recovery"]["count"] == 1 and status.get("attempts", 0) == 0, "a resize is no failure"
@@ -86,12 +86,12 @@ def test_pipeline_job_resizes_by_whole_replicas(cluster: Cluster) -> None:
         "the quota is enforced", lambda: (cluster.get("resourcequota", "full") or {}).get("status", {}).get("used"), 60
     )
     force_delete(cluster, "staged-0")
-    smaller = cluster.until("smaller", lambda: (s := train.status).get("members") == [2, 3] and s, 120)
-    last = cluster.until("recovered", lambda: (r := train.status["recovery"]["last"]).get("recoverSeconds") and r, 60)
+    smaller = cluster.until("smaller", lambda: (s := train.status).get("members") == [2, 3] and s)
+    last = cluster.until("recovered", lambda: (r := train.status["recovery"]["last"]).get("recoverSeconds") and r)
     assert last["source"] == "survivor" and last["lostSteps"] == 0
     train.wait_step(smaller["progress"]["step"] + 20)
     cluster.kubectl("delete", "resourcequota", "full")
-    grown = cluster.until("grown", lambda: sorted((s := train.status).get("members", [])) == [0, 1, 2, 3] and s, 180)
+    grown = cluster.until("grown", lambda: sorted((s := train.status).get("members", [])) == [0, 1, 2, 3] and s)
     train.wait_step(grown["progress"]["step"] + 10)
     assert train.status["recovery"]["count"] == 1
     cluster.kubectl("delete", "dtj", "staged", "--wait=false")

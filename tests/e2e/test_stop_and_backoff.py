@@ -42,7 +42,7 @@ def test_pod_that_fails_at_start_backs_off(cluster: Cluster) -> None:
     retry = {"rules": [{"onReason": "UnusableImage", "action": "RestartGroup"}]}
     cluster.apply(job("stock", image=image("operator", environment()), entrypoint="task:build", recovery=retry))
     stock = cluster.job("stock")
-    cluster.until("the fourth failure", lambda: stock.status.get("attempts", 0) >= 4, timeout=90)
+    cluster.until("the fourth failure", lambda: stock.status.get("attempts", 0) >= 4)
     message = stock.condition("Restarting")["message"]
     assert "needs torch" in message
     assert message.endswith("incarnation 5 starts in 100 s")

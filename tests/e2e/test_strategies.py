@@ -239,7 +239,7 @@ def train(cluster: Cluster, name: str, case: Case) -> Wire:
     running = cluster.job(name)
     try:
         running.kill_rank(case.victim, worker=case.workers - 1)
-        running.wait("Succeeded", timeout=180)
+        running.wait("Succeeded")
         return running.status
     except AssertionError as error:
         error.add_note(cluster.kubectl("get", "dtj", name, "-o", "jsonpath={.status}", check=False).stdout)

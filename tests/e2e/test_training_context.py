@@ -31,7 +31,7 @@ def create_ddp_job(cluster: Cluster, name: str) -> Job:
 
 
 def wait_for_logs(train: Job) -> list[str]:
-    train.wait("Succeeded", timeout=300)
+    train.wait("Succeeded")
     return [train.wait_logs(worker, "weights sha256:") for worker in range(WORKERS)]
 
 

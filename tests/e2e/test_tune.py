@@ -63,7 +63,7 @@ def test_search_survives_tuner_and_operator_restart(cluster: Cluster, system: Cl
     file = write_search(tmp_path, "tuned", EPOCHS, 100, trials=TRIALS, parallel=2, parameters=rates)
     first = start_tuner(cluster, file)
     try:
-        cluster.until("two trials", lambda: set(get_job_uids(cluster)) == {"tuned-0", "tuned-1"}, 120)
+        cluster.until("two trials", lambda: set(get_job_uids(cluster)) == {"tuned-0", "tuned-1"})
         cluster.job("tuned-0").wait("Running")
         assert first.poll() is None, "it has other trials to start"
     finally:

@@ -47,7 +47,7 @@ def test_workers_leave_faulty_nodes(cluster: Cluster) -> None:
             recovery = train.status.get("recovery", {})
             return recovery.get("count") == count and "recoverSeconds" in recovery["last"]
 
-        cluster.until(f"{count} recoveries", has_recovered, timeout=300)
+        cluster.until(f"{count} recoveries", has_recovered)
         status = train.status
         last = status["recovery"]["last"]
         assert (last["class"], last["source"], last["lostSteps"]) == (failure_class, "survivor", 0)
@@ -68,7 +68,7 @@ def test_workers_leave_faulty_nodes(cluster: Cluster) -> None:
     set_condition(node, "True")
     try:
         wait_for_recoveries(1 + moves, "Node")
-        cluster.until("the node has no worker", lambda: node not in get_nodes().values(), timeout=60)
+        cluster.until("the node has no worker", lambda: node not in get_nodes().values())
         assert not train.condition("NodesHealthy")
     finally:
         set_condition(node, "False")

@@ -34,7 +34,7 @@ def test_upgrade_and_rollback_lose_no_step(cluster: Cluster, system: Cluster) ->
         """Run helm, and check that the job is undisturbed and that the new operator recovers it."""
         operators, pods, before = list_operators(system), train.uids(), train.status
         helm(*command, *WAIT)
-        system.until("the old operators are gone", lambda: operators.isdisjoint(list_operators(system)), 120)
+        system.until("the old operators are gone", lambda: operators.isdisjoint(list_operators(system)))
         train.wait_step(train.status["progress"]["step"] + 10)
         assert (train.uids(), train.status["incarnation"]) == (pods, before["incarnation"])
 
@@ -44,7 +44,7 @@ def test_upgrade_and_rollback_lose_no_step(cluster: Cluster, system: Cluster) ->
             return recovery["last"] if is_new and "recoverSeconds" in recovery["last"] else None
 
         cluster.kubectl("delete", "pod", "train-1", "--grace-period=0", "--force")
-        recovery = cluster.until("the job has recovered", find_recovery, 180)
+        recovery = cluster.until("the job has recovered", find_recovery)
         assert (recovery["source"], recovery["lostSteps"]) == ("survivor", 0)
 
     try:
@@ -66,12 +66,12 @@ def test_job_survives_new_ca(cluster: Cluster, system: Cluster) -> None:
     operators = list_operators(system)
     system.kubectl("delete", "secret", "disttrain-tls")
     Helm(system.kubeconfig, system.namespace)("upgrade", "disttrain", str(CHART), "--reuse-values", *WAIT)
-    system.until("the old operators are gone", lambda: operators.isdisjoint(list_operators(system)), 120)
+    system.until("the old operators are gone", lambda: operators.isdisjoint(list_operators(system)))
     train.wait_step(train.status["progress"]["step"] + 10)
     train.wait("WorkersReady")
     assert train.sh(0, read_ca) != old_ca
     assert (train.uids(), train.status["incarnation"]) == (pods, 1)
 
     cluster.kubectl("delete", "pod", "train-1", "--grace-period=0", "--force")
-    cluster.until("the job has recovered", lambda: "recoverSeconds" in train.status["recovery"].get("last", {}), 180)
+    cluster.until("the job has recovered", lambda: "recoverSeconds" in train.status["recovery"].get("last", {}))
     assert train.status["recovery"]["last"]["lostSteps"] == 0

@@ -38,6 +38,11 @@ API_PATHS = {
     "resourcequota": "/api/v1/namespaces/{namespace}/resourcequotas",
     "service": "/api/v1/namespaces/{namespace}/services",
 }
+WAIT_SECONDS = 300
+"""The default limit of a wait, which only a failing test reaches.
+
+Pods without a CPU request get little time beside the local tests. Their first import of torch has taken 82 s.
+"""
 SLOW_HANG_DETECTION = {"hangTimeoutSeconds": 30}
 """A `spec.recovery` for tests that count recoveries.
 
@@ -144,7 +149,7 @@ class Cluster:
     def events(self, name: str) -> list[Wire]:
         return self._read("events", fieldSelector=f"involvedObject.name={name}")["items"]
 
-    def wait_event(self, name: str, *reasons: str, timeout: float = 60) -> None:
+    def wait_event(self, name: str, *reasons: str, timeout: float = WAIT_SECONDS) -> None:
         """Wait for an Event with one of these reasons. Events are written after the status."""
 
         def check() -> set[str]:
@@ -152,7 +157,7 @@ class Cluster:
 
         self.until(f"an event of {name}: {' or '.join(reasons)}", check, timeout)
 
-    def until(self, what: str, check: Callable[[], Any], timeout: float, every: float = 0.2) -> Any:
+    def until(self, what: str, check: Callable[[], Any], timeout: float = WAIT_SECONDS, every: float = 0.2) -> Any:
         """Poll until `check` returns a true value, and return that value."""
         deadline, result = time.monotonic() + timeout, None
         while time.monotonic() < deadline:
@@ -203,7 +208,7 @@ class Job:
     def condition(self, kind: str) -> Wire:
         return next((c for c in self.status.get("conditions", []) if c["type"] == kind), {})
 
-    def wait(self, kind: str, status: str = "True", timeout: float = 120) -> Wire:
+    def wait(self, kind: str, status: str = "True", timeout: float = WAIT_SECONDS) -> Wire:
         def check() -> Wire | None:
             current, failed = self.condition(kind), self.condition("Failed")
             if current.get("status") == status:
@@ -215,19 +220,19 @@ class Job:
 
         return self.cluster.until(f"{self.name}: {kind}={status}", check, timeout)
 
-    def wait_state(self, *states: str, timeout: float = 60) -> str:
+    def wait_state(self, *states: str, timeout: float = WAIT_SECONDS) -> str:
         return self.cluster.until(
             f"{self.name}: state in {states}", lambda: (s := self.status.get("state")) in states and s, timeout
         )
 
-    def wait_step(self, step: int, timeout: float = 120) -> int:
+    def wait_step(self, step: int, timeout: float = WAIT_SECONDS) -> int:
         return self.cluster.until(
             f"{self.name}: step {step}",
             lambda: (s := self.status.get("progress", {}).get("step", 0)) >= step and s,
             timeout,
         )
 
-    def wait_checkpoint(self, step: int, timeout: float = 120) -> Wire:
+    def wait_checkpoint(self, step: int, timeout: float = WAIT_SECONDS) -> Wire:
         def check() -> Wire | None:
             current = self.status.get("checkpoint", {}).get("lastCommitted")
             return current if current and current["step"] >= step else None
@@ -262,7 +267,7 @@ class Job:
     def patch(self, spec: Wire) -> None:
         self.cluster.kubectl("patch", "dtj", self.name, "--type=merge", "-p", json.dumps({"spec": spec}))
 
-    def wait_logs(self, worker: int, *expected: str, timeout: float = 60) -> str:
+    def wait_logs(self, worker: int, *expected: str, timeout: float = WAIT_SECONDS) -> str:
         """Return a worker's log once it contains all these strings.
 
         The last lines may arrive after the job has ended. A short job can even end before the kubelet has reported
