@@ -204,6 +204,8 @@ class Restore:
     """Where `resume: Never` moved the previous run."""
     call: int = 0
     """The number of the script's `train()` or `fit()` call, each of which counts steps from 0. 0 if it is unknown."""
+    is_earlier_call: bool = False
+    """Whether the call had finished, and the state of a later one is in memory."""
     is_restarted: bool = False
     """Whether state from memory was loaded by new processes only."""
     survivor_incarnation: int = 0
@@ -237,10 +239,10 @@ class RecoveryMode(StrEnum):
 
     IN_PROCESS = "InProcess"
     """They keep their process and state, and wait for a `Reconfigure` message."""
+    MEMORY = "Memory"
+    """All restart, and load their state from the memory of the surviving pods."""
     SURVIVOR_CHECKPOINT = "SurvivorCheckpoint"
     """One of them writes a checkpoint of the last completed step, and all restart from it."""
-    MEMORY = "Memory"
-    """All restart, and load the shards of their model from the memory of the surviving pods."""
     CHECKPOINT = "Checkpoint"
     """They restart, and the runtime restores the newest verified checkpoint."""
     RESTART = "Restart"
@@ -257,9 +259,14 @@ class Instrumentation:
     message: str = ""
     """Which features are off and why, such as an old torch version or FSDP. Empty if there is nothing to say."""
     can_resize: bool = True
-    """Whether a rank that recovers in process can also continue in a group of another size."""
+    """Whether the state of a survivor can also continue in a group of another size."""
     fixed_workers: int | None = None
     """The number of workers, if no other number can load the program's checkpoints, as with DeepSpeed ZeRO."""
+
+    @property
+    def outlives_group(self) -> bool:
+        """Whether a survivor has the whole state, and waits until the next group is ready to start."""
+        return self.recovery is RecoveryMode.IN_PROCESS or (self.recovery is RecoveryMode.MEMORY and self.can_resize)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -381,7 +388,7 @@ class Report:
     instrumentation: Instrumentation | None = None
     """The latest message of the lowest local rank that has sent one."""
     in_process_ranks: int = 0
-    """The number of ranks that would keep their process and state if the group failed now."""
+    """The number of ranks that would wait for the next group with their state if the group failed now."""
     ranks_with_state: int = 0
     """The number of ranks that may write a checkpoint before they restart. New ranks must wait for them."""
     kept_ranks: int = 0
@@ -441,7 +448,10 @@ class Assignment:
     planned: bool = False
     """The previous incarnation ended in an orderly way (a resize, an eviction): its commands get the grace period."""
     joins_survivors: bool = False
-    """Ranks in mode InProcess keep running, and new ranks join them. Otherwise all ranks of a command restart."""
+    """The group continues with the state of waiting ranks. See `Instrumentation.outlives_group`.
+
+    Those in mode InProcess join it, and those in mode Memory restart. Otherwise all ranks of a command are stopped.
+    """
     restarts_task: bool = False
     """The ranks of a task restart, because a recovery has failed. Otherwise they join every group."""
     replaces_failed_rank: bool = False
@@ -468,6 +478,8 @@ class Reconfigure:
     """The rank's environment variables in the new group. If None, the rank waits for a message that has them."""
     must_restart: bool = False
     """The new group consists of new processes, so the rank saves its state and exits."""
+    restores_memory: bool = False
+    """With `must_restart`: a rank that has left its state in memory need not write a checkpoint."""
 
 
 class RankEvent(StrEnum):

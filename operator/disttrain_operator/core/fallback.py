@@ -1,6 +1,7 @@
 """Decides when a method of recovery has failed, so that the next one must be tried.
 
-The methods are tried in the order of `RecoveryMode`, each in an incarnation of its own. A method is pending until all
+The methods are tried in the order of `RecoveryMode`, each in an incarnation of its own. Memory is tried twice, because
+the first attempt uses spares and the state is still there afterward. A method is pending until all
 ranks have made a new step. An error or a stall before that is attributed to the method, and `restart.fall_back` starts
 the next incarnation without charging a failure. An error of the program recurs with the last method, and counts then.
 """
@@ -50,11 +51,13 @@ def find_pending_method(snapshot: JobSnapshot, status: Status) -> RecoveryMode |
     report = _get_first_report(snapshot)
     if snapshot.job.status.finished or (report is not None and _has_new_step(report, status)):
         return None
+    joins_in_process = program.has_own_loop(snapshot.job.spec, status)
+    first_method = RecoveryMode.IN_PROCESS if joins_in_process else RecoveryMode.MEMORY
     if last is None or last.recover_seconds is not None:  # A resize also joins survivors.
         is_known = report is not None or not is_true(status.conditions, ConditionType.RUNNING)
-        return RecoveryMode.IN_PROCESS if is_known else None
+        return first_method if is_known else None
     if status.joins_survivors:
-        return RecoveryMode.IN_PROCESS
+        return first_method
     if last.method is None and snapshot.job.spec.runs_task and not group.must_restart_ranks(status):
         return RecoveryMode.IN_PROCESS
     return next((method for method in _SURVIVOR_METHODS if method == last.method), RecoveryMode.CHECKPOINT)
@@ -99,7 +102,7 @@ def describe_obstacle(snapshot: JobSnapshot, status: Status, now: datetime) -> s
     if report is None and is_true(status.conditions, ConditionType.RUNNING):
         return None  # The operator has restarted, and does not know yet how far the ranks are.
     is_restored = report is not None and report.restore is not None
-    if status.joins_survivors and not is_restored:
+    if method is RecoveryMode.IN_PROCESS and not is_restored:
         if finished := next((pod for pod in pods if group.is_finished(pod, status.incarnation)), None):
             return f"the ranks in {finished.name} ended without joining the group"
         if not any(_may_have_kept_ranks(pod, status.incarnation) for pod in pods):

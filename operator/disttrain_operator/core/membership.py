@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
-from disttrain_contract.messages import Assignment, RecoveryMode
+from disttrain_contract.messages import Assignment
 from disttrain_contract.names import pod_name
 from disttrain_operator.core import failure, group, program, progress, relocation
 from disttrain_operator.core.actions import Assign
@@ -142,9 +142,8 @@ def _can_move(snapshot: JobSnapshot, status: Status, evicted: Pod | None = None)
     is_starting = program.is_managed(spec, status) and progress.find_progress(snapshot) is None
     if evicted is None and (is_starting or not program.has_resumed(spec, status)):
         return False
-    is_in_process = status.instrumentation is not None and status.instrumentation.recovery is RecoveryMode.IN_PROCESS
     is_in_loop = all(pod.report is not None and pod.report.in_process_ranks for pod in pods)
-    return is_in_loop or not is_in_process
+    return is_in_loop or status.instrumentation is None or not status.instrumentation.outlives_group
 
 
 def _has_ready_target(snapshot: JobSnapshot) -> bool:

@@ -80,11 +80,11 @@ def get_call(checkpoint: Checkpoint | None) -> int:
 
 def is_earlier_call(restore: Restore, status: Status) -> bool:
     """Return whether a restarted script is passing a training call before the one that it was interrupted in."""
-    return 0 < restore.call < get_call(status.checkpoint)
+    return restore.is_earlier_call or 0 < restore.call < get_call(status.checkpoint)
 
 
 def expects_survivor_checkpoint(status: Status) -> bool:
     """Return whether survivors were asked to save their state after the last failure."""
-    if status.last_recovery is not None and status.last_recovery.fallback is not None:
+    if status.last_recovery is not None and (status.last_recovery.fallback or "").startswith(RecoveryMode.IN_PROCESS):
         return True
     return status.instrumentation is not None and status.instrumentation.recovery is RecoveryMode.SURVIVOR_CHECKPOINT

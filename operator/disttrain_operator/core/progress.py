@@ -241,13 +241,16 @@ def _apply_method(status: Status, last: Recovery, restore: Restore) -> Recovery:
         return replace(last, method=method.value)
     method = RecoveryMode.SURVIVOR_CHECKPOINT
     if last.method is None:  # Otherwise that method has been given up.
+        attached = status.instrumentation
+        expects_memory = attached is not None and attached.recovery is RecoveryMode.MEMORY and last.fallback is None
         if restore.survivor_incarnation >= last.incarnation:
+            if expects_memory:
+                last = last.add_fallback(RecoveryMode.MEMORY, "no surviving pod kept the state in its memory")
             return replace(last, method=method.value)
         if program.expects_survivor_checkpoint(status) and last.lost_steps:
             last = last.add_fallback(method, "no surviving rank saved its state")
-        attached = status.instrumentation
-        if attached is not None and attached.recovery is RecoveryMode.MEMORY and last.lost_steps:
-            last = last.add_fallback(RecoveryMode.MEMORY, "the surviving pods did not have all shards of one step")
+        if expects_memory and last.lost_steps:
+            last = last.add_fallback(RecoveryMode.MEMORY, "the surviving pods did not have the whole state of one step")
     method = RecoveryMode.CHECKPOINT if last.source in _STORAGE_SOURCES else RecoveryMode.RESTART
     return replace(last, method=method.value)
 

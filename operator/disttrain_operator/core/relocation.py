@@ -11,7 +11,6 @@ long as `membership.answer_sigterms` allows.
 from __future__ import annotations
 
 from disttrain_contract.env import compute_stop_seconds
-from disttrain_contract.messages import RecoveryMode
 from disttrain_operator.core import admission, program
 from disttrain_operator.core.members import find_bucket_problem, find_remote_copy
 from disttrain_operator.core.model import JobSnapshot, Pod, Status
@@ -76,4 +75,4 @@ def _has_surviving_replica(snapshot: JobSnapshot) -> bool:
     spec = snapshot.job.spec
     status = snapshot.job.status
     is_replicated = len(status.members) > 1 and spec.ranks_per_replica == 1 and not spec.resize_needs_checkpoint
-    return is_replicated and (status.instrumentation or program.TASK).recovery is RecoveryMode.IN_PROCESS
+    return is_replicated and (status.instrumentation or program.TASK).outlives_group

@@ -153,8 +153,9 @@ def fall_back(
     status = progress.apply_reports(snapshot, now)
     why = why[:MAX_CAUSE_LENGTH]
     if (last := status.last_recovery) is not None and last.recover_seconds is None:
-        # Whether a survivor could write a checkpoint is known only when the next incarnation has restored its state.
-        next_method = None if method is RecoveryMode.IN_PROCESS else RecoveryMode.CHECKPOINT.value
+        # What the survivors have left is known only when the next incarnation has restored its state.
+        is_first = method is RecoveryMode.IN_PROCESS or status.joins_survivors
+        next_method = None if is_first else RecoveryMode.CHECKPOINT.value
         last = replace(last, method=next_method, restored_step=None, source=None, lost_steps=None)
         status = replace(status, last_recovery=last.add_fallback(method, why))
     message = f"recovery with the method {method} did not complete, so all ranks restart: {why}"

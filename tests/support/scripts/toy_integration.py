@@ -7,8 +7,10 @@ import torch.distributed as dist
 
 from disttrain_runtime.checkpoint.framework.calls import CallIdentity, hash_description
 from disttrain_runtime.recovery import script_group
+from disttrain_runtime.recovery.client import TrainingCall
 from disttrain_runtime.recovery.rank_state import capture_rng, from_bytes, restore_rng, to_bytes
-from disttrain_runtime.recovery.session import TrainingSession, connect_for_training, read_state_file, write_state_file
+from disttrain_runtime.recovery.saving import read_state_file, write_state_file
+from disttrain_runtime.recovery.session import TrainingSession, connect_for_training
 from disttrain_runtime.recovery.snapshot.tracker import StateRoots
 
 
@@ -38,55 +40,59 @@ class ToyClient:
     def __init__(self, trainer, session):
         self.trainer = trainer
         self.session = session
-        self.is_tracked = False
-
-    def parameters(self):
-        return list(self.trainer.model.parameters())
-
-    def release_group(self):
-        self.trainer.optimizer.zero_grad()
 
     def train(self, start):
         trainer = self.trainer
         session = self.session
-        if not self.is_tracked:
-            session.track_state(StateRoots(models={"model": trainer.model}, get_optimizers=lambda: [trainer.optimizer]))
-            self.is_tracked = True
+        session.track_state(StateRoots(models={"model": trainer.model}, get_optimizers=lambda: [trainer.optimizer]))
         self.restore(start)
-        session.confirm_restore()
-        for step in range(start.step, trainer.steps):
-            session.begin_step()
-            session.progress.add_loss(trainer.compute_gradients(step), weight=1)
-            session.before_update(capture_rng)
+        session.restorer.confirm_restore()
+        for step in range(start.step + 1, trainer.steps + 1):
+            session.steps.begin_step()
+            session.status.progress.add_loss(trainer.compute_gradients(step - 1), weight=1)
+            session.steps.before_update(capture_rng)
             trainer.optimizer.step()
-            session.end_step(step + 1, snapshot={})
+            session.steps.end_step(step, snapshot={})
             flags = session.run_sync_point()
-            if flags.save or flags.stop or session.step == trainer.steps:
-                self.save()
+            if flags.save or flags.stop or step == trainer.steps:
+                self.save(step)
             if flags.stop:
                 session.stop()
 
-    def get_state(self):
+    def list_weights(self):
+        return list(self.trainer.model.parameters())
+
+    def count_shards(self, world_size):
+        return 1
+
+    def state_dict(self, point=None):
         return {"model": self.trainer.model.state_dict(), "optimizer": self.trainer.optimizer.state_dict()}
 
+    def write_checkpoint(self, directory, point):
+        self.write(directory, point.locals.values())
+
+    def write(self, directory, generators):
+        write_state_file(directory, {**self.state_dict(), "rng": [from_bytes(state) for state in generators]})
+
+    def save(self, step):
+        session = self.session
+        generators = session.group.all_gather_bytes(capture_rng(), "rng")
+        with session.saver.save(step, is_finished=step == self.trainer.steps) as directory:
+            if directory is not None and session.group.is_rank_zero:
+                self.write(directory, generators)
+
     def restore(self, start):
-        state = None
-        if start.snapshot is not None:  # The state is in a survivor's memory.
-            state = self.session.transfer_state(self.get_state)
-            restore_rng(start.local)
+        if start.checkpoint is None:
+            loaded = self.session.restorer.load_state()
+            state = loaded.state
+            restore_rng(loaded.local)
         elif start.checkpoint.path is not None:
             state = read_state_file(start.checkpoint.path)
             restore_rng(to_bytes(state["rng"][dist.get_rank()]))
-        if state is not None:
-            self.trainer.model.load_state_dict(state["model"])
-            self.trainer.optimizer.load_state_dict(state["optimizer"])
-
-    def save(self):
-        session = self.session
-        rng = [from_bytes(state) for state in session.group.all_gather_bytes(capture_rng(), "rng")]
-        with session.save(is_finished=session.step == self.trainer.steps) as directory:
-            if directory is not None and session.group.is_rank_zero:
-                write_state_file(directory, {**self.get_state(), "rng": rng})
+        else:
+            return
+        self.trainer.model.load_state_dict(state["model"])
+        self.trainer.optimizer.load_state_dict(state["optimizer"])
 
 
 def install():
@@ -98,8 +104,8 @@ def install():
         shapes = {name: list(value.shape) for name, value in trainer.model.state_dict().items()}
         settings = {"steps": str(trainer.steps)}
         identity = CallIdentity(framework="Toy", model=hash_description(shapes), settings=settings, output_dir="")
-        session = TrainingSession("Toy", identity)
-        session.total_steps = trainer.steps
+        session = TrainingSession(TrainingCall(identity=identity, device=torch.device("cpu")))
+        session.status.set_position(total_steps=trainer.steps)
         return session.run(ToyClient(trainer, session))
 
     ToyTrainer.fit = fit

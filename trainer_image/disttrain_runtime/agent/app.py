@@ -11,7 +11,7 @@ import logging
 import signal
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING
@@ -376,8 +376,8 @@ class App:
                 members = self._command.begin_incarnation(members, group_rank, keeps_ranks=bool(self._agent.live))
                 self._starter.reassign_live_ranks(members, group_rank, self._agent.live)
                 self._start_when_ready(members, group_rank)
-            case sm.AbortGroup(incarnation, must_restart):
-                self._supervisor.broadcast(Reconfigure(incarnation=incarnation, must_restart=must_restart))
+            case sm.AbortGroup():
+                self._supervisor.broadcast(Reconfigure(**asdict(action)))
             case sm.TerminateRanks(skip):
                 self._watchdog.end_group()
                 logger.info("sending SIGTERM to the ranks")
@@ -487,7 +487,7 @@ class App:
             self._fork_server.startup.add_done_callback(lambda _: self._maintain_spares(self._processes))
 
     def _maintain_spares(self, count: int) -> None:
-        """Keep `count` spares for a task, or one for each rank of a script once that recovers in process."""
+        """Keep `count` spares for a task, or one for each rank of a script while those have state to recover."""
         if self._config.standalone or not self._worker.run.spares:
             return
         if self._config.runs_task:
@@ -535,7 +535,7 @@ class App:
             self._rank_reports = self._rank_reports.with_speed(reports.progress, self._loop.time())
             body = self._rank_reports.progress or body
         elif isinstance(body, Instrumentation):
-            self._on_rank_mode(spec.local_rank, body.recovery)
+            self._on_rank_mode(spec.local_rank, body)
         elif isinstance(body, GroupAborted):
             if body.incarnation == self._agent.incarnation:
                 self._handle(sm.RankGroupAborted(spec.local_rank, body.failure))
@@ -551,16 +551,19 @@ class App:
         if self._file_sync is None or spec.rank == spec.local_rank:  # Another pod's copy would replace the history.
             self._history.record(body, self._agent.incarnation)
 
-    def _on_rank_mode(self, local_rank: int, mode: RecoveryMode) -> None:
-        self._record_mode(local_rank, mode)
-        if mode is RecoveryMode.IN_PROCESS and not self._config.runs_task:
+    def _on_rank_mode(self, local_rank: int, attached: Instrumentation) -> None:
+        had_survivors = bool(self._agent.in_process)
+        self._record_mode(local_rank, attached)
+        if attached.outlives_group and not self._config.runs_task:
             self._maintain_spares(self._processes)
+        elif had_survivors and not self._agent.in_process and self._is_running():
+            self._spares.maintain([])  # What the script does after this call may change the files that they have read.
 
-    def _record_mode(self, local_rank: int, mode: RecoveryMode) -> None:
+    def _record_mode(self, local_rank: int, attached: Instrumentation) -> None:
         if self._config.runs_task:  # Its mode is fixed, and it only reports features that are off.
             return
-        can_save = mode in (RecoveryMode.SURVIVOR_CHECKPOINT, RecoveryMode.MEMORY)
-        self._handle(sm.RankModeChanged(local_rank, mode is RecoveryMode.IN_PROCESS, can_save))
+        can_save = attached.recovery in (RecoveryMode.SURVIVOR_CHECKPOINT, RecoveryMode.MEMORY)
+        self._handle(sm.RankModeChanged(local_rank, attached.outlives_group, can_save))
 
     def _on_stall(self) -> None:
         """Treat a script's rank as having no state while it is stuck, so that a new group does not wait for it."""
@@ -571,9 +574,8 @@ class App:
         for spec in (rank.spec for rank in self._supervisor.ranks):
             attached = self._rank_reports.instrumentation.get(spec.local_rank)
             if attached is not None:
-                self._record_mode(
-                    spec.local_rank, attached.recovery if spec.rank != stuck_rank else RecoveryMode.RESTART
-                )
+                mode = attached.recovery if spec.rank != stuck_rank else RecoveryMode.RESTART
+                self._record_mode(spec.local_rank, replace(attached, recovery=mode))
         self._notify_operator()
 
     def _on_rank_hung(self, rank: RankProcess, failure: Failure) -> None:

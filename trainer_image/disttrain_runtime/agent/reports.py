@@ -129,7 +129,7 @@ def _keep_findings(earlier: RecoveryReport | None, report: RecoveryReport) -> Re
 def apply_opt_out(body: Instrumentation, run: RunConfig) -> Instrumentation:
     """Return a rank's instrumentation with the mode that `spec.recovery.inProcess` and `spec.launch` permit."""
     if run.launch == LaunchMode.PER_POD and run.in_process_recovery and body.recovery is not RecoveryMode.RESTART:
-        message = "the command starts its own ranks; in-process recovery needs torchrun or spec.launch: PerRank"
+        message = "the command starts its own ranks; recovery from memory needs torchrun or spec.launch: PerRank"
         return replace(body, recovery=RecoveryMode.CHECKPOINT, message=message)
     if run.in_process_recovery or body.recovery is not RecoveryMode.IN_PROCESS:
         return body

@@ -3,10 +3,10 @@
 `App` passes every event to `transition` and performs the actions that it returns. Assignments are level-triggered: one
 that is stale, repeated or meant for another job changes nothing, and no incarnation is started twice.
 
-What happens when a process group fails depends on the mode that each rank has reported. Ranks in mode InProcess keep
-running, with their state in memory, and receive their position in the next group if the operator has decided that the
-group joins survivors. All other ranks are restarted. Those that have the state of a completed step first get the time
-to write it as a checkpoint.
+What happens when a process group fails depends on the mode that each rank has reported. Ranks with the whole state keep
+running if the operator has decided that the next group joins survivors. When that group is complete, those in mode
+InProcess receive their position in it, and those in mode Memory exit and are started again. All other ranks are
+stopped at once. Those that have the state of a completed step first get the time to save it.
 """
 
 from __future__ import annotations
@@ -82,9 +82,9 @@ class AgentSnapshot:
     failing: frozenset[int] = frozenset()
     """Live ranks that have reported a failure. They exit by themselves and join no further group."""
     in_process: frozenset[int] = frozenset()
-    """Live ranks that can leave a failed process group and join another without a restart."""
+    """Live ranks that can leave a failed process group and wait for the next one."""
     can_save: frozenset[int] = frozenset()
-    """Live ranks in mode SurvivorCheckpoint or Memory."""
+    """Live ranks in mode Memory or SurvivorCheckpoint. Even if they wait for the next group, they do not join it."""
     kept: frozenset[int] = frozenset()
     """Live ranks that were started in an earlier incarnation."""
     stop_reason: StopReason | None = None
@@ -173,7 +173,7 @@ class RankGroupAborted:
 
 @dataclass(frozen=True, slots=True)
 class RankModeChanged:
-    """A rank has entered or left the mode InProcess or SurvivorCheckpoint."""
+    """A rank has changed what it would do after a failure. See the attributes of `AgentSnapshot`."""
 
     local_rank: int
     in_process: bool
@@ -230,6 +230,7 @@ class AbortGroup:
 
     incarnation: int
     must_restart: bool = False
+    restores_memory: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -420,17 +421,30 @@ def _reconcile(config: AgentConfig, agent: AgentSnapshot, now: float) -> Transit
             stop_reason=None,
             kept=agent.survivors,
         )
-    if agent.incarnation > agent.started_incarnation and (unable := agent.live - agent.in_process - agent.failing):
+    unable = agent.live - agent.in_process - agent.failing if agent.stop_reason is None else frozenset()
+    if agent.incarnation > agent.started_incarnation and unable:
         # These ranks are broken or outside their training loop, so only a new process can join the survivors.
         agent = replace(agent, failing=agent.failing | unable, kept=agent.kept - unable)
         agent = replace(agent, kill_at=now + UNKILLABLE_SECONDS, killed=True)
         return agent, (*abort, KillRanks(agent.failing))
-    if agent.failing:
-        return agent, abort  # The failing ranks must exit before they can be replaced.
+    if agent.failing or (agent.live and agent.stop_reason is not None):
+        return agent, abort  # These ranks must exit before they can be replaced.
     if members is None or assignment.incarnation <= agent.started_incarnation or group_rank >= members.workers:
         return agent, abort
-    agent = replace(agent, state=AgentState.RUNNING, started_incarnation=assignment.incarnation)
-    return agent, (*abort, StartRanks(members, group_rank))
+    agent, actions = _start_ranks(config, agent, members, group_rank, now)
+    return agent, (*abort, *actions)
+
+
+def _start_ranks(
+    config: AgentConfig, agent: AgentSnapshot, members: Membership, group_rank: int, now: float
+) -> Transition:
+    """Join the group, once the survivors that cannot do so have left their state and exited."""
+    if not agent.live & agent.can_save:
+        agent = replace(agent, state=AgentState.RUNNING, started_incarnation=members.incarnation)
+        return agent, (StartRanks(members, group_rank),)
+    # SIGTERM would make the ranks write a checkpoint. After an OOM kill they must, because the memory is cleared.
+    agent = replace(agent, stop_reason=StopReason.ABANDON, kill_at=now + config.stop_seconds, killed=False)
+    return agent, (AbortGroup(members.incarnation, must_restart=True, restores_memory=not members.was_oom_killed),)
 
 
 def _get_group_rank(config: AgentConfig, assignment: Assignment) -> int:

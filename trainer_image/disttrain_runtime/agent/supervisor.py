@@ -14,7 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from disttrain_contract.messages import Reconfigure
-from disttrain_runtime.agent.execute import execute
+from disttrain_runtime.agent.execute import Launcher, execute
 from disttrain_runtime.agent.forkserver.client import ForkServerClient
 from disttrain_runtime.agent.launch import RankSpec, can_replace, is_script_spare
 from disttrain_runtime.agent.rank_process import RankListener, RankProcess
@@ -97,11 +97,13 @@ class Supervisor:
 
     def start(self, spec: RankSpec) -> None:
         """Start a rank. Raise OSError or ValueError if its program cannot be executed."""
-        shard_files = self._shard_memory.get_paths(spec.local_rank) if self._shard_memory is not None else ""
-        rank = RankProcess(
-            spec, self._listener, self._loop, self._fork_server.launch if self._fork_server else execute, shard_files
-        )
+        rank = self._spawn(spec, self._fork_server.launch if self._fork_server else execute)
         self._ranks[rank.pid] = rank
+
+    def _spawn(self, spec: RankSpec, launch: Launcher) -> RankProcess:
+        processes = int(spec.environment.get("LOCAL_WORLD_SIZE", "0"))
+        shard_files = self._shard_memory.get_paths(processes) if self._shard_memory is not None else ""
+        return RankProcess(spec, self._listener, self._loop, launch, shard_files)
 
     def start_spare(self, spec: RankSpec) -> None:
         """Start a spare if the fork server is ready. Without the fork server, do nothing."""
@@ -110,7 +112,7 @@ class Supervisor:
         with suppress(OSError, ValueError):
             # Only a forked script waits before its side effects.
             launch = self._fork_server.fork if is_script_spare(spec) else self._fork_server.launch
-            spare = RankProcess(spec, self._listener, self._loop, launch)
+            spare = self._spawn(spec, launch)
             if is_script_spare(spec):
                 spare.pause()  # Its output would repeat that of the running rank, so it stays in the pipe for now.
             process.set_oom_preference(spare.pid)

@@ -142,14 +142,14 @@ def recv_state(group: Group, src_rank: int, on_chunk: Callable[[], None] = lambd
     return unflatten_state(structure, tensors)
 
 
-def send_buffer(data: Tensor, group: Group, to: int, on_chunk: Callable[[], None]) -> None:
-    """Send a uint8 CPU tensor of shape (nbytes,) to a rank that calls `recv_buffer`."""
-    _send_tensors([data], group, to, _CPU, on_chunk)
+def send_chunks(chunks: Iterable[Tensor], group: Group, to: int, on_chunk: Callable[[], None]) -> None:
+    """Send uint8 CPU tensors of `CHUNK` bytes, or fewer in the last one, to a rank that calls `recv_chunks`."""
+    _send_tensors(chunks, group, to, _CPU, on_chunk)
 
 
-def recv_buffer(data: Tensor, group: Group, src_rank: int, on_chunk: Callable[[], None]) -> None:
-    """Receive into a uint8 CPU tensor of shape (nbytes,). Raises TransferError if the digests differ."""
-    _receive_tensors([data], group, src_rank, _CPU, on_chunk)
+def recv_chunks(chunks: Iterable[Tensor], group: Group, src_rank: int, on_chunk: Callable[[], None]) -> None:
+    """Fill such tensors in order, and call `on_chunk` after each. Raises TransferError if the digests differ."""
+    _receive_tensors(chunks, group, src_rank, _CPU, on_chunk)
 
 
 def broadcast_state(state: Mapping[str, Any], group: Group, src_rank: int) -> Mapping[str, Any]:
@@ -231,7 +231,7 @@ def _select_targets(state: Mapping[str, Any]) -> FrozenTensors:
 
 
 def _send_tensors(
-    tensors: Sequence[Tensor], group: Group, to: int, transport: torch.device, on_chunk: Callable[[], None]
+    tensors: Iterable[Tensor], group: Group, to: int, transport: torch.device, on_chunk: Callable[[], None]
 ) -> None:
     digest = xxhash.xxh3_128()
 
@@ -252,7 +252,7 @@ def _send_tensors(
 
 
 def _receive_tensors(
-    tensors: Sequence[Tensor], group: Group, src_rank: int, transport: torch.device, on_chunk: Callable[[], None]
+    tensors: Iterable[Tensor], group: Group, src_rank: int, transport: torch.device, on_chunk: Callable[[], None]
 ) -> None:
     digest = xxhash.xxh3_128()
 
@@ -273,7 +273,7 @@ def _receive_tensors(
 
 
 def _keep_in_flight(
-    tensors: Sequence[Tensor], start: Callable[[list[Tensor]], tuple[dist.Work, Tensor]]
+    tensors: Iterable[Tensor], start: Callable[[list[Tensor]], tuple[dist.Work, Tensor]]
 ) -> Iterator[tuple[list[Tensor], dist.Work, Tensor]]:
     """Start the operation of each chunk ahead of time, and yield its views, its work and its memory."""
     in_flight: deque[tuple[list[Tensor], dist.Work, Tensor]] = deque()

@@ -59,6 +59,11 @@ class ControlChannel:
         """Whether the next group consists of new processes."""
         return self._latest is not None and self._latest.must_restart
 
+    @property
+    def restores_memory(self) -> bool:
+        """Whether those processes load the state that this one leaves in memory."""
+        return self._latest is not None and self._latest.restores_memory
+
     def wait_for_environment(self, incarnation: int, is_cancelled: Callable[[], bool]) -> Mapping[str, str] | None:
         """Wait for this rank's environment in a newer incarnation. Return None if cancelled or none will come."""
         with self._changed:
@@ -121,8 +126,8 @@ def is_control_socket(fd: int) -> bool:
     return stat.S_ISSOCK(os.fstat(fd).st_mode)
 
 
-def _sort_key(message: Reconfigure) -> tuple[int, bool]:
-    return message.incarnation, message.environment is not None
+def _sort_key(message: Reconfigure) -> tuple[int, bool, bool]:
+    return message.incarnation, message.must_restart, message.environment is not None
 
 
 def _wait_until_readable(fd: int, seconds: float | None) -> bool:

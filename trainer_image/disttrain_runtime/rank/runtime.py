@@ -9,6 +9,7 @@ fails, so on a GPU a second thread watches for that.
 from __future__ import annotations
 
 import atexit
+import logging
 import os
 import signal
 import sys
@@ -18,12 +19,14 @@ import weakref
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
 from types import FrameType
+from typing import NoReturn
 
 import torch
 import torch.distributed as dist
 
 from disttrain_contract import env
 from disttrain_contract import env as contract
+from disttrain_contract.exits import ExitCode
 from disttrain_contract.messages import Failure
 from disttrain_contract.stall import Phase
 from disttrain_runtime.config import RankInfo, WorkerConfig, reload_config
@@ -105,7 +108,7 @@ class RankRuntime:
 
     @property
     def shard_files(self) -> list[str]:
-        """The agent's files for `BuddyCopies`, or an empty list if this rank may not recover from memory."""
+        """The agent's files for `PodMemory`, or an empty list if this rank may not recover from memory."""
         paths = os.environ.get(env.SHARD_FILES, "").split(os.pathsep)
         is_allowed = self._control is not None and self.config.run.launch != env.LaunchMode.PER_POD
         return paths if is_allowed and all(os.access(path, os.W_OK) for path in paths) else []
@@ -114,6 +117,11 @@ class RankRuntime:
     def must_restart(self) -> bool:
         """Whether the agent has announced that all ranks restart, after a survivor has saved its state."""
         return self._control is not None and self._control.must_restart
+
+    @property
+    def is_stopping_pod(self) -> bool:
+        """Whether this rank was asked to stop for another reason than a restart of all ranks."""
+        return self.stop_requested and not self.must_restart
 
     def disable_recovery(self) -> None:
         """Make every failure of the group end this process, because its program could not continue in another one."""
@@ -193,6 +201,10 @@ class RankRuntime:
         self._set_sockets(None)
         self._is_finished = True
 
+    def start_recovering(self) -> None:
+        """Undo `stop_recovering` for a further training call."""
+        self._is_finished = False
+
     def stop_recovering(self) -> None:
         """Keep the group for the script's own use. If it fails from now on, all ranks restart."""
         self._is_finished = True
@@ -225,6 +237,24 @@ class RankRuntime:
         set_process_name(process_name(self.config.rank_info.rank))
         self.heartbeat.enter(Phase.STARTING)  # A spare on a GPU builds its task only now.
         return True
+
+    def wait_for_restart(self) -> bool:
+        """Wait until the next group is ready to start, and return whether it loads what this rank has left in memory.
+
+        The result is also False if the rank was asked to stop, or the agent has gone, before that.
+        """
+        assert self._control is not None, "only an agent has memory that outlives a rank"
+        self.heartbeat.enter(Phase.RECONFIGURING)
+        self._control.wait_for_environment(self.config.identity.incarnation, lambda: self.stop_requested)
+        return self._control.restores_memory
+
+    def exit_for_restart(self) -> NoReturn:
+        """End the process at once, as torchrun would. The script's handlers would only delay the next group."""
+        logging.shutdown()
+        for stream in (sys.stdout, sys.stderr):
+            with suppress(OSError, ValueError, AttributeError):
+                stream.flush()
+        os._exit(ExitCode.STOPPED)
 
     def report_failure(self, error: BaseException, step: int | None = None, *, keep_group: bool = False) -> int:
         """Report a fatal error to the agent, release the peers and return the exit code. Only the first call acts.

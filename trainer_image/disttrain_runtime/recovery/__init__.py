@@ -4,11 +4,13 @@ Read from the top down:
 
 - `context`: `TrainingContext`, the public API. `objects`, `data_position` and `ddp` adapt a user's loop to the engine.
 - `engine`: the work at each sync point of a `TrainingContext` or a `Task`. `state` defines what it needs from them.
-- `session`: the same for a framework that owns its loop. `script_group` creates the script's process group again.
-- `loop`: what both of them do after an error, and in which order.
+- `loop`: what the engine does after an error. `script_group` creates the script's process group again.
+- `session`: the work for a framework that owns its loop, which implements `client`. Its parts are `steps`, `copies`,
+  `restore`, `saving` and `status`.
+- `pod_memory`, `shard_buffer`, `memory_budget`: the state that outlives a rank in the memory of its agent.
 - `snapshot`: rolls back and carries the state that is reachable from the model, the loss and the callbacks.
 - `data`: restores and verifies the position of a data loader.
 - `verifier`, `load_check`, `consistency`: compare the engine's live state with what was saved, and across replicas.
-- `buddy`: recovery of sharded state from the memory of surviving ranks.
+- `buddy`: copies of sharded state in the memory of other ranks.
 - `coordinator`, `rng`, `rank_state`: decisions that all ranks share, and replayable randomness.
 """

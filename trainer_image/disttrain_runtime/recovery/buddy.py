@@ -9,30 +9,28 @@ With shards of n bytes, a rank sends n bytes per copy, and stores n of its own a
 is overwritten only when all ranks have their own new one, so a complete step exists unless a pod is lost in between.
 Checkpoints are written from the own copy, and copies are given up if they do not fit (see `memory_budget`).
 
-`BuddyCopies` makes the copies, and restores them in new processes. `BuddyReplication` adds the live shards of ranks
-that keep their process. See docs/design/0063-shards-outlive-the-rank.md.
+`BuddyCopies` makes the copies, and `PodMemory` finds them in new processes. `BuddyReplication` adds the live shards
+of ranks that keep their process. See docs/design/0063-shards-outlive-the-rank.md.
 """
 
 from __future__ import annotations
 
 import json
-import logging
 import os
 import random
-import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import astuple, dataclass, replace
 from functools import partial
-from threading import Thread
 from typing import Any, Protocol
 
 import xxhash
 
 from disttrain_contract import env
 from disttrain_runtime.checkpoint.buffers import ExistingCopy
-from disttrain_runtime.distributed.group import MONITOR_SECONDS, Group
+from disttrain_runtime.distributed.background import BackgroundTransfer
+from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.state_transfer import NO_STATE, TransferPlan, recv_state, send_state
-from disttrain_runtime.errors import TaskError
+from disttrain_runtime.errors import RecoveryError, TaskError
 from disttrain_runtime.recovery.memory_budget import (
     KEEP_FRACTION,
     START_FRACTION,
@@ -40,25 +38,18 @@ from disttrain_runtime.recovery.memory_budget import (
     describe_shortage,
     format_quantity,
 )
+from disttrain_runtime.recovery.pod_memory import GROUP_ID_BITS, PodMemory
 from disttrain_runtime.recovery.shard_buffer import Label, PackedShard, Shard, ShardBuffer
 from disttrain_runtime.system.memory import MemoryLimit, find_memory_cgroup, read_bytes_below_peak, read_memory_limits
 from disttrain_runtime.system.schedule import PeriodicSchedule
-
-logger = logging.getLogger(__name__)
 
 MAX_TIME_FRACTION = 0.03
 """The fraction of the time that copies may take by default, counted as if training waited for the whole transfer."""
 FIRST_COPY_SLOWDOWN = 2.5
 """An estimate of how many times longer a process's first copy takes, because it also maps the memory."""
-MAX_ATTEMPTS = 3
-"""How many groups may start from the same copies without making a newer one."""
 SYNCHRONOUS_BYTES = 4 * 1024 * 1024
 """Training waits for the transfer of a shard up to this size, which takes about as long as starting it."""
 _MAX_LISTED_COPIES = 2
-_GROUP_ID_BITS = 62
-"""The size of a group ID, which must fit into a signed 64-bit integer."""
-_CANCEL_SECONDS = 1.0
-"""How long threads get to notice an abort. It takes milliseconds, but gloo can leave one blocked forever."""
 
 
 class ShardedState(Protocol):
@@ -229,48 +220,41 @@ def plan_shard_transfer(inventories: Sequence[RankInventory], num_shards: int) -
     return None
 
 
-@dataclass(frozen=True, slots=True)
-class RecoveredShard:
-    """This rank's shard, with tensors that are valid until the next copy. `source` is "survivor" or "buddy"."""
-
-    step: int
-    source: str
-    shard: dict[str, Any]
-
-
 class BuddyCopies:
     """The two copies of one rank.
 
     Attributes:
+        owner: The value for `Label.owner`.
+        num_shards: The number of shards, or 0 before `join`.
         group_id: The ID of the process group that computes the steps.
         obstacle: Why the ranks have stopped making copies, or an empty string. It is equal on all ranks.
         is_being_saved: Returns whether the checkpoint writer may be reading the result of `replicate`.
     """
 
     def __init__(
-        self, every_steps: int | None, clock: Callable[[], float], paths: Sequence[str] = (), owner: str = ""
+        self, every_steps: int | None, clock: Callable[[], float], memory: PodMemory | None = None, owner: str = ""
     ) -> None:
         """Open the buffers.
 
         Args:
             every_steps: The steps between copies. None means as often as `MAX_TIME_FRACTION` allows, and 0 never.
             clock: Returns monotonic seconds.
-            paths: The agent's two files. Without them, the copies end with this process.
+            memory: The agent's files, after `start_fetch`. Without them, the copies end with this process.
             owner: Identifies the training call. The copies of another one are never restored.
         """
         self._every_steps = every_steps
         self._clock = clock
-        self._owner = _digest(owner.encode())
-        self._own, self._peer = (ShardBuffer(path) for path in paths or (None, None))
-        self._exchange: _Exchange | None = None
+        self.owner = _digest(owner.encode())
+        self._memory = memory
+        self._own, self._peer = memory.own_buffers if memory is not None else (ShardBuffer(), ShardBuffer())
+        self._exchange: BackgroundTransfer | None = None
         self._channel: Group | None = None
         """The connections for copies, or None if this group makes none."""
-        self._num_shards = 0
+        self.num_shards = 0
         self._last_step = NO_STATE
         self._num_copies = 0
         self._cost = 0.0
         self._ended = 0.0
-        self._outlives_process = bool(paths)
         self._cgroup = find_memory_cgroup()
         self._shard_bytes = 0
         self._recovery_bytes = 0
@@ -278,13 +262,13 @@ class BuddyCopies:
         self._peak_allocated_bytes = 0
         self._num_checks = 0
         self.is_being_saved: Callable[[], bool] = lambda: False
-        self.group_id = 0
+        self.group_id = memory.group_id if memory is not None else 0
         self.obstacle = ""
 
     @property
     def has_replicas(self) -> bool:
         """Whether several ranks hold each shard, so that no copies are made during training."""
-        return 0 < self._num_shards < self._group.world_size
+        return self.num_shards > 0 and self.num_shards < self._group.world_size
 
     @property
     def is_active(self) -> bool:
@@ -305,7 +289,7 @@ class BuddyCopies:
         """Attach to a process group in which rank r holds shard r modulo `num_shards`. Collective."""
         self.cancel()
         self._group = group
-        self._num_shards = num_shards
+        self.num_shards = num_shards
         self._channel = None
         self._last_step = NO_STATE
         self._num_checks = 0
@@ -355,13 +339,13 @@ class BuddyCopies:
             self._own.label = None
             self._peer.label = None
             group.barrier()
-        self._write(step, packed, on_tensor)
+        self._own.write(packed, self._build_label(step, packed), on_tensor)
         group.barrier()
         distance = self._buddy_distance
         send = partial(self._own.send, self._channel, (group.rank + distance) % group.world_size)
         receive = partial(self._peer.receive, self._channel, (group.rank - distance) % group.world_size)
         self._cost = self._clock() - began
-        self._exchange = _Exchange((send, receive), self._clock)
+        self._exchange = BackgroundTransfer((send, receive), self._clock)
         if largest <= SYNCHRONOUS_BYTES:
             self.wait()
             group.barrier()
@@ -372,7 +356,7 @@ class BuddyCopies:
 
     def check_memory(self, get_shard: Callable[[], Shard]) -> None:
         """Set `obstacle` if the copies no longer fit, or if that of `keep` would not. Collective, at a sync point."""
-        if self.has_replicas and self._outlives_process and not self.obstacle:
+        if self.has_replicas and self._memory is not None and not self.obstacle:
             # Listing the tensors takes time, and their size rarely changes after the first steps.
             self._agree_on_obstacle(self._pack(get_shard)[1] if self._num_checks.bit_count() <= 1 else "")
         elif self._exchange is not None:
@@ -390,7 +374,7 @@ class BuddyCopies:
         except (TaskError, TypeError, KeyError) as error:
             return PackedShard({}), f"the state cannot be copied ({error})"
         self._shard_bytes = packed.total_bytes
-        if not self._outlives_process:  # A survivor keeps its live shard until it has built the next one.
+        if self._memory is None:  # A survivor keeps its live shard until it has built the next one.
             self._recovery_bytes = sum(tensor.nbytes for _, tensor in packed.tensors if tensor.is_cpu)
         return packed, ""
 
@@ -402,7 +386,8 @@ class BuddyCopies:
     def _agree_on_obstacle(self, problem: str) -> int:
         """Give up the copies if any rank has a problem or too little memory. Return the largest shard. Collective."""
         allocated = self._measure_buffers()
-        released = self._peak_allocated_bytes - allocated  # The process's peak includes earlier copies.
+        loaded = self._memory.loaded_bytes if self._memory is not None else 0
+        released = max(self._peak_allocated_bytes - allocated, loaded)  # The process's peak includes earlier copies.
         reserve = max(read_bytes_below_peak() - released, self._recovery_bytes)
         if os.environ.get(env.WAS_OOM_KILLED) == "1":
             problem = (
@@ -414,8 +399,11 @@ class BuddyCopies:
         sizes: list[int] = [row[0] for row in rows]
         ranks = []
         for rank, (size, _, allocated, reserve, limits) in enumerate(rows):
-            received = 0 if self.has_replicas else sizes[rank - self._buddy_distance]
-            ranks.append(RankMemory(size + received, allocated, reserve, [MemoryLimit(*limit) for limit in limits]))
+            if self.has_replicas:  # A pod holds each shard once.
+                wanted = size if rank % self._group.local_world_size < self.num_shards else 0
+            else:
+                wanted = size + sizes[rank - self._buddy_distance]
+            ranks.append(RankMemory(wanted, allocated, reserve, [MemoryLimit(*limit) for limit in limits]))
         fraction = KEEP_FRACTION if self._num_checks else START_FRACTION
         self._num_checks += 1
         self.obstacle = next((row[1] for row in rows if row[1]), "") or describe_shortage(ranks, fraction)
@@ -424,27 +412,39 @@ class BuddyCopies:
             self.close()
         return max(sizes)
 
-    def keep(self, step: int, shard: Shard, on_tensor: Callable[[], None]) -> None:
-        """Leave the live shard to the next process, after the group has failed. This does not communicate."""
-        packed = PackedShard(shard)
-        memory = RankMemory(packed.total_bytes, self._own.allocated_bytes, 0, read_memory_limits(self._cgroup))
-        if obstacle := self.obstacle or describe_shortage([memory], KEEP_FRACTION, self._group.rank):
-            logger.warning("this rank cannot pass on step %d, because %s", step, obstacle)
-        else:
-            self._write(step, packed, on_tensor)
+    def keep(
+        self, step: int, shard: Shard, on_chunk: Callable[[], None], revision: int = 0, *, is_whole: bool = False
+    ) -> None:
+        """Leave the live shard to the next process, after the group has failed. This does not communicate.
 
-    def _write(self, step: int, packed: PackedShard, on_tensor: Callable[[], None]) -> None:
-        label = Label(
+        Args:
+            step: The number of completed steps.
+            shard: The state.
+            on_chunk: Called after each chunk that is written.
+            revision: That of the sync point.
+            is_whole: Whether a group of any size can load it.
+
+        Raises:
+            RecoveryError: It does not fit into memory.
+        """
+        assert self._memory is not None
+        packed = PackedShard(shard)
+        label = self._build_label(step, packed)
+        label = replace(label, revision=revision, world_size=0 if is_whole else label.world_size)
+        if obstacle := self.obstacle or self._memory.keep(packed, label, self._group.rank, on_chunk):
+            raise RecoveryError(obstacle)
+
+    def _build_label(self, step: int, packed: PackedShard) -> Label:
+        return Label(
             step=step,
-            shard=self._group.rank % self._num_shards,
+            shard=self._group.rank % self.num_shards,
             group=self.group_id,
-            num_shards=self._num_shards,
-            owner=self._owner,
+            num_shards=self.num_shards,
+            owner=self.owner,
             world_size=self._group.world_size,
             tensor_bytes=packed.tensor_bytes,
             total_bytes=packed.total_bytes,
         )
-        self._own.write(packed, label, on_tensor)
 
     def wait(self) -> None:
         """Wait until this rank has sent and received the last copy."""
@@ -468,7 +468,7 @@ class BuddyCopies:
         self._measure_buffers()
         for buffer in (self._own, self._peer):
             label = buffer.label
-            if label is None or (label.owner == self._owner and (label.step, label.group) != keep):
+            if label is None or (label.owner == self.owner and (label.step, label.group) != keep):
                 buffer.label = None
                 if buffer is self._peer or not self.is_being_saved():
                     buffer.release()
@@ -478,53 +478,14 @@ class BuddyCopies:
         return {
             ShardVersion(label.step, label.shard, label.group): buffer
             for buffer in (self._peer, self._own)
-            if (label := buffer.label) is not None and label.owner == self._owner
+            if (label := buffer.label) is not None and label.owner == self.owner
         }
 
     def discard_other_calls(self) -> None:
         """Drop the copies of other calls once this one trains, so that a later call cannot take them for its own."""
         for buffer in (self._own, self._peer):
-            if (label := buffer.label) is not None and label.owner != self._owner:
+            if (label := buffer.label) is not None and label.owner != self.owner:
                 buffer.release()
-
-    def recover(self, group: Group, on_chunk: Callable[[], None], *, is_rejected: bool) -> RecoveredShard | None:
-        """Return this rank's shard of the latest step that earlier processes have left completely. Collective.
-
-        Call this once in each new process, before `join`. All other copies of this call are dropped.
-
-        Args:
-            group: The new process group.
-            on_chunk: Called after each chunk that is transferred.
-            is_rejected: Whether an earlier attempt with these copies has failed.
-        """
-        self._group = group
-        num_shards = 0
-        for buffer in self.list_copies().values():
-            label = buffer.label
-            if label is None or is_rejected or label.world_size != group.world_size or label.attempts >= MAX_ATTEMPTS:
-                buffer.release()
-            else:
-                buffer.label = replace(label, attempts=label.attempts + 1)
-                num_shards = label.num_shards
-        new_group = random.SystemRandom().getrandbits(_GROUP_ID_BITS)
-        inventory = RankInventory(num_shards, 0, NO_STATE, frozenset(self.list_copies()), new_group=new_group)
-        inventories = list(map(RankInventory.from_ints, group.all_gather_ints(inventory.to_ints())))
-        self.group_id = inventories[0].new_group
-        num_shards = max(inventory.layout for inventory in inventories)
-        plan = plan_shard_transfer(inventories, num_shards)
-        self.discard(keep=(plan.step, plan.group) if plan else None)
-        if plan is None:
-            return None
-        copies = {version.shard: buffer for version, buffer in self.list_copies().items()}
-        for dst_rank, holder in plan.sources.items():
-            if holder == group.rank:
-                copies[dst_rank % num_shards].send(group, dst_rank, on_chunk)
-            elif dst_rank == group.rank:
-                free = (buffer for buffer in (self._own, self._peer) if buffer not in copies.values())
-                copies[dst_rank % num_shards] = next(free, None) or ShardBuffer()
-                copies[dst_rank % num_shards].receive(group, holder, on_chunk)
-        source = "survivor" if num_shards < group.world_size else "buddy"
-        return RecoveredShard(plan.step, source, copies[group.rank % num_shards].read())
 
 
 class BuddyReplication:
@@ -573,7 +534,7 @@ class BuddyReplication:
         """
         last_sync_step = last_sync_step if self._committed_step is None else self._committed_step
         layout = json.dumps(self._state.layout()).encode() if last_sync_step != NO_STATE else b""
-        new_group = random.SystemRandom().getrandbits(_GROUP_ID_BITS)
+        new_group = random.SystemRandom().getrandbits(GROUP_ID_BITS)
         if last_sync_step != NO_STATE and self._state.layout()["parts"] == self._state.num_shards:
             inventory = RankInventory(
                 _digest(layout), saved_step, last_sync_step, frozenset(self.copies.list_copies()),
@@ -649,46 +610,6 @@ class BuddyReplication:
             return self._state.shard_state_dict()
         buffer = self.copies.list_copies().get(wanted)
         return buffer.read() if buffer is not None else None
-
-
-class _Exchange:
-    """Sends one copy to the buddy and receives another rank's, in two background threads."""
-
-    def __init__(self, directions: Sequence[Callable[[], None]], clock: Callable[[], float]) -> None:
-        self._clock = clock
-        self._began = clock()
-        self._error: Exception | None = None
-        self.seconds = 0.0
-        """The time until the slower direction ended."""
-        self._threads = [Thread(target=self._run, args=(work,), name="buddy", daemon=True) for work in directions]
-        for thread in self._threads:
-            thread.start()
-
-    @property
-    def is_done(self) -> bool:
-        """Whether both directions have ended, successfully or not."""
-        return not any(thread.is_alive() for thread in self._threads)
-
-    def finish(self) -> None:
-        """Wait for both directions, and raise the error of either."""
-        while not self.is_done and self._error is None:
-            for thread in self._threads:
-                thread.join(MONITOR_SECONDS)
-        if self._error is not None:
-            raise self._error
-
-    def cancel(self) -> None:
-        """Give up after the group was aborted."""
-        end = time.monotonic() + _CANCEL_SECONDS
-        for thread in self._threads:
-            thread.join(max(0.0, end - time.monotonic()))
-
-    def _run(self, work: Callable[[], None]) -> None:
-        try:
-            work()
-        except Exception as error:  # `finish` raises it in the main thread.
-            self._error = error
-        self.seconds = self._clock() - self._began
 
 
 def _digest(layout: bytes) -> int:

@@ -357,7 +357,7 @@ class TrainingContext:
             if self.world_size > 1 and run.in_process_recovery:
                 self._runtime.disable_recovery()
                 self.engine.enable_memory_restart(objects, self._disable_memory_restart)
-                return Instrumentation(integration=_INTEGRATION, recovery=RecoveryMode.MEMORY)
+                return Instrumentation(integration=_INTEGRATION, recovery=RecoveryMode.MEMORY, can_resize=False)
         # A replacement runs the command from the top, so it would join this run from the earlier call.
         if not obstacle and self._runtime.heartbeat.has_trained:
             obstacle = "only the first training call of a script or a shell line supports it"

@@ -26,7 +26,9 @@ MAX_SKIPPED_STEPS = 7
 
 @dataclass(frozen=True, slots=True)
 class ControlFlags:
-    """What one rank requests for a sync point, or what all agreed on. Rank zero sets all but `stop` and `writing`.
+    """What one rank requests for a sync point, or what all agreed on.
+
+    Rank zero sets all but `stop`, `writing` and `leave`.
 
     Attributes:
         stop: One more than the rank that was asked to stop, or 0.
@@ -37,6 +39,7 @@ class ControlFlags:
         copy: Copy each shard to its buddy.
         overlap: Start the next exchange before its step.
         writing: Some rank is still writing its shard of a checkpoint.
+        leave: Some rank knows of a newer incarnation.
     """
 
     stop: int = 0
@@ -47,6 +50,7 @@ class ControlFlags:
     copy: bool = False
     overlap: bool = False
     writing: bool = False
+    leave: bool = False
 
     def to_ints(self) -> list[int]:
         """Return the flags in the form that is all-reduced."""

@@ -151,7 +151,12 @@ def load_local_tensors(targets: Mapping[str, Tensor], values: Mapping[str, Tenso
 
 def clone_state(state: Any) -> Any:
     """Return a copy of state from a `ShardBuffer`, with each tensor on the kind of device that it came from."""
-    return tree_map_only(Tensor, torch.clone, restore_layouts(state))
+
+    def clone(view: Tensor) -> Tensor:
+        restored: Tensor = restore_layouts(view)
+        return view.clone() if restored is view else restored
+
+    return tree_map_only(Tensor, clone, state)
 
 
 def _contains_dtensor(state: Any) -> bool:

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import logging
 import weakref
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -40,6 +40,7 @@ from disttrain_runtime.recovery.consistency import ConsistencyCheck, digest_tens
 from disttrain_runtime.recovery.coordinator import ControlFlags, Coordinator
 from disttrain_runtime.recovery.dtensors import clone_state
 from disttrain_runtime.recovery.loop import run_in_groups, stop_group, to_optional_step
+from disttrain_runtime.recovery.pod_memory import PodMemory, get_pod_memory
 from disttrain_runtime.recovery.snapshot.modules import ModuleSnapshot
 from disttrain_runtime.recovery.state import RestartableShards, TrainingState
 from disttrain_runtime.recovery.verifier import TRACKED_STATE, RestoreVerifier
@@ -126,8 +127,8 @@ class RecoveryEngine:
         self._on_obstacle: Callable[[str], None] = lambda _: None
         self._reported_obstacle: str | None = None
 
-    def _open_copies(self, paths: Sequence[str] = (), owner: str = "") -> BuddyCopies:
-        copies = BuddyCopies(self._runtime.config.run.buddy_every_steps, self._clock, paths, owner)
+    def _open_copies(self, memory: PodMemory | None = None, owner: str = "") -> BuddyCopies:
+        copies = BuddyCopies(self._runtime.config.run.buddy_every_steps, self._clock, memory, owner)
         checkpointer = self.checkpointer
         copies.is_being_saved = lambda: checkpointer.is_writing_shard
         return copies
@@ -357,13 +358,16 @@ class RecoveryEngine:
         """Load what the previous processes have left in their pods, and return whether it was complete. Collective."""
         group = self.group
         config = self._runtime.config
-        files = self._runtime.shard_files
-        if not all(group.all_gather_int(bool(files))):
+        memory = get_pod_memory(self._runtime)
+        version = memory.start_fetch(group)
+        if not memory.is_available:
             self._on_obstacle("the ranks were not started by the agent or by a shell")
             return False
-        copies = self._open_copies(files, f"engine {config.run.stage}")
+        copies = self._open_copies(memory, f"engine {config.run.stage}")
         self._copies = copies
-        found = copies.recover(group, self._signal_transfer, is_rejected=config.identity.rejects_survivors_since > 0)
+        found = version if version is not None and version.owner == copies.owner else None
+        shard = clone_state(memory.load(group, self._signal_transfer)) if found is not None else {}
+        memory.detach()
         if found is not None:  # This is reported first, so that the operator attributes a failed load to the copies.
             self.checkpointer.resume(found.step, found.source, is_restarted=True)
         copies.join(group, shards.count_shards(group.world_size))
@@ -372,7 +376,6 @@ class RecoveryEngine:
         if found is None:
             return False
         self._heartbeat.enter(Phase.STARTING)  # The script's own code loads the state, and may take long.
-        shard = clone_state(found.shard)
         shards.import_shard(shard["state"])
         self._verify_load(f"a shard from a {found.source}", shard["record"])
         self._load_tracked_state(shard["record"], is_older=False)
@@ -390,7 +393,10 @@ class RecoveryEngine:
             return
         copies.cancel()
         if self.last_sync_step > 0 and not self.checks.is_pending and self._roll_back_for_save():
-            copies.keep(self.last_sync_step, self._pack_shard(), lambda: self._heartbeat.enter(Phase.SAVING))
+            try:
+                copies.keep(self.last_sync_step, self._pack_shard(), lambda: self._heartbeat.enter(Phase.SAVING))
+            except RecoveryError as error:
+                logger.warning("step %d cannot be left in memory: %s", self.last_sync_step, error)
 
     def _copy_shard(self) -> ExistingCopy | None:
         """Start copying this rank's shard to its buddy, if the group makes copies. Collective.

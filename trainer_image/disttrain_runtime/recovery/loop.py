@@ -1,6 +1,6 @@
 """The loop that carries a rank from one process group to the next.
 
-`RecoveryEngine` and `TrainingSession` are its clients. They know what the state is and how to train. This module
+`RecoveryEngine` is its client, which knows what the state is and how to train. This module
 decides what follows an error: the rank waits for the next group, or saves its state alone, or fails. The operator
 chooses the method of recovery, so a survivor keeps its state until the ranks have made a new step with it.
 """

@@ -1,7 +1,7 @@
 """Captures the state that differs between ranks as bytes of a fixed length, and copies weights between ranks.
 
-An unchanged script is never reseeded. Its ranks instead give each other these bytes in every step, so that a
-replacement continues with the random numbers and the running statistics of the rank that it replaces.
+An unchanged script is never reseeded. Its ranks instead give each other these bytes in every step, so that each
+rank continues with its own random numbers and running statistics after a restart.
 """
 
 from __future__ import annotations
@@ -88,14 +88,20 @@ def export_weights(model: nn.Module) -> dict[str, Tensor]:
         for name, buffer in get_buffer_table(module).items()
         if buffer is not None and name not in get_non_persistent_names(module)
     }
-    return {name: tensor.data for name, tensor in (*model.named_parameters(), *buffers.items())}
+    return {name: _strip_subclass(tensor.data) for name, tensor in (*model.named_parameters(), *buffers.items())}
+
+
+def _strip_subclass(tensor: Tensor) -> Tensor:
+    """Return a plain tensor for a subclass that has memory of its own, such as a quantized weight of bitsandbytes."""
+    is_wrapper = type(tensor).__torch_dispatch__ is not Tensor.__torch_dispatch__
+    return tensor if type(tensor) is Tensor or is_wrapper else tensor.as_subclass(Tensor)
 
 
 def load_weights(model: nn.Module, weights: Mapping[str, Any]) -> None:
     """Copy the result of `export_weights` into the model. Raises RecoveryError if it is of another model."""
     own = export_weights(model)
     if {n: (t.shape, t.dtype) for n, t in own.items()} != {n: (t.shape, t.dtype) for n, t in weights.items()}:
-        raise RecoveryError("the model of the replacement has other parameters or buffers than that of the survivors")
+        raise RecoveryError("the model has other parameters or buffers than before the restart")
     for name, tensor in own.items():
         tensor.copy_(weights[name])
 

@@ -1,11 +1,12 @@
-"""Makes the process group that a script creates one that can be aborted and created again in a living process.
+"""Makes the process group that a script creates one that can be aborted, and starts fetching the state in memory.
 
 `install` routes the script's `init_process_group` through the runtime's rendezvous, with the script's own backend and
-timeout. A replacement runs the script from the top, and so meets the survivors in that same call.
+timeout.
 
-Until it reaches the training loop, the replacement also makes the script's earlier collectives, such as the barriers of
-`main_process_first`. Each rank records those, and survivors repeat them with the recorded inputs as its partners. If a
-result differs from the recorded one, the replacement has not become the same program, and all ranks restart.
+The survivors of a `TrainingContext` also create the group again in their process, and meet a replacement in that same
+call. Until it reaches the training loop, the replacement makes the script's earlier collectives. Each rank records
+those, and survivors repeat them with the recorded inputs as its partners. If a result differs from the recorded one,
+the replacement has not become the same program, and all ranks restart.
 """
 
 from __future__ import annotations
@@ -37,6 +38,7 @@ from disttrain_runtime.errors import RecoveryError
 from disttrain_runtime.rank.connection import connect
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.rank.spare import wait_for_promotion
+from disttrain_runtime.recovery.pod_memory import get_pod_memory
 from disttrain_runtime.system.versions import describe_old_torch
 from disttrain_runtime.torch_compat.ddp import DDP_INITIAL_SYNC
 from disttrain_runtime.torch_compat.groups import get_default_group, get_sequence_number, list_process_groups
@@ -48,6 +50,7 @@ RECORDED_COLLECTIVES = (
 MAX_RECORDED_BYTES = 64 * 1024 * 1024
 _RECORD_BYTES = 4096
 """What a collective counts for besides its tensors, so that their number is limited too."""
+_CONTEXT_MODULE = "disttrain_runtime.recovery.context"
 _BACKENDS = frozenset({"gloo", "nccl"})
 _REPEATABLE_OPTIONS = frozenset({"backend", "timeout", "device_id"})
 
@@ -181,10 +184,13 @@ class ScriptGroup:
         self._num_groups = 0
 
     def create(self) -> None:
-        """Create the first group, and start recording its collectives. Collective."""
+        """Create the first group, and record its collectives if a `TrainingContext` may need them. Collective."""
         disable_reverse_lookups()
         self._connect()
-        self._log.start()
+        if _CONTEXT_MODULE in sys.modules:
+            self._log.start()
+        else:
+            self._log.obstacle = "the script's process group was created before TrainingContext was imported"
 
     def stop_recording(self) -> None:
         """Mark the point at which a replacement has caught up with the survivors."""
@@ -215,7 +221,7 @@ class ScriptGroup:
         self._log.replay()
 
     def _connect(self) -> None:
-        self._runtime.form_group(self._form)
+        get_pod_memory(self._runtime).start_fetch(self._runtime.form_group(self._form))
         self._world = weakref.ref(dist.group.WORLD)
         self._num_groups = _count_groups()
 

@@ -1,20 +1,23 @@
 """`ShardBuffer`: one copy of a shard in an in-memory file, which is reused for each new copy.
 
 The file starts with a label, which is erased before the contents change and written after them. A process that is
-killed in between therefore leaves an empty buffer, and never a mixture of two steps.
+killed in between therefore leaves an empty buffer, and never a mixture of two steps. The file is written with system
+calls, which take half as long as the page faults of a new mapping.
 """
 
 from __future__ import annotations
 
+import gc
 import json
 import math
 import mmap
 import os
 import struct
 import weakref
-from collections.abc import Callable, Mapping
-from dataclasses import astuple, dataclass
-from typing import Any
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import astuple, dataclass, replace
+from typing import Any, ClassVar
 
 import torch
 from torch import Tensor
@@ -22,39 +25,52 @@ from torch import Tensor
 from disttrain_runtime.checkpoint.buffers import ExistingCopy
 from disttrain_runtime.checkpoint.snapshot import SharedMemory
 from disttrain_runtime.distributed.group import Group
-from disttrain_runtime.distributed.state_transfer import recv_buffer, send_buffer
+from disttrain_runtime.distributed.state_transfer import CHUNK, recv_chunks, send_chunks
+from disttrain_runtime.serialization.digests import flatten_to_bytes, split_into_chunks
 from disttrain_runtime.serialization.structure import flatten_state, unflatten_state
 from disttrain_runtime.serialization.tensor_file import DTYPE_NAMES, DTYPES_BY_NAME
 from disttrain_runtime.system import syscalls
+from disttrain_runtime.system.buffers import view_bytes
 
 Shard = Mapping[str, Any]
 """The state of one shard, as nested dicts and lists of tensors."""
 
 _ALIGNMENT = 64
-_GROWTH_BYTES = 16 * 1024 * 1024
-"""The mapping grows in these steps, since a log in the state may grow with each copy. Unused pages cost nothing."""
-_LABEL = struct.Struct("=9q")
+_LABEL = struct.Struct("=10q")
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, order=True)
 class Label:
-    """What a buffer holds.
+    """What a buffer holds. A newer state has the greater label.
 
     Attributes:
+        revision: That of the sync point.
         group: The ID of the process group that computed the step.
         owner: Identifies the training call.
+        world_size: The size of the only group that can load the shard, or 0 if it is a whole model.
         attempts: How many groups have started from this copy.
     """
 
     step: int
-    shard: int
-    group: int
-    num_shards: int
+    revision: int = 0
+    group: int = 0
+    num_shards: int = 1
     owner: int = 0
     world_size: int = 0
+    shard: int = 0
     attempts: int = 0
     tensor_bytes: int = 0
     total_bytes: int = 0
+
+    @property
+    def version(self) -> Label:
+        """What the labels of all shards of one state have in common."""
+        return replace(self, shard=0, attempts=0, tensor_bytes=0, total_bytes=0)
+
+    @property
+    def source(self) -> str:
+        """The name for `Restore.source`."""
+        return "buddy" if self.num_shards == self.world_size else "survivor"
 
 
 class PackedShard:
@@ -79,10 +95,11 @@ class PackedShard:
 class ShardBuffer:
     """The memory for one copy. It lives as long as the file at `path` does, or else as long as this object."""
 
+    _views: ClassVar[list[weakref.ref[memoryview]]] = []
+
     def __init__(self, path: str | None = None) -> None:
         self._fd = os.open(path, os.O_RDWR) if path else syscalls.memfd_create("disttrain-shard")
         weakref.finalize(self, os.close, self._fd)
-        self._memory: mmap.mmap | None = None
 
     @property
     def label(self) -> Label | None:
@@ -99,15 +116,22 @@ class ShardBuffer:
         """The memory that the buffer uses now."""
         return os.fstat(self._fd).st_blocks * 512
 
-    def write(self, packed: PackedShard, label: Label, on_tensor: Callable[[], None]) -> None:
-        """Replace the contents. `label` has the sizes of `packed`."""
+    def write(self, packed: PackedShard, label: Label, on_chunk: Callable[[], None]) -> None:
+        """Replace the contents. At most one chunk is in host memory at a time. `label` has the sizes of `packed`."""
         self.label = None
-        data = self._map(label.total_bytes)
-        for offset, tensor in packed.tensors:
-            data[offset : offset + tensor.nbytes].view(tensor.dtype).view(tensor.shape).copy_(tensor)
-            on_tensor()
-        os.pwrite(self._fd, packed.index, mmap.PAGESIZE + label.tensor_bytes)
+        for start, tensor in packed.tensors:
+            offset = start
+            for chunk in split_into_chunks(tensor, CHUNK) if tensor.numel() else ():
+                offset += self._write_bytes(view_bytes(flatten_to_bytes(chunk).cpu()), offset)
+                on_chunk()
+        self._write_bytes(memoryview(packed.index), label.tensor_bytes)
         self.label = label
+
+    def _write_bytes(self, data: memoryview, offset: int) -> int:
+        written = 0
+        while written < len(data):
+            written += os.pwrite(self._fd, data[written:], mmap.PAGESIZE + offset + written)
+        return written
 
     def share(self, packed: PackedShard) -> ExistingCopy:
         """Return the contents for the checkpoint writer, right after `write(packed)`."""
@@ -115,34 +139,66 @@ class ShardBuffer:
         return ExistingCopy(memory, [(mmap.PAGESIZE + offset, tensor) for offset, tensor in packed.tensors])
 
     def read(self) -> dict[str, Any]:
-        """Return the shard. Its tensors are contiguous views, which are valid until the buffer changes."""
+        """Return the shard. Its tensors are contiguous views, which are valid until the buffer changes.
+
+        Writing to one does not change the buffer.
+        """
         label = self.label
         assert label is not None
-        data = self._map(label.total_bytes)
-        index = os.pread(self._fd, label.total_bytes - label.tensor_bytes, mmap.PAGESIZE + label.tensor_bytes)
-        structure, entries = json.loads(index)
+        data = memoryview(mmap.mmap(self._fd, label.total_bytes, mmap.MAP_PRIVATE, offset=mmap.PAGESIZE))
+        structure, entries = json.loads(bytes(data[label.tensor_bytes :]))
         tensors: dict[str, dict[str, Tensor]] = {}
         for key, name, dtype_name, shape, offset in entries:
             dtype = DTYPES_BY_NAME[dtype_name]
             # Each view has a storage of its own, because `deepcopy` and `torch.save` copy the whole storage.
-            region = data.untyped_storage()[offset : offset + math.prod(shape) * dtype.itemsize]
-            tensors.setdefault(key, {})[name] = data.new_empty(0, dtype=dtype).set_(region).view(shape)
+            region = data[offset : offset + math.prod(shape) * dtype.itemsize]
+            self._views.append(weakref.ref(region))
+            flat = torch.frombuffer(region, dtype=dtype) if region else torch.empty(0, dtype=dtype, device="cpu")
+            tensors.setdefault(key, {})[name] = flat.view(shape)
         return unflatten_state(structure.encode(), tensors)
+
+    @classmethod
+    def copy_live_views(cls) -> None:
+        """Keep the results of `read` valid that are still in use, as when a script's hook has stored one."""
+        if sum(len(region) for view in cls._views if (region := view()) is not None) > CHUNK:
+            gc.collect()
+        for view in cls._views:
+            if region := view():
+                torch.frombuffer(region, dtype=torch.uint8).add_(0)  # The kernel copies each page that is written.
+        cls._views.clear()
 
     def send(self, group: Group, to: int, on_chunk: Callable[[], None] = lambda: None) -> None:
         """Send the contents to a rank that calls `receive`."""
         label = self.label
         assert label is not None
+
+        def read_chunks() -> Iterator[Tensor]:
+            for offset, chunk in _allocate_chunks(label.total_bytes):
+                os.preadv(self._fd, [view_bytes(chunk)], mmap.PAGESIZE + offset)
+                yield chunk
+
         group.send(torch.tensor(astuple(label), device="cpu"), to)
-        send_buffer(self._map(label.total_bytes), group, to, on_chunk)
+        send_chunks(read_chunks(), group, to, on_chunk)
 
     def receive(self, group: Group, src_rank: int, on_chunk: Callable[[], None] = lambda: None) -> None:
         """Replace the contents with those of another rank's buffer. Raises TransferError if they arrive damaged."""
         fields = torch.zeros(_LABEL.size // 8, dtype=torch.int64, device="cpu")
         group.receive(fields, src_rank)
         label = Label(*fields.tolist())
+        pending: deque[tuple[int, Tensor]] = deque()
+
+        def provide_chunks() -> Iterator[Tensor]:
+            for offset, chunk in _allocate_chunks(label.total_bytes):
+                pending.append((offset, chunk))
+                yield chunk
+
+        def write_chunk() -> None:
+            offset, chunk = pending.popleft()
+            self._write_bytes(view_bytes(chunk), offset)
+            on_chunk()
+
         self.label = None
-        recv_buffer(self._map(label.total_bytes), group, src_rank, on_chunk)
+        recv_chunks(provide_chunks(), group, src_rank, write_chunk)
         self.label = label
 
     def release(self) -> None:
@@ -151,10 +207,7 @@ class ShardBuffer:
         with mmap.mmap(self._fd, 0) as memory:
             memory.madvise(mmap.MADV_REMOVE)
 
-    def _map(self, size: int) -> Tensor:
-        """Return the contents as a uint8 tensor of shape (size,)."""
-        if self._memory is None or len(self._memory) < size:
-            length = size + -size % _GROWTH_BYTES
-            os.ftruncate(self._fd, max(os.fstat(self._fd).st_size, mmap.PAGESIZE + length))
-            self._memory = mmap.mmap(self._fd, length, offset=mmap.PAGESIZE)
-        return torch.frombuffer(self._memory, dtype=torch.uint8, count=size)
+
+def _allocate_chunks(size: int) -> Iterator[tuple[int, Tensor]]:
+    for offset in range(0, size, CHUNK):
+        yield offset, torch.empty(min(CHUNK, size - offset), dtype=torch.uint8, device="cpu")

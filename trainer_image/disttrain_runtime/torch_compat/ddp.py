@@ -110,13 +110,6 @@ def attach_ddp(ddp: DistributedDataParallel) -> None:
         ddp.register_comm_hook(state, hook)
 
 
-def reuse_ddp(released: DistributedDataParallel, new: DistributedDataParallel) -> DistributedDataParallel:
-    """Turn a released wrapper into a new one, for a framework whose set-up may create other modules and hooks."""
-    vars(released).clear()
-    vars(released).update(vars(new))
-    return released
-
-
 def has_hook_state(model: nn.Module) -> bool:
     """Return whether a communication hook anywhere in `model` keeps state between steps, as PowerSGD does."""
     wrappers = (module for module in model.modules() if isinstance(module, DistributedDataParallel))

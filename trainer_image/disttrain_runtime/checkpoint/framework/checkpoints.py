@@ -16,6 +16,7 @@ import time
 import uuid
 from collections import deque
 from collections.abc import Callable
+from concurrent import futures
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -103,9 +104,9 @@ class StartingPoint:
 
 
 class FrameworkCheckpoints:
-    """The checkpoints of one process, across calls and process groups. Without a volume it saves nothing.
+    """The checkpoints of one process, across its training calls. Without a volume it saves nothing.
 
-    Use it from the main thread. For each call: `begin_call`, then in each process group `join` and, on rank zero,
+    Use it from the main thread. For each call: `begin_call`, `join` and, on rank zero,
     `restore` or `resume`. Rank zero saves with `create_draft` and `commit`, and ends the call with `finish`.
     """
 
@@ -132,10 +133,8 @@ class FrameworkCheckpoints:
         """The directories of earlier programs of the command."""
         self._latest: dict[str, int] = {}
         """The step that this process has last committed or restored, by the directory of its call."""
-        self.script_limit: int | None = None
-        """How many checkpoints the script keeps in the current call, if it has a limit. The integration sets it."""
-        self.adapts_interval = False
-        """Whether to choose the interval of the current call, unless the job has one. The integration sets it."""
+        self._script_limit: int | None = None
+        self._adapts_interval = False
         self._history_at = 0.0
         self._logged_interval = 0.0
         self._stalled_seconds = 0.0
@@ -147,7 +146,8 @@ class FrameworkCheckpoints:
         self._store.last_save = StepTime(0, self._clock())
         self._store.history = None
         self._has_failed = False
-        self._call_name = ""
+        self.call_name = ""
+        """The directory that rank zero has chosen for the call, which depends on what the volume held then."""
         self.committed_step: int | None = None
         """The latest step of the current call that this rank has committed or restored."""
 
@@ -164,8 +164,18 @@ class FrameworkCheckpoints:
             return True
         return not all(commit.done() for commit in pending) or self._store.is_uploading
 
-    def begin_call(self, identity: CallIdentity) -> None:
-        """Start a call of `train()` or `fit()`. Every rank must do so for every call, in the script's order."""
+    def begin_call(
+        self, identity: CallIdentity, script_limit: int | None = None, adapts_interval: bool = False
+    ) -> None:
+        """Start a call of `train()` or `fit()`. Every rank must do so for every call, in the script's order.
+
+        Args:
+            identity: What the call trains.
+            script_limit: How many checkpoints the script keeps, if it has a limit.
+            adapts_interval: Whether to choose the interval of checkpoints, unless the job has one.
+        """
+        self._script_limit = script_limit
+        self._adapts_interval = adapts_interval
         self.wait()
         self._store.stop_uploads()
         self._store.protect_script_saves(self._make_room_after_commits)
@@ -192,12 +202,9 @@ class FrameworkCheckpoints:
             self._drafts.clear()
         self._store.join(config.identity, is_rank_zero=config.rank_info.rank == 0)
 
-    def set_data_fingerprint(self, data: int) -> None:
-        """Replace the fingerprint of the current call by that of rank zero, so that all ranks use one directory."""
-        call = self._calls[-1]
-        self._calls[-1] = replace(call, identity=replace(call.identity, data=data))
-
-    def restore(self, named: Path | None = None, read_step: Callable[[Path], int] = lambda _: 0) -> StartingPoint:
+    def restore(
+        self, named: Path | None = None, read_step: Callable[[Path], int] = lambda _: 0, *, has_later_call: bool = False
+    ) -> StartingPoint:
         """Claim the volume, apply the resume policy, and choose and report where the call starts. Rank zero only.
 
         The newest verified checkpoint of this call wins. Without one, the call starts where it first started.
@@ -205,6 +212,7 @@ class FrameworkCheckpoints:
         Args:
             named: The checkpoint from which the script asks to resume.
             read_step: Returns the step of a checkpoint that the script names, for the report.
+            has_later_call: Whether the state of another call is in memory, so that a finished one is only passed.
 
         Raises:
             RunChangedError: The checkpoints are from a different run.
@@ -225,7 +233,7 @@ class FrameworkCheckpoints:
             message = replace(message, step=start.step, source="script" if start.step else "none")
         self.committed_step = start.step if start.is_verified else None
         self._store.last_save = StepTime(start.step, self._clock())
-        self._reporter.report_restore(message)
+        self._reporter.report_restore(replace(message, is_earlier_call=has_later_call and start.is_finished))
         return start
 
     def _find_starting_point(self, fence: Fence, named: Path | None) -> tuple[StartingPoint, Restore]:
@@ -270,15 +278,23 @@ class FrameworkCheckpoints:
         if start.path is not None:
             self._store.reject(start.digest, reason)
 
-    def resume(self, step: int, source: str = "survivor", *, is_restarted: bool = False) -> None:
-        """Continue with state from surviving ranks, and fence older incarnations. Rank zero only.
+    def resume(self, step: int, source: str = "survivor", schedule: tuple[int, float] | None = None) -> None:
+        """Continue with state from memory, and fence older incarnations. Rank zero only.
 
         This does not wait for the volume, because a full or hanging disk is no reason to lose that state.
+
+        Args:
+            step: The number of completed steps.
+            source: The value for `Restore.source`.
+            schedule: The `export_schedule` of an earlier process. Without it, a save is due at once.
         """
         if self._config.job_dir is not None:
             self._pending.append(self._executor.submit(_claim, self._store.inherit(step)))
-        call = paths.parse_call_number(self._call_name) if is_restarted else 0
-        self._reporter.report_restore(Restore(step=step, source=source, call=call, is_restarted=is_restarted))
+        self._store.last_save = StepTime(max(step - 1, 0), -math.inf)
+        if schedule is not None:
+            self._store.last_save = StepTime(schedule[0], self._clock() - schedule[1])
+        call = paths.parse_call_number(self.call_name)
+        self._reporter.report_restore(Restore(step=step, source=source, call=call, is_restarted=True))
 
     def export_schedule(self) -> tuple[int, float] | None:
         """Return the step and the age in seconds of the last save, or None unless this rank knows that it succeeded."""
@@ -286,10 +302,6 @@ class FrameworkCheckpoints:
         if self._store.fence is None or self._drafts or self._pending or self._has_failed or math.isinf(last.at):
             return None
         return last.step, self._clock() - last.at
-
-    def continue_schedule(self, step: int, age: float) -> None:
-        """Adopt an earlier process's `export_schedule` after `resume`, which would otherwise save at once."""
-        self._store.last_save = StepTime(step, self._clock() - age)
 
     def is_due(self, step: int) -> bool:
         """Report finished saves, and return whether `spec.checkpoint` asks for one after `step`. Rank zero only.
@@ -300,7 +312,7 @@ class FrameworkCheckpoints:
         if not self.is_enabled:
             return False
         self.poll()
-        if self._store.history is None and self.adapts_interval and self._config.run.checkpoint.has_default_interval:
+        if self._store.history is None and self._adapts_interval and self._config.run.checkpoint.has_default_interval:
             self._store.history = read_history(self._store.volume.job_dir, self._store.holder.job_uid)
             self._history_at = self._clock()
             self._update_history()
@@ -419,6 +431,12 @@ class FrameworkCheckpoints:
         self._wait_for_commits(0)
         return not self._has_failed
 
+    def wait_briefly(self, seconds: float) -> None:
+        """Wait for all commits, but for no longer than `seconds`, and report those that have ended."""
+        self._is_waiting = True
+        futures.wait(self._pending, seconds)
+        self.poll()
+
     def finish(self, *, is_result: bool = True) -> bool:
         """Wait as `wait` does, and also for the copy to remote storage. See `CheckpointStore.wait_for_uploads`."""
         is_saved = self.wait()
@@ -470,8 +488,8 @@ class FrameworkCheckpoints:
                 keep = self._config.run.checkpoint.keep
                 apply_retention(volume, fence, step, self._rejected, keep, verifier=self._verifier)
                 self._latest[volume.call] = step
-                if self.script_limit and keep == DEFAULT_KEEP:
-                    list(space.delete_older(volume, fence, step, self._verifier, keep=self.script_limit))
+                if self._script_limit and keep == DEFAULT_KEEP:
+                    list(space.delete_older(volume, fence, step, self._verifier, keep=self._script_limit))
                 self._make_room(committed.bytes)
             return replace(event, stalled_seconds=round(self._stalled_seconds, 3))
         except (OSError, RejectedError, CheckpointOverwrittenError) as error:
@@ -529,10 +547,6 @@ class FrameworkCheckpoints:
         identity = replace(call.identity, output_dir=hash_without_times([call.identity.output_dir]))
         return f"{self._config.run.stage} {call.position} {identity} {call.program_without_times}"
 
-    def set_call_name(self, name: str) -> None:
-        """Use the directory that rank zero has chosen, which depends on what the volume held at that time."""
-        self._call_name = name
-
     def _open_call(self) -> Volume:
         """Return the directory of the current call. A rank that has not restored looks it up on its first save."""
         if self._volume is None:
@@ -547,7 +561,7 @@ class FrameworkCheckpoints:
         assert self._config.job_dir is not None
         records = read_call_records(self._config.job_dir)
         name = choose_directories(self._calls, records, allow_changes=self._allows_changes, used=self._used)[-1]
-        name = self._call_name or name
+        name = self.call_name or name
         return Volume(self._config.job_dir, name), records.get(name)
 
     def _describe_other_calls(self) -> list[str]:

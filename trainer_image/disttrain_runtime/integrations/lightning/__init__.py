@@ -3,12 +3,12 @@
 In a job this attaches itself to `lightning.pytorch` and `pytorch_lightning`. With `spec.instrumentation` set to Observe
 or None, a script can call `install` itself. Outside a job it changes nothing.
 
-- `fit`: drives a `TrainingSession` from Lightning's loops, and enters them again after a failure.
+- `fit`: drives a `TrainingSession` from Lightning's loops, and resumes them after a restart.
 - `roots`: the module and the callbacks, whose state the session tracks.
 - `snapshot`, `data`, `gradients`: the state of the loops, the data loader and the gradients after an optimizer step.
-- `resume`: that state in a checkpoint, and on its way to a replacement.
+- `resume`: that state in a checkpoint, and in memory.
 - `files`: the checkpoints that the script itself saves.
-- `support`, `private_api`: what identifies a call, and what rules out in-process recovery.
+- `support`, `private_api`: what identifies a call, and what rules out a recovery from memory.
 """
 
 from __future__ import annotations

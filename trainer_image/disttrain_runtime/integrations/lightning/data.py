@@ -54,7 +54,7 @@ class BatchPosition:
 
 
 class DataTracker:
-    """Follows the fetcher of the training loop while `attach` is active. It lives through all process groups."""
+    """Follows the fetcher of the training loop while `attach` is active."""
 
     def __init__(self, package: ModuleType, trainer: Any, session: TrainingSession) -> None:
         self._trainer = trainer
@@ -76,8 +76,6 @@ class DataTracker:
     def attach(self, *, is_resuming: bool) -> Iterator[None]:
         """Observe iterators and batches inside the block. With `is_resuming`, none is loaded before `resume_epoch`."""
         self._is_resuming = is_resuming
-        self._reloaded = []
-        self._recorder.load(b"")
         kind = self._fetcher_type
         with ExitStack() as patches:
             for name, hook in {"__iter__": self._create_iterator, "__next__": self._load_batch}.items():

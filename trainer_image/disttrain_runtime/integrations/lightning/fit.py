@@ -1,7 +1,7 @@
 """Runs one call of `Trainer.fit` in a `TrainingSession`.
 
 Training continues from the moment right after an optimizer step. Lightning cannot resume there, and its own restart
-logic repeats or skips batches, validations and scheduler steps. So all ranks run `fit` again as if for the first time,
+logic repeats or skips batches, validations and scheduler steps. So new processes run `fit` as if for the first time,
 with the counters set to the start of the epoch and the data moved to the last batch of that step. They compute that
 batch without an update, and then put the saved state in place. Lightning's loops go on from there by themselves.
 
@@ -11,7 +11,6 @@ which the order of summation depends. The session undoes what the batch does to 
 
 from __future__ import annotations
 
-import copy
 import io
 import math
 import os
@@ -25,7 +24,6 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.nn.parallel import DistributedDataParallel
 
 from disttrain_runtime.errors import PeerGoneError, RecoveryError, StateMismatchError
 from disttrain_runtime.integrations.lightning import files, resume, snapshot, support
@@ -35,19 +33,15 @@ from disttrain_runtime.integrations.lightning.resume import ResumePoint
 from disttrain_runtime.integrations.lightning.roots import InitialObjects, find_state_roots
 from disttrain_runtime.integrations.lightning.snapshot import SharedSnapshot
 from disttrain_runtime.rank.features import guard, switch_off
+from disttrain_runtime.recovery.client import Start, SyncPoint, TrainingCall
+from disttrain_runtime.recovery.dtensors import clone_state
 from disttrain_runtime.recovery.rank_state import capture_rng, export_weights, load_weights, restore_rng
-from disttrain_runtime.recovery.session import (
-    Start,
-    TrainingSession,
-    connect_for_training,
-    convert_to_recovery_error,
-)
+from disttrain_runtime.recovery.restore import convert_to_recovery_error
+from disttrain_runtime.recovery.session import TrainingSession, connect_for_training
 from disttrain_runtime.system.patching import patch_attribute
 from disttrain_runtime.torch_compat.data import LOADER_ITERATOR
-from disttrain_runtime.torch_compat.ddp import impose_bucket_layout, release_ddp, reuse_ddp
 from disttrain_runtime.torch_compat.optimizers import HAS_STEPPED
 from disttrain_runtime.torch_compat.pytree import tree_leaves
-from disttrain_runtime.torch_compat.scaler import reset_scaler_step
 
 FEATURE = "the Lightning integration"
 _MAX_RANK_BYTES = 8 * 1024 * 1024
@@ -71,24 +65,26 @@ def run_fit(
     if identity is None:
         return run(ckpt_path, **options)
     trainer.strategy.setup_environment()  # This creates the process group, which the session needs first.
-    limitation = support.find_in_process_obstacle(package, trainer)
-    session = TrainingSession(support.NAME, identity, limitation, device=trainer.strategy.root_device)
-    session.checks_data_position = True
-    if not support.is_replicated(package, trainer.strategy):
-        session.disable_snapshots(support.find_snapshot_obstacle(package, trainer))
+    call = TrainingCall(
+        identity=identity,
+        device=trainer.strategy.root_device,
+        is_sharded=not support.is_replicated(package, trainer.strategy),
+        obstacle=support.find_snapshot_obstacle(package, trainer),
+        checks_data_position=True,
+        kept_checkpoints=files.count_kept_checkpoints(trainer.checkpoint_callbacks),
+        adapts_interval=isinstance(trainer.strategy, package.strategies.DeepSpeedStrategy),
+    )
+    session = TrainingSession(call)
     named = files.to_local_path(ckpt_path)
-    client = FitCall(package, trainer, session, initial, run, ckpt_path, options)
-    session.write_without_group = client.write_without_group
-    session.checkpoints.script_limit = files.count_kept_checkpoints(trainer.checkpoint_callbacks)
-    session.checkpoints.adapts_interval = isinstance(trainer.strategy, package.strategies.DeepSpeedStrategy)
     if named is not None and trainer.is_global_zero and files.is_torn_last_checkpoint(named):
-        session.add_note(f"{named} was skipped, because it is incomplete")
+        session.status.add_note(f"{named} was skipped, because it is incomplete")
         named = None
+    client = FitCall(package, trainer, session, initial, run, ckpt_path, options)
     return session.run(client, named, files.read_global_step)
 
 
 class FitCall:
-    """The client of the session, which lives through all process groups of the call."""
+    """The client of the session. Each of its hooks takes the method that it replaces as its first argument."""
 
     def __init__(
         self,
@@ -103,176 +99,15 @@ class FitCall:
         self._package = package
         self._trainer = trainer
         self._session = session
+        self._initial = initial
         self._run = run
         self._ckpt_path = ckpt_path
         self._options = options
         self._model = trainer.lightning_module
         self._data = DataTracker(package, trainer, session)
-        self._attempt: FitAttempt | None = None
-        self._kept: ResumePoint | None = None
-        """The state of this rank from a failure until an attempt has loaded it."""
-        self._released_ddp: DistributedDataParallel | None = None
-        self._initial = initial
-        self._initial_rng = capture_rng()
-        self._initial_counters = snapshot.read_counters(trainer)
-
-    def train(self, start: Start) -> Any:
-        """Run `fit` from `start` in the current process group."""
-        if self._attempt is not None:
-            self._reset_trainer()
-        point = self._find_resume_point(start)
-        options = self._options
-        ckpt_path = self._ckpt_path
-        if point is not None:
-            ckpt_path = point.file
-            options = {**options, "weights_only": False} if "weights_only" in options else options
-        elif start.checkpoint is not None and (start.checkpoint.path or files.to_local_path(ckpt_path)):
-            ckpt_path = start.checkpoint.path
-        is_finished = start.checkpoint is not None and start.checkpoint.is_finished
-        self._attempt = FitAttempt(
-            self._package, self._trainer, self._session, self._data, point, options, is_finished=is_finished
-        )
-        with ExitStack() as patches:
-            self._attempt.attach(patches, on_start=self._track_state, on_resume=self._finish_resume)
-            if start.checkpoint is None:
-                _hook(patches, self._trainer.strategy, "_setup_model", self._wrap_model)
-            return self._run(ckpt_path and str(ckpt_path), **options)
-
-    def _wrap_model(self, wrap: Callable[[Any], DistributedDataParallel], model: Any) -> DistributedDataParallel:
-        """Wrap the module for the new group. A survivor keeps its wrapper, because the script may refer to it."""
-        with impose_bucket_layout(None, skip_broadcast=True):
-            ddp = wrap(model)
-        return ddp if self._released_ddp is None else reuse_ddp(self._released_ddp, ddp)
-
-    def _track_state(self, captures_each_step: bool) -> None:
-        numbers = {"the numbers from the set-up hooks": self._initial.find_assigned_numbers()}
-        roots = find_state_roots(self._package, self._trainer, **numbers)
-        self._session.track_state(roots, captures_each_step=captures_each_step)
-
-    def _find_resume_point(self, start: Start) -> ResumePoint | None:
-        group = self._session.group
-        if start.checkpoint is not None:
-            path = start.checkpoint.path
-            world_size = start.checkpoint.world_size
-            return resume.read_resume_point(path, group.rank, world_size) if path and world_size else None
-        if not start.local:
-            raise RecoveryError("the state of a rank's callbacks and data loaders could not be copied to the others")
-        # A replacement's set-up hooks must see the initial weights, so the received ones wait in host memory.
-        own = {"tensors": self._kept.tensors} if self._kept is not None else {}
-        state = self._session.transfer_state(own.copy if start.is_behind else self._get_state)
-        if state is not None:
-            with convert_to_recovery_error("the state of the survivors cannot be read"):
-                self._kept = ResumePoint(
-                    shared=resume.decode_shared(state["shared"]),
-                    own=snapshot.decode_rank_snapshot(start.local),
-                    rank_bytes=start.local,
-                    world_size=group.world_size,
-                    tensors=state["tensors"],
-                )
-        restore_rng(self._initial_rng)  # Hooks such as `setup` may split the data at random.
-        return self._kept
-
-    def _finish_resume(self) -> None:
-        self._session.confirm_restore()
-        self._kept = None
-        self._trainer._checkpoint_connector._ckpt_path = self._ckpt_path  # This is what `trainer.ckpt_path` returns.
-
-    def _get_state(self) -> Mapping[str, Any]:
-        """Return the state that `release_group` has kept."""
-        assert self._kept is not None
-        with convert_to_recovery_error("the state of the schedulers and callbacks cannot be sent"):
-            return {"shared": resume.encode_shared(self._kept.shared), "tensors": self._kept.tensors}
-
-    def write_without_group(self, directory: Path, _: Mapping[str, Any], rank_bytes: Sequence[bytes]) -> None:
-        """Write the files of all ranks from the state that `release_group` has kept."""
-        point = self._kept
-        assert point is not None and point.tensors is not None
-        if not all(rank_bytes):
-            raise RecoveryError(f"the state of rank {rank_bytes.index(b'')} could not be copied")
-        ranks = [snapshot.decode_rank_snapshot(own) for own in rank_bytes]
-        if len({own.gradient_sum for own in ranks}) > 1:
-            raise RecoveryError("each rank had gradients of its own that no optimizer had used yet")
-        shared = point.shared
-        load_weights(self._model, point.tensors["weights"])
-        snapshot.write_counters(self._trainer, shared.counters)
-        checkpoint = self._trainer._checkpoint_connector.dump_checkpoint(False)
-        checkpoint.update(
-            optimizer_states=resume.build_optimizer_states(point),
-            lr_schedulers=shared.schedulers,
-            callbacks=shared.callbacks | ranks[0].callbacks,
-        )
-        with (directory / resume.CHECKPOINT_FILE).open("wb") as file:
-            torch.save(checkpoint, file)
-        shared = replace(shared, callbacks={}, is_from_survivor=True)
-        for rank, own in enumerate(rank_bytes):
-            resume.write_snapshots(directory, rank, resume.CHECKPOINT_FILE, shared, own, point.gradients)
-
-    def parameters(self) -> Sequence[Tensor]:
-        """Return the parameters, unless they are sharded."""
-        if not support.is_replicated(self._package, self._trainer.strategy):
-            return []
-        return list(self._model.parameters())
-
-    def release_group(self) -> None:
-        """Keep the state of the last step, and drop the references to the failed group."""
-        assert self._attempt is not None
-        trainer = self._trainer
-        with convert_to_recovery_error("the state of the last step cannot be kept"):
-            self._kept = self._kept or self._attempt.keep_last_step()
-            if isinstance(trainer.strategy.model, DistributedDataParallel):
-                self._released_ddp = trainer.strategy.model
-                release_ddp(trainer.strategy.model)
-            trainer.strategy.model = self._model
-            if trainer.progress_bar_callback is not None:
-                trainer.progress_bar_callback.teardown(trainer, self._model, "fit")
-            trainer.fit_loop.teardown()
-        for loop in (trainer.fit_loop, trainer.fit_loop.epoch_loop.val_loop):
-            loop._combined_loader = None
-        self._attempt.release()
-
-    def _reset_trainer(self) -> None:
-        """Put the trainer, the module and the callbacks back to where they were before `fit`."""
-        trainer = self._trainer
-        fit_loop = trainer.fit_loop
-        for loop in (fit_loop.epoch_loop, fit_loop.epoch_loop.val_loop):
-            loop._results.clear()
-            loop._restarting = False
-        trainer.training = True
-        trainer.should_stop = False
-        self._model._current_fx_name = None
-        self._model._metric_attributes = None  # It has the IDs of metrics that the hooks may create again.
-        snapshot.write_counters(trainer, self._initial_counters)
-        self._initial.restore()
-        if (scaler := getattr(trainer.precision_plugin, "scaler", None)) is not None and scaler.is_enabled():
-            reset_scaler_step(scaler)  # An overflow in the dropped gradients would lower this rank's scale.
-
-
-class FitAttempt:
-    """The hooks into Lightning for one process group. Each takes the method that it replaces as its first argument."""
-
-    _on_start: Callable[[bool], None]
-    _on_resume: Callable[[], None]
-
-    def __init__(
-        self,
-        package: ModuleType,
-        trainer: Any,
-        session: TrainingSession,
-        data: DataTracker,
-        point: ResumePoint | None,
-        options: Mapping[str, Any],
-        *,
-        is_finished: bool,
-    ) -> None:
-        self._package = package
-        self._trainer = trainer
-        self._session = session
-        self._options = options
-        self._model = trainer.lightning_module
-        self._is_finished = is_finished
-        self._point = point
+        self._is_finished = False
+        self._point: ResumePoint | None = None
         """Where to resume, until that is done."""
-        self._data = data
         self._has_started = False
         self._adopts_saves = False
         """Whether a file that the script saves after a step can become the checkpoint of that step."""
@@ -288,29 +123,88 @@ class FitAttempt:
         self._capture_error = ""
         self._is_updating = False
         self._files: frozenset[str] = frozenset()
-        self._saved_step = session.step
+        self._saved_step = 0
+        self._total_steps: int | None = None
         self._is_training = self._is_first_step_of_epoch = self._is_after_step = self._is_save_due = False
 
-    def attach(self, patches: ExitStack, on_start: Callable[[bool], None], on_resume: Callable[[], None]) -> None:
-        """Install the hooks until `patches` is closed.
+    # The interface of a `SessionClient`
 
-        Args:
-            patches: Undoes the changes.
-            on_start: Called after the set-up hooks, with whether the script's saves need the state of each step.
-            on_resume: Called when the weights and the optimizers have been loaded.
-        """
+    def train(self, start: Start) -> Any:
+        """Run `fit` from `start`."""
         trainer = self._trainer
-        self._on_start = on_start
-        self._on_resume = on_resume
-        is_resuming = self._point is not None and not self._point.is_end
-        patches.enter_context(self._data.attach(is_resuming=is_resuming or self._is_finished))
-        _hook(patches, trainer, "_run_stage", self._run_stage)
-        # Lightning's handler communicates at whatever point the signal arrives, which can hang.
-        _hook(patches, trainer._signal_connector, "register_signal_handlers", _skip)
-        if self._point is not None:
-            _hook(patches, trainer._checkpoint_connector, "_restore_modules_and_callbacks", self._restore_modules)
-            _hook(patches, trainer._checkpoint_connector, "restore_loops", _skip)
-            _hook(patches, trainer._checkpoint_connector, "restore_datamodule", self._restore_datamodule)
+        checkpoint = start.checkpoint
+        ckpt_path = self._ckpt_path
+        self._saved_step = start.step
+        self._is_finished = checkpoint is not None and checkpoint.is_finished
+        if checkpoint is None:
+            ckpt_path = "memory"  # Lightning calls the hooks of a resume only if it has a path.
+        elif checkpoint.path is not None and checkpoint.world_size:
+            self._point = resume.read_resume_point(checkpoint.path, self._session.group.rank, checkpoint.world_size)
+            ckpt_path = self._point.file
+        elif checkpoint.path or files.to_local_path(ckpt_path):
+            ckpt_path = checkpoint.path
+        has_point = checkpoint is None or self._point is not None
+        if has_point and "weights_only" in self._options:
+            self._options = {**self._options, "weights_only": False}
+        with ExitStack() as patches:
+            is_resuming = has_point and not (self._point is not None and self._point.is_end)
+            patches.enter_context(self._data.attach(is_resuming=is_resuming or self._is_finished))
+            _hook(patches, trainer, "_run_stage", self._run_stage)
+            # Lightning's handler communicates at whatever point the signal arrives, which can hang.
+            _hook(patches, trainer._signal_connector, "register_signal_handlers", _skip)
+            if has_point:
+                _hook(patches, trainer._checkpoint_connector, "_restore_modules_and_callbacks", self._restore_modules)
+                _hook(patches, trainer._checkpoint_connector, "restore_loops", _skip)
+                _hook(patches, trainer._checkpoint_connector, "restore_datamodule", self._restore_datamodule)
+            return self._run(ckpt_path and str(ckpt_path), **self._options)
+
+    def list_weights(self) -> Sequence[Tensor]:
+        """Return the parameters."""
+        return list(self._model.parameters())
+
+    def count_shards(self, world_size: int) -> int:
+        """Return 1, because only a replicated model is kept in memory."""
+        return 1
+
+    def state_dict(self, point: SyncPoint) -> Mapping[str, Any]:
+        """Return what `write_checkpoint` would write, and the weights that the module may leave out of that."""
+        checkpoint, shared, gradients = self._dump_last_step(point)
+        return resume.pack_objects(
+            checkpoint=checkpoint, shared=shared, gradients=gradients, weights=export_weights(self._model)
+        )
+
+    def write_checkpoint(self, directory: Path, point: SyncPoint) -> None:
+        """Write the files of all ranks."""
+        checkpoint, shared, gradients = self._dump_last_step(point)
+        with (directory / resume.CHECKPOINT_FILE).open("wb") as file:
+            torch.save(checkpoint, file)
+        for rank, own in point.locals.items():
+            resume.write_snapshots(
+                directory, rank, resume.CHECKPOINT_FILE, replace(shared, callbacks={}), own, gradients
+            )
+
+    def _dump_last_step(self, point: SyncPoint) -> tuple[dict[str, Any], SharedSnapshot, dict[str, Tensor]]:
+        """Return Lightning's checkpoint, the snapshot and the leftover gradients of the last step, without copies."""
+        trainer = self._trainer
+        shared, _ = self._get_last_step()
+        if missing := [rank for rank, own in point.locals.items() if not own]:
+            raise RecoveryError(f"the state of rank {missing[0]} could not be copied")
+        ranks = [snapshot.decode_rank_snapshot(own) for own in point.locals.values()]
+        if len({own.gradient_sum for own in ranks}) > 1:
+            raise RecoveryError("each rank had gradients of its own that no optimizer had used yet")
+        for logger in trainer.loggers:  # This process will end without their `finalize`.
+            with suppress(Exception):
+                logger.save()
+        shared = replace(shared, callbacks=snapshot.read_callbacks(trainer, large=True), is_from_survivor=True)
+        snapshot.write_counters(trainer, shared.counters)
+        snapshot.restore_param_groups(trainer, shared)
+        checkpoint = trainer._checkpoint_connector.dump_checkpoint(False)
+        checkpoint.update(lr_schedulers=shared.schedulers, callbacks=shared.callbacks | ranks[0].callbacks)
+        for state, groups in zip(checkpoint["optimizer_states"], shared.param_groups, strict=True):
+            del state.get("param_groups", [])[len(groups) :]  # A hook may have added some since the step.
+        return checkpoint, shared, self._gradients.read()
+
+    # The loops
 
     def _run_stage(self, run_stage: Callable[[], Any]) -> Any:
         """Train. The hooks into the loops start only here, because `on_fit_start` may run a learning rate finder."""
@@ -365,7 +259,7 @@ class FitAttempt:
             trainer.fit_loop.on_run_start()
         if not self._has_started:
             self._start_training(point, _skip)
-        session.step = trainer.global_step
+        session.steps.step = trainer.global_step
         self._is_training = False
         self._is_after_step = False
         self._update_status()
@@ -382,43 +276,34 @@ class FitAttempt:
         session = self._session
         on_run_start()
         self._has_started = True
-        self._report_limits()
+        if not self._is_finished and any(hasattr(each, "consolidate_state_dict") for each in trainer.optimizers):
+            session.checks.add_unchecked("the sharded optimizer state")
         is_plain = support.is_replicated(package, trainer.strategy) and not support.find_checkpoint_dependency(
             package, trainer
         )
         self._adopts_saves = session.checkpoints.is_enabled and is_plain
-        self._on_start(self._adopts_saves)
+        numbers = {"the numbers from the set-up hooks": self._initial.find_assigned_numbers()}
+        session.track_state(find_state_roots(package, trainer, **numbers), captures_each_step=self._adopts_saves)
         if point is None:
-            session.confirm_restore()
-        elif point.tensors is not None:  # Until now, a replacement had the weights that the hooks saw the first time.
-            load_weights(self._model, point.tensors["weights"])
+            session.restorer.confirm_restore()
+        elif point.memory is not None:
+            with convert_to_recovery_error("the state in memory cannot be loaded"):
+                load_weights(self._model, resume.unpack_objects(point.memory)["weights"])
         elif point.is_end:
             if support.has_script_hook(package, trainer, "on_fit_start", "on_train_start"):
                 self._load_tensors(point)
             if self._is_finished:
                 snapshot.restore(trainer, point.shared, point.own, session.checks)
-            self._on_resume()
-
-    def _report_limits(self) -> None:
-        """Report what only the set-up hooks reveal, because they may add callbacks and communication hooks."""
-        trainer = self._trainer
-        session = self._session
-        if obstacle := support.find_in_process_obstacle(self._package, trainer):
-            session.limit(obstacle)
-        if self._is_finished:
-            return
-        if any(hasattr(optimizer, "consolidate_state_dict") for optimizer in trainer.optimizers):
-            session.checks.add_unchecked("the sharded optimizer state")
+            self._finish_resume()
 
     # Steps
 
     def _start_epoch(self, on_run_start: Callable[[Any], None], fetcher: Any) -> None:
         trainer = self._trainer
-        session = self._session
         self._is_first_step_of_epoch = self._is_training = True
         if self._model.automatic_optimization or trainer.max_steps > 0:  # Otherwise a batch may have any number.
             total = trainer.estimated_stepping_batches if self._model.automatic_optimization else trainer.max_steps
-            session.total_steps = int(total) if 0 < total < math.inf else None
+            self._total_steps = int(total) if 0 < total < math.inf else None
         if (point := self._point) is None:
             self._data.start_epoch(partial(on_run_start, fetcher))
             return
@@ -436,7 +321,7 @@ class FitAttempt:
 
     def _adapt_to_epoch(self, point: ResumePoint) -> ResumePoint:
         trainer = self._trainer
-        if point.world_size == trainer.world_size and point.file is None:
+        if point.world_size == trainer.world_size and point.memory is not None:
             raise RecoveryError("the data loader has another length than before the failure")
         self._session.checks.add_not_restored(
             "the data position and the random state (the number of ranks or the length of an epoch has changed)"
@@ -449,7 +334,7 @@ class FitAttempt:
     def _advance(self, advance: Callable[[Any], None], fetcher: Any) -> None:
         self._is_after_step = False
         self._outputs = {}
-        self._session.begin_step()
+        self._session.steps.begin_step()
         try:
             advance(fetcher)
         except StopIteration:
@@ -474,11 +359,11 @@ class FitAttempt:
         if trainer.global_step == previous_step:
             return outputs
         if self._rank_bytes is None:
-            session.step = trainer.global_step - 1  # With manual optimization a batch can have several steps.
+            session.steps.step = trainer.global_step - 1  # With manual optimization a batch can have several steps.
             self._exchange()
         self._keep_snapshot()
         session.check_comm_hooks(trainer.strategy.model)
-        session.end_step(trainer.global_step, {})
+        session.steps.end_step(trainer.global_step, {})
         self._is_after_step = True
         self._update_status()
         flags = session.run_sync_point()
@@ -501,34 +386,35 @@ class FitAttempt:
         if self._is_updating or self._point is not None:
             return
         self._is_updating = True
-        if self._session.keeps_snapshots and self._model.automatic_optimization:
+        if self._session.steps.keeps_snapshots and self._model.automatic_optimization:
             self._exchange()
             return
-        self._session.begin_early_update()  # With manual optimization, the rest of the batch changes the rank's state.
-        if self._has_gradients and self._session.keeps_snapshots:
+        # With manual optimization, the rest of the batch changes the rank's state.
+        self._session.steps.begin_early_update()
+        if self._has_gradients and self._session.steps.keeps_snapshots:
             self._gradients.before_update()
 
     @property
     def _takes_snapshots(self) -> bool:
-        return self._session.keeps_snapshots or self._adopts_saves
+        return self._session.steps.keeps_snapshots or self._adopts_saves
 
     def _capture_rank(self) -> bytes:
         return self._start_rank_capture()()
 
     def _start_rank_capture(self) -> Callable[[], bytes]:
-        total = sum_gradients(self._model) if self._has_gradients and self._session.keeps_snapshots else 0.0
+        total = sum_gradients(self._model) if self._has_gradients and self._session.steps.keeps_snapshots else 0.0
         encode = snapshot.start_rank_capture(self._package, self._trainer, self._outputs, total)
         return lambda: encode(self._data.capture())
 
     def _exchange(self) -> None:
         """Give the other ranks this rank's state. Collective."""
         read = self._try_capture(self._start_rank_capture) if self._takes_snapshots else None
-        self._rank_bytes = self._session.before_update(partial(self._finish_rank_capture, read or bytes))
+        self._rank_bytes = self._session.steps.before_update(partial(self._finish_rank_capture, read or bytes))
 
     def _finish_rank_capture(self, read: Callable[[], bytes]) -> bytes:
         session = self._session
         rank_bytes: bytes = self._try_capture(read) or b""
-        if session.keeps_snapshots and self._is_first_step_of_epoch:
+        if session.steps.keeps_snapshots and self._is_first_step_of_epoch:
             sizes = session.group.all_gather_int(len(rank_bytes))
             if not min(sizes) or max(sizes) > _MAX_RANK_BYTES:
                 cause = self._capture_error or "it is too large, or fails on another rank"
@@ -551,7 +437,7 @@ class FitAttempt:
     def _set_last_step(self, shared: SharedSnapshot, rank_bytes: bytes) -> None:
         self._last_step = (shared, rank_bytes)
         self._schedulers = snapshot.list_schedulers(self._trainer)
-        if self._has_gradients and self._session.keeps_snapshots:
+        if self._has_gradients and self._session.steps.keeps_snapshots:
             self._gradients.capture()
 
     def _try_capture(self, capture: Callable[[], Any]) -> Any:
@@ -565,7 +451,7 @@ class FitAttempt:
 
     def _record_batch(self, outputs: Mapping[str, Any], batch: Any) -> None:
         trainer = self._trainer
-        progress = self._session.progress
+        progress = self._session.status.progress
         with guard("reporting Lightning's loss"):
             # Lightning has divided by this.
             loss = outputs.get("loss")
@@ -584,29 +470,12 @@ class FitAttempt:
         trainer = self._trainer
         session = self._session
         if trainer.is_global_zero:
-            session.epoch = trainer.current_epoch if self._is_training else max(trainer.current_epoch - 1, 0)
+            epoch = trainer.current_epoch if self._is_training else max(trainer.current_epoch - 1, 0)
+            session.status.set_position(total_steps=self._total_steps, epoch=epoch)
             logged = trainer._logger_connector._callback_metrics.items()
             scalars = ((name, value) for name, value in logged if isinstance(value, Tensor) and value.numel() == 1)
             metrics = {name: value for name, value in scalars if name != "loss"}
-            session.progress.read_later(metrics, partial(setattr, session, "metrics"))
-
-    # Keeping the state after a failure
-
-    def keep_last_step(self) -> ResumePoint:
-        """Return the state after the last step. The weights are copied, because hooks may change them in `fit`."""
-        shared, rank_bytes = self._get_last_step()
-        optimizers = [optimizer.state_dict() for optimizer in self._trainer.optimizers]
-        for state, groups in zip(optimizers, shared.param_groups, strict=True):
-            state["param_groups"] = [group["params"] for group in state["param_groups"][: len(groups)]]
-        weights = {name: tensor.to("cpu", copy=True) for name, tensor in export_weights(self._model).items()}
-        return ResumePoint(
-            shared=replace(shared, callbacks=copy.deepcopy(snapshot.read_callbacks(self._trainer, large=True))),
-            own=snapshot.decode_rank_snapshot(rank_bytes),
-            rank_bytes=rank_bytes,
-            world_size=self._trainer.world_size,
-            tensors={"weights": weights, "optimizers": optimizers},
-            gradients=self._gradients.read(),
-        )
+            session.status.progress.read_later(metrics, session.status.update_metrics)
 
     def _get_last_step(self) -> tuple[SharedSnapshot, bytes]:
         """Return the snapshots of the last step. Raises RecoveryError if they do not describe the trainer."""
@@ -616,21 +485,25 @@ class FitAttempt:
             raise RecoveryError("a learning rate scheduler has been replaced since the last optimizer step")
         return self._last_step
 
-    def release(self) -> None:
-        """Drop the references to the state."""
-        self._point = None
-        self._last_step = None
-        self._outputs = {}
-
     # Resuming
 
     def _restore_modules(self, restore: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-        """Load the file and the callbacks when Lightning would, because later hooks may depend on them."""
+        """Load the checkpoint and the callbacks when Lightning would, because later hooks may depend on them."""
+        if self._point is None:  # The state has been arriving while the `setup` hooks ran.
+            self._point = resume.unpack_resume_point(self._session.restorer.load_state())
         point = self._point
-        assert point is not None
         snapshot.restore_checkpoint_fields(self._trainer, point.own)
-        with _reject_on_error() if point.shared.is_from_survivor else ExitStack():
+        with ExitStack() as patches:
+            if point.shared.is_from_survivor:
+                patches.enter_context(_reject_on_error())
+            if point.memory is not None:
+                checkpoint = resume.unpack_objects(point.memory)["checkpoint"]
+                _hook(patches, self._trainer.strategy, "load_checkpoint", lambda *_, **__: checkpoint)
+                # The other set-up hooks must see the initial weights, as they did the first time.
+                _hook(patches, self._trainer.strategy, "load_model_state_dict", _skip)
             restore(*args, **kwargs)
+        if point.memory is not None:
+            self._trainer._checkpoint_connector._ckpt_path = self._ckpt_path
         snapshot.restore_callbacks(self._trainer, point.shared, point.own)
         if point.own.data is not None:
             self._data.load_datamodule(point.own.data)
@@ -655,7 +528,7 @@ class FitAttempt:
         snapshot.restore(trainer, point.shared, point.own, self._session.checks)
         self._point = None
         self._set_last_step(replace(point.shared, callbacks={}, is_from_survivor=False), point.rank_bytes)
-        self._on_resume()
+        self._finish_resume()
         trainer.fit_loop.epoch_loop.batch_progress.is_last_batch = is_last_batch
         self._data.finish_resume()
         self._start_validation_workers()
@@ -669,13 +542,20 @@ class FitAttempt:
     def _load_tensors(self, point: ResumePoint) -> None:
         """Load the weights and the optimizers, which hooks and the repeated batch may have changed."""
         trainer = self._trainer
-        if point.tensors is None:
+        if point.memory is None:
             trainer._checkpoint_connector.restore(str(point.file), **self._options)
             return
-        with convert_to_recovery_error("the state of the survivors cannot be loaded"):
-            load_weights(self._model, point.tensors["weights"])
-            for optimizer, state in zip(trainer.optimizers, resume.build_optimizer_states(point), strict=True):
-                optimizer.load_state_dict(state)
+        with convert_to_recovery_error("the state in memory cannot be loaded"), ExitStack() as patches:
+            objects = resume.unpack_objects(point.memory)
+            checkpoint = objects["checkpoint"]
+            checkpoint["optimizer_states"] = clone_state(checkpoint["optimizer_states"])
+            _hook(patches, trainer.strategy, "load_checkpoint", lambda *_, **__: checkpoint)
+            trainer._checkpoint_connector.restore("memory", **self._options)
+            load_weights(self._model, objects["weights"])
+
+    def _finish_resume(self) -> None:
+        self._session.restorer.confirm_restore()
+        self._trainer._checkpoint_connector._ckpt_path = self._ckpt_path  # This is what `trainer.ckpt_path` returns.
 
     def _start_validation_workers(self) -> None:
         """Start the persistent workers that an earlier validation had started, which draws a random number."""
@@ -698,8 +578,8 @@ class FitAttempt:
         """Save the step that has just ended, or the result. Collective."""
         trainer = self._trainer
         self._is_save_due = False
-        self._saved_step = self._session.step
-        with self._session.save(is_finished=is_finished) as directory:
+        self._saved_step = self._session.steps.step
+        with self._session.saver.save(self._session.steps.step, is_finished=is_finished) as directory:
             if directory is None:
                 return
             path = directory / resume.CHECKPOINT_FILE
@@ -709,7 +589,7 @@ class FitAttempt:
                     with path.open("wb") as file:
                         torch.save(checkpoint, file)
             else:
-                with self._session.catch_collective_errors(directory):
+                with self._session.saver.catch_collective_errors(directory):
                     type(trainer).save_checkpoint(trainer, path, False)
             shared = snapshot.capture_shared(trainer, self._files)
             own = snapshot.start_rank_capture(self._package, trainer, {})(None) if is_finished else self._capture_rank()
@@ -721,16 +601,16 @@ class FitAttempt:
         """Save for the script, and let its file become a verified checkpoint of the last step. Collective."""
         session = self._session
         path = files.to_local_path(filepath)
-        is_new = session.checkpoints.is_enabled and not weights_only and session.step != self._saved_step
+        is_new = session.checkpoints.is_enabled and not weights_only and session.steps.step != self._saved_step
         is_plain = type(self._trainer.strategy.checkpoint_io) is self._package.plugins.io.TorchCheckpointIO
         can_adopt = is_new and self._adopts_saves and self._is_after_step and not session.find_lost_state()
         last_step = self._try_capture(self._get_last_step) if can_adopt else None
         if is_new and is_plain and path is not None and all(session.group.all_gather_int(last_step is not None)):
-            self._saved_step = session.step
-            with session.save(source=path, at_sync_point=True) as directory:
+            self._saved_step = session.steps.step
+            with session.saver.save(session.steps.step, source=path, at_sync_point=True) as directory:
                 save(filepath, weights_only, *args, **kwargs)
                 if directory is not None:
-                    with session.catch_write_errors():
+                    with session.saver.catch_write_errors():
                         assert last_step is not None
                         self._write_snapshots(directory, path.name, *last_step)
         else:
@@ -745,9 +625,9 @@ class FitAttempt:
 
 @contextmanager
 def _reject_on_error() -> Iterator[None]:
-    """Reject a survivor's checkpoint that does not load, as when a hook adds its state only on rank zero."""
+    """Reject a survivor's state that does not load, as when a hook adds its state only on rank zero."""
     try:
-        with convert_to_recovery_error("the checkpoint that a survivor has written cannot be loaded"):
+        with convert_to_recovery_error("the state that a survivor has saved cannot be loaded"):
             yield
     except RecoveryError as error:
         raise StateMismatchError(str(error)) from error
@@ -763,5 +643,5 @@ def _run_closure(optimizer: Any, closure: Callable[[], Any], *_: Any, **__: Any)
     return closure()
 
 
-def _skip(*_: Any) -> None:
+def _skip(*_: Any, **__: Any) -> None:
     pass

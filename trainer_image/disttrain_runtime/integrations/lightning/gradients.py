@@ -1,4 +1,4 @@
-"""Keeps the gradients that a batch with manual optimization leaves to the next one, for a survivor's checkpoint.
+"""Keeps the gradients that a batch with manual optimization leaves to the next one, for a survivor to save.
 
 Most scripts discard them before the next backward pass. So only those that it was seen to change in place are copied.
 """

@@ -25,7 +25,6 @@ _TRAINER: Requirements = {
     "fit_loop.run": "",
     "fit_loop.on_run_start": "",
     "fit_loop.setup_data": "",
-    "fit_loop.teardown": "",
     "fit_loop.epoch_progress": None,
     "fit_loop._combined_loader": None,
     "fit_loop._data_fetcher": None,
@@ -45,12 +44,8 @@ _TRAINER: Requirements = {
     "fit_loop.epoch_loop.val_loop._combined_loader": None,
     "fit_loop.epoch_loop.val_loop._has_run": None,
     "fit_loop.epoch_loop.val_loop._last_val_dl_reload_epoch": None,
-    "fit_loop.epoch_loop.val_loop._results": None,
-    "lightning_module._current_fx_name": None,
-    "lightning_module._metric_attributes": None,
     "precision_plugin._after_closure": "model optimizer",
     "strategy._lightning_optimizers": None,
-    "strategy._setup_model": "model",
 }
 _PACKAGE = ("loops.fetchers._DataFetcher", "loops.fit_loop._set_sampler_epoch")
 """The names that cannot be reached from a trainer before it runs."""

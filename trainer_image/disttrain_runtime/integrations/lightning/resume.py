@@ -1,9 +1,10 @@
-"""The state from which a call of `fit` continues, as it is sent to a replacement and stored in a checkpoint."""
+"""The state from which a call of `fit` continues, as it is left in memory and stored in a checkpoint."""
 
 from __future__ import annotations
 
 import io
 import math
+import pickle
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -11,10 +12,13 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from typing_extensions import override
 
 from disttrain_runtime.integrations.lightning.data import BatchPosition, EpochStart
 from disttrain_runtime.integrations.lightning.snapshot import RankSnapshot, SharedSnapshot, decode_rank_snapshot
+from disttrain_runtime.recovery.client import MemoryState
 from disttrain_runtime.recovery.rank_state import from_bytes, to_bytes
+from disttrain_runtime.serialization.tensor_file import DTYPE_NAMES
 
 CHECKPOINT_FILE = "model.ckpt"
 """The name of Lightning's file in a checkpoint, unless the script saved it under a name of its own."""
@@ -28,8 +32,8 @@ class ResumePoint:
 
     Attributes:
         rank_bytes: The encoded form of `own`.
-        file: Lightning's checkpoint with the weights and the optimizers, or None if they are in `tensors`.
-        tensors: The entries "weights" and "optimizers" from the memory of a survivor.
+        file: Lightning's checkpoint with the weights and the optimizers, or None if it is in `memory`.
+        memory: The result of `pack_objects`, with the entries "checkpoint" and "weights".
         gradients: With manual optimization, the gradients that the step has left behind.
         world_size: The size of the group that made the step.
     """
@@ -39,7 +43,7 @@ class ResumePoint:
     rank_bytes: bytes
     world_size: int
     file: Path | None = None
-    tensors: Mapping[str, Any] | None = None
+    memory: Mapping[str, Any] | None = None
     gradients: Mapping[str, Tensor] = field(default_factory=dict)
 
     @property
@@ -48,27 +52,54 @@ class ResumePoint:
         return self.own.data is None
 
 
-def build_optimizer_states(point: ResumePoint) -> list[dict[str, Any]]:
-    """Return the state dict of each optimizer, from a survivor's tensors and the snapshot's hyperparameters."""
-    assert point.tensors is not None
-    states = []
-    for state, settings in zip(point.tensors["optimizers"], point.shared.param_groups, strict=True):
-        groups = [{**values, "params": ids} for values, ids in zip(settings, state["param_groups"], strict=True)]
-        states.append({**state, "param_groups": groups})
-    return states
-
-
-def encode_shared(shared: SharedSnapshot) -> Tensor:
-    """Return the snapshot as a uint8 tensor."""
+def pack_objects(**objects: Any) -> dict[str, Any]:
+    """Pickle objects as `torch.save` would, but return their tensors separately and without copying them."""
     file = io.BytesIO()
-    torch.save(shared, file)
-    return from_bytes(file.getvalue())
+    pickler = _Pickler(file)
+    pickler.dump(objects)
+    return {"pickle": from_bytes(file.getvalue()), "tensors": pickler.tensors}
 
 
-def decode_shared(data: Tensor) -> SharedSnapshot:
-    """Invert `encode_shared`."""
-    shared: SharedSnapshot = torch.load(io.BytesIO(to_bytes(data)), map_location="cpu", weights_only=False)
-    return shared
+def unpack_objects(packed: Mapping[str, Any]) -> dict[str, Any]:
+    """Invert `pack_objects`. The result shares its tensors with `packed`."""
+    objects: dict[str, Any] = _Unpickler(packed).load()
+    return objects
+
+
+def unpack_resume_point(loaded: MemoryState) -> ResumePoint:
+    """Return the point of the state that a survivor has left."""
+    objects = unpack_objects(loaded.state)
+    return ResumePoint(
+        shared=objects["shared"],
+        own=decode_rank_snapshot(loaded.local),
+        rank_bytes=loaded.local,
+        world_size=loaded.world_size,
+        memory=loaded.state,
+        gradients=objects["gradients"],
+    )
+
+
+class _Pickler(pickle.Pickler):
+    def __init__(self, file: io.BytesIO) -> None:
+        super().__init__(file, pickle.HIGHEST_PROTOCOL)
+        self.tensors: list[Tensor] = []
+
+    @override
+    def persistent_id(self, obj: Any) -> int | None:
+        if type(obj) is not Tensor or obj.layout != torch.strided or obj.dtype not in DTYPE_NAMES or obj.requires_grad:
+            return None
+        self.tensors.append(obj)
+        return len(self.tensors) - 1
+
+
+class _Unpickler(pickle.Unpickler):
+    def __init__(self, packed: Mapping[str, Any]) -> None:
+        super().__init__(io.BytesIO(to_bytes(packed["pickle"])))
+        self._tensors = packed["tensors"]
+
+    @override
+    def persistent_load(self, pid: Any) -> Any:
+        return self._tensors[pid]
 
 
 def write_snapshots(

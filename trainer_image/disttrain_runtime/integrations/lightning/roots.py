@@ -1,8 +1,6 @@
-"""Says where the state of a module and its callbacks is, and undoes what Lightning's set-up hooks have done to them.
+"""Says where the state of a module and its callbacks is.
 
 The session tracks what changes after `on_train_start`, and expects each process to get the rest by running the hooks.
-A survivor runs them a second time, so it first returns its objects to what they were before `fit`. A hook that appends
-to a list, scales a number or registers a forward hook then has the same effect as in the replacement.
 """
 
 from __future__ import annotations
@@ -14,11 +12,9 @@ from typing import Any
 
 from typing_extensions import override
 
-from disttrain_runtime.recovery.snapshot.graph import MISSING, Scope, list_assigned_attributes
-from disttrain_runtime.recovery.snapshot.kinds import Adapter, Kind, copy_items, replace_items
+from disttrain_runtime.recovery.snapshot.graph import Scope, list_assigned_attributes
+from disttrain_runtime.recovery.snapshot.kinds import Adapter
 from disttrain_runtime.recovery.snapshot.tracker import StateRoots, build_graph
-from disttrain_runtime.recovery.snapshot.watchers import have_same_items
-from disttrain_runtime.torch_compat.modules import HOOK_TABLES
 
 _MODEL = "model"
 _TRACKED_ATTRIBUTES = {"_hparams", "_average_model", "n_averaged", "_latest_update_epoch", "_latest_update_step"}
@@ -66,35 +62,14 @@ def _list_base_attributes(package: ModuleType, owner: object) -> set[str]:
 
 
 class InitialObjects:
-    """The attributes and items that the module and the callbacks had before `fit`. No tensor is copied."""
+    """The attributes that the module and the callbacks had before `fit`. No tensor is copied."""
 
     def __init__(self, package: ModuleType, trainer: Any) -> None:
         self._trainer = trainer
         roots = find_state_roots(package, trainer)
-        graph = build_graph(roots)
         self._is_sharded = roots.is_sharded
-        self._scopes = {_MODEL: Scope(_MODEL, vars(trainer.lightning_module)), **graph.scopes}
+        self._scopes = {_MODEL: Scope(_MODEL, vars(trainer.lightning_module)), **build_graph(roots).scopes}
         self._variables = {path: scope.read() for path, scope in self._scopes.items()}
-        self._modes = [(module, module.training) for module in graph.list_modules().values()]
-        self._trainable = [(p, p.requires_grad) for module, _ in self._modes for p in module.parameters(recurse=False)]
-        containers = list(graph.by_kind[Kind.CONTAINER].values())
-        containers += [getattr(module, name) for module, _ in self._modes for name in HOOK_TABLES]
-        self._containers = [(container, copy_items(container)) for container in containers]
-
-    def restore(self) -> None:
-        """Undo all assignments and all changes to containers. The values of tensors stay as they are."""
-        for path, scope in self._scopes.items():
-            initial = self._variables[path]
-            for name in initial | scope.read():
-                if name not in scope.ignored:
-                    scope.set(name, initial.get(name, MISSING))
-        for container, items in self._containers:
-            if not have_same_items(container, items):
-                replace_items(container, items)
-        for module, is_training in self._modes:
-            module.training = is_training
-        for parameter, requires_grad in self._trainable:
-            parameter.requires_grad_(requires_grad).grad = None
 
     def find_assigned_numbers(self) -> Adapter:
         """Return the numbers that the set-up hooks have assigned, and all of a sharded module, which is not tracked."""

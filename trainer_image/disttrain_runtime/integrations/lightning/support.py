@@ -14,7 +14,6 @@ import torch
 from disttrain_runtime.checkpoint.framework import CallIdentity, flatten_settings, hash_description
 from disttrain_runtime.integrations.data_fingerprint import fingerprint_data
 from disttrain_runtime.integrations.lightning.private_api import find_missing_name
-from disttrain_runtime.torch_compat.ddp import find_attach_obstacle, find_ddp
 
 NAME = "Lightning"
 _TRAINER_SETTINGS = (
@@ -61,16 +60,6 @@ def find_checkpoint_dependency(package: ModuleType, trainer: Any) -> str:
         if isinstance(owner, package.callbacks.StochasticWeightAveraging):
             return "StochasticWeightAveraging replaces the scheduler during training"
     return ""
-
-
-def find_in_process_obstacle(package: ModuleType, trainer: Any) -> str:
-    """Return why a survivor cannot enter `fit` again, or an empty string."""
-    if not trainer.lightning_module.automatic_optimization:
-        return "with manual optimization, a failure can fall between two optimizer steps of one batch"
-    ddp = find_ddp(trainer.strategy.model)
-    return (
-        find_checkpoint_dependency(package, trainer) or (find_attach_obstacle(ddp) if ddp is not None else None) or ""
-    )
 
 
 def find_snapshot_obstacle(package: ModuleType, trainer: Any) -> str:

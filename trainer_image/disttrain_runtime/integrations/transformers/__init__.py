@@ -4,10 +4,10 @@
 trainer object for the duration of the call. Outside a job nothing changes.
 
 - `call`: progress, sync points, checkpoints and stops, through the parts of `Trainer` that all versions have.
-- `exact_call`: in-process recovery, for a training loop that has the methods in `private_api`.
-- `restarting_call`: resumes any other loop from a checkpoint, such as one that a survivor has written.
+- `epoch_call`: resumes a training loop that has the methods in `private_api`.
+- `event_call`: resumes any other loop through its callback events.
 - `loop_state`, `data`, `roots`: the state of the loop, the data position, and where to look for other state.
-- `shards`: the state of an FSDP2 model, for a restart from memory.
+- `live_state`: the weights and the optimizer, for a restart from memory.
 - `weights`, `best_model`: loading every weight, and checking and keeping the best checkpoint.
 """
 
@@ -18,11 +18,10 @@ import importlib
 import inspect
 from typing import Any
 
-from disttrain_runtime.integrations.transformers.call import TrainerCall
-from disttrain_runtime.integrations.transformers.support import create_call
+from disttrain_runtime.integrations.transformers.support import plan_call
 from disttrain_runtime.rank.features import guard
 from disttrain_runtime.recovery import script_group
-from disttrain_runtime.recovery.session import connect_for_training
+from disttrain_runtime.recovery.session import TrainingSession, connect_for_training
 
 FEATURE = "the Trainer integration"
 
@@ -44,11 +43,15 @@ def install() -> None:
 
     @functools.wraps(original)
     def train(trainer: Any, *args: Any, **kwargs: Any) -> Any:
-        call: TrainerCall | None = None
+        arguments = _name_arguments(signature, args, kwargs)
+        plan = None
         with guard(FEATURE):
             if connect_for_training(trainer.args.world_size) is not None:
-                call = create_call(trainer, original, _name_arguments(signature, args, kwargs))
-        return original(trainer, *args, **kwargs) if call is None else call.run()
+                plan = plan_call(trainer, arguments)
+        if plan is None:
+            return original(trainer, *args, **kwargs)
+        client, call = plan
+        return client(trainer, TrainingSession(call), original, arguments).run()
 
     trainer_class.train = train
     script_group.install()

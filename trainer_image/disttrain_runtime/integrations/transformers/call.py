@@ -14,7 +14,7 @@ import json
 import math
 import shutil
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
@@ -35,6 +35,7 @@ from disttrain_runtime.integrations.transformers.best_model import (
     record_best_model,
 )
 from disttrain_runtime.integrations.transformers.export import ShardedExport
+from disttrain_runtime.integrations.transformers.live_state import LiveShard, LiveState, uses_fsdp2
 from disttrain_runtime.integrations.transformers.loop_state import (
     LoopState,
     SavedLoop,
@@ -44,12 +45,14 @@ from disttrain_runtime.integrations.transformers.loop_state import (
     write_saved_loop,
 )
 from disttrain_runtime.integrations.transformers.roots import find_state_roots, is_custom
+from disttrain_runtime.recovery.client import Start, SyncPoint
 from disttrain_runtime.recovery.data.recorder import DataRecorder, find_length
 from disttrain_runtime.recovery.rank_state import capture_rng, keep_optimizer_dtypes, restore_rng
-from disttrain_runtime.recovery.session import Start, TrainingSession
+from disttrain_runtime.recovery.restore import convert_to_recovery_error
+from disttrain_runtime.recovery.session import TrainingSession
 from disttrain_runtime.serialization.digests import summarize_names
 from disttrain_runtime.system.patching import patch_attribute
-from disttrain_runtime.torch_compat.ddp import find_ddp, read_bucket_layout
+from disttrain_runtime.torch_compat.ddp import BucketLayout, find_ddp, read_bucket_layout
 
 Method = Callable[..., Any]
 
@@ -111,9 +114,10 @@ class TrainerCall:
         self._is_in_loop = False
         self._copied_step = 0
         self._has_layout = False
-        session.write_without_group = None if self._is_sharded else self._write_without_group
-        session.checkpoints.script_limit = max(trainer.args.save_total_limit or 0, 0)
-        session.checkpoints.adapts_interval = trainer.is_deepspeed_enabled
+        self._layout: BucketLayout | None = None
+        self._live = LiveShard(trainer) if uses_fsdp2(trainer) else LiveState(trainer)
+        self._memory: Mapping[str, Any] = {}
+        """The state from memory, until it is loaded."""
 
     def run(self) -> Any:
         """Train, and return the trainer's result. Collective."""
@@ -159,10 +163,14 @@ class TrainerCall:
     def train(self, start: Start) -> Any:
         """Enter the trainer's loop where the session has decided."""
         self._start = start
-        self._step_loss = None
-        self._saved = read_saved_loop(start, self._session.group.rank)
-        self._session.layout = self._saved.layout if self._saved is not None else None
-        self._has_layout = self._session.layout is not None
+        if start.checkpoint is None:
+            loaded = self._session.restorer.load_state()
+            self._memory = loaded.state
+            self._saved = SavedLoop(snapshot=loaded.snapshot, local=loaded.local, layout=loaded.state["layout"])
+        else:
+            self._saved = read_saved_loop(start.checkpoint, self._session.group.rank)
+        self._layout = self._saved.layout if self._saved is not None else None
+        self._has_layout = self._layout is not None
         with patch_attribute(self, "_is_in_loop", True):
             if not self._is_restored_result:
                 return self._enter_loop(start)
@@ -174,14 +182,22 @@ class TrainerCall:
         path = start.checkpoint.path if start.checkpoint is not None else None
         if path is not None and self._saved is None:
             self._check_world_size(path)
+        return self._train_from(path)
+
+    def _train_from(self, path: Path | None) -> Any:
         return self._train(self._trainer, **self._arguments | {"resume_from_checkpoint": path and str(path)})
 
-    def parameters(self) -> list[Tensor]:
-        """Return the parameters, unless they are sharded."""
-        return [] if self._is_sharded else list(self._trainer.model.parameters())
+    def list_weights(self) -> list[Tensor]:
+        """Return this rank's part of each parameter."""
+        return self._live.list_weights()
 
-    def release_group(self) -> None:
-        """Prepare for the next group, if the call recovers in process."""
+    def count_shards(self, world_size: int) -> int:
+        """Return the n for which rank r holds shard r modulo n."""
+        return self._live.count_shards(world_size)
+
+    def state_dict(self, point: SyncPoint) -> dict[str, Any]:
+        """Return the live weights and the optimizer, and DDP's buckets."""
+        return self._live.state_dict() | {"layout": self._layout}
 
     # Resuming
 
@@ -196,9 +212,13 @@ class TrainerCall:
     def _restore(self) -> StepStage:
         """Restore and check what the trainer has not loaded, and return how far the last step had come."""
         assert self._saved is not None
+        if self._memory:  # Only now may the weights be overwritten, because the set-up hooks must see the initial ones.
+            with convert_to_recovery_error("the state in memory cannot be loaded"):
+                self._live.load_state_dict(self._memory)
+                self._loop.restore_schedule(self._saved.snapshot)
         stage = self._loop.restore(self._saved, is_finished=self._is_restored_result)
         self._saved = None
-        self._session.confirm_restore()
+        self._session.restorer.confirm_restore()
         self._session.heartbeat.enter(Phase.BETWEEN_STEPS)
         return stage
 
@@ -226,6 +246,8 @@ class TrainerCall:
 
     def _load_weights(self, original: Method, checkpoint: str, *args: Any, **kwargs: Any) -> None:
         """Load all weights of the checkpoint from which training resumes, and change nothing else."""
+        if self._memory:
+            return
         if self._is_sharded or self._has_finished:  # A subclass may also load its best model with this method.
             original(checkpoint, *args, **kwargs)
             return
@@ -247,7 +269,7 @@ class TrainerCall:
 
     def _report_not_restored(self, state: str, reason: str) -> None:
         """Say in the status that the result differs from that of an undisturbed run."""
-        self._session.add_note(f"{state} could not be restored: {reason}")
+        self._session.status.add_note(f"{state} could not be restored: {reason}")
         self._session.checks.add_not_restored(f"{state} ({reason})")
 
     def _load_rng_state(self, original: Method, checkpoint: str | None) -> None:
@@ -261,6 +283,8 @@ class TrainerCall:
 
     def _load_optimizer(self, original: Method, *args: Any, **kwargs: Any) -> None:
         """Load to `cpu` where older versions of transformers ask for `cpu:0`, which torch rejects."""
+        if self._memory:
+            return
         restore = torch.serialization.default_restore_location
 
         def restore_location(storage: Any, location: str) -> Any:
@@ -292,7 +316,7 @@ class TrainerCall:
     def _load_batches(self, original: Method, iterator: Iterator[Any], count: int, *args: Any, **kwargs: Any) -> Any:
         if self._loop.is_exhausted:  # The trainer asks a stream that has ended once for every remaining step.
             return original(iterator, count, *args, **kwargs)
-        self._session.begin_step()
+        self._session.steps.begin_step()
         with self._loop.recorder.record_load(iterator) as batches:
             result = original(batches, count, *args, **kwargs)
         self._loop.position = replace(self._loop.position, batches=self._loop.recorder.batches)
@@ -312,8 +336,7 @@ class TrainerCall:
         return loss
 
     def _run_backward(self, original: Method, *args: Any, **kwargs: Any) -> Any:
-        if self._session.is_recoverable:  # DDP would report a failed peer only after the step's last backward pass.
-            self._session.raise_if_aborted()
+        self._session.steps.raise_if_aborted()  # DDP would report a failed peer only after the last backward pass.
         return original(*args, **kwargs)
 
     def _record_grad_norm(self, original: Method, *args: Any, **kwargs: Any) -> Any:
@@ -325,10 +348,12 @@ class TrainerCall:
         session = self._session
         if not self._has_layout and (ddp := find_ddp(self._trainer.model_wrapped)) is not None:
             # With two ranks, a sum does not depend on the order.
-            session.layout = read_bucket_layout(ddp) if session.group.world_size > 2 else None
+            self._layout = read_bucket_layout(ddp) if session.group.world_size > 2 else None
         self._has_layout = True
         self._loop.learning_rate = self._trainer._get_learning_rate()
-        self._local = session.before_update(self._loop.start_capture() if session.keeps_snapshots else bytes)
+        self._local = session.steps.before_update(
+            self._loop.start_capture() if session.steps.keeps_snapshots else bytes
+        )
         return control
 
     def _on_step_end(self, original: Method, *args: Any, **kwargs: Any) -> Any:
@@ -339,14 +364,14 @@ class TrainerCall:
         if local is None or not self._has_begun:
             session.disable_snapshots("the training loop does not send on_train_begin and on_pre_optimizer_step")
         if local is None:
-            session.before_update()
-        snapshot = self._loop.take_snapshot(StepStage.UPDATE) if session.keeps_snapshots else {}
+            session.steps.before_update()
+        snapshot = self._loop.take_snapshot(StepStage.UPDATE) if session.steps.keeps_snapshots else {}
         session.check_comm_hooks(trainer.model_wrapped)
-        session.end_step(trainer.state.global_step, snapshot)
+        session.steps.end_step(trainer.state.global_step, snapshot)
         trainer.control = original(*args, **kwargs)
         # A callback is not called twice for a step, unless that is the only way to draw its random numbers again.
         if snapshot and local and self._has_step_callback() and self._is_current(local):
-            session.set_snapshot(self._loop.take_snapshot(StepStage.CALLBACKS))
+            session.steps.set_snapshot(self._loop.take_snapshot(StepStage.CALLBACKS))
         self._run_sync_point()
         return trainer.control
 
@@ -371,14 +396,16 @@ class TrainerCall:
         args = trainer.args
         control = trainer.control
         if self._step_loss is not None:
-            session.progress.add_loss(self._step_loss, 1)
-            session.progress.add_samples(args.train_batch_size * args.gradient_accumulation_steps * args.world_size)
+            session.status.progress.add_loss(self._step_loss, 1)
+            session.status.progress.add_samples(
+                args.train_batch_size * args.gradient_accumulation_steps * args.world_size
+            )
             self._step_loss = None
         self._update_status()
         flags = session.run_sync_point()
         if flags.copy or flags.save or flags.stop or control.should_save or control.should_training_stop:
             session.copy_shard(partial(self._loop.take_snapshot, StepStage.CALLBACKS), self._loop.capture_local)
-            self._copied_step = session.step
+            self._copied_step = session.steps.step
         if control.should_training_stop:  # The result is about to be saved, and completing is better than stopping.
             return
         if flags.stop or (flags.save and not (control.should_save and self._can_use_script_checkpoints)):
@@ -388,16 +415,16 @@ class TrainerCall:
 
     def _update_status(self) -> None:
         state = self._trainer.state
-        self._session.total_steps = state.max_steps
-        self._session.epoch = max(0, math.ceil(state.epoch or 0) - 1)
+        self._session.status.set_position(total_steps=state.max_steps, epoch=max(0, math.ceil(state.epoch or 0) - 1))
 
     def _on_log(self, original: Method, args: Any, state: Any, control: Any, logs: Any, **kwargs: Any) -> Any:
         self._record_metrics(logs)
-        self._session.report_metrics(state.global_step, _select_metrics(logs))
+        self._session.status.log_metrics(state.global_step, _select_metrics(logs))
         return original(args, state, control, logs, **kwargs)
 
     def _record_metrics(self, logs: Mapping[str, Any]) -> None:
-        self._session.metrics |= {name: value for name, value in _select_metrics(logs).items() if name != "loss"}
+        metrics = _select_metrics(logs).items()
+        self._session.status.update_metrics({name: value for name, value in metrics if name != "loss"})
 
     def _finish_before(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         self._finish()
@@ -433,7 +460,7 @@ class TrainerCall:
 
     def _open_best_copies(self) -> BestModelCopies:
         """Return the copies of this call. Rank zero only."""
-        return BestModelCopies(self._session.job_dir, self._session.checkpoints.find_call_name())
+        return BestModelCopies(self._session.saver.job_dir, self._session.checkpoints.find_call_name())
 
     def _find_best_model(self) -> None:
         """Look up the copy of the best checkpoint, and use it if the original is gone. Collective."""
@@ -444,7 +471,7 @@ class TrainerCall:
         step = getattr(state, "best_global_step", None)
         copy = self._open_best_copies().find(step) if step and group.is_rank_zero else None
         name = group.broadcast_bytes(str(copy or "").encode()).decode()
-        self._best_copy = self._session.share_directory(Path(name)) if name else None
+        self._best_copy = self._session.saver.share_directory(Path(name)) if name else None
         is_received = self._best_copy is not None and self._best_copy != Path(name)
         # In a pod other than that of rank zero, the directory may hold nothing but the state of the generators.
         required = "" if self._is_sharded else "trainer_state.json"
@@ -490,7 +517,7 @@ class TrainerCall:
         return not args.save_only_model and (not self._is_sharded or self._is_on_volume(Path(args.output_dir)))
 
     def _is_on_volume(self, path: Path) -> bool:
-        job_dir = self._session.job_dir
+        job_dir = self._session.saver.job_dir
         return job_dir is not None and path.resolve().is_relative_to(job_dir.resolve())
 
     def _save_for_script(self, original: Method, *args: Any, **kwargs: Any) -> None:
@@ -517,38 +544,40 @@ class TrainerCall:
             if is_best() and not self._is_sharded:
                 record_best_model(trainer.model, source)
 
-        if not self._can_use_script_checkpoints or session.job_dir is None:
+        if not self._can_use_script_checkpoints or session.saver.job_dir is None:
             save()
         else:
             if session.group.is_rank_zero:
                 _break_hard_links(source)
-            with session.save(source=source) as draft:
+            with session.saver.save(session.steps.step, source=source) as draft:
                 save()
                 if draft is not None:
-                    with session.catch_write_errors():
+                    with session.saver.catch_write_errors():
                         self._write_omitted_weights(draft)
                 self._write_state(draft, after_script_save=True)
                 rng_file = source / f"rng_state_{session.group.rank}.pth"
                 if draft is not None and rng_file.exists():  # Rank zero may be in a pod that does not have it.
-                    with session.catch_write_errors():
+                    with session.saver.catch_write_errors():
                         shutil.copyfile(rng_file, draft / rng_file.name)
         if is_best() and not self._is_on_volume(source):
             self._open_best_copies().add(source)
-        if self._copied_step != session.step and not session.checks.is_pending:  # As at the end of an epoch.
+        if self._copied_step != session.steps.step and not session.checks.is_pending:  # As at the end of an epoch.
             stage = StepStage.EPOCH if self._loop.is_epoch_ending else StepStage.STEP
             session.copy_shard(partial(self._loop.take_snapshot, stage), self._loop.capture_local)
 
     def _save(self, *, is_finished: bool = False) -> None:
         """Have the trainer write a checkpoint that only goes to the volume. Collective."""
         session = self._session
-        with session.save(is_finished=is_finished) as draft:
+        with session.saver.save(session.steps.step, is_finished=is_finished) as draft:
             if draft is None:
                 return
-            with session.catch_collective_errors(draft) if self._is_sharded else session.catch_write_errors():
+            with (
+                session.saver.catch_collective_errors(draft) if self._is_sharded else session.saver.catch_write_errors()
+            ):
                 self._write_trainer_files(draft)
             self._write_state(draft, after_script_save=False)
             session.group.barrier()
-            if session.owns_job_dir:
+            if session.saver.owns_job_dir:
                 self._move_trainer_files(draft)
             if is_finished and session.group.is_rank_zero:
                 self._export.add_joined_weights(draft)
@@ -588,25 +617,27 @@ class TrainerCall:
         if self._loop.grad_norm is not None:  # On all ranks, because reading a sharded norm may communicate.
             self._loop.grad_norm = float(self._loop.grad_norm)
         if draft is not None and session.group.is_rank_zero and self._trainer.state.global_step:
-            with session.catch_write_errors():
-                write_saved_loop(draft, self._loop.describe(stage), locals_, session.layout)
+            with session.saver.catch_write_errors():
+                write_saved_loop(draft, self._loop.describe(stage), locals_, self._layout)
                 if self._trainer.is_fsdp_enabled or self._trainer.is_deepspeed_enabled:
                     self._export.write_plan(draft)
 
-    def _write_without_group(self, draft: Path, snapshot: Mapping[str, Any], locals_: Sequence[bytes]) -> None:
+    def write_checkpoint(self, directory: Path, point: SyncPoint) -> None:
         """Write the checkpoint that the ranks would have written when the snapshot was taken."""
         trainer = self._trainer
+        snapshot = point.snapshot
+        locals_ = list(point.locals.values())
         act_as_rank = partial(patch_attribute, trainer.args.distributed_state, "process_index")
         vars(trainer.state).update(snapshot["state"])
         self._loop.restore_schedule(snapshot)
         with act_as_rank(0), patch_attribute(trainer, "store_flos", lambda: None):
-            self._write_trainer_files(draft)
-        self._move_trainer_files(draft)
+            self._write_trainer_files(directory)
+        self._move_trainer_files(directory)
         for rank, local in enumerate(locals_):
             restore_rng(get_rng(local))
             with act_as_rank(rank):
-                trainer._save_rng_state(str(draft))
-        write_saved_loop(draft, snapshot, locals_, self._session.layout)
+                trainer._save_rng_state(str(directory))
+        write_saved_loop(directory, snapshot, locals_, self._layout)
 
 
 def _read_step(checkpoint: Path) -> int:

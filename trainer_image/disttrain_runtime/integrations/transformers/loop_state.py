@@ -18,6 +18,7 @@ import torch
 from torch import Tensor
 
 from disttrain_contract.compat import IntEnum
+from disttrain_runtime.checkpoint.framework import StartingPoint
 from disttrain_runtime.integrations.transformers.data import Batching, EpochPosition
 from disttrain_runtime.recovery.data.recorder import DataRecorder
 from disttrain_runtime.recovery.dtensors import get_local_tensor
@@ -29,7 +30,7 @@ from disttrain_runtime.recovery.rank_state import (
     split_parts,
     to_bytes,
 )
-from disttrain_runtime.recovery.session import Start, read_state_file, write_state_file
+from disttrain_runtime.recovery.saving import read_state_file, write_state_file
 from disttrain_runtime.serialization.host_copy import HostCopy
 from disttrain_runtime.torch_compat.ddp import BucketLayout
 
@@ -66,12 +67,9 @@ class SavedLoop:
     layout: BucketLayout | None
 
 
-def read_saved_loop(start: Start, rank: int) -> SavedLoop | None:
-    """Return the state of the loop at `start`, or None at the beginning and at a checkpoint that the script names."""
-    if start.snapshot is not None:
-        return SavedLoop(snapshot=start.snapshot, local=start.local, layout=start.layout)
-    checkpoint = start.checkpoint
-    if checkpoint is None or checkpoint.path is None or not checkpoint.is_verified:
+def read_saved_loop(checkpoint: StartingPoint, rank: int) -> SavedLoop | None:
+    """Return the state of the loop, or None at the beginning and at a checkpoint that the script names."""
+    if checkpoint.path is None or not checkpoint.is_verified:
         return None
     if (saved := read_state_file(checkpoint.path)) is None:
         return None

@@ -24,10 +24,9 @@ STEP_END: Requirements = {
 }
 """Without these, a resume omits the evaluation and the save that follow its step, and reports that."""
 
-IN_PROCESS: Requirements = {
+EPOCHS: Requirements = {
     "_run_epoch": "model epoch train_dataloader steps_in_epoch num_update_steps_per_epoch trial ignore_keys_for_eval "
     "start_time resume_from_checkpoint epochs_trained steps_trained_in_current_epoch",
-    "_inner_training_loop": "batch_size args resume_from_checkpoint trial ignore_keys_for_eval",
     "_init_training_state": "max_steps num_update_steps_per_epoch num_train_epochs resume_from_checkpoint trial",
     "_prepare_for_training": "max_steps train_dataloader resume_from_checkpoint",
     "_finalize_training": "trial num_train_samples start_time",
@@ -37,12 +36,9 @@ IN_PROCESS: Requirements = {
     "get_batch_samples": "epoch_iterator num_batches device",
     "get_resumed_dataloader": "dataloader num_batches",
     "_tr_loss": None,
-    "_train_batch_size": None,
-    "accelerator.free_memory": "",
-    "accelerator._dataloaders": None,
     **STEP_END,
 }
-"""Without these, a survivor writes a checkpoint and all ranks restart."""
+"""Without these, the loop is followed through its callback events, and a resize repeats or skips samples."""
 
 DEVICES = ("cpu", "cuda")
 """The types of device whose random state is captured without the trainer's help."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 from disttrain_runtime.checkpoint.framework import CallIdentity, flatten_settings, hash_description
@@ -10,11 +10,11 @@ from disttrain_runtime.integrations.data_fingerprint import fingerprint_data
 from disttrain_runtime.integrations.requirements import find_mismatch
 from disttrain_runtime.integrations.transformers import private_api
 from disttrain_runtime.integrations.transformers.call import TrainerCall, is_sharded
-from disttrain_runtime.integrations.transformers.exact_call import ExactTrainerCall
-from disttrain_runtime.integrations.transformers.restarting_call import RestartingTrainerCall
-from disttrain_runtime.integrations.transformers.shards import TrainerShards, uses_fsdp2
+from disttrain_runtime.integrations.transformers.epoch_call import EpochTrainerCall
+from disttrain_runtime.integrations.transformers.event_call import EventTrainerCall
+from disttrain_runtime.integrations.transformers.live_state import uses_fsdp2
 from disttrain_runtime.rank.features import switch_off
-from disttrain_runtime.recovery.session import TrainingSession
+from disttrain_runtime.recovery.client import TrainingCall
 
 INTEGRATION = "Trainer"
 _LOOP_METHODS = ("_inner_training_loop", "_init_training_state", "_run_epoch")
@@ -26,8 +26,8 @@ _SETTINGS = (
 """The arguments that tell calls apart. Scripts often derive the gradient accumulation from the world size."""
 
 
-def create_call(trainer: Any, train: Callable[..., Any], arguments: Mapping[str, Any]) -> TrainerCall | None:
-    """Return the call of `train(trainer, **arguments)`, or None if it must run without the integration."""
+def plan_call(trainer: Any, arguments: Mapping[str, Any]) -> tuple[type[TrainerCall], TrainingCall] | None:
+    """Return the client and the description of `trainer.train(**arguments)`, or None if it must run without one."""
     if arguments.get("trial") is not None:
         switch_off("resuming hyperparameter_search()", "a restarted search may choose other trials")
         return None
@@ -37,27 +37,28 @@ def create_call(trainer: Any, train: Callable[..., Any], arguments: Mapping[str,
     if mismatch := find_mismatch(trainer, private_api.CHECKPOINTS):
         switch_off("resuming this Trainer", mismatch)
         return None
-    unknown_loop = find_mismatch(trainer, private_api.IN_PROCESS) or _describe_unknown_loop(trainer)
-    sharding = "the model is sharded by FSDP, DeepSpeed or another form of parallelism" if is_sharded(trainer) else ""
-    identity = _describe_call(trainer)
-    session = TrainingSession(INTEGRATION, identity, unknown_loop, trainer.args.device)
-    session.checks_data_position = True
-    if uses_fsdp2(trainer) and not unknown_loop:
-        session.shards = TrainerShards(trainer)
-    elif sharding:
-        session.disable_snapshots(sharding)
+    has_known_loop = _has_known_loop(trainer)
+    obstacle = ""
+    if is_sharded(trainer) and not (uses_fsdp2(trainer) and has_known_loop):
+        obstacle = "the model is sharded by FSDP, DeepSpeed or another form of parallelism"
     elif trainer.args.device.type not in private_api.DEVICES:
-        session.disable_snapshots(f"the random state of {trainer.args.device.type} devices cannot be captured")
-    return (RestartingTrainerCall if unknown_loop else ExactTrainerCall)(trainer, session, train, arguments)
+        obstacle = f"the random state of {trainer.args.device.type} devices cannot be captured"
+    call = TrainingCall(
+        identity=_describe_call(trainer),
+        device=trainer.args.device,
+        is_sharded=is_sharded(trainer),
+        obstacle=obstacle,
+        checks_data_position=True,
+        kept_checkpoints=max(trainer.args.save_total_limit or 0, 0),
+        adapts_interval=trainer.is_deepspeed_enabled,
+    )
+    return EpochTrainerCall if has_known_loop else EventTrainerCall, call
 
 
-def _describe_unknown_loop(trainer: Any) -> str:
-    for name in _LOOP_METHODS:
-        if getattr(getattr(trainer, name, None), "__module__", None) != "transformers.trainer":
-            return f"{type(trainer).__name__} has its own {name}"
-    if trainer.args.device.type not in private_api.DEVICES:
-        return f"the device is {trainer.args.device.type}"
-    return "auto_find_batch_size is set" if trainer.args.auto_find_batch_size else ""
+def _has_known_loop(trainer: Any) -> bool:
+    modules = {getattr(getattr(trainer, name, None), "__module__", None) for name in _LOOP_METHODS}
+    is_plain = trainer.args.device.type in private_api.DEVICES and not trainer.args.auto_find_batch_size
+    return is_plain and modules == {"transformers.trainer"} and not find_mismatch(trainer, private_api.EPOCHS)
 
 
 def _describe_call(trainer: Any) -> CallIdentity:

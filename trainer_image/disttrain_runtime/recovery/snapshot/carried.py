@@ -331,12 +331,12 @@ class CarriedState:
                 )
         return Export(unchecked=[f"{Check.OTHER_STATE.value} ({self._problem})"])
 
-    def add_all_constants(self, export: Export) -> Export:
-        """Return this rank's export with references to its large constants too, which hooks may create again."""
-        if self.tracker is None:
-            return export
-        tensors = [path for path in export.checksums if self.tracker.is_tensor(path)]
-        return replace(export, constants=export.constants | self.tracker.encode(at_sync_point=False, keys=tensors)[0])
+    def list_tensors(self) -> list[Tensor]:
+        """Return the tensors of the entries, without copying them."""
+        if (tracker := self.tracker) is not None:
+            with self._guard():
+                return [tensor for entry in tracker.encode(at_sync_point=True)[0].values() for tensor in entry.tensors]
+        return []
 
     def _list_constants(self) -> dict[str, str]:
         if (tracker := self.tracker) is None:

@@ -1,27 +1,28 @@
 """`CheckedState`: records the live state of a framework's ranks, and compares the objects with it after every load.
 
 A framework loads its weights and its optimizer itself, and may silently skip some. The digest of a file says nothing
-about that. So each checkpoint and each transfer includes one `StateRecord` per rank, with checksums of the objects that
-were training and with the tracked state that the framework knows nothing about.
+about that. So each checkpoint and each copy in memory includes one `StateRecord` per rank, with checksums of the
+objects that were training and with the tracked state that the framework knows nothing about.
 """
 
 from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from pathlib import Path
 from typing import Any
 
 import torch
 from torch import Tensor
+from torch.optim import Optimizer
 
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.state_transfer import pack_state, unpack_state
 from disttrain_runtime.errors import StateMismatchError
 from disttrain_runtime.rank.checks import Check, RecoveryChecks
-from disttrain_runtime.recovery.rank_state import from_bytes, to_bytes
+from disttrain_runtime.recovery.rank_state import from_bytes
 from disttrain_runtime.recovery.snapshot.carried import CarriedState, Export, checksum_entries
 from disttrain_runtime.recovery.snapshot.tracker import StateRoots
 from disttrain_runtime.recovery.snapshot.watchers import compute_checksums
@@ -67,10 +68,12 @@ class CheckedState:
 
     Attributes:
         carried: The tracked state.
+        is_sharded: Whether the ranks hold different parts of the model or of the optimizer.
         are_replicas_equal: Whether the ranks had the same parameters when they were last compared.
     """
 
-    def __init__(self, device: torch.device, job_uid: str, checks: RecoveryChecks) -> None:
+    def __init__(self, device: torch.device, job_uid: str, checks: RecoveryChecks, is_sharded: bool = False) -> None:
+        self.is_sharded = is_sharded
         self._device = device
         self._job_uid = job_uid
         self._checks = checks
@@ -79,17 +82,28 @@ class CheckedState:
         self._roots = StateRoots(models={})
         self._layout = device.type
         self._records: list[StateRecord] = []
-        """The record of each rank, from a failure until the next restore."""
+        """The record of each rank, after a failure."""
         self._pending: StateRecord | None = None
-        self._has_own_objects = False
-        """Whether the objects that are tracked now are those that `_pending` was taken from."""
 
     def track(self, roots: StateRoots, world_size: int) -> None:
         """Start tracking objects that are set up and have not been trained."""
         self._roots = roots
         self._layout = f"{self._device.type}/{world_size}" if roots.is_sharded else self._device.type
-        self._has_own_objects = False
         self.carried.track(roots)
+
+    def list_tensors(self) -> dict[str, list[Tensor]]:
+        """Return this rank's part of the weights and the optimizers, whose size is about that of a copy in memory."""
+        states = [list(getattr(optimizer, "state", {}).values()) for optimizer in self._list_optimizers()]
+        leaves = tree_leaves([self._roots.list_weights(), states, self.carried.list_tensors()])
+        return {"state": [part for leaf in leaves if isinstance(leaf, Tensor) for part in list_dense_parts(leaf)]}
+
+    def _list_optimizers(self) -> list[Optimizer]:
+        """Return the optimizers, with those inside a wrapper."""
+        optimizers = list(self._roots.get_optimizers())
+        for optimizer in optimizers:
+            inner = (leaf for leaf in tree_leaves(vars(optimizer)) if isinstance(leaf, Optimizer))
+            optimizers += [leaf for leaf in inner if leaf not in optimizers]
+        return optimizers
 
     def _take_record(self, *, at_sync_point: bool, with_later_entries: bool = False) -> StateRecord:
         export = self.carried.export(at_sync_point=at_sync_point, with_later_entries=with_later_entries)
@@ -119,14 +133,10 @@ class CheckedState:
 
     def roll_back(self, rank: int) -> None:
         """Return to the last sync point, and record what each rank had then. Raises RecoveryError."""
-        if self._records:  # The recovery from the previous failure has not come as far as `confirm`.
-            return
         self.carried.roll_back()
         own = self._take_record(at_sync_point=True)
         exports = self.carried.derive_exports(own.export, rank, self.carried.rows, at_sync_point=True)
         self._records = [replace(own, export=export) for export in exports]
-        self._pending = replace(own, export=self.carried.add_all_constants(own.export))
-        self._has_own_objects = True
 
     def describe_missing(self, ranks: list[int] | None = None) -> str:
         """Return which state of these ranks, or of any, only their own checkpoints have, or an empty string."""
@@ -135,46 +145,28 @@ class CheckedState:
                 return f"only rank {rank} had its value of {summarize_names(missing)}"
         return ""
 
-    def pack_transfer(self, rank: int) -> dict[str, Any]:
-        """Return what the replacement of `rank` passes to `receive`."""
-        return {
-            "record": self._records[rank].state_dict(),
-            "rows": [from_bytes(row) for row in self.carried.rows],
-            "constants": [row.decode() for row in self.carried.constant_rows],
-        }
+    def pack_records(self, ranks: Sequence[int]) -> dict[str, Any]:
+        """Return the records that `roll_back` has taken for these ranks, or else this rank's of the present moment."""
+        records = [self._records[rank] for rank in ranks] if self._records else [self._take_record(at_sync_point=False)]
+        first = records[0].export
+        exports = [record.export.state_dict(record.export.list_shared(first)) for record in records]
+        return {"first": records[0].state_dict(), "exports": dict(zip(ranks, exports, strict=True))}
 
-    def receive(self, transfer: Mapping[str, Any]) -> None:
-        """Keep a survivor's `pack_transfer` until `confirm_transfer`."""
-        self._records = []
-        self._pending = StateRecord.from_state_dict(transfer["record"])
-        self._has_own_objects = False
-        self.carried.set_rows([to_bytes(row) for row in transfer["rows"]])
-        self.carried.constant_rows = [row.encode() for row in transfer["constants"]]
+    def expect_record(self, records: Mapping[str, Any], rank: int) -> None:
+        """Keep one of the `pack_records` of an earlier process until `confirm_memory`."""
+        first = StateRecord.from_state_dict(records["first"])
+        self._pending = replace(first, export=Export.from_state_dict(records["exports"][rank], first.export))
 
-    def pack_record(self, rank: int) -> dict[str, Any]:
-        """Return the record that `roll_back` has taken for `rank`, or else this rank's of the present moment."""
-        return (self._records[rank] if self._records else self._take_record(at_sync_point=False)).state_dict()
-
-    def expect_record(self, record: Mapping[str, Any]) -> None:
-        """Keep the `pack_record` of an earlier process until `confirm_transfer`."""
-        self._pending = StateRecord.from_state_dict(record)
-
-    def confirm_transfer(self) -> None:
+    def confirm_memory(self, *, is_resized: bool) -> None:
         """Restore the tracked state from memory, and check what the client has loaded. Raises StateMismatchError."""
         record = self._pending
         assert record is not None
-        if self._has_own_objects:
-            self.carried.roll_back(with_weights=False)  # Entering the framework's loop again may have changed it.
-            self.carried.restart_checks()
-            self.carried.report(record.export, self._checks)
-        else:
-            self.carried.load(record.export, self._checks)
+        self._pending = None
+        self.carried.load(replace(record.export, checksums={}) if is_resized else record.export, self._checks)
         self._check_weights(record, record)
         if names := find_differences(record.optimizer, self._checksum_optimizers()):
-            raise StateMismatchError(f"the optimizer state of {summarize_names(names)} differs after the transfer")
+            raise StateMismatchError(f"the optimizer state of {summarize_names(names)} differs after loading")
         self._checks.add_passed(Check.OPTIMIZER)
-        self._records = []
-        self._pending = None
 
     # Checkpoints
 

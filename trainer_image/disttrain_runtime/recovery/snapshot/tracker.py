@@ -565,10 +565,6 @@ class StateTracker:
         """Return the paths of those objects that existed before training."""
         return {self._graph.paths[id(value)] for value in values if id(value) in self._graph.paths}
 
-    def is_tensor(self, path: str) -> bool:
-        """Return whether a path names a tensor, which unlike an array is encoded without a copy."""
-        return isinstance(self._graph.objects[path], Tensor)
-
     def count_bytes(self, path: str) -> int:
         """Return the size of a tensor or an array."""
         return _count_bytes(self._graph.objects[path])

@@ -1,16 +1,19 @@
-"""`RestartingTrainerCall`: exact resumes for a training loop that cannot be entered again, as in transformers 4.
+"""`EventTrainerCall`: exact resumes for any other training loop, such as that of transformers 4 or of a subclass.
 
-After a failure a survivor writes a checkpoint, and all ranks restart. The trainer then resumes in its own way, which
-omits the rest of the last step and loads its next batches with other random numbers. This class completes that step at
-the end of `on_train_begin`, and passes its own, verified iterator to `get_batch_samples` for the rest of the epoch.
+The trainer resumes in its own way, which omits the rest of the last step and loads its next batches with other random
+numbers. This class completes that step at the end of `on_train_begin`, and passes its own, verified iterator to
+`get_batch_samples` for the rest of the epoch. State from memory comes with a directory that has only the counters.
 """
 
 from __future__ import annotations
 
+import json
 import sys
+import tempfile
 import time
 from collections.abc import Iterator, Mapping
-from dataclasses import replace
+from dataclasses import asdict, replace
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -24,9 +27,10 @@ from disttrain_runtime.integrations.transformers import data, private_api
 from disttrain_runtime.integrations.transformers.call import Method, TrainerCall
 from disttrain_runtime.integrations.transformers.data import Batching, EpochPosition
 from disttrain_runtime.integrations.transformers.loop_state import SavedLoop, StepStage
+from disttrain_runtime.recovery.client import Start, SyncPoint
 from disttrain_runtime.recovery.data.recorder import find_length
 from disttrain_runtime.recovery.rank_state import capture_rng, restore_rng
-from disttrain_runtime.recovery.session import Start, TrainingSession
+from disttrain_runtime.recovery.session import TrainingSession
 from disttrain_runtime.torch_compat.ddp import impose_bucket_layout
 
 
@@ -34,7 +38,7 @@ class _AlreadyFinished(BaseException):
     """Leaves a loop that would otherwise train one more step after the last one."""
 
 
-class RestartingTrainerCall(TrainerCall):
+class EventTrainerCall(TrainerCall):
     """A call that follows the trainer's loop through its callback events."""
 
     def __init__(self, trainer: Any, session: TrainingSession, train: Method, arguments: Mapping[str, Any]) -> None:
@@ -67,9 +71,18 @@ class RestartingTrainerCall(TrainerCall):
     @override
     def _enter_loop(self, start: Start) -> Any:
         try:
-            return super()._enter_loop(start)
+            if not self._memory:
+                return super()._enter_loop(start)
+            with tempfile.TemporaryDirectory(prefix="disttrain-") as directory:
+                Path(directory, "trainer_state.json").write_text(self._memory["trainer_state"], encoding="utf-8")
+                return self._train_from(Path(directory))
         except _AlreadyFinished:
             return self._return_earlier_result()
+
+    @override
+    def state_dict(self, point: SyncPoint) -> dict[str, Any]:
+        counters = json.dumps(asdict(self._trainer.state) | point.snapshot["state"], default=float)
+        return super().state_dict(point) | {"trainer_state": counters}
 
     def _return_earlier_result(self) -> Any:
         trainer = self._trainer
@@ -87,7 +100,7 @@ class RestartingTrainerCall(TrainerCall):
     # Resuming
 
     def _wrap_model(self, original: Method, *args: Any, **kwargs: Any) -> Any:
-        with impose_bucket_layout(self._session.layout):
+        with impose_bucket_layout(self._layout):
             return original(*args, **kwargs)
 
     @override
@@ -232,7 +245,7 @@ class RestartingTrainerCall(TrainerCall):
         self._skips_evaluation = False
         self._loop.is_epoch_ending = False
         if not self._loop.recorder.batches:
-            self._session.begin_step()
+            self._session.steps.begin_step()
         return super()._on_step_begin(original, *args, **kwargs)
 
     @override

@@ -1,7 +1,7 @@
-"""`ExactTrainerCall`: in-process recovery and bit-identical resumes for a training loop that can be entered again.
+"""`EpochTrainerCall`: bit-identical resumes for a training loop that runs each epoch in a method of its own.
 
-A survivor enters `_inner_training_loop` again with the model, the optimizer and the callbacks that it has. A
-replacement enters `train` as usual, and loads a survivor's state when its first epoch begins.
+The state is loaded when the first epoch begins, and that epoch continues after the restored step. The position and the
+end of training are converted if the number of ranks or the batch size has changed.
 """
 
 from __future__ import annotations
@@ -19,28 +19,9 @@ from disttrain_runtime.integrations.transformers import data
 from disttrain_runtime.integrations.transformers.call import Method, TrainerCall
 from disttrain_runtime.integrations.transformers.data import Batching, EpochPosition
 from disttrain_runtime.integrations.transformers.loop_state import StepStage
-from disttrain_runtime.recovery.rank_state import (
-    capture_rng,
-    export_weights,
-    keep_optimizer_dtypes,
-    load_weights,
-    restore_rng,
-)
-from disttrain_runtime.recovery.script_group import CollectiveLog
-from disttrain_runtime.recovery.session import (
-    Start,
-    TrainingSession,
-    convert_to_recovery_error,
-)
+from disttrain_runtime.recovery.session import TrainingSession
 from disttrain_runtime.system.patching import patch_attribute
-from disttrain_runtime.torch_compat.ddp import (
-    attach_ddp,
-    find_attach_obstacle,
-    find_ddp,
-    impose_bucket_layout,
-    release_ddp,
-)
-from disttrain_runtime.torch_compat.scaler import reset_scaler_step
+from disttrain_runtime.torch_compat.ddp import find_ddp, impose_bucket_layout
 
 
 class _Batches:
@@ -53,24 +34,18 @@ class _Batches:
         return self._iterator
 
 
-class ExactTrainerCall(TrainerCall):
-    """A call that survives the failure of a peer, if its session does, and that resumes exactly."""
+class EpochTrainerCall(TrainerCall):
+    """A call that follows the trainer's loop through its methods."""
 
     def __init__(self, trainer: Any, session: TrainingSession, train: Method, arguments: Mapping[str, Any]) -> None:
         super().__init__(trainer, session, train, arguments)
-        self._is_survivor = False
         self._is_repeating = False
         self._has_new_batching = False
-        self._train_begin_log = CollectiveLog()
-        self._requires_grad: list[bool] = []
-        self._entry_rng = b""
 
     @override
     def _list_hooks(self) -> list[tuple[Any, str, Method]]:
         trainer = self._trainer
-        return [
-            *super()._list_hooks(),
-            (trainer, "get_train_dataloader", self._create_loader),
+        hooks: list[tuple[Any, str, Method]] = [
             (trainer, "set_initial_training_values", self._plan_training),
             (trainer, "_init_training_state", self._init_state),
             (trainer, "_prepare_for_training", self._wrap_model),
@@ -79,51 +54,7 @@ class ExactTrainerCall(TrainerCall):
             (trainer, "_get_grad_norm", self._record_grad_norm),
             (trainer, "_finalize_training", self._finish_before),
         ]
-
-    # The interface of a `SessionClient`
-
-    @override
-    def _enter_loop(self, start: Start) -> Any:
-        if start.snapshot is None:
-            return super()._enter_loop(start)
-        trainer = self._trainer
-        # It would forget the prepared model, and its garbage collection takes longer than the rest of a recovery.
-        with patch_attribute(trainer.accelerator, "free_memory", lambda: trainer.accelerator._dataloaders.clear()):
-            if not self._is_survivor:
-                return super()._enter_loop(start)
-            return trainer._inner_training_loop(
-                batch_size=trainer._train_batch_size,
-                args=trainer.args,
-                ignore_keys_for_eval=self._arguments.get("ignore_keys_for_eval"),
-            )
-
-    def _get_state(self) -> Mapping[str, Any]:
-        trainer = self._trainer
-        scaler = self._trainer.accelerator.scaler
-        return {
-            "weights": export_weights(trainer.model),
-            "optimizer": trainer.optimizer.state_dict(),
-            "scaler": scaler.state_dict() if scaler is not None else None,
-        }
-
-    @override
-    def release_group(self) -> None:
-        trainer = self._trainer
-        self._is_survivor = True
-        if (ddp := find_ddp(trainer.model_wrapped)) is not None:
-            release_ddp(ddp)
-        trainer.model.zero_grad()
-        if (scaler := trainer.accelerator.scaler) is not None and scaler.is_enabled():
-            reset_scaler_step(scaler)  # It would remember that the dropped gradients were unscaled.
-
-    # Entering the loop
-
-    def _create_loader(self, original: Method) -> Any:
-        """Create the loader from the same random state in each group, because it takes its seed from that."""
-        if self._saved is not None and self._is_survivor:
-            restore_rng(self._entry_rng)
-        self._entry_rng = self._entry_rng or capture_rng()
-        return original()
+        return super()._list_hooks() + hooks
 
     def _plan_training(self, original: Method, args: Any, loader: Any, *rest: Any, **kwargs: Any) -> Any:
         """Convert the position and the end of training if the size of a step has changed."""
@@ -165,15 +96,10 @@ class ExactTrainerCall(TrainerCall):
             position = self._loop.position.epoch, self._loop.position.batches
         return position
 
-    def _wrap_model(self, original: Method, max_steps: int, train_dataloader: Any, *args: Any, **kwargs: Any) -> Any:
+    def _wrap_model(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         trainer = self._trainer
-        with impose_bucket_layout(self._session.layout, skip_broadcast=self._start.snapshot is not None):
-            if self._is_survivor:
-                self._attach_wrapper()
-                trainer.callback_handler.train_dataloader = train_dataloader
-                return trainer.model_wrapped, train_dataloader
-            result = original(max_steps, train_dataloader, *args, **kwargs)
-        self._requires_grad = [parameter.requires_grad for parameter in self.parameters()]
+        with impose_bucket_layout(self._layout):
+            result = original(*args, **kwargs)
         is_wrapped = any(find_ddp(module) is not None for module in trainer.model_wrapped.modules())
         if trainer.args.world_size > 1 and not self._is_sharded and not is_wrapped:
             self._session.refuse_independent_ranks(
@@ -181,36 +107,6 @@ class ExactTrainerCall(TrainerCall):
                 "That happens if evaluate() or predict() precedes train(). Set eval_on_start=True instead"
             )
         return result
-
-    def _attach_wrapper(self) -> None:
-        """Attach the survivor's wrapper to the new group, for the same parameters as that of a replacement."""
-        if (ddp := find_ddp(self._trainer.model_wrapped)) is not None:
-            flags = [parameter.requires_grad for parameter in self.parameters()]
-            self._set_requires_grad(self._requires_grad)
-            attach_ddp(ddp)
-            self._set_requires_grad(flags)
-
-    def _set_requires_grad(self, flags: list[bool]) -> None:
-        for parameter, flag in zip(self.parameters(), flags, strict=True):
-            parameter.requires_grad_(flag)
-
-    @override
-    def _on_train_begin(self, original: Method, *args: Any, **kwargs: Any) -> Any:
-        """Send the event once per process. Survivors only repeat its collectives, as partners of a replacement."""
-        log = self._train_begin_log
-        if self._is_survivor:
-            log.replay()
-            return self._trainer.control
-        if self._session.is_recoverable:
-            log.start()
-        try:
-            control = super()._on_train_begin(original, *args, **kwargs)
-        finally:
-            log.stop()
-        ddp = find_ddp(self._trainer.model_wrapped)
-        if obstacle := log.obstacle or (find_attach_obstacle(ddp) if ddp is not None else None):
-            self._session.limit(obstacle)
-        return control
 
     def _evaluate(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         return original(*args, **kwargs) if self._saved is None else None  # `eval_on_start` has already happened.
@@ -238,15 +134,6 @@ class ExactTrainerCall(TrainerCall):
     def _resume_epoch(self, run_epoch: Method, loop: dict[str, Any]) -> None:
         """Restore the state, complete the last step and run the rest of its epoch."""
         trainer = self._trainer
-        if self._start.snapshot is not None:
-            # Only now may the weights be overwritten, because the set-up hooks must see the initial ones.
-            state = None if self._is_sharded else self._session.transfer_state(self._get_state)
-            with convert_to_recovery_error("the state of the survivors cannot be loaded"):
-                if self._is_sharded:
-                    self._session.load_shard()
-                elif state is not None:
-                    self._load_state(state)
-                self._loop.restore_schedule(self._start.snapshot)
         stage = self._restore()
         batches = self._resume_data()
         if stage < StepStage.CALLBACKS:
@@ -287,12 +174,3 @@ class ExactTrainerCall(TrainerCall):
         return data.resume_epoch(
             self._session, self._loop.recorder, self._loop.loader, epoch, trainer.get_resumed_dataloader
         )
-
-    def _load_state(self, state: dict[str, Any]) -> None:
-        trainer = self._trainer
-        load_weights(trainer.model, state["weights"])
-        with keep_optimizer_dtypes(trainer.optimizer):
-            trainer.optimizer.load_state_dict(state["optimizer"])
-        if state["scaler"] is not None:
-            trainer.accelerator.scaler.load_state_dict(state["scaler"])
-        state.clear()  # It is as large as the model and the optimizer.

@@ -1,0 +1,55 @@
+"""Runs sends and receives in threads, while the main thread trains or sets up."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from threading import Thread
+
+from disttrain_runtime.distributed.group import MONITOR_SECONDS
+
+_CANCEL_SECONDS = 1.0
+"""How long threads get to notice an abort. It takes milliseconds, but gloo can leave one blocked forever."""
+
+
+class BackgroundTransfer:
+    """Starts one thread for each function.
+
+    Attributes:
+        seconds: The time until the slowest one ended.
+    """
+
+    def __init__(self, parts: Sequence[Callable[[], None]], clock: Callable[[], float] = time.monotonic) -> None:
+        self._clock = clock
+        self._began = clock()
+        self._error: Exception | None = None
+        self.seconds = 0.0
+        self._threads = [Thread(target=self._run, args=(part,), name="state-transfer", daemon=True) for part in parts]
+        for thread in self._threads:
+            thread.start()
+
+    @property
+    def is_done(self) -> bool:
+        """Whether all functions have ended, successfully or not."""
+        return not any(thread.is_alive() for thread in self._threads)
+
+    def finish(self) -> None:
+        """Wait for all functions, and raise the error of any."""
+        while not self.is_done and self._error is None:
+            for thread in self._threads:
+                thread.join(MONITOR_SECONDS)
+        if self._error is not None:
+            raise self._error
+
+    def cancel(self) -> None:
+        """Give up after the group was aborted."""
+        end = time.monotonic() + _CANCEL_SECONDS
+        for thread in self._threads:
+            thread.join(max(0.0, end - time.monotonic()))
+
+    def _run(self, part: Callable[[], None]) -> None:
+        try:
+            part()
+        except Exception as error:  # `finish` raises it in the main thread.
+            self._error = error
+        self.seconds = self._clock() - self._began

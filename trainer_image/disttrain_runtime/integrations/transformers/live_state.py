@@ -1,0 +1,89 @@
+"""`LiveState`: this rank's weights and optimizer, or its FSDP2 shard of them, for a restart from memory."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from torch import Tensor
+from typing_extensions import override
+
+from disttrain_runtime.integrations.transformers.weights import has_adapters
+from disttrain_runtime.recovery import dtensors
+from disttrain_runtime.recovery.rank_state import export_weights, keep_optimizer_dtypes, load_weights
+from disttrain_runtime.torch_compat.fsdp import list_sharded_parameters, reshard
+
+
+def uses_fsdp2(trainer: Any) -> bool:
+    """Return whether the trainer shards its model with `fully_shard`."""
+    return bool(trainer.is_fsdp_enabled) and getattr(trainer.accelerator.state.fsdp_plugin, "fsdp_version", 1) == 2
+
+
+class LiveState:
+    """The state of a trainer whose model is replicated."""
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer = trainer
+
+    def count_shards(self, world_size: int) -> int:
+        """Return the n for which rank r holds shard r modulo n."""
+        return 1
+
+    def list_weights(self) -> list[Tensor]:
+        """Return this rank's part of each parameter."""
+        return list(self._trainer.model.parameters())
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the live state."""
+        scaler = self._trainer.accelerator.scaler
+        weights, optimizer = self._export()
+        return {"weights": weights, "optimizer": optimizer, "scaler": scaler and scaler.state_dict()}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Copy the result of `state_dict` into the live state. Raises RecoveryError if it does not fit."""
+        trainer = self._trainer
+        with keep_optimizer_dtypes(trainer.optimizer):
+            self._load(state["weights"], state["optimizer"])
+        if state["scaler"] is not None:
+            trainer.accelerator.scaler.load_state_dict(state["scaler"])
+
+    def _export(self) -> tuple[Mapping[str, Tensor], Mapping[str, Any]]:
+        return export_weights(self._trainer.model), self._trainer.optimizer.state_dict()
+
+    def _load(self, weights: Mapping[str, Tensor], optimizer: Mapping[str, Any]) -> None:
+        load_weights(self._trainer.model, weights)
+        self._trainer.optimizer.load_state_dict(dtensors.clone_state(optimizer))
+
+
+class LiveShard(LiveState):
+    """The state of a trainer that shards its model with FSDP2."""
+
+    @override
+    def count_shards(self, world_size: int) -> int:
+        parameters = list_sharded_parameters(self._trainer.model).values()
+        # FSDP does not average the gradients of the parameters that it ignores, so each rank has its own.
+        has_own = any(parameter.requires_grad and not dtensors.is_dtensor(parameter) for parameter in parameters)
+        return world_size if has_own else dtensors.count_shards(parameters, world_size)
+
+    @override
+    def list_weights(self) -> list[Tensor]:
+        parameters = list_sharded_parameters(self._trainer.model).values()
+        return [dtensors.get_local_tensor(parameter) for parameter in parameters if parameter.requires_grad]
+
+    @override
+    def _export(self) -> tuple[Mapping[str, Tensor], Mapping[str, Any]]:
+        """Leave out the frozen base of an adapter, which is only compared after a load."""
+        trainer = self._trainer
+        parameters = list_sharded_parameters(trainer.model)
+        weights = export_weights(trainer.model) | parameters
+        if has_adapters(trainer.model):
+            weights = {name: value for name, value in weights.items() if value.requires_grad or name not in parameters}
+        local = {name: dtensors.get_local_tensor(value) for name, value in weights.items()}
+        return local, dtensors.export_optimizer_shard(trainer.optimizer)
+
+    @override
+    def _load(self, weights: Mapping[str, Tensor], optimizer: Mapping[str, Any]) -> None:
+        trainer = self._trainer
+        reshard(trainer.model)  # The next forward pass would use the gathered initial weights.
+        dtensors.load_local_tensors(export_weights(trainer.model), weights)
+        trainer.optimizer.load_state_dict(dtensors.import_optimizer_shard(trainer.optimizer, optimizer))

@@ -1,0 +1,149 @@
+"""`MemoryCopies`: puts the state of one training call into the pod's memory, and takes it out in the next process.
+
+If several ranks hold each shard, as all do for a replicated model, a survivor leaves its live state after a failure.
+Otherwise the ranks send copies to their buddies during training.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from typing import Any
+
+from disttrain_contract.stall import Phase
+from disttrain_runtime.checkpoint.framework import FrameworkCheckpoints
+from disttrain_runtime.distributed.group import Group
+from disttrain_runtime.errors import RecoveryError
+from disttrain_runtime.rank.runtime import RankRuntime
+from disttrain_runtime.recovery.buddy import BuddyCopies
+from disttrain_runtime.recovery.client import MemoryState, SessionClient, SyncPoint
+from disttrain_runtime.recovery.consistency import digest_tensors
+from disttrain_runtime.recovery.dtensors import clone_state
+from disttrain_runtime.recovery.pod_memory import PodMemory
+from disttrain_runtime.recovery.rank_state import from_bytes, to_bytes
+from disttrain_runtime.recovery.snapshot.records import CheckedState
+
+logger = logging.getLogger(__name__)
+
+
+class MemoryCopies:
+    """The copies of one call on one rank. The constructor is a collective.
+
+    Attributes:
+        buddies: Makes the copies during training, and knows whether they fit. None if the call uses no memory.
+        has_other_call: Whether the memory holds the state of another call of the script.
+    """
+
+    def __init__(
+        self,
+        runtime: RankRuntime,
+        group: Group,
+        checkpoints: FrameworkCheckpoints,
+        state: CheckedState,
+        memory: PodMemory | None,
+    ) -> None:
+        self._runtime = runtime
+        self._group = group
+        self._checkpoints = checkpoints
+        self._state = state
+        self._memory = memory
+        self.buddies: BuddyCopies | None = None
+        self._version = memory.start_fetch(group) if memory is not None else None
+        if memory is not None and memory.is_available:
+            owner = group.broadcast_bytes(checkpoints.identify_call().encode()).decode()
+            self.buddies = BuddyCopies(runtime.config.run.buddy_every_steps, runtime.clock, memory, owner)
+        self.has_other_call = self._version is not None and self.find_step() is None
+
+    @property
+    def is_active(self) -> bool:
+        """Whether the ranks make copies during training."""
+        return self.buddies is not None and self.buddies.is_active
+
+    @property
+    def can_leave(self) -> bool:
+        """Whether a survivor would leave its live state."""
+        return self.buddies is not None and self.buddies.has_replicas and not self.buddies.obstacle
+
+    def find_step(self) -> int | None:
+        """Return the step of this call that the previous processes have left completely, if there is one."""
+        is_own = self._version is not None and self.buddies is not None and self._version.owner == self.buddies.owner
+        return self._version.step if self._version is not None and is_own else None
+
+    def load(self, step: int) -> MemoryState:
+        """Return this rank's state of `find_step`, and report the restore once all pods have theirs. Collective."""
+        group = self._group
+        assert self._memory is not None
+        assert self._version is not None
+        shard = self._memory.load(group, self._signal_transfer)
+        rank = group.rank % shard["world_size"]
+        self._state.expect_record(shard["records"], rank)
+        self._checkpoints.call_name = shard["call"]
+        if group.is_rank_zero:
+            self._checkpoints.resume(step, self._version.source, shard["schedule"])
+        return MemoryState(
+            state=shard["state"],
+            snapshot=clone_state(shard["snapshot"]),
+            local=to_bytes(shard["locals"][rank]),
+            world_size=shard["world_size"],
+        )
+
+    def detach(self) -> None:
+        """Stop depending on what was fetched. All ranks must do so before the collective that precedes a sync point."""
+        self.has_other_call = False
+        if self._memory is not None:
+            self._memory.detach()
+
+    def replicate(self, client: SessionClient[Any], take_point: Callable[[], SyncPoint], step: int) -> None:
+        """Copy the present state to the buddies, if the ranks make such copies. Collective."""
+        if self.buddies is None or not self.buddies.is_active or self.has_other_call:
+            return
+        self._group.confirm_collectives()
+        self._signal_transfer()
+        if all(self._group.all_gather_int(digest_tensors(client.list_weights())[1])):
+            self.buddies.replicate(step, lambda: self._pack(client, take_point()), self._signal_transfer)
+        self._runtime.heartbeat.enter(Phase.BETWEEN_STEPS)
+
+    def leave(self, client: SessionClient[Any], point: SyncPoint) -> bool:
+        """Leave the state to which this rank has rolled back, and return whether the pod has it now."""
+        if self.buddies is None or not self.can_leave:
+            return False
+        group = self._group
+        num_shards = self.buddies.num_shards
+        ranks = range(group.rank % num_shards, group.world_size, num_shards)
+        point = replace(point, locals={rank: point.locals[rank] for rank in ranks})
+        try:
+            # Without a volume, a recovery that reports what it lacks is better than starting over.
+            if self._checkpoints.is_enabled and (missing := self._state.describe_missing(list(ranks))):
+                raise RecoveryError(missing)
+            if not digest_tensors(client.list_weights())[1]:
+                raise RecoveryError("the weights are NaN or infinite")
+            shard = self._pack(client, point)
+            self.buddies.keep(point.step, shard, self._signal_save, point.revision, is_whole=not self._state.is_sharded)
+        except Exception as error:  # A checkpoint may still succeed.
+            logger.warning("step %d cannot be left in memory: %s", point.step, error)
+            return False
+        return True
+
+    def _pack(self, client: SessionClient[Any], point: SyncPoint) -> Mapping[str, Any]:
+        return {
+            "state": client.state_dict(point),
+            "snapshot": point.snapshot,
+            "locals": {rank: from_bytes(local) for rank, local in point.locals.items()},
+            "records": self._state.pack_records(list(point.locals)),
+            "world_size": self._group.world_size,
+            "call": self._checkpoints.call_name,
+            "schedule": self._checkpoints.export_schedule(),
+        }
+
+    def close(self) -> None:
+        """Drop the copies of this call, and make no more."""
+        if self.buddies is not None and not self.has_other_call:  # That state may still be arriving in the files.
+            self.buddies.close()
+        self.buddies = None
+
+    def _signal_transfer(self) -> None:
+        self._runtime.heartbeat.enter(Phase.STATE_TRANSFER)
+
+    def _signal_save(self) -> None:
+        self._runtime.heartbeat.enter(Phase.SAVING)

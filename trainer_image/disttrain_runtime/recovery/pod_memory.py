@@ -1,0 +1,224 @@
+"""`PodMemory`: the training state that ranks leave in files of their agent, and that the next ranks load.
+
+Each local rank owns two files, and all ranks of the pod can read all of them. A pod therefore needs each shard once,
+and a replicated model is a single shard. When a new process group forms, the ranks choose the newest step of which all
+shards exist. A pod that lacks a shard fetches it in the background, while the script sets up its model and its data.
+The files are kept until the ranks have made a new step, so a further failure loses nothing that a pod holds.
+
+See docs/design/0064-restart-from-memory.md.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import random
+import weakref
+from collections import defaultdict, deque
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import astuple, dataclass, replace
+from functools import cache, partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import torch.distributed as dist
+
+from disttrain_runtime.distributed.background import BackgroundTransfer
+from disttrain_runtime.distributed.group import Group
+from disttrain_runtime.recovery.memory_budget import KEEP_FRACTION, RankMemory, describe_shortage
+from disttrain_runtime.recovery.shard_buffer import Label, PackedShard, ShardBuffer
+from disttrain_runtime.system.memory import find_memory_cgroup, read_memory_limits
+
+if TYPE_CHECKING:
+    from disttrain_runtime.rank.runtime import RankRuntime
+
+MAX_ATTEMPTS = 4
+"""How many groups may start from the same copies without making a newer one."""
+GROUP_ID_BITS = 62
+"""The size of a group ID, which must fit into a signed 64-bit integer."""
+
+
+@dataclass(frozen=True, slots=True)
+class FetchPlan:
+    """The state from which a group continues, and how it reaches the pods that lack it.
+
+    Attributes:
+        version: The `Label.version` of the copies.
+        sources: The sending rank for each receiving rank, in the order of the transfers. A receiver may send too.
+    """
+
+    version: Label
+    sources: Mapping[int, int]
+
+
+def plan_fetch(labels: Sequence[Collection[Label]], local_world_size: int) -> FetchPlan | None:
+    """Choose the newest state of which every shard exists, and send each pod one copy of each shard that it lacks.
+
+    Args:
+        labels: What each rank has in its own files. Rank r needs shard r modulo the number of shards.
+        local_world_size: The number of consecutive ranks in one pod.
+
+    Returns:
+        The plan, which is identical on all ranks, or None if no state is complete.
+    """
+    holders: defaultdict[Label, defaultdict[int, deque[int]]] = defaultdict(lambda: defaultdict(deque))
+    for rank, own in enumerate(labels):
+        for label in own:
+            holders[label.version][label.shard].append(rank)
+    version = max((v for v, shards in holders.items() if len(shards) == v.num_shards), default=None)
+    if version is None:
+        return None
+    present = {(rank // local_world_size, shard) for shard, ranks in holders[version].items() for rank in ranks}
+    sources = {}
+    for rank in range(len(labels)):
+        shard = rank % version.num_shards
+        if (rank // local_world_size, shard) not in present:
+            present.add((rank // local_world_size, shard))
+            senders = holders[version][shard]
+            sources[rank] = senders[0]
+            senders.rotate(-1)
+            senders.append(rank)  # The number of senders doubles in each round.
+    return FetchPlan(version, sources)
+
+
+class PodMemory:
+    """The files of one pod, as one of its ranks sees them.
+
+    Attributes:
+        own_buffers: The two that only this rank writes, or an empty list if it may not recover from memory.
+        is_available: Whether all ranks of the current group have such files.
+        group_id: A random number that identifies the current group in labels.
+        loaded_bytes: The size of the copy that this process has loaded.
+    """
+
+    def __init__(self, paths: Sequence[str], local_rank: int, *, is_rejected: bool = False) -> None:
+        """Open the files.
+
+        Args:
+            paths: Two files for each local rank, or none.
+            local_rank: The position of this rank in its pod.
+            is_rejected: Whether earlier attempts with the present copies have failed.
+        """
+        self._paths = paths
+        self._buffers = [ShardBuffer(path) for path in paths]
+        self.own_buffers = self._buffers[2 * local_rank : 2 * local_rank + 2]
+        self.is_available = False
+        self.group_id = self.loaded_bytes = 0
+        self._world: weakref.ref[dist.ProcessGroup] | None = None
+        self._version: Label | None = None
+        self._transfer: BackgroundTransfer | None = None
+        self._on_chunk: Callable[[], None] = lambda: None
+        for buffer in self.own_buffers:
+            if (label := buffer.label) is not None:
+                is_given_up = is_rejected or label.attempts >= MAX_ATTEMPTS
+                buffer.label = None if is_given_up else replace(label, attempts=label.attempts + 1)
+
+    def start_fetch(self, group: Group) -> Label | None:
+        """Start fetching the newest complete state, and return its version. Collective.
+
+        Further calls in the same process group only return the version. All other copies are dropped.
+        """
+        assert dist.group.WORLD is not None
+        if self._world is not None and self._world() is dist.group.WORLD:
+            return self._version
+        self._world = weakref.ref(dist.group.WORLD)
+        if self._transfer is not None:  # The script has replaced its process group.
+            self._transfer.cancel()
+            self._transfer = None
+        labels = [b.label for b in self.own_buffers if b.label and b.label.world_size in (0, group.world_size)]
+        own = [bool(self.own_buffers), random.SystemRandom().getrandbits(GROUP_ID_BITS), list(map(astuple, labels))]
+        rows = [json.loads(row) for row in group.all_gather_bytes(json.dumps(own).encode())]
+        self.is_available = all(row[0] for row in rows)
+        self.group_id = rows[0][1]
+        inventory = [[Label(*fields) for fields in row[2]] for row in rows]
+        plan = plan_fetch(inventory, group.local_world_size) if self.is_available else None
+        self._version = plan.version if plan is not None else None
+        for buffer in self.own_buffers:
+            if buffer.label is None or buffer.label.version != self._version:
+                buffer.release()
+        if plan is not None and plan.sources:
+            self._transfer = BackgroundTransfer(self._list_transfers(plan, group.with_p2p_channel()))
+        return self._version
+
+    def _list_transfers(self, plan: FetchPlan, channel: Group) -> list[Callable[[], None]]:
+        """Return this rank's sends and its receive, as one function for each shard."""
+        num_shards = plan.version.num_shards
+        buffers = {buffer.label.shard: buffer for buffer in self.own_buffers if buffer.label is not None}
+        steps: defaultdict[int, list[Callable[[Callable[[], None]], None]]] = defaultdict(list)
+        for dst_rank, src_rank in plan.sources.items():
+            shard = dst_rank % num_shards
+            if dst_rank == channel.rank:
+                # Both files can be in use only if no other rank needs this shard, and the ranks were renumbered.
+                buffers[shard] = next((b for b in self.own_buffers if b.label is None), None) or ShardBuffer()
+                self._buffers.append(buffers[shard])
+                steps[shard].append(partial(buffers[shard].receive, channel, src_rank))
+            elif src_rank == channel.rank:
+                steps[shard].append(partial(buffers[shard].send, channel, dst_rank))
+
+        def run(shard: int) -> None:
+            for step in steps[shard]:
+                step(lambda: self._on_chunk())
+
+        return [partial(run, shard) for shard in steps]
+
+    def load(self, group: Group, on_chunk: Callable[[], None]) -> dict[str, Any]:
+        """Wait until all pods have the state that `start_fetch` has found, and return this rank's shard. Collective.
+
+        Its tensors are views of a file, and valid until that changes or for good after `detach`.
+
+        Raises:
+            TransferError: The state arrived damaged.
+        """
+        version = self._version
+        assert version is not None
+        self._wait(on_chunk)
+        group.barrier()
+        wanted = (version, group.rank % version.num_shards)
+        buffer, label = next((b, x) for b in self._buffers if (x := b.label) and (x.version, x.shard) == wanted)
+        self.loaded_bytes = label.total_bytes
+        return buffer.read()
+
+    def detach(self) -> None:
+        """Stop depending on the fetched files. After all ranks of the pod have done so, their owners may reuse them."""
+        self._wait(lambda: None)
+        self._version = None
+        del self._buffers[len(self._paths) :]
+        ShardBuffer.copy_live_views()
+
+    def _wait(self, on_chunk: Callable[[], None]) -> None:
+        if self._transfer is not None:
+            self._on_chunk = on_chunk
+            try:
+                self._transfer.finish()
+            finally:
+                self._on_chunk = lambda: None
+            self._transfer = None
+
+    def keep(self, packed: PackedShard, label: Label, rank: int, on_chunk: Callable[[], None]) -> str:
+        """Leave the shard of `rank` to the next process, unless the pod has it. This does not communicate.
+
+        Returns:
+            Why the shard does not fit into memory, or an empty string.
+        """
+        own = self.own_buffers[0]
+        with Path(self._paths[label.shard % len(self._paths)]).open("rb") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            others = [(b, x) for b in self._buffers if (x := b.label) and x.shard == label.shard]
+            if any(other.group == label.group and other.version >= label.version for _, other in others):
+                return ""
+            memory = RankMemory(packed.total_bytes, own.allocated_bytes, 0, read_memory_limits(find_memory_cgroup()))
+            if shortage := describe_shortage([memory], KEEP_FRACTION, rank):
+                return shortage
+            own.write(packed, label, on_chunk)
+            for buffer, _ in others:
+                if buffer is not own:
+                    buffer.release()
+        return ""
+
+
+@cache
+def get_pod_memory(runtime: RankRuntime) -> PodMemory:
+    """Return the memory of this rank's pod."""
+    config = runtime.config
+    is_rejected = config.identity.rejects_survivors_since > 0
+    return PodMemory(runtime.shard_files, config.rank_info.local_rank, is_rejected=is_rejected)

@@ -1,0 +1,118 @@
+"""`StateRestorer`: finds the newest state of a training call, in memory or in a checkpoint, and checks its load."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import asdict, replace
+from pathlib import Path
+
+from disttrain_contract.env import ResumePolicy
+from disttrain_contract.stall import Phase
+from disttrain_runtime.checkpoint.framework import FrameworkCheckpoints, StartingPoint
+from disttrain_runtime.distributed.group import Group
+from disttrain_runtime.errors import RecoveryError, is_device_failure, is_peer_failure
+from disttrain_runtime.rank.runtime import RankRuntime
+from disttrain_runtime.recovery.client import MemoryState, Start
+from disttrain_runtime.recovery.copies import MemoryCopies
+from disttrain_runtime.recovery.saving import CheckpointSaver
+from disttrain_runtime.recovery.snapshot.records import CheckedState
+
+
+class StateRestorer:
+    """The start of one training call.
+
+    Attributes:
+        start: The result of `find_start`.
+        is_confirmed: Whether the client has called `confirm_restore`.
+    """
+
+    def __init__(
+        self,
+        runtime: RankRuntime,
+        group: Group,
+        checkpoints: FrameworkCheckpoints,
+        state: CheckedState,
+        copies: MemoryCopies,
+        saver: CheckpointSaver,
+    ) -> None:
+        self._runtime = runtime
+        self._group = group
+        self._checkpoints = checkpoints
+        self._state = state
+        self._copies = copies
+        self._saver = saver
+        self._loaded: MemoryState | None = None
+        self.start = Start(step=0)
+        self.is_confirmed = False
+
+    def find_start(self, named_checkpoint: Path | None, read_step: Callable[[Path], int]) -> Start:
+        """Choose the nearest source: memory, a verified checkpoint, or the one that the script names. Collective."""
+        if (step := self._copies.find_step()) is not None:
+            self.start = Start(step=step)
+        else:
+            checkpoint = self._find_checkpoint(named_checkpoint, read_step)
+            self.start = Start(step=checkpoint.step, checkpoint=checkpoint)
+        self._runtime.checks.set_restored_step(self.start.step)
+        return self.start
+
+    def _find_checkpoint(self, named_checkpoint: Path | None, read_step: Callable[[Path], int]) -> StartingPoint:
+        group = self._group
+        message = None
+        if group.is_rank_zero:
+            found = self._checkpoints.restore(named_checkpoint, read_step, has_later_call=self._copies.has_other_call)
+            message = json.dumps([asdict(found), self._checkpoints.find_call_name()], default=str).encode()
+        fields, call_name = json.loads(group.broadcast_bytes(message))
+        self._checkpoints.call_name = call_name
+        checkpoint = StartingPoint(**{**fields, "path": fields["path"] and Path(fields["path"])})
+        if checkpoint.is_verified and checkpoint.path is not None:
+            checkpoint = replace(checkpoint, path=self._saver.share_directory(checkpoint.path))
+        if changed := checkpoint.changed_settings:
+            self._runtime.checks.add_unchecked(f"the effect of settings that have changed ({changed})")
+        return checkpoint
+
+    def load_state(self) -> MemoryState:
+        """Wait for the state in memory, and return it. Call this once if `start` has no checkpoint. Collective.
+
+        The later a client calls this, the more of its set-up overlaps with the transfer between the pods.
+        """
+        heartbeat = self._runtime.heartbeat
+        heartbeat.enter(Phase.STATE_TRANSFER)
+        with convert_to_recovery_error("the state in memory cannot be read"):
+            self._loaded = self._copies.load(self.start.step)
+        heartbeat.enter(Phase.STARTING, self.start.step)
+        return self._loaded
+
+    def confirm_restore(self) -> None:
+        """Restore the tracked state, and compare the weights and the optimizers with those that were recorded.
+
+        Call this after the load, from memory or from a checkpoint. It does not communicate.
+
+        Raises:
+            StateMismatchError: The load has not reached the live objects.
+        """
+        checkpoint = self.start.checkpoint
+        self.is_confirmed = True
+        if checkpoint is None:
+            assert self._loaded is not None, "the client has not called load_state"
+            self._loaded.state.clear()
+            self._state.confirm_memory(is_resized=self._loaded.world_size != self._group.world_size)
+        elif checkpoint.path is not None:
+            self._state.confirm_checkpoint(
+                checkpoint.path,
+                self._group.rank,
+                is_resized=checkpoint.world_size != self._group.world_size,
+                allows_changes=self._runtime.config.run.checkpoint.resume == ResumePolicy.ALWAYS,
+            )
+
+
+@contextmanager
+def convert_to_recovery_error(problem: str) -> Iterator[None]:
+    """Blame the source of the state if the block fails for another reason than the failure of a peer or a device."""
+    try:
+        yield
+    except Exception as error:
+        if isinstance(error, RecoveryError) or is_peer_failure(error) or is_device_failure(error):
+            raise
+        raise RecoveryError(f"{problem}: {type(error).__name__}: {error}") from error

@@ -1,0 +1,198 @@
+"""`CheckpointSaver`: turns the files that a framework writes into verified checkpoints."""
+
+from __future__ import annotations
+
+import logging
+import os
+import shutil
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from pathlib import Path
+from typing import Any
+
+from torch import Tensor
+
+from disttrain_contract import paths
+from disttrain_contract.stall import Phase
+from disttrain_runtime.checkpoint.framework import FrameworkCheckpoints
+from disttrain_runtime.checkpoint.pod_transfer import list_signatures, open_transfer
+from disttrain_runtime.distributed.group import Group
+from disttrain_runtime.distributed.state_transfer import pack_state, unpack_state
+from disttrain_runtime.errors import StorageError, is_device_failure, is_peer_failure
+from disttrain_runtime.rank.runtime import RankRuntime
+from disttrain_runtime.recovery.collective_save import catch_collective_errors
+from disttrain_runtime.recovery.consistency import digest_tensors
+from disttrain_runtime.recovery.rank_state import from_bytes, to_bytes
+from disttrain_runtime.recovery.snapshot.records import CheckedState
+
+logger = logging.getLogger(__name__)
+
+STATE_FILE = "disttrain_state"
+"""The file in a checkpoint with what the framework's own files lack for an exact resume. It holds no pickle."""
+
+
+class CheckpointSaver:
+    """The saves of one training call. The constructor is a collective.
+
+    Attributes:
+        job_dir: The job's directory on the volume, if there is one.
+    """
+
+    def __init__(
+        self,
+        runtime: RankRuntime,
+        group: Group,
+        checkpoints: FrameworkCheckpoints,
+        state: CheckedState,
+        list_replicated: Callable[[], Sequence[Tensor]],
+    ) -> None:
+        """Prepare the saves. `list_replicated` returns the weights that must be finite for a commit."""
+        self._config = runtime.config
+        self._heartbeat = runtime.heartbeat
+        self._group = group
+        self._checkpoints = checkpoints
+        self._state = state
+        self._list_replicated = list_replicated
+        self._transfer = open_transfer(runtime.config, group, runtime.heartbeat)
+        self._write_error: Exception | None = None
+        self.job_dir = runtime.config.job_dir
+
+    @property
+    def owns_job_dir(self) -> bool:
+        """Whether this is the first of the ranks that share its job directory. Without a volume, each pod has one."""
+        rank_info = self._config.rank_info
+        return (rank_info.rank if self._transfer is None else rank_info.local_rank) == 0
+
+    def share_directory(self, path: Path) -> Path:
+        """Return where this rank can read a directory in rank zero's job directory. Collective."""
+        return self._transfer.broadcast(path) if self._transfer is not None else path
+
+    def save_without_group(self, step: int, write: Callable[[Path], None]) -> None:
+        """Save the step to which this rank has rolled back, unless another rank has. `write` fills a directory."""
+
+        def fill(draft: Path) -> None:
+            self._write_error = None
+            with self.catch_write_errors():
+                write(draft)
+                self._state.write_all_ranks(draft)
+            self._commit(draft, step, self._write_error)
+
+        self._checkpoints.save_without_group(step, fill)
+
+    @contextmanager
+    def save(
+        self, step: int, *, source: Path | None = None, is_finished: bool = False, at_sync_point: bool = False
+    ) -> Iterator[Path | None]:
+        """Yield a directory for the checkpoint of `step`, and commit it after the block. Collective.
+
+        The directory is None if there is no usable volume. A checkpoint that fails is reported, and training continues.
+
+        Args:
+            step: The number of completed steps.
+            source: Where the script's own save, inside the block, writes. Its errors are the script's and propagate.
+            is_finished: Whether this is the result of the call.
+            at_sync_point: Whether the client resumes from the last `end_step`, and not from the present moment.
+        """
+        group = self._group
+        checkpoints = self._checkpoints
+        phase = self._heartbeat.phase
+        group.confirm_collectives()
+        if not checkpoints.is_enabled:
+            yield None
+            return
+        self._heartbeat.enter(Phase.SAVING)
+        name = str(checkpoints.create_draft(step) or "").encode() if group.is_rank_zero else None
+        draft = Path(name.decode()) if (name := group.broadcast_bytes(name)) else None
+        self._write_error = None
+        with self._gather_files(draft, source) as directory:
+            with self.catch_write_errors() if source is None else ExitStack():
+                yield directory
+            if directory is not None:
+                write_record = self._state.prepare_save(group, at_sync_point=at_sync_point)
+                with self.catch_write_errors():
+                    write_record(directory)
+        group.confirm_collectives()  # Sharded weights are gathered inside the block.
+        codes = group.all_gather_int((getattr(self._write_error, "errno", None) or -1) if self._write_error else 0)
+        if draft is not None and group.is_rank_zero:
+            problem = self._write_error or _find_write_error(codes)
+            self._commit(draft, step, problem, source=source, is_finished=is_finished)
+        self._heartbeat.enter(phase)
+
+    @contextmanager
+    def _gather_files(self, draft: Path | None, source: Path | None) -> Iterator[Path | None]:
+        """Yield this pod's draft. Without a volume, move the new files to rank zero's pod afterward. Collective."""
+        transfer = self._transfer
+        job_dir = self.job_dir
+        if transfer is None or draft is None or job_dir is None:
+            yield draft
+            return
+        if self._group.rank >= self._config.rank_info.local_world_size:
+            draft = job_dir / paths.CHECKPOINT_TRANSFERS / "draft"
+            if self.owns_job_dir:
+                shutil.rmtree(draft, ignore_errors=True)
+                with self.catch_write_errors():
+                    draft.mkdir()
+        is_private = source is not None and source.resolve().is_relative_to(job_dir.resolve())
+        before = list_signatures(source) if source is not None and is_private and self.owns_job_dir else {}
+        is_private = all(self._group.all_gather_int(is_private))
+        yield draft
+        problem = transfer.gather(source, before) if source is not None and is_private else ""
+        if problem := transfer.gather(draft) or problem:
+            self._write_error = self._write_error or RuntimeError(problem)
+
+    def _commit(
+        self,
+        draft: Path,
+        step: int,
+        problem: Exception | str | None,
+        *,
+        source: Path | None = None,
+        is_finished: bool = False,
+    ) -> None:
+        if problem is None and not digest_tensors(self._list_replicated())[1]:
+            problem = "the weights are NaN or infinite"
+        if problem is None:
+            self._checkpoints.commit(draft, step, source=source, is_finished=is_finished)
+        else:
+            self._checkpoints.abandon(draft, step, problem)
+
+    @contextmanager
+    def catch_write_errors(self) -> Iterator[None]:
+        """Let an error inside the block fail the current `save` instead of the script."""
+        try:
+            yield
+        except Exception as error:
+            if isinstance(error, StorageError) or is_peer_failure(error) or is_device_failure(error):
+                raise
+            self._record_write_error(error)
+
+    def catch_collective_errors(self, draft: Path) -> AbstractContextManager[None]:
+        """Do as `catch_write_errors` for a block that also communicates, or raise `StorageError`. Collective."""
+        return catch_collective_errors(draft, self._group.world_size, self._record_write_error)
+
+    def _record_write_error(self, error: Exception) -> None:
+        logger.warning("this rank's files of the checkpoint were not saved: %s", error)
+        self._write_error = self._write_error or error.with_traceback(None)  # Its frames hold the gathered state.
+
+
+def _find_write_error(codes: Sequence[int]) -> OSError | str | None:
+    """Return the first error of a save, given each rank's errno, -1 for another error, or 0."""
+    for rank, code in enumerate(codes):
+        if code:
+            message = f"rank {rank} could not write its files"
+            return OSError(code, f"{message}: {os.strerror(code)}") if code > 0 else message
+    return None
+
+
+def write_state_file(directory: Path, state: Mapping[str, Any]) -> None:
+    """Write nested tensors, numbers, strings, lists and dicts into a checkpoint."""
+    packed = pack_state(state, sys.maxsize)
+    assert packed is not None
+    (directory / STATE_FILE).write_bytes(to_bytes(packed))
+
+
+def read_state_file(directory: Path) -> dict[str, Any] | None:
+    """Return what `write_state_file` wrote, or None if the checkpoint has no such file."""
+    path = directory / STATE_FILE
+    return unpack_state(from_bytes(path.read_bytes())) if path.exists() else None

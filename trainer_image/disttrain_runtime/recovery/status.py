@@ -1,0 +1,80 @@
+"""`CallStatus`: what the job's status says about one training call."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from dataclasses import replace
+
+from disttrain_contract.messages import Instrumentation, RecoveryMode
+from disttrain_contract.stall import Phase
+from disttrain_runtime.distributed.group import Group
+from disttrain_runtime.rank.connection import AgentConnection
+from disttrain_runtime.rank.progress import ProgressTracker
+
+logger = logging.getLogger(__name__)
+
+
+class CallStatus:
+    """Reports the mode of recovery, the notes and the progress of a call to the agent.
+
+    Attributes:
+        progress: Takes the loss and the number of samples of each step from the client.
+    """
+
+    def __init__(self, connection: AgentConnection, group: Group, integration: str, *, is_sharded: bool) -> None:
+        self._connection = connection
+        self._runtime = connection.runtime
+        self._group = group
+        self._instrumentation = Instrumentation(
+            integration=integration, recovery=RecoveryMode.RESTART, can_resize=not is_sharded
+        )
+        self._notes = list[str]()
+        self._loss: float | None = None
+        self._total_steps: int | None = None
+        self._epoch: int | None = None
+        self._metrics: dict[str, float] = {}
+        self.progress = ProgressTracker(group, connection.heartbeat, self._runtime.clock)
+
+    def set_mode(self, mode: RecoveryMode) -> None:
+        """Tell the agent what this rank would do if a peer failed now."""
+        if mode is not self._instrumentation.recovery or not self._connection.is_taken_over:
+            self._instrumentation = replace(self._instrumentation, recovery=mode)
+            self._connection.take_over(self._instrumentation)
+
+    def add_note(self, note: str, mode: RecoveryMode | None = None) -> None:
+        """Add a sentence about a feature that is off or a result that is not exact, with the mode that it implies."""
+        if note in self._notes:
+            return
+        self._notes.append(note)
+        if self._group.is_rank_zero:
+            logger.warning("%s", note)
+        known = self._instrumentation
+        self._instrumentation = replace(known, message="; ".join(self._notes), recovery=mode or known.recovery)
+        self._connection.take_over(self._instrumentation)
+
+    def set_position(self, *, total_steps: int | None, epoch: int | None = None) -> None:
+        """Set the length of the call and its current epoch for the next report."""
+        self._total_steps = total_steps
+        self._epoch = epoch
+
+    def update_metrics(self, values: Mapping[str, float]) -> None:
+        """Set these metrics for the next report."""
+        self._metrics.update(values)
+
+    def log_metrics(self, step: int, values: Mapping[str, float]) -> None:
+        """Add the values that the framework has logged at `step` to the job's history. This does not communicate."""
+        if self._group.is_rank_zero:
+            self._runtime.reporter.report_metrics(step, values)
+
+    def report(self, step: int, *, is_final: bool) -> None:
+        """Report the progress. Collective."""
+        self._connection.heartbeat.enter(Phase.REPORTING)
+        with self.progress.measure_report(step, self._runtime.clock()):
+            progress = self.progress.collect(step, waits=is_final)
+        self._loss = progress.loss if progress.loss is not None else self._loss
+        if self._group.is_rank_zero:
+            progress = replace(
+                progress, loss=self._loss, total_steps=self._total_steps, epoch=self._epoch, metrics=dict(self._metrics)
+            )
+            self._runtime.reporter.report_progress(progress, is_final=is_final)
