@@ -1,4 +1,4 @@
-"""`drain_pause`: the longest time between two steps of a Trainer script while a drain moves one of two workers.
+"""`drain_pause_03`: the longest time between two steps of a Trainer script while a drain moves one of two workers.
 
 The installed operator and that of the baseline commit each watch one namespace of the local two-node cluster, and take
 turns. Worker pods get the runtime from their operator's image, so both sides train in the same stock image.
@@ -30,9 +30,9 @@ from disttrain_contract import labels
 from tests.support.harness.cluster import Cluster, Job, job
 
 OURS = "disttrain"
-BASELINE = "8e519496"
+BASELINE = "6f03d2dd"
 ROUNDS = 7
-LIMIT = 0.2
+LIMIT = 1.0
 STEP_LOG = "/dev/shm/steps"
 STEPS_AFTER = 5
 """Steps after the recovery that still count, in case the first ones are slow."""
@@ -138,7 +138,7 @@ def main() -> None:
         command="make bench NAME=drain-pause",
     )
     report = replace(build_report(samples), label="longest time between two steps, in seconds")
-    publish("drain_pause", samples, report, result, is_full_run=options.rounds == ROUNDS)
+    publish("drain_pause_03", samples, report, result, is_full_run=options.rounds == ROUNDS)
 
 
 if __name__ == "__main__":

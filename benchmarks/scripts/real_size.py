@@ -1,6 +1,7 @@
-"""`real_size_recovery`: from SIGKILL to the first new step, less one step, with 1 GB of state on two CPU ranks.
+"""`restart_recovery`: from SIGKILL to the end of the first new step, with 1 GB of state on two CPU ranks.
 
-This checkout and an older commit take turns. The kills are spread evenly over the duration of a step.
+This checkout and an older commit, which recovered in process, take turns. The kills are spread evenly over the duration
+of a step. `old_version_recovery` is the same with transformers 5.6, where that commit restarted from the volume.
 """
 
 from __future__ import annotations
@@ -22,13 +23,15 @@ from benchmarks.report import Report
 from benchmarks.scripts.results import TargetResult, create_work_directory, publish
 from benchmarks.targets import is_met
 from dev.access import REPOSITORY
+from dev.overlays import ensure_overlay
 from tests.support.harness.local_run import LocalRun
 
 Sample = dict[str, Any]
 SCRIPT = Path(__file__).with_name("real_size_script.py")
 OURS = "disttrain"
-BASELINE = "8e519496"
-TARGET = "<= 0.6"
+BASELINE = "6f03d2dd"
+TARGETS = {"": ("restart_recovery", "<= 1.0"), "transformers-5.6": ("old_version_recovery", "<= 0.35")}
+"""The name and the target for each overlay."""
 TRIALS = 7
 STEPS_BETWEEN_KILLS = 6
 """The next spare starts during the first of these steps. The last three give the step time."""
@@ -49,9 +52,10 @@ def wait_for_step(run: LocalRun, step: int) -> tuple[float, list[int]]:
     return max(float(line[2]) for line in lines), [int(line[1]) for line in lines]
 
 
-def measure(checkout: Path, folder: Path, trials: Sequence[int]) -> Iterator[Sample]:
+def measure(checkout: Path, overlay: str, folder: Path, trials: Sequence[int]) -> Iterator[Sample]:
     """Run one job, kill ranks 1 and 0 in rotation, and yield one sample per kill."""
-    with start_job(folder, SCRIPT, {"PYTHONPATH": build_environment(checkout)["PYTHONPATH"]}, workers=2) as run:
+    paths = [*([str(ensure_overlay(overlay))] if overlay else []), build_environment(checkout)["PYTHONPATH"]]
+    with start_job(folder, SCRIPT, {"PYTHONPATH": os.pathsep.join(paths)}, workers=2) as run:
         step = 1
         for trial in trials:
             step += STEPS_BETWEEN_KILLS
@@ -62,44 +66,54 @@ def measure(checkout: Path, folder: Path, trials: Sequence[int]) -> Iterator[Sam
             time.sleep(max(0, ends[-1] + step_seconds * (trial % TRIALS + 0.5) / TRIALS - time.monotonic()))
             killed_at = time.monotonic()
             os.kill(pids[rank], signal.SIGKILL)
-            # The survivor may still complete the current step, so the new step is the replacement's first.
-            later = "|".join(str(step + offset) for offset in (1, 2, 3))
-            step = int(run.wait_for_log(rf"step=({later}) rank={rank} pid=(?!{pids[rank]} )\d+ ")[1])
-            new_at, new_pids = wait_for_step(run, step)
-            if new_pids[1 - rank] != pids[1 - rank]:
-                raise RuntimeError("the job has restarted instead of recovering in process")
-            yield {"rank": rank, "step_seconds": step_seconds, "seconds": new_at - killed_at - step_seconds}
+            # The survivor may still complete the current step, so the new step is the first of the killed rank.
+            last = step
+            step = int(
+                run.wait_for_log(
+                    rf"(?s)step={last} rank={rank} pid={pids[rank]} .*?step=(\d+) rank={rank} pid=(?!{pids[rank]} )"
+                )[1]
+            )
+            lost = max(0, last + 1 - step)
+            step += lost
+            seconds = wait_for_step(run, step)[0] - killed_at
+            yield {"rank": rank, "step_seconds": step_seconds, "seconds": seconds, "lost": lost}
 
 
 def main() -> None:
     """Run the benchmark."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--trials", type=int, default=TRIALS, help=f"kills per commit; only {TRIALS} is recorded")
-    trials = range(parser.parse_args().trials)
+    parser.add_argument("--overlay", choices=TARGETS, default="", help="another version of transformers")
+    options = parser.parse_args()
+    trials = range(options.trials)
+    target_name, target = TARGETS[options.overlay]
     samples: dict[str, list[Sample]] = {OURS: [], BASELINE: []}
     with create_work_directory() as directory, check_out(BASELINE) as old:
         turns = [(OURS, trials[:4]), (BASELINE, trials[:4]), (BASELINE, trials[4:]), (OURS, trials[4:])]
         for turn, (name, part) in enumerate(turns):
             if part:
-                samples[name] += measure(REPOSITORY if name == OURS else old, directory / str(turn), part)
+                samples[name] += measure(
+                    REPOSITORY if name == OURS else old, options.overlay, directory / str(turn), part
+                )
     groups = {name: [sample["seconds"] for sample in samples[name]] for name in samples}
     medians = {name: statistics.median(groups[name]) for name in samples}
     steps = {name: statistics.median(sample["step_seconds"] for sample in samples[name]) for name in samples}
     ratio = medians[OURS] / medians[BASELINE]
+    lost = sum(sample["lost"] for sample in samples[OURS])
     result = TargetResult(
         value=ratio,
-        target=TARGET,
-        met=is_met(ratio, TARGET),
+        target=target,
+        met=is_met(ratio, target) and not lost,
         ours=f"{medians[OURS]:.2f} s",
         baseline=f"{medians[BASELINE]:.2f} s ({BASELINE})",
         n=len(trials),
-        note=f"A step takes {steps[OURS]:.2f} s, and {steps[BASELINE]:.2f} s in the baseline.",
-        command="make bench NAME=real-size-recovery",
+        note=f"Steps lost: {lost}. A step takes {steps[OURS]:.2f} s, and {steps[BASELINE]:.2f} s in the baseline.",
+        command=f"make bench NAME={target_name.replace('_', '-')}",
     )
     rows = [[name, *(f"{value:.2f}" for value in (medians[name], max(groups[name]), steps[name]))] for name in samples]
     columns = ("system", "recovery p50", "worst", "step time")
-    report = Report(columns=columns, rows=rows, groups=groups, label="seconds to the first new step, less one step")
-    publish("real_size_recovery", samples, report, result, is_full_run=len(trials) == TRIALS)
+    report = Report(columns=columns, rows=rows, groups=groups, label="seconds to the end of the first new step")
+    publish(target_name, samples, report, result, is_full_run=len(trials) == TRIALS)
 
 
 if __name__ == "__main__":

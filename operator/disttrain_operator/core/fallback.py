@@ -111,7 +111,7 @@ def describe_obstacle(snapshot: JobSnapshot, status: Status, now: datetime) -> s
         return stall.message
     timeout = _compute_timeout(snapshot)
     if is_restored and not all(pod.report is not None and pod.report.is_idle for pod in pods):
-        if method is not RecoveryMode.IN_PROCESS:
+        if not status.joins_survivors:
             return None  # The next method would repeat that work, and lose steps.
         timeout *= BUSY_FACTOR
     awaits_bucket = not is_restored and _has_outage(snapshot, status)  # The next method would wait for it too.
