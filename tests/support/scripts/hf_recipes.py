@@ -294,7 +294,6 @@ def train_embeddings(output_dir):
     from datasets import Dataset
     from sentence_transformers.sentence_transformer.losses import MultipleNegativesRankingLoss
 
-    set_seed(0)  # These imports draw random numbers, unless the fork server has made them before the first seed.
     words = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", *"abcdefghijklmnopqrst"]
     folder = f"{output_dir}/base-{os.getpid()}"
     transformers.BertModel(transformers.BertConfig(**SIZES, vocab_size=len(words))).save_pretrained(folder)

@@ -11,7 +11,7 @@ import ast
 import re
 import sys
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path
 
@@ -37,6 +37,8 @@ class Import:
 
     module: str
     names: tuple[str, ...] = ()
+    are_attributes: bool = field(default=False, compare=False)
+    """Whether the statement is `import module`, and the names are the attributes that the script reads later."""
 
     @property
     def package(self) -> str:
@@ -121,7 +123,7 @@ class _Scanner:
             if isinstance(statement, ast.Import):
                 for alias in statement.names:
                     used = attributes.get(alias.asname or alias.name, ())  # A lazy module imports these on first use.
-                    self._scan_import(Import(alias.name, used), is_certain)
+                    self._scan_import(Import(alias.name, used, are_attributes=True), is_certain)
             elif isinstance(statement, ast.ImportFrom):
                 parents = package.split(".")[: len(package.split(".")) + 1 - statement.level] if statement.level else []
                 module = ".".join(filter(None, [*parents, statement.module]))

@@ -4,7 +4,8 @@ A package that is imported before the fork does not see the rank's environment, 
 all ranks. There are two safeguards:
 
 - The server starts again without a package that starts a thread, keeps a file open, initializes CUDA, fails, or reads
-  a variable such as RANK. The few known packages that read the rank are corrected after the fork instead.
+  a variable such as RANK. The few known packages that read the rank are corrected after the fork instead. For packages
+  that use random numbers, see `randomness`.
 - The server records the variables that each import reads. If they differ when the script reaches that import, or if the
   name now refers to a module of the user, the rank executes its command again, without anything preloaded.
 """
@@ -27,6 +28,7 @@ from typing import Any
 from disttrain_contract import env
 from disttrain_runtime import instrumentation
 from disttrain_runtime.agent.forkserver.import_scan import Import, SetVariable, Step
+from disttrain_runtime.agent.forkserver.randomness import RandomEffects, list_imported_modules
 from disttrain_runtime.rank.connection import get_connection
 from disttrain_runtime.system import blas_threads, procfs
 from disttrain_runtime.torch_compat.lazy import has_default_group
@@ -79,6 +81,7 @@ class Preloaded:
     writes: dict[str, str] = field(default_factory=dict)
     """The variables that the packages have set."""
     search_path: tuple[str, ...] = ()
+    random_effects: RandomEffects = field(default_factory=RandomEffects)
 
 
 def run_steps(steps: Sequence[Step], required: Sequence[str]) -> Preloaded:
@@ -122,6 +125,10 @@ def _import_safely(step: Import, result: Preloaded) -> None:
         except (Exception, SystemExit) as error:
             raise UnsafeImportError(step.package, f"failed ({error!r})") from None
     _shut_down_nvml()
+    if step.are_attributes:  # A rank cannot see their first use, which is when a lazy module imports them.
+        result.random_effects.link(step.module, list_imported_modules(step.module, step.names))
+    if obstacle := result.random_effects.obstacle:
+        raise UnsafeImportError(step.package, obstacle)
     if unknown := sorted(rank_readers.keys() - _RANK_READERS):
         raise UnsafeImportError(step.package, f"reads {rank_readers[unknown[0]]} (in {unknown[0]})")
     if threads := procfs.list_unsafe_threads():
@@ -151,7 +158,8 @@ def _record_import(package: str, result: Preloaded) -> Iterator[dict[str, str]]:
 
     os.environ.__class__ = RecordingEnvironment
     try:
-        yield rank_readers
+        with result.random_effects.record():
+            yield rank_readers
     finally:
         os.environ.__class__ = original
     result.writes |= {name: value for name, value in os.environ.items() if before.get(name) != value}
@@ -198,11 +206,7 @@ def adopt_in_rank(preloaded: Preloaded) -> None:
         module = sys.modules[name]
         rank = module._get_rank() if hasattr(module, "_get_rank") else os.environ.get("LOCAL_RANK")
         module.rank_zero_only.rank = int(rank or 0)
-    # Otherwise all forked ranks would draw the same numbers.
-    if (numpy := sys.modules.get("numpy.random")) is not None:
-        numpy.seed()
-    if (torch := sys.modules.get("torch")) is not None:
-        torch.default_generator.seed()
+    preloaded.random_effects.replay()
 
 
 def find_conflict(

@@ -23,6 +23,14 @@ PACKAGES = {
     "logged": "import os\nPID, FILE = os.getpid(), open(__file__)",
     "transformers": "",
     "rare": "",
+    "drawing": "import os, random\nPID, ID = os.getpid(), (random.getrandbits(24), random.random())",
+    "peft": "import drawing",
+    "trl": "import importlib\nimportlib.import_module('drawing')",
+    "choosing": "import random\nID = [random.randrange(5) for _ in range(50)]",
+    "seeding": "import random\nrandom.seed(5)",
+    "numpy_seeding": "import numpy\nnumpy.random.seed(5)",
+    "torch_drawing": "import torch\ntorch.rand(1)",
+    "private": "import random\nUNSEEDED, SEEDED = random.Random(), random.Random(1)",
 }
 SERVER = """
 import os, sys
@@ -54,13 +62,13 @@ def scan(files: dict[str, str], *argv: str) -> list[Step]:
     return scan_program(program, [str(Path("site-packages").absolute())])
 
 
-def run_forked(source: str) -> tuple[str, str]:
+def run_forked(source: str, server: str = SERVER) -> tuple[str, str]:
     """Run a script as a forked rank 1, and return its last line and everything else that was printed."""
     Path("train.py").write_text(source)
     run = json.dumps({"command": ["python", "train.py"]})
     path = os.pathsep.join([str(Path("site-packages").absolute()), *map(os.path.abspath, sys.path)])
     result = subprocess.run(
-        [sys.executable, "-c", SERVER],
+        [sys.executable, "-c", server],
         env={**os.environ, env.RUN: run, "PYTHONPATH": path},
         capture_output=True,
         text=True,
@@ -143,3 +151,50 @@ def test_module_on_added_path_wins() -> None:
     Path("src").mkdir()
     Path("src/plain.py").write_text("PID = 'mine'")
     assert run_forked("import sys\nsys.path.insert(0, 'src')\nimport plain\nprint(plain.PID)")[0] == "mine"
+
+
+def run_unforked(source: str) -> str:
+    return run_forked(source, "exec(open('train.py').read())")[0]
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        "random.seed(0)\nimport drawing",
+        "import drawing\nrandom.seed(0)\nimport peft",
+        "def unused():\n    import peft\ndef main():\n    import trl\nrandom.seed(0)\nmain()",
+        "def unused():\n    import peft\nrandom.seed(0)",
+        "def unused():\n    import peft\nrandom.seed(0)\nimportlib.import_module('peft')",
+    ],
+)
+def test_draws_of_preloaded_import_are_repeated(body: str) -> None:
+    source = f"import importlib, os, random\n{body}\nprint(random.random(), flush=True)\n"
+    is_preloaded, number = run_forked(source + "import drawing\nprint(drawing.PID != os.getpid())")
+    assert (is_preloaded, number) == ("True", run_unforked(source))
+
+
+@pytest.mark.parametrize(
+    ("package", "module", "seed", "draw"),
+    [
+        ("choosing", "random", "seed(0)", "random()"),
+        ("seeding", "random", "seed(0)", "random()"),
+        ("numpy_seeding", "numpy", "random.seed(0)", "random.rand()"),
+        pytest.param(
+            "torch_drawing", "torch", "manual_seed(0)", "rand(1)", marks=[pytest.mark.torch, pytest.mark.more]
+        ),
+    ],
+)
+def test_other_use_of_generator_is_left_to_rank(package: str, module: str, seed: str, draw: str) -> None:
+    source = f"import {module}\n{module}.{seed}\nimport {package}\nprint({module}.{draw})"
+    last, log = run_forked(source)
+    assert last == run_unforked(source) and f"{package} is not preloaded" in log
+
+
+def test_unseeded_generators_differ_between_ranks() -> None:
+    server = SERVER.replace("if os.fork():", "if os.fork() and os.wait() and os.fork():")
+    source = (
+        "import random, numpy.random, private\n"
+        "print(random.random(), numpy.random.rand(), private.UNSEEDED.random(), private.SEEDED.random())"
+    )
+    one, other = map(str.split, run_forked(source, server))
+    assert [a == b for a, b in zip(one, other, strict=True)] == [False, False, False, True]
