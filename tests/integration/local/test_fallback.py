@@ -52,18 +52,20 @@ ctx = TrainingContext({"model": model, "optimizer": optimizer})
 ctx.run(train)
 print(f"weight={model.weight.item()}", flush=True)
 """
-DEADLOCK_AFTER_JOIN = """
-import os, runpy, sys
+DISTURB_RECOVERY = """
+import os, runpy, sys, time
 import torch
 from transformers import Trainer
 
-def training_step(*args, original=Trainer.training_step, **kwargs):
-    if (os.environ["DISTTRAIN_JOINS_SURVIVORS"], os.environ["RANK"]) == ("1", "0"):
-        torch.distributed.recv(torch.zeros(1), 1, tag=7777)
+method, fault = sys.argv[1:3]
+
+def disturb(*args, original=getattr(Trainer, method), **kwargs):
+    if (os.environ["DISTTRAIN_INCARNATION"], os.environ["RANK"]) == ("2", "1"):
+        time.sleep(50) if fault == "sleep" else torch.distributed.recv(torch.zeros(1), 0, tag=7777)
     return original(*args, **kwargs)
 
-Trainer.training_step = training_step
-sys.argv = sys.argv[1:]
+setattr(Trainer, method, disturb)
+sys.argv = sys.argv[3:]
 runpy.run_path(sys.argv[0], run_name="__main__")
 """
 Faults = dict[tuple[int, int, int], str]
@@ -139,15 +141,28 @@ def test_bug_fails_the_job(tmp_path: Path) -> None:
     assert (status["state"], status["incarnation"], run.condition("Failed")["reason"]) == ("Failed", 3, "NoProgress")
 
 
-@pytest.mark.more
-def test_trainer_survivor_saves_after_deadlock(tmp_path: Path) -> None:
-    (tmp_path / "deadlock.py").write_text(DEADLOCK_AFTER_JOIN)
-    command = ["python", str(tmp_path / "deadlock.py"), *with_fault("kill", 0, 25, "hf_trainer.py")[1:]]
-    with LocalRun(tmp_path, command, processesPerWorker=2, workers=1, recovery={"inProcessTimeoutSeconds": 15}) as run:
-        last = run.wait()["status"]["recovery"]["last"]
-    assert (last["method"], last["lostSteps"]) == ("SurvivorCheckpoint", 0)
-    assert "no new step within 15 s" in last["fallback"]
+def disturb_trainer_recovery(folder: Path, method: str, fault: str, **spec: Any) -> dict[str, Any]:
+    """Kill a rank, let rank 1 sleep or wait in a method of the Trainer in incarnation 2, and return the recovery."""
+    (folder / "disturb.py").write_text(DISTURB_RECOVERY)
+    command = ["python", str(folder / "disturb.py"), method, fault, *with_fault("kill", 1, 25, "hf_trainer.py")[1:]]
+    with LocalRun(folder, command, **spec) as run:
+        last: dict[str, Any] = run.wait()["status"]["recovery"]["last"]
     assert run.digests == reference_digests("hf_trainer.py", ranks=2)
+    return last
+
+
+@pytest.mark.more
+@pytest.mark.parametrize(("method", "spec"), [("training_step", ONE_POD), ("__init__", {"workers": 2})])
+def test_trainer_recovers_after_deadlock(tmp_path: Path, method: str, spec: dict[str, Any]) -> None:
+    last = disturb_trainer_recovery(tmp_path, method, "receive", **spec)
+    assert (last["method"], last["lostSteps"]) == ("Memory", 0)
+    assert "all ranks wait for each other" in last["fallback"]
+
+
+@pytest.mark.more
+def test_long_set_up_is_no_deadlock(tmp_path: Path) -> None:
+    last = disturb_trainer_recovery(tmp_path, "__init__", "sleep", workers=2)
+    assert (last["method"], last["lostSteps"], last.get("fallback")) == ("Memory", 0, None)
 
 
 @pytest.mark.more

@@ -129,6 +129,11 @@ def _is_group_socket(fd: int, name: str, store_port: str | None) -> bool:
     return False
 
 
+def count_traffic() -> int:
+    """Return the TCP payload bytes that all open sockets of this process have received and sent."""
+    return sum(sum(_read_traffic(fd, name)) for fd, name in _list_sockets().items())
+
+
 def _list_sockets() -> dict[int, str]:
     """Return the kernel name of each open socket by descriptor. Descriptors are reused, but names are not."""
     names = {fd: _read_name(fd) for fd in map(int, os.listdir(_FDS))}  # noqa: PTH208 - see _name

@@ -2,7 +2,8 @@
 
 An evaluation moves through many lines of code, whereas a hung rank stays on one. That line also shows whether the rank
 is stuck by itself or waits for another rank. The samples are taken by a thread of the rank, because a signal from the
-agent could crash a process that is running Python code.
+agent could crash a process that is running Python code. Traffic on its sockets also counts as movement, because a slow
+transfer stays on one line and takes almost no CPU time.
 """
 
 from __future__ import annotations
@@ -10,11 +11,17 @@ from __future__ import annotations
 import linecache
 import re
 import sys
+import threading
 import time
 from collections import deque
+from functools import cache
 from itertools import pairwise
+from types import FrameType
 
+from disttrain_runtime.distributed.abort import count_traffic
+from disttrain_runtime.rank.features import guard
 from disttrain_runtime.rank.heartbeat import Heartbeat
+from disttrain_runtime.system.procfs import MIN_PROGRESS_BYTES
 
 SAMPLE_SECONDS = 0.25
 QUIET_SECONDS = 0.5
@@ -45,29 +52,67 @@ def is_moving(stacks: list[Stack]) -> bool:
 
 
 class ActivitySampler:
-    """Samples one thread and writes the result to the heartbeat. Call `sample` every `SAMPLE_SECONDS`."""
+    """Samples one thread and writes the result to the heartbeat. Call `sample` every `SAMPLE_SECONDS`.
+
+    Attributes:
+        thread_id: The thread that trains.
+    """
 
     def __init__(self, heartbeat: Heartbeat) -> None:
         self._heartbeat = heartbeat
         self._stacks: deque[Stack] = deque(maxlen=WINDOW)
         self._moves = 0
+        self._quiet_samples = 0
+        self._traffic = 0
+        self.thread_id = threading.get_ident()
 
-    def sample(self, thread_id: int) -> None:
+    def sample(self) -> None:
         """Take a sample of the thread, unless the rank has just made progress."""
         _, _, since = self._heartbeat.at
-        if time.monotonic() - since < QUIET_SECONDS or not (stack := _read_stack(thread_id)):
+        if time.monotonic() - since < QUIET_SECONDS or not (stack := _read_stack(self.thread_id)):
+            self._quiet_samples = 0
             self._stacks.clear()
             self._heartbeat.record_activity(self._moves, in_collective=False)
             return
         self._stacks.append(stack)
-        self._moves += is_moving(list(self._stacks))
+        self._moves += is_moving(list(self._stacks)) + self._has_moved_bytes()
         file, line = stack[0]
         is_waiting = is_collective_wait(file, linecache.getline(file, line))
         self._heartbeat.record_activity(self._moves, in_collective=is_waiting)
 
+    def _has_moved_bytes(self) -> bool:
+        """Compare the traffic once per window, because a rank may have thousands of sockets."""
+        self._quiet_samples += 1
+        if self._quiet_samples % WINDOW:
+            return False
+        before, self._traffic = self._traffic, count_traffic()
+        return self._quiet_samples > WINDOW and abs(self._traffic - before) >= MIN_PROGRESS_BYTES
+
+
+@cache
+def start_sampler(heartbeat: Heartbeat) -> ActivitySampler:
+    """Begin to sample the calling thread, unless the heartbeat already has a sampler, and return that."""
+    sampler = ActivitySampler(heartbeat)
+
+    def run() -> None:
+        with guard("stack sampling"):
+            while True:
+                time.sleep(SAMPLE_SECONDS)
+                sampler.sample()
+
+    threading.Thread(target=run, name="disttrain-sampler", daemon=True).start()
+    return sampler
+
 
 def _read_stack(thread_id: int) -> Stack:
-    frame = sys._current_frames().get(thread_id)
+    """Return the stack of a thread. A backward pass on a GPU continues it in another thread, and may compile there."""
+    frames = sys._current_frames()
+    stack = _list_frames(frames.get(thread_id))
+    others = map(_list_frames, frames.values()) if stack and "/torch/autograd/" in stack[0][0] else ()
+    return next((other for other in others if "/torch/autograd/" in other[-1][0]), ()) + stack
+
+
+def _list_frames(frame: FrameType | None) -> Stack:
     frames = []
     while frame is not None:
         frames.append((frame.f_code.co_filename, frame.f_lineno or 0))

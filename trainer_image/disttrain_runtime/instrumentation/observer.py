@@ -1,7 +1,7 @@
 """Observes an unchanged script through the global hooks of `torch.optim`: its steps, its resume and its weights.
 
-The first optimizer step makes the process the rank. A step then costs a few microseconds, because a thread sends the
-progress reports, and the weights are checked only now and then, before each save, and when training ends.
+The first optimizer step makes the process the rank, unless it already is. A step costs a few microseconds, because a
+thread sends the progress reports, and the weights are checked only now and then, before each save, and at the end.
 """
 
 from __future__ import annotations
@@ -42,7 +42,6 @@ from disttrain_runtime.torch_compat.optimizers import INIT_OPTIMIZER_STATE
 
 STEPS = "step counting"
 WEIGHTS = "NaN detection"
-ACTIVITY = "stack sampling"
 CHECK_SECONDS, MAX_CHECK_FRACTION = 1.0, 0.002
 """The shortest interval between two periodic checks of the weights, and the fraction of the time that they may take."""
 MAX_DISCARDED_OPTIMIZERS = 100
@@ -148,7 +147,7 @@ class ScriptObserver:
         self._reported_step: int | None = None
         self._counted_step = 0
         """The last step that the hooks counted. An integration's own report of a step has more than the number."""
-        self._thread_id = threading.get_ident()
+        self._sampler = activity.start_sampler(self._heartbeat)
 
     def begin_update(self, optimizer: Optimizer) -> None:
         """Handle the start of `optimizer.step`."""
@@ -164,7 +163,7 @@ class ScriptObserver:
             return
         entry.is_stepping = False
         self._has_unsaved_update = True
-        self._thread_id = threading.get_ident()
+        self._sampler.thread_id = threading.get_ident()
         self.update_count += 1
         first = next((parameter for group in optimizer.param_groups for parameter in group["params"]), None)
         is_continued = entry.parts.continues_update(id(first), map(id, optimizer.state))
@@ -213,12 +212,9 @@ class ScriptObserver:
                 self.connection.reporter.report_observation(Progress(step=step))
 
     def run_background_work(self) -> None:
-        """Send progress reports and sample the stack. This never returns."""
-        sample = guarded(ACTIVITY)(activity.ActivitySampler(self._heartbeat).sample)
+        """Send progress reports. This never returns."""
         while True:
-            for _ in range(round(PROGRESS_SECONDS / activity.SAMPLE_SECONDS)):
-                time.sleep(activity.SAMPLE_SECONDS)
-                sample(self._thread_id)
+            time.sleep(PROGRESS_SECONDS)
             if self._reported_step is not None:
                 self.report_progress()
 

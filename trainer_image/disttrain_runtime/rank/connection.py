@@ -132,7 +132,7 @@ def report_fixed_workers(workers: int) -> None:
 def _open_connection(environment: Mapping[str, str]) -> AgentConnection | None:
     if not _lock_heartbeat_file(environment.get(env.HEARTBEAT_FILE, "")):
         return None
-    if (fd := _find_inherited_socket(environment)) is not None:
+    if (fd := find_inherited_socket(environment)) is not None:
         return AgentConnection(fd, Heartbeat.from_env(environment), has_control_socket=True)
     try:
         fd = os.open(environment.get(env.REPORT_PIPE, ""), os.O_WRONLY)
@@ -155,7 +155,7 @@ def _lock_heartbeat_file(path: str) -> bool:
     return True
 
 
-def _find_inherited_socket(environment: Mapping[str, str]) -> int | None:
+def find_inherited_socket(environment: Mapping[str, str]) -> int | None:
     """Return the report socket, unless its number was closed on the way to this process and may now be another file."""
     try:
         fd = int(environment[env.REPORT_FD])

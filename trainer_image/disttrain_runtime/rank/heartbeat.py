@@ -114,7 +114,7 @@ class HeartbeatRecord:
     in_collective: bool = field(default=False, compare=False)
     """Whether the stack of an observed rank last showed a wait for other ranks."""
     moves: int = field(default=0, compare=False)
-    """A counter that rises while an observed rank works without taking steps, as in an evaluation."""
+    """A counter that rises while an observed rank works without taking steps, as in an evaluation or a transfer."""
     exit_state: int = field(default=ExitState.SUCCEEDED, compare=False)
     is_new_group: bool = field(default=False, compare=False)
     """Whether the second step in the current group has yet to begin."""

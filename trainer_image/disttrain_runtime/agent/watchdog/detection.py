@@ -311,7 +311,14 @@ def _has_progressed(before: StallTimer, sample: RankSample) -> bool:
         last.heartbeat != sample.heartbeat
         or (last.state == "T") != stopped
         or (not stopped and has_moved_data(last, sample))
+        or _count_transfer_moves(last.heartbeat) != _count_transfer_moves(sample.heartbeat)
     )
+
+
+def _count_transfer_moves(heartbeat: HeartbeatRecord | None) -> int:
+    """Return a counter that rises while any thread of a script moves state, even if the heartbeat stands still."""
+    is_transferring = heartbeat is not None and heartbeat.is_observed and heartbeat.phase is Phase.STATE_TRANSFER
+    return heartbeat.moves if heartbeat is not None and is_transferring else 0
 
 
 def _compute_limit(policy: HangPolicy, sample: RankSample) -> float:

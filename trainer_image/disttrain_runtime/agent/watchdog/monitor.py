@@ -130,8 +130,8 @@ class Watchdog:
         if hung and self._dump_task is None:
             pid = min(hung, key=lambda pid: blame_key(hung[pid]))
             self._start_dump(self._kill_hung_rank(ranks[pid], hung[pid], list(ranks.values())))
-        stall = self._find_script_stall(ranks) if self._script_timers else self._find_pod_stall(ranks, stalls)
-        self._publish(stall, self._are_all_waiting())
+        find_stall = self._find_script_stall if self._script_timers else self._find_pod_stall
+        self._publish(find_stall(ranks, stalls), self._are_all_waiting())
 
     def _update_timers(self, ranks: Mapping[int, RankProcess], elapsed: float) -> None:
         work = {}
@@ -164,7 +164,8 @@ class Watchdog:
             self._callbacks.on_stall()
 
     def _needs_tree_cpu(self, timer: scripts.ScriptTimer) -> bool:
-        return timer.stalled_seconds >= TREE_CPU_SECONDS and (timer.has_stepped or self._policy.timeout is not None)
+        can_stall = timer.sample.heartbeat is not None or self._policy.timeout is not None
+        return can_stall and timer.stalled_seconds >= TREE_CPU_SECONDS
 
     def _are_all_waiting(self) -> bool | None:
         others = [timer for pid, timer in self._timers.items() if pid not in self._script_timers]
@@ -172,9 +173,15 @@ class Watchdog:
         answers |= {detection.are_all_waiting(self._policy, others)} if others or not answers else set()
         return False if False in answers else None if None in answers else True
 
-    def _find_script_stall(self, ranks: Mapping[int, RankProcess]) -> Stall | None:
-        """Return the stall of the rank that is most likely stuck, if all are stalled and their stacks are dumped."""
-        candidates = {pid: scripts.detect_stall(self._policy, timer) for pid, timer in self._script_timers.items()}
+    def _find_script_stall(self, ranks: Mapping[int, RankProcess], others: Mapping[int, Stall]) -> Stall | None:
+        """Return the stall of the rank that is most likely stuck, if all are stalled and their stacks are dumped.
+
+        `others` has the stalls of ranks that are in the runtime's own code, such as a transfer of state.
+        """
+        candidates: dict[int, Stall | None] = {
+            pid: replace(stall, observed=True, in_collective=True) for pid, stall in others.items() if stall.is_waiting
+        }
+        candidates |= {pid: scripts.detect_stall(self._policy, timer) for pid, timer in self._script_timers.items()}
         stalls = {pid: stall for pid, stall in candidates.items() if stall is not None}
         if len(stalls) < len(ranks):
             self._dump = None

@@ -18,6 +18,7 @@ from disttrain_runtime.agent.watchdog.detection import (
     compute_connect_limit,
     has_moved_data,
 )
+from disttrain_runtime.rank.heartbeat import HeartbeatRecord
 
 DEFAULT_LIMIT_SECONDS = 30.0
 PAUSE_FACTOR = 3.0
@@ -70,7 +71,7 @@ def update_timer(before: ScriptTimer | None, sample: RankSample, elapsed: float)
         idle_seconds=before.idle_seconds + counted,
         cpu_before=sample.tree_cpu_seconds if before.cpu_before is None else before.cpu_before,
     )
-    if sample.heartbeat is not None and last.heartbeat is not None and sample.heartbeat.moves != last.heartbeat.moves:
+    if _has_moved(last.heartbeat, sample.heartbeat):
         timer = replace(timer, still_seconds=0.0, longest_pause=longest_pause)
     if _is_active(before, sample):
         timer = replace(timer, idle_seconds=0.0, cpu_before=sample.tree_cpu_seconds)
@@ -80,18 +81,19 @@ def update_timer(before: ScriptTimer | None, sample: RankSample, elapsed: float)
 def detect_stall(policy: HangPolicy, timer: ScriptTimer) -> Stall | None:
     """Return the stall of a rank, without its stack, or None.
 
-    Before the first step, a script may download or prepare data for any time. It is then stalled only if the job sets a
-    timeout and the script is idle for that long.
+    Before the first step, a script may download or prepare data for any time. It is then stalled only if it does
+    nothing but wait for other ranks, or if the job sets a timeout and the script is idle for that long.
     """
     heartbeat = timer.sample.heartbeat
     limit = policy.timeout or max(DEFAULT_LIMIT_SECONDS, PAUSE_FACTOR * timer.longest_pause)
     limit = max(limit, compute_connect_limit(policy, heartbeat))
     if timer.sample.was_stalled and timer.sample.ignores_reconfigure:
         return None  # The stall belongs to the previous group.
-    if timer.still_seconds < limit or not (timer.has_stepped or (policy.timeout and timer.idle_seconds >= limit)):
-        return None
     in_collective = heartbeat is not None and heartbeat.in_collective
     is_working = timer.idle_seconds < limit / 2 and not (policy.spinning and in_collective)
+    is_stuck = (in_collective and not is_working) or (policy.timeout and timer.idle_seconds >= limit)
+    if timer.still_seconds < limit or not (timer.has_stepped or is_stuck):
+        return None
     return Stall(
         step=heartbeat.step if heartbeat is not None else 0,
         phase=Phase.BETWEEN_STEPS if timer.has_stepped else Phase.STARTING,
@@ -109,6 +111,13 @@ def is_waiting(timer: ScriptTimer) -> bool | None:
     if timer.still_seconds < WAITING_SECONDS:
         return False
     return timer.sample.heartbeat.in_collective or None
+
+
+def _has_moved(before: HeartbeatRecord | None, now: HeartbeatRecord | None) -> bool:
+    """Count the entry into a collective too, or the last rank to arrive would seem to have waited all along."""
+    if before is None or now is None:
+        return False
+    return now.moves != before.moves or (now.in_collective and not before.in_collective)
 
 
 def _is_active(before: ScriptTimer, sample: RankSample) -> bool:

@@ -57,6 +57,7 @@ def watch_groups(dist: ModuleType) -> None:
             _send(GroupEventKind.GAVE_UP)
             raise
         _report_joined(dist)
+        _start_sampling()
         return result
 
     # A forked rank has imported these modules already, and they hold the function under their own name.
@@ -119,6 +120,17 @@ def _report_joined(dist: ModuleType) -> None:
     _has_joined = dist.get_world_size() > 1
     _send(GroupEventKind.JOINED, dist.get_world_size(), dist.get_rank())
     os.environ.setdefault(_TRAINER_VARIABLE, str(os.getpid()))
+
+
+@guarded("stack sampling")
+def _start_sampling() -> None:
+    """Let the agent see whether this rank waits for the others, which it can from now on."""
+    from disttrain_runtime.instrumentation.activity import start_sampler
+    from disttrain_runtime.rank.connection import connect, find_inherited_socket
+
+    # Of the processes that a script starts itself, only one could be seen, and it would stand for all of them.
+    if _has_joined and find_inherited_socket(os.environ) is not None and (connection := connect()) is not None:
+        start_sampler(connection.heartbeat)
 
 
 @guarded(_FEATURE)

@@ -134,3 +134,16 @@ async def test_hang_message_names_stack_location(pod: Pod, monkeypatch: pytest.M
     watchdog.close()
     assert "hung after step 7" in causes[0]
     assert causes[0].endswith("; the stacks of all ranks of its pod are in stacks.txt")
+
+
+async def test_script_and_runtime_wait_for_each_other(
+    pod: Pod, watchdog: monitor.Watchdog, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(monitor.detection.PHASE_LIMITS, Phase.STATE_TRANSFER, 1.0)
+    for rank, phase in zip(pod.ranks, (Phase.STATE_TRANSFER, Phase.STARTING), strict=True):
+        record = HeartbeatRecord(
+            step=0, phase=phase, since=1.0, is_observed=True, in_collective=phase is Phase.STARTING
+        )
+        monkeypatch.setattr(rank, "read", lambda record=record: record)
+    await until(lambda: watchdog.stall)
+    assert watchdog.stall is not None and watchdog.stall.observed and watchdog.stall.is_waiting

@@ -14,6 +14,8 @@ from disttrain_runtime.rank.heartbeat import HeartbeatRecord
 DEFAULT, TIMEOUT = HangPolicy(scripts=True), HangPolicy(scripts=True, timeout=10.0)
 STEPPED = HeartbeatRecord(step=25, phase=Phase.LOADING, since=1.0, is_observed=True)
 WAITING = replace(STEPPED, in_collective=True)
+STARTING = replace(STEPPED, step=0, phase=Phase.STARTING)
+WAITING_AT_START = replace(STARTING, in_collective=True)
 
 
 def pause(
@@ -72,6 +74,32 @@ def test_no_stall_before_first_step_unless_idle_with_timeout() -> None:
     assert detect_stall(DEFAULT, pause(600, None)) is None
     assert detect_stall(TIMEOUT, pause(200, None, cpu=0.1)) is None
     assert stall_of(TIMEOUT, pause(11, None)).phase is Phase.STARTING
+
+
+def test_wait_for_ranks_before_first_step_is_stall() -> None:
+    assert detect_stall(DEFAULT, pause(29, WAITING_AT_START)) is None
+    stall = stall_of(DEFAULT, pause(31, WAITING_AT_START))
+    assert stall.is_waiting and not stall.busy
+
+
+def test_long_set_up_is_no_stall() -> None:
+    assert detect_stall(DEFAULT, pause(600, STARTING)) is None
+    assert detect_stall(DEFAULT, pause(600, WAITING_AT_START, cpu=0.1)) is None
+    assert detect_stall(DEFAULT, pause(600, WAITING_AT_START, moves=True)) is None
+
+
+def test_wait_begins_at_entry_into_collective() -> None:
+    assert detect_stall(DEFAULT, pause(5, WAITING_AT_START, timer=pause(600, STARTING))) is None
+    assert detect_stall(DEFAULT, pause(5, WAITING, timer=pause(600))) is None
+
+
+def test_transfer_stalls_only_without_traffic() -> None:
+    for moves, is_stalled in ((0, True), (1, False)):
+        timer = None
+        for i in range(200):
+            heartbeat = replace(STARTING, phase=Phase.STATE_TRANSFER, moves=moves * i // 25)
+            timer = detection.update_timer(timer, RankSample(heartbeat=heartbeat), POLL_SECONDS)
+        assert timer is not None and (detection.detect_stall(DEFAULT, timer) is not None) == is_stalled
 
 
 def test_rank_that_does_not_wait_is_blamed() -> None:
