@@ -19,7 +19,6 @@ BENCHMARKS = {
     "checkpoint_run_time": "checkpoint.run_time",
     "device_waits": "scripts.device_waits",
     "edit_to_step": "startup.samples",
-    "fallback_recovery": "scripts.recovery",
     "fsdp_recovery": "scripts.recovery",
     "fsdp_throughput": "scripts.throughput",
     "lightning_recovery": "scripts.recovery",

@@ -1,8 +1,8 @@
 """The time from SIGKILL of one rank to the first new step.
 
-`trainer_recovery` and `lightning_recovery` recover in process. The checks of a recovery are always on, so the first
-also gives `checked_recovery`. `fallback_recovery` uses transformers 4.57, where a survivor saves and all ranks restart.
-In `fsdp_recovery`, all ranks restart from copies in memory and repeat the steps since the last copy.
+All ranks restart from memory. `trainer_recovery` and `lightning_recovery` must lose no step, and `fsdp_recovery`
+repeats the steps since the last copy. The checks of a recovery are always on, so the first also gives
+`checked_recovery`.
 
 The systems take turns. In each turn one job runs and is killed several times, at the same points for both systems.
 """
@@ -55,7 +55,7 @@ TURNS = 2
 EVERY_STEPS = 20
 """The script's own checkpoint interval, as in `make bench NAME=own-loop` at this size."""
 SETTLE_SECONDS = 3.0
-TARGETS = {"trainer": "<= 0.1", "lightning": "<= 0.1", "fallback": "<= 0.2", "fsdp": "<= 0.25"}
+TARGETS = {"trainer": "<= 0.1", "lightning": "<= 0.1", "fsdp": "<= 0.25"}
 CHECKED_TARGET = "<= 0.05"
 FSDP_KILL_DISTANCE = 20
 """The mean number of steps between two kills of one job."""

@@ -11,16 +11,14 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from benchmarks.recovery.systems.base import Run, System, run_python, source_path
+from benchmarks.recovery.systems.base import Run, System, run_python
 from benchmarks.recovery.systems.torchrun import Torchrun
-from dev.overlays import ensure_overlay
 from disttrain.local.directory import JOB_FILE, STATE
 from disttrain_contract import labels
 
 OURS = "disttrain"
 BASELINE = "torchrun"
 SCRIPTS = {name: Path(__file__).with_name(f"{name}_script.py") for name in ("trainer", "lightning")}
-SCRIPTS["fallback"] = SCRIPTS["trainer"]
 SCRIPTS["fsdp"] = SCRIPTS["trainer"]
 FSDP_MEGABYTES = 400
 FSDP_RANKS = 2
@@ -33,8 +31,6 @@ def build_systems(framework: str) -> dict[str, System]:
     """Return both systems for a key of `SCRIPTS`, by name."""
     script = SCRIPTS[framework]
     environment = dict(SHARED_ENV)
-    if framework == "fallback":
-        environment["PYTHONPATH"] = f"{ensure_overlay('transformers-4.57')}{os.pathsep}{source_path()}"
     if framework == "fsdp":
         environment |= {"BENCH_WRAPPER": "fsdp", "BENCH_BATCH": "1"}
     return {OURS: LocalDisttrain(script, environment), BASELINE: Torchrun([str(script)], environment)}
