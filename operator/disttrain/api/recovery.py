@@ -84,19 +84,19 @@ class Recovery(ApiModel):
 
     in_process: bool | None = Field(
         None,
-        description="Whether surviving ranks keep their process and state when another rank fails. The default is "
-        "true, which applies to a Task, TrainingContext, Hugging Face Trainer and Lightning. If false, all ranks of a "
-        "command restart from the newest verified checkpoint, and no survivor writes one. "
-        "See status.instrumentation for what applies to the job.",
+        description="Whether training continues from the memory of the survivors when a rank fails. The default is "
+        "true: a Task or TrainingContext recovers in process, and Hugging Face Trainer and Lightning restart from "
+        "memory. If false, all ranks of a command restart from the newest verified checkpoint, and no survivor writes "
+        "one. See status.instrumentation for what applies to the job.",
         json_schema_extra=immutable(),
     )
     in_process_timeout_seconds: int | None = Field(
         None,
         ge=1,
         le=MAX_SECONDS,
-        description="Seconds in which the ranks of a command must make a new step from a survivor's state. After that, "
-        "the next method of recovery is tried. Ranks that have the state and still compute get more time. "
-        "The default is 120 s plus twice the time that the "
+        description="Seconds in which the ranks of a command must make a new step from a survivor's state, in process "
+        "or after a restart from memory. After that, the next method of recovery is tried. Ranks that have the state "
+        "and still compute get more time. The default is 120 s plus twice the time that the "
         "program took to reach its first step. Can be changed at any time.",
     )
     require_exact: bool | None = Field(
@@ -107,9 +107,10 @@ class Recovery(ApiModel):
     )
     spares: bool | None = Field(
         None,
-        description="Whether each pod starts replacement ranks in advance, if its ranks recover in process and there "
-        "is memory for them. The default is true. A spare runs the script until that would write a file, open a "
-        "connection, start a process or use a GPU. Set this to false if the script does such things from native code "
+        description="Whether each pod starts its next ranks in advance, if there is memory for them. This applies to "
+        "recovery in process, and to the restart from memory of a model that is not sharded. The default is true. "
+        "A spare runs the script until that would write a file, open a connection, start a process or use a GPU. "
+        "Set this to false if the script does such things from native code "
         "before training. Existing pods keep their value.",
     )
     rules: list[RecoveryRule] | None = Field(

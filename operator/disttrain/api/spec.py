@@ -500,7 +500,7 @@ class DistTrainJobSpec(ApiModel):
     instrumentation: Literal["Full", "Observe", "None"] | None = Field(
         None,
         description="What is attached to a command that does not import the runtime. Full, the default, observes any "
-        "PyTorch program, and adds in-process recovery and verified checkpoints to Hugging Face Trainer and "
+        "PyTorch program, and adds a restart from memory and verified checkpoints to Hugging Face Trainer and "
         "Lightning. Observe only counts steps, detects hangs and NaN weights, and makes torch.save atomic. None "
         "attaches nothing. TrainingContext and explicitly imported integrations work with every value.",
         json_schema_extra=immutable(),

@@ -122,14 +122,14 @@ class InstrumentationStatus(ApiModel):
     )
     recovery: Annotated[str, Field(max_length=64)] = Field(
         description="What surviving ranks do after a failure during training. InProcess: they keep their process and "
-        "state. SurvivorCheckpoint: one of them saves the last completed step, and all restart from it. "
-        "Memory: all restart, and load their shards from the memory of the surviving pods. "
+        "state. Memory: all restart, and load their state from the memory of the surviving pods. "
+        "SurvivorCheckpoint: one of them saves the last completed step, and all restart from it. "
         "Checkpoint: they restart from the newest verified checkpoint. Restart: they restart, and the program "
         "resumes with its own code, if it has any."
     )
     message: Text | None = Field(None, description="Which features are off, and why.")
     can_resize: bool | None = Field(
-        None, description="False if ranks that recover in process must restart when the number of workers changes."
+        None, description="False if the state in the ranks' memory cannot continue with another number of workers."
     )
     fixed_workers: int | None = Field(
         None,
@@ -205,7 +205,7 @@ class RecoveryEvent(ApiModel):
     restored_step: int | None = Field(None, description="The step from which training continued.")
     source: str | None = Field(
         None,
-        description="Where the state was restored from: survivor (the memory of a surviving rank), buddy (in-memory "
+        description="Where the state was restored from: survivor (the memory of a surviving pod), buddy (in-memory "
         "copies of model shards), volume, remote (spec.checkpoint.remote), script (the program's own resume code) or "
         "none (it started over from step 0). Absent if unknown.",
     )
@@ -219,8 +219,8 @@ class RecoveryEvent(ApiModel):
     method: Annotated[str, Field(max_length=64)] | None = Field(
         None,
         description="How training continued. InProcess: the surviving ranks kept their process and state. "
+        "Memory: all ranks restarted from the memory of the surviving pods. "
         "SurvivorCheckpoint: all ranks restarted from a checkpoint that a survivor wrote after the failure. "
-        "Memory: all ranks restarted from shards in the memory of the surviving pods. "
         "Checkpoint: they continued from the newest verified checkpoint. Restart: the program started again, and "
         "resumed with its own code if it has any. Absent until it is known.",
     )
@@ -269,10 +269,10 @@ class RecoveryStatus(ApiModel):
     )
     checks: RecoveryChecksStatus | None = Field(None, description="What was verified after recoveries and resumes.")
     joins_survivors: bool | None = Field(
-        None, description="True if the new ranks of a command join surviving ranks in the current incarnation."
+        None, description="True if surviving ranks of a command waited with their state for the current incarnation."
     )
     startup_seconds: float | None = Field(
-        None, description="Time that a command took to reach its first step. It sets the default in-process timeout."
+        None, description="Time that a command took to reach its first step. The default recovery timeout uses it."
     )
     charged: list[Time] | None = Field(
         None, max_length=1001, description="Times of the failures that currently count against spec.recovery.budget."

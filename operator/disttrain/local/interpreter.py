@@ -63,7 +63,7 @@ def select_interpreter(environment: Mapping[str, str]) -> Interpreter:
         return Interpreter(own, notice=f"{found} has no torch, so the workers use {own}")
     usable = (*_PORTABLE, *_COMPILED) if version == sys.version_info[:2] else _PORTABLE
     missing = " ".join(name for name in _COMPILED if name not in (*installed, *usable))
-    notice = f"in-process recovery needs another package: {found} -m pip install {missing}" if missing else ""
+    notice = f"recovery from memory needs another package: {found} -m pip install {missing}" if missing else ""
     return Interpreter(Path(found).absolute(), (*_RUNTIME, *(n for n in usable if n not in installed)), notice)
 
 

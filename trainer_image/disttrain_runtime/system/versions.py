@@ -10,7 +10,7 @@ from contextlib import suppress
 from disttrain_runtime.system.wording import choose_wording
 
 MIN_RECOVERY_TORCH = (2, 14)
-"""The oldest torch for in-process recovery, `TrainingContext` and `Task`. It can change the timeout of a group."""
+"""The oldest torch for a `Task`, and for creating a script's group ourselves. It can change the timeout of a group."""
 
 
 def describe_old_torch(version: str, feature: str, minimum: tuple[int, int] = MIN_RECOVERY_TORCH) -> str | None:

@@ -531,7 +531,7 @@ spec:
                 - None
                 type: string
                 description: What is attached to a command that does not import the runtime. Full, the default, observes any
-                  PyTorch program, and adds in-process recovery and verified checkpoints to Hugging Face Trainer and Lightning.
+                  PyTorch program, and adds a restart from memory and verified checkpoints to Hugging Face Trainer and Lightning.
                   Observe only counts steps, detects hangs and NaN weights, and makes torch.save atomic. None attaches nothing.
                   TrainingContext and explicitly imported integrations work with every value.
               workingDir:
@@ -1621,18 +1621,18 @@ spec:
                 properties:
                   inProcess:
                     type: boolean
-                    description: Whether surviving ranks keep their process and state when another rank fails. The default
-                      is true, which applies to a Task, TrainingContext, Hugging Face Trainer and Lightning. If false, all
-                      ranks of a command restart from the newest verified checkpoint, and no survivor writes one. See status.instrumentation
-                      for what applies to the job.
+                    description: 'Whether training continues from the memory of the survivors when a rank fails. The default
+                      is true: a Task or TrainingContext recovers in process, and Hugging Face Trainer and Lightning restart
+                      from memory. If false, all ranks of a command restart from the newest verified checkpoint, and no survivor
+                      writes one. See status.instrumentation for what applies to the job.'
                   inProcessTimeoutSeconds:
                     maximum: 2147483647
                     minimum: 1
                     type: integer
-                    description: Seconds in which the ranks of a command must make a new step from a survivor's state. After
-                      that, the next method of recovery is tried. Ranks that have the state and still compute get more time.
-                      The default is 120 s plus twice the time that the program took to reach its first step. Can be changed
-                      at any time.
+                    description: Seconds in which the ranks of a command must make a new step from a survivor's state, in
+                      process or after a restart from memory. After that, the next method of recovery is tried. Ranks that
+                      have the state and still compute get more time. The default is 120 s plus twice the time that the program
+                      took to reach its first step. Can be changed at any time.
                   requireExact:
                     type: boolean
                     description: If true, the job fails with the reason InexactRecovery when a recovery or a resume does not
@@ -1640,10 +1640,11 @@ spec:
                       not be checked, for which the condition is Unknown, never fails the job. Existing pods keep their value.
                   spares:
                     type: boolean
-                    description: Whether each pod starts replacement ranks in advance, if its ranks recover in process and
-                      there is memory for them. The default is true. A spare runs the script until that would write a file,
-                      open a connection, start a process or use a GPU. Set this to false if the script does such things from
-                      native code before training. Existing pods keep their value.
+                    description: Whether each pod starts its next ranks in advance, if there is memory for them. This applies
+                      to recovery in process, and to the restart from memory of a model that is not sharded. The default is
+                      true. A spare runs the script until that would write a file, open a connection, start a process or use
+                      a GPU. Set this to false if the script does such things from native code before training. Existing pods
+                      keep their value.
                   rules:
                     maxItems: 32
                     type: array
@@ -2144,10 +2145,10 @@ spec:
                     type: string
                   recovery:
                     description: 'What surviving ranks do after a failure during training. InProcess: they keep their process
-                      and state. SurvivorCheckpoint: one of them saves the last completed step, and all restart from it. Memory:
-                      all restart, and load their shards from the memory of the surviving pods. Checkpoint: they restart from
-                      the newest verified checkpoint. Restart: they restart, and the program resumes with its own code, if
-                      it has any.'
+                      and state. Memory: all restart, and load their state from the memory of the surviving pods. SurvivorCheckpoint:
+                      one of them saves the last completed step, and all restart from it. Checkpoint: they restart from the
+                      newest verified checkpoint. Restart: they restart, and the program resumes with its own code, if it
+                      has any.'
                     maxLength: 64
                     type: string
                   message:
@@ -2156,7 +2157,7 @@ spec:
                     description: Which features are off, and why.
                   canResize:
                     type: boolean
-                    description: False if ranks that recover in process must restart when the number of workers changes.
+                    description: False if the state in the ranks' memory cannot continue with another number of workers.
                   fixedWorkers:
                     type: integer
                     description: The number of workers that the job keeps, even with spec.elastic, because it uses DeepSpeed
@@ -2267,9 +2268,9 @@ spec:
                         description: The step from which training continued.
                       source:
                         type: string
-                        description: 'Where the state was restored from: survivor (the memory of a surviving rank), buddy
-                          (in-memory copies of model shards), volume, remote (spec.checkpoint.remote), script (the program''s
-                          own resume code) or none (it started over from step 0). Absent if unknown.'
+                        description: 'Where the state was restored from: survivor (the memory of a surviving pod), buddy (in-memory
+                          copies of model shards), volume, remote (spec.checkpoint.remote), script (the program''s own resume
+                          code) or none (it started over from step 0). Absent if unknown.'
                       detectSeconds:
                         type: number
                         description: Time from the failure to the operator's decision.
@@ -2284,8 +2285,8 @@ spec:
                         maxLength: 64
                         type: string
                         description: 'How training continued. InProcess: the surviving ranks kept their process and state.
-                          SurvivorCheckpoint: all ranks restarted from a checkpoint that a survivor wrote after the failure.
-                          Memory: all ranks restarted from shards in the memory of the surviving pods. Checkpoint: they continued
+                          Memory: all ranks restarted from the memory of the surviving pods. SurvivorCheckpoint: all ranks
+                          restarted from a checkpoint that a survivor wrote after the failure. Checkpoint: they continued
                           from the newest verified checkpoint. Restart: the program started again, and resumed with its own
                           code if it has any. Absent until it is known.'
                       fallback:
@@ -2339,7 +2340,7 @@ spec:
                           description: The step from which training continued.
                         source:
                           type: string
-                          description: 'Where the state was restored from: survivor (the memory of a surviving rank), buddy
+                          description: 'Where the state was restored from: survivor (the memory of a surviving pod), buddy
                             (in-memory copies of model shards), volume, remote (spec.checkpoint.remote), script (the program''s
                             own resume code) or none (it started over from step 0). Absent if unknown.'
                         detectSeconds:
@@ -2356,10 +2357,10 @@ spec:
                           maxLength: 64
                           type: string
                           description: 'How training continued. InProcess: the surviving ranks kept their process and state.
-                            SurvivorCheckpoint: all ranks restarted from a checkpoint that a survivor wrote after the failure.
-                            Memory: all ranks restarted from shards in the memory of the surviving pods. Checkpoint: they
-                            continued from the newest verified checkpoint. Restart: the program started again, and resumed
-                            with its own code if it has any. Absent until it is known.'
+                            Memory: all ranks restarted from the memory of the surviving pods. SurvivorCheckpoint: all ranks
+                            restarted from a checkpoint that a survivor wrote after the failure. Checkpoint: they continued
+                            from the newest verified checkpoint. Restart: the program started again, and resumed with its
+                            own code if it has any. Absent until it is known.'
                         fallback:
                           maxLength: 32768
                           type: string
@@ -2397,10 +2398,10 @@ spec:
                           type: string
                   joinsSurvivors:
                     type: boolean
-                    description: True if the new ranks of a command join surviving ranks in the current incarnation.
+                    description: True if surviving ranks of a command waited with their state for the current incarnation.
                   startupSeconds:
                     type: number
-                    description: Time that a command took to reach its first step. It sets the default in-process timeout.
+                    description: Time that a command took to reach its first step. The default recovery timeout uses it.
                   charged:
                     maxItems: 1001
                     type: array
