@@ -14,7 +14,7 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, nullcontext, suppress
 from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
@@ -59,7 +59,7 @@ from disttrain_runtime.recovery.snapshot.tracker import StateRoots
 from disttrain_runtime.recovery.status import CallStatus
 from disttrain_runtime.recovery.steps import StepPhase, StepProtocol
 from disttrain_runtime.system.patching import patch_attribute
-from disttrain_runtime.torch_compat.ddp import has_hook_state
+from disttrain_runtime.torch_compat.ddp import has_hook_state, skip_equal_broadcast
 
 logger = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -189,7 +189,9 @@ class TrainingSession:
         self.heartbeat.enter(Phase.STARTING, start.step)
         self.status.progress.report_next_step(start.step)
         try:
-            result = self._client.train(start)
+            # Pretrained weights are equal from the start, and comparing them is faster than sending them.
+            with skip_equal_broadcast(self._are_equal) if start.checkpoint is None else nullcontext():
+                result = self._client.train(start)
         except StateMismatchError as error:
             if start.checkpoint is not None and self.checks.is_pending:
                 self.checkpoints.reject(start.checkpoint, str(error))
@@ -352,7 +354,7 @@ class TrainingSession:
         if not parameters or self.group.world_size == 1:
             return
         were_equal = self._state.are_replicas_equal
-        self._state.are_replicas_equal = len(set(self.group.all_gather_int(digest_tensors(parameters)[0]))) == 1
+        self._state.are_replicas_equal = self._are_equal(parameters)
         if self._state.are_replicas_equal:
             self.checks.add_passed(Check.REPLICAS)
             return
@@ -362,6 +364,9 @@ class TrainingSession:
             raise RecoveryError("the weights differ between the ranks after the first new step")
         if were_equal:
             self.checks.add_not_restored(f"equal weights on all ranks (they differ after step {self.steps.step})")
+
+    def _are_equal(self, tensors: Sequence[Tensor]) -> bool:
+        return len(set(self.group.all_gather_int(digest_tensors(tensors)[0]))) == 1
 
     def check_comm_hooks(self, model: torch.nn.Module) -> None:
         """Report lost state of DDP's hooks. Call this after each step, because the first one may register them."""

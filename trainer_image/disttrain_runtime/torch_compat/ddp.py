@@ -1,8 +1,7 @@
 """Moves a `DistributedDataParallel` wrapper to a new process group.
 
 A survivor calls `release_ddp` when its group fails and `attach_ddp` in the next one. It keeps the wrapper object, so
-the references and hooks of the script stay valid. A replacement constructs its wrapper as usual. If a framework does
-that, both use `impose_bucket_layout(layout, skip_broadcast=True)`, in which neither communicates.
+the references and hooks of the script stay valid. A new process constructs its wrapper as usual.
 
 A new reducer uses provisional buckets in its first step and then rebuilds them. With three or more ranks, the order in
 which an element is summed depends on its position in its bucket. The first step after a recovery is therefore
@@ -11,8 +10,8 @@ bit-identical to that of an undisturbed run only if the new reducer starts with 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 import torch.distributed as dist
@@ -52,12 +51,10 @@ def read_bucket_layout(ddp: DistributedDataParallel) -> BucketLayout | None:
 
 
 @contextmanager
-def impose_bucket_layout(layout: Sequence[Sequence[int]] | None, *, skip_broadcast: bool = False) -> Iterator[None]:
-    """Give a wrapper that is constructed or attached inside the block the buckets from `read_bucket_layout`.
+def impose_bucket_layout(layout: Sequence[Sequence[int]] | None) -> Iterator[None]:
+    """Give a wrapper that is constructed inside the block the buckets from `read_bucket_layout`.
 
-    Args:
-        layout: The buckets. They are ignored if None, or if the wrapper has another number of parameters.
-        skip_broadcast: Whether to leave out the constructor's collectives, because the ranks get the weights otherwise.
+    They are ignored if None, or if the wrapper has another number of parameters.
     """
     compute = dist._compute_bucket_assignment_by_size  # type: ignore[attr-defined]
 
@@ -66,11 +63,23 @@ def impose_bucket_layout(layout: Sequence[Sequence[int]] | None, *, skip_broadca
             return compute(parameters, limits, *args)
         return [list(bucket) for bucket in reversed(layout)], [limits[-1]] * len(layout)  # DDP reverses them.
 
-    with ExitStack() as patches:
-        patches.enter_context(patch_attribute(dist, "_compute_bucket_assignment_by_size", assign_buckets))
-        if skip_broadcast:
-            for name in DDP_INITIAL_SYNC:
-                patches.enter_context(patch_attribute(ddp_module, name, lambda *_, **__: None))
+    with patch_attribute(dist, "_compute_bucket_assignment_by_size", assign_buckets):
+        yield
+
+
+@contextmanager
+def skip_equal_broadcast(are_equal: Callable[[list[Tensor]], bool]) -> Iterator[None]:
+    """Keep a wrapper of the default group from broadcasting parameters that `are_equal` on all ranks."""
+    broadcast = ddp_module._sync_module_states  # type: ignore[attr-defined]
+
+    def sync_states(*args: Any, **options: Any) -> None:
+        if not args and options["process_group"] is dist.group.WORLD:
+            parameters = dict(options["module"].named_parameters())
+            if are_equal(list(parameters.values())):
+                options["params_and_buffers_to_ignore"] = {*options["params_and_buffers_to_ignore"], *parameters}
+        broadcast(*args, **options)
+
+    with patch_attribute(ddp_module, "_sync_module_states", sync_states):
         yield
 
 
