@@ -529,6 +529,7 @@ class FitCall:
         self._point = None
         self._set_last_step(replace(point.shared, callbacks={}, is_from_survivor=False), point.rank_bytes)
         self._finish_resume()
+        snapshot.check_schedule(trainer, point.shared, self._session.checks)
         trainer.fit_loop.epoch_loop.batch_progress.is_last_batch = is_last_batch
         self._data.finish_resume()
         self._start_validation_workers()

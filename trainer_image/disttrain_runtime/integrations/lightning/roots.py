@@ -65,6 +65,7 @@ class InitialObjects:
     """The attributes that the module and the callbacks had before `fit`. No tensor is copied."""
 
     def __init__(self, package: ModuleType, trainer: Any) -> None:
+        self._package = package
         self._trainer = trainer
         roots = find_state_roots(package, trainer)
         self._is_sharded = roots.is_sharded
@@ -73,9 +74,13 @@ class InitialObjects:
 
     def find_assigned_numbers(self) -> Adapter:
         """Return the numbers that the set-up hooks have assigned, and all of a sharded module, which is not tracked."""
+        # A scheduler or an optimizer that was built before `fit` was found then, but the integration restores it.
+        graph = build_graph(find_state_roots(self._package, self._trainer))
+        tracked = {id(scope.owner) for scope in graph.scopes.values()}
         variables = [
             (path, name)
             for path, scope in self._scopes.items()
+            if path == _MODEL or id(scope.owner) in tracked
             for name, value in scope.read().items()
             if type(value) in (int, float) and name not in scope.ignored
             if value is not self._variables[path].get(name) or (self._is_sharded and path == _MODEL)

@@ -24,6 +24,7 @@ from disttrain_runtime.rank.checks import RecoveryChecks
 from disttrain_runtime.recovery.rank_state import capture_rng, from_bytes, restore_rng, to_bytes
 from disttrain_runtime.recovery.snapshot.copies import SMALL_BYTES
 from disttrain_runtime.recovery.snapshot.kinds import SCALAR_TYPES
+from disttrain_runtime.serialization.digests import digest_state, find_differences, summarize_names
 from disttrain_runtime.serialization.host_copy import HostCopy
 from disttrain_runtime.torch_compat.pytree import tree_leaves
 from disttrain_runtime.torch_compat.scaler import convert_for_loading, read_state_on_device
@@ -160,6 +161,16 @@ def restore(trainer: Any, shared: SharedSnapshot, own: RankSnapshot, checks: Rec
     trainer._logger_connector._callback_metrics = dict(own.callback_metrics)
     if own.rng:
         restore_rng(own.rng)
+
+
+def check_schedule(trainer: Any, shared: SharedSnapshot, checks: RecoveryChecks) -> None:
+    """Report the hyperparameters and the schedulers that differ from the snapshot. Call this after all loads."""
+    recorded, live = (
+        digest_state({"param_groups": state.param_groups, "schedulers": state.schedulers})
+        for state in (shared, capture_shared(trainer, shared.files))
+    )
+    if names := find_differences(recorded, live):
+        checks.add_not_restored(f"the learning rate schedule ({summarize_names(names)})")
 
 
 def read_callbacks(trainer: Any, *, large: bool) -> dict[str, Any]:
