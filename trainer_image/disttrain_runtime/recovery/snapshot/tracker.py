@@ -167,6 +167,8 @@ class StateTracker:
         """The step in which each variable was last given a resource."""
         self._opened_resources: set[tuple[Scope, str]] = set()
         """Those of the variables that do not get a new one in every step."""
+        self._wrapper_attributes = {id(v): set(dir(v)) for v in roots.excluded.values() if isinstance(v, nn.Module)}
+        """The initial attributes of each module that is not entered, such as DDP's wrapper."""
         self._logs: set[int] = set()
         self._num_steps = 0
 
@@ -327,8 +329,7 @@ class StateTracker:
     def _is_state(self, scope: Scope, name: str, value: Any) -> bool:
         if name in scope.ignored:
             return False
-        kind = classify(value)
-        if kind is Kind.RESOURCE and value is not MISSING and id(value) not in self._graph.paths:
+        if self._is_set_up_by_process(value):
             if self._resource_steps.get((scope, name)) == self._num_steps - 1:
                 self._opened_resources.discard((scope, name))
             elif (scope, name) not in self._resource_steps:
@@ -340,6 +341,15 @@ class StateTracker:
         # A library's private flag may record what this process has done, such as installing hooks on first use.
         owner = self._graph.objects.get(scope.path)
         return isinstance(owner, nn.Module) and not count_hooks(owner.modules())
+
+    def _is_set_up_by_process(self, value: Any) -> bool:
+        """Return whether a value is a new resource, or a wrapper that has been given attributes that are not carried.
+
+        Restoring a reference to such a wrapper would make the code that prepares it on first use skip that work.
+        """
+        if (initial := self._wrapper_attributes.get(id(value))) is not None:
+            return any(not name.startswith("_") for name in set(dir(value)) - initial)
+        return classify(value) is Kind.RESOURCE and value is not MISSING and id(value) not in self._graph.paths
 
     def _add_object(self, path: str, *, is_recent: bool = True) -> None:
         if path in self._entries:
