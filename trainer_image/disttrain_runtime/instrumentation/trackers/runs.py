@@ -102,6 +102,11 @@ class RunHistory:
             path.with_suffix(".tmp").write_text(json.dumps([asdict(run) for run in runs]))
             path.with_suffix(".tmp").replace(path)
 
+    @guarded(FEATURE)
+    def has_earlier_run(self) -> bool:
+        """Return whether an earlier incarnation has started a run that this process has not continued."""
+        return bool(self._list_free_runs(self._read_runs()))
+
     def _list_free_runs(self, runs: Sequence[TrackerRun]) -> list[int]:
         incarnation = records.get_incarnation()
         return [index for index, run in enumerate(runs) if run.incarnation < incarnation and index not in self._used]

@@ -1,11 +1,13 @@
 """Continues TensorBoard runs. A run is a directory, so the functions that make up its name repeat their earlier result.
 
-None of them is called for a directory or a version that the user has chosen.
+None of them is called for a directory or a version that the user has chosen. A program may rely on a new directory
+being empty, so one that holds anything of its own is not used again.
 """
 
 from __future__ import annotations
 
 import functools
+import os
 from typing import Any
 
 from disttrain_runtime.instrumentation.trackers.runs import get_history
@@ -19,6 +21,18 @@ def install() -> None:
         when_imported(name, _wrap_default_logdir)
     for package in ("lightning.pytorch", "lightning.fabric", "pytorch_lightning"):
         when_imported(f"{package}.loggers.tensorboard", _wrap_logger)
+    for package in ("lightning.pytorch", "pytorch_lightning"):
+        when_imported(f"{package}.cli", _wrap_config_callback)
+
+
+def _can_reuse(directory: str) -> bool:
+    """Return whether a directory holds only events, and the checkpoints and YAML files that Lightning writes again."""
+    for parent, folders, files in os.walk(directory):
+        is_foreign = any(not name.startswith("events.out.") and not name.endswith(".yaml") for name in files)
+        if is_foreign or (parent != directory and not folders and not files):
+            return False
+        folders[:] = [name for name in folders if name != "checkpoints"]
+    return True
 
 
 def _wrap_writer(module: Any) -> None:
@@ -27,7 +41,8 @@ def _wrap_writer(module: Any) -> None:
     @functools.wraps(original)
     def initialize(self: Any, log_dir: Any = None, comment: str = "", *args: Any, **kwargs: Any) -> None:
         history = get_history("SummaryWriter")
-        original(self, log_dir or history.find_run(comment), comment, *args, **kwargs)
+        earlier = None if log_dir else history.find_run(comment)
+        original(self, earlier if earlier and _can_reuse(earlier) else log_dir, comment, *args, **kwargs)
         if not log_dir:
             history.add_run(comment, self.log_dir)
 
@@ -54,8 +69,31 @@ def _wrap_logger(module: Any) -> None:
     @functools.wraps(original)
     def get_next_version(self: Any) -> int:
         history = get_history("TensorBoardLogger", self.root_dir, self.name)
-        version = int(history.find_run(None) or original(self))
+        earlier = history.find_run(None)
+        # Fabric's `root_dir` lacks the name, unlike that of Lightning's subclass.
+        parent = f"{getattr(self, 'save_dir', self.root_dir)}/{self.name}"
+        version = int(earlier if earlier and _can_reuse(f"{parent}/version_{earlier}") else original(self))
         history.add_run(None, str(version))
         return version
 
     module.TensorBoardLogger._get_next_version = get_next_version
+
+
+def _wrap_config_callback(module: Any) -> None:
+    """Let LightningCLI replace the configuration that this job has saved. It still refuses that of another run."""
+    original = module.SaveConfigCallback.setup
+
+    @functools.wraps(original)
+    def setup(self: Any, trainer: Any, *args: Any, **kwargs: Any) -> None:
+        if not self.already_saved and not self.overwrite and getattr(self, "save_to_log_dir", True):
+            path = f"{trainer.log_dir}/{self.config_filename}"
+            history = get_history("SaveConfigCallback", path)
+            is_own = trainer.is_global_zero and (
+                history.has_earlier_run() or not module.get_filesystem(path).isfile(path)
+            )
+            if is_own:
+                history.add_run(None, path)
+            self.overwrite = trainer.strategy.broadcast(is_own)
+        original(self, trainer, *args, **kwargs)
+
+    module.SaveConfigCallback.setup = setup
