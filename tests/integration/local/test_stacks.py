@@ -1,0 +1,74 @@
+"""Programs on popular stacks under `disttrain run --local`, compared with undisturbed runs of plain torchrun."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+from dev.overlays import ensure_overlay
+from tests.support.harness.local_run import ONE_POD, LocalRun, build_environment, reference_digests, with_fault
+
+pytestmark = [pytest.mark.torch, pytest.mark.more]
+
+ALL_RANKS = -1
+CLI = "lightning_cli.py"
+SLOW_STEPS = {"STEP_SECONDS": "0.1"}
+"""Gives a checkpoint the time to be committed before the ranks are killed."""
+
+
+def run_exactly(folder: Path, rank: int, step: int, script: str, *arguments: str, overlay: str = "") -> LocalRun:
+    """Kill one rank or all after a step, and check that the job ends with the weights of plain torchrun."""
+    env = {"PYTHONPATH": f"{ensure_overlay(overlay)}{os.pathsep}{build_environment()['PYTHONPATH']}"} if overlay else {}
+    with LocalRun(folder, with_fault("kill", rank, step, script, *arguments), env=env | SLOW_STEPS, **ONE_POD) as run:
+        status = run.wait()["status"]
+    assert status["state"] == "Succeeded"
+    assert run.digests == reference_digests(script, *arguments, env=env)
+    assert run.condition("RecoveryExact")["status"] == "True", run.condition("RecoveryExact")
+    last = status["recovery"]["last"]
+    assert status["recovery"]["count"] == 1
+    if rank == ALL_RANKS:
+        assert last["method"] == "Checkpoint"
+    else:
+        assert (last["method"], last["lostSteps"]) == ("Memory", 0)
+    return run
+
+
+def list_versions(run: LocalRun) -> list[str]:
+    return sorted(path.name for path in (run.job_dir / "out/lightning_logs").iterdir())
+
+
+def test_lightning_cli(tmp_path):
+    assert list_versions(run_exactly(tmp_path, 1, 9, CLI)) == ["version_0"]
+
+
+@pytest.mark.parametrize("schedule", ["cosine", "mixed"])
+def test_lightning_cli_schedule(tmp_path, schedule):
+    run = run_exactly(tmp_path, ALL_RANKS, 17, CLI, "--schedule", schedule)
+    assert run.status["recovery"]["last"]["restoredStep"] == 12
+
+
+def test_wrong_schedule_is_not_exact(tmp_path):
+    command = with_fault("kill", ALL_RANKS, 17, CLI, "--schedule", "lossy")
+    with LocalRun(tmp_path, command, env=SLOW_STEPS, **ONE_POD) as run:
+        run.wait()
+    condition = run.condition("RecoveryExact")
+    assert condition["status"] == "False"
+    assert "the learning rate schedule (schedulers.0." in condition["message"]
+
+
+def test_logger_folder_with_script_files_is_not_reused(tmp_path):
+    assert list_versions(run_exactly(tmp_path, ALL_RANKS, 17, CLI, "--own-folder")) == ["version_0", "version_1"]
+
+
+def test_lightning_batch_norm(tmp_path):
+    run_exactly(tmp_path, 1, 9, "lightning_batch_norm.py")
+
+
+def test_muon_with_adamw(tmp_path):
+    run_exactly(tmp_path, 1, 7, "hf_muon_with_adamw.py")
+
+
+def test_cross_encoder(tmp_path):
+    run_exactly(tmp_path, 0, 13, "hf_cross_encoder.py", overlay="libraries")
