@@ -424,6 +424,8 @@ class Membership:
     """The number of launchers in the command that precede the one whose ranks form this group."""
     rejects_survivors_since: int = 0
     """If not 0, the checkpoints that survivors wrote in this incarnation or a later one must not be used."""
+    uses_plain_resume: bool = False
+    """Whether the ranks hand their checkpoint to the framework's own resume, and restore nothing else."""
     was_oom_killed: bool = False
     """Whether the job's recorded failures include an OOM kill. Its ranks then keep no copies of model shards."""
     uses_secret: bool = True

@@ -60,6 +60,8 @@ class JobIdentity:
     incarnation: int = 1
     rejects_survivors_since: int = 0
     """If not 0, the checkpoints that survivors wrote in this incarnation or a later one must not be used."""
+    uses_plain_resume: bool = False
+    """Whether a framework's checkpoint is handed to its own resume, and nothing else is restored."""
     record: RunRecord | None = field(default=None, compare=False)
     """What the job runs. It belongs here because a spare learns the image digest only when it joins a group."""
 
@@ -100,6 +102,7 @@ def from_env(env: Mapping[str, str]) -> WorkerConfig:
             job_uid=job_uid,
             incarnation=int(env.get(contract.INCARNATION, "1")),
             rejects_survivors_since=int(env.get(contract.REJECTS_SURVIVORS_SINCE, "0")),
+            uses_plain_resume=env.get(contract.PLAIN_RESUME) == "1",
             record=build_record(job_uid, run, env),
         ),
         run=run,

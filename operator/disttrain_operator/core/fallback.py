@@ -34,6 +34,8 @@ _METHOD_ERRORS = frozenset({
 """The failures that state from a survivor can cause."""
 _EXTERNAL_SIGNAL_CODES = (137, 143)
 """The exit codes of SIGKILL and SIGTERM. Other signals are crashes, as when ranks call different collectives."""
+_FRAMEWORKS = ("Trainer", "Lightning")
+"""The integrations whose framework can resume from a verified checkpoint by itself."""
 _OUTAGES = ("RemoteUnreachable", "RemoteSlow")
 _SURVIVOR_METHODS = (RecoveryMode.IN_PROCESS, RecoveryMode.SURVIVOR_CHECKPOINT, RecoveryMode.MEMORY)
 
@@ -75,6 +77,8 @@ def find_failed_method(snapshot: JobSnapshot, status: Status, cause: MemberFailu
         # The ranks reject a checkpoint that fails their checks, so the next attempt takes an older one.
         has_attempts = status.incarnation - last.incarnation < MAX_ATTEMPTS
         return method if has_attempts and last.failure_class is not FailureClass.RECOVERY else None
+    if method is RecoveryMode.CHECKPOINT and cause.failure_class is FailureClass.CODE:
+        return method if _has_loaded_additions(status) else None
     if cause.failure_class is FailureClass.DEVICE:  # Replacing the ranks one by one would lose the last copy.
         return method if method is RecoveryMode.IN_PROCESS else None
     if snapshot.job.spec.runs_task and method is RecoveryMode.IN_PROCESS:
@@ -90,6 +94,14 @@ def _has_loaded_survivor_checkpoint(status: Status, cause: MemberFailure) -> boo
     if last is None or saved is None or last.method is not None or not program.expects_survivor_checkpoint(status):
         return False
     return saved.incarnation >= last.incarnation and cause.step == saved.step >= (last.step or 0)
+
+
+def _has_loaded_additions(status: Status) -> bool:
+    """Return whether the ranks have restored more from a checkpoint than their framework would."""
+    last = status.last_recovery
+    if last is None or last.method != RecoveryMode.CHECKPOINT or not last.restored_step or last.uses_plain_resume:
+        return False
+    return status.instrumentation is not None and status.instrumentation.integration in _FRAMEWORKS
 
 
 def describe_obstacle(snapshot: JobSnapshot, status: Status, now: datetime) -> str | None:

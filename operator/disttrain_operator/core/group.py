@@ -304,6 +304,7 @@ def build_membership(snapshot: JobSnapshot, completed_launches: int = 0) -> Memb
         image_digest=(master.image_digest or "") if records_run else "",
         joins_survivors=job.status.joins_survivors,
         rejects_survivors_since=_find_rejected_incarnation(job.status),
+        uses_plain_resume=job.status.last_recovery is not None and job.status.last_recovery.uses_plain_resume,
         was_oom_killed=_has_oom_kill(job.status),
         uses_secret=all(pod.report.version >= FIRST_VERSION_WITH_SECRET for pod in members.values() if pod.report),
     )

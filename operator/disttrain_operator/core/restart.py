@@ -36,6 +36,7 @@ from disttrain_operator.core.members import member_indices
 from disttrain_operator.core.model import (
     MAX_CAUSE_LENGTH,
     MAX_EARLIER_FAILURES,
+    PLAIN_RESUME,
     Job,
     JobSnapshot,
     NodeFailure,
@@ -76,7 +77,10 @@ def restart_or_fail(
         return _replace_stuck_rank(snapshot, status, last, cause, pods_to_replace, now)
     method = fallback.find_failed_method(snapshot, status, cause)
     if method is not None and not _is_repeated_error(snapshot.job, status, cause, now):
-        return fall_back(snapshot, method, f"{_describe_origin(cause)}: {cause.message}", pods_to_replace, now)
+        why = f"{_describe_origin(cause)}: {cause.message}"
+        if method is RecoveryMode.CHECKPOINT and cause.failure_class is FailureClass.CODE:
+            why = f"{PLAIN_RESUME}, because the program failed with disttrain's additions in {why}"
+        return fall_back(snapshot, method, why, pods_to_replace, now)
     plan = _decide(snapshot, cause, pods_to_replace, now)
     if method is not None:  # The program is blamed only after it has also failed in new processes.
         plan = replace(plan, status=replace(plan.status, joins_survivors=False))

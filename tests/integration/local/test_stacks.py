@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from dev.overlays import ensure_overlay
-from tests.support.harness.local_run import ONE_POD, LocalRun, build_environment, reference_digests, with_fault
+from tests.support.harness.local_run import ONE_POD, SCRIPTS, LocalRun, build_environment, reference_digests, with_fault
 
 pytestmark = [pytest.mark.torch, pytest.mark.more]
 
@@ -21,7 +21,8 @@ SLOW_STEPS = {"STEP_SECONDS": "0.1"}
 def run_exactly(folder: Path, rank: int, step: int, script: str, *arguments: str, overlay: str = "") -> LocalRun:
     """Kill one rank or all after a step, and check that the job ends with the weights of plain torchrun."""
     env = {"PYTHONPATH": f"{ensure_overlay(overlay)}{os.pathsep}{build_environment()['PYTHONPATH']}"} if overlay else {}
-    with LocalRun(folder, with_fault("kill", rank, step, script, *arguments), env=env | SLOW_STEPS, **ONE_POD) as run:
+    layout = ONE_POD if rank == ALL_RANKS or overlay else {"workers": 2}
+    with LocalRun(folder, with_fault("kill", rank, step, script, *arguments), env=env | SLOW_STEPS, **layout) as run:
         status = run.wait()["status"]
     assert status["state"] == "Succeeded"
     assert run.digests == reference_digests(script, *arguments, env=env)
@@ -67,8 +68,34 @@ def test_lightning_batch_norm(tmp_path):
 
 
 def test_muon_with_adamw(tmp_path):
-    run_exactly(tmp_path, 1, 7, "hf_muon_with_adamw.py")
+    run_exactly(tmp_path, 1, 19, "hf_muon_with_adamw.py")  # In step 7, because each step has three optimizers.
 
 
 def test_cross_encoder(tmp_path):
     run_exactly(tmp_path, 0, 13, "hf_cross_encoder.py", overlay="libraries")
+
+
+def run_with_handle(folder: Path, script: str, updates: int = 14, **spec) -> LocalRun:
+    """Kill all ranks of a script that fails once its tracked state is restored."""
+    python, *arguments = with_fault("kill", ALL_RANKS, updates, script)
+    with LocalRun(folder, [python, SCRIPTS / "with_handle.py", *arguments], env=SLOW_STEPS, **ONE_POD, **spec) as run:
+        run.wait()
+    return run
+
+
+@pytest.mark.parametrize(
+    ("script", "updates", "steps"), [("hf_muon_with_adamw.py", 42, 20), ("lightning_batch_norm.py", 14, 24)]
+)
+def test_plain_resume(tmp_path, script, updates, steps):
+    run = run_with_handle(tmp_path, script, updates)
+    status = run.status
+    assert (status["state"], status["recovery"]["count"], status["progress"]["step"]) == ("Succeeded", 1, steps)
+    last = status["recovery"]["last"]
+    assert (last["method"], last["restoredStep"]) == ("Checkpoint", steps // 2)
+    assert "only the framework's own resume" in last["fallback"] and "another process" in last["fallback"]
+    assert run.condition("RecoveryExact")["status"] == "False"
+
+
+def test_plain_resume_fails_with_require_exact(tmp_path):
+    run = run_with_handle(tmp_path, "lightning_batch_norm.py", recovery={"requireExact": True})
+    assert run.condition("Failed")["reason"] == "InexactRecovery"

@@ -45,7 +45,7 @@ _RESTART_COUNT = "TORCHELASTIC_RESTART_COUNT"
 _INCARNATION_VARIABLES = frozenset(
     {"MASTER_ADDR", "MASTER_PORT", "PET_MASTER_ADDR", "PET_MASTER_PORT", _RESTART_COUNT}
     | {env.ASSIGNED_ADDRESS, env.INCARNATION, env.IMAGE_DIGEST, env.JOINS_SURVIVORS, env.JOB_SECRET, env.SPARE}
-    | {env.REJECTS_SURVIVORS_SINCE, env.WAS_OOM_KILLED}
+    | {env.REJECTS_SURVIVORS_SINCE, env.WAS_OOM_KILLED, env.PLAIN_RESUME}
 )
 """The variables in which a script's spare may differ from the rank that it becomes."""
 _VARIABLE_REFERENCE = re.compile(r"(\$)?\$\(([A-Za-z_][\w.-]*)\)")
@@ -226,6 +226,7 @@ def build_position_environment(
     digest = {env.IMAGE_DIGEST: members.image_digest} if members.image_digest else {}
     incarnation = {env.INCARNATION: str(members.incarnation), env.JOINS_SURVIVORS: str(int(members.joins_survivors))}
     incarnation[env.REJECTS_SURVIVORS_SINCE] = str(members.rejects_survivors_since)
+    incarnation[env.PLAIN_RESUME] = str(int(members.uses_plain_resume))
     if members.was_oom_killed:
         incarnation[env.WAS_OOM_KILLED] = "1"
     secret = {env.JOB_SECRET: members.secret}  # Even an empty one must replace a survivor's.

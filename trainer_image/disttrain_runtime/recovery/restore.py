@@ -68,6 +68,9 @@ class StateRestorer:
         checkpoint = StartingPoint(**{**fields, "path": fields["path"] and Path(fields["path"])})
         if checkpoint.is_verified and checkpoint.path is not None:
             checkpoint = replace(checkpoint, path=self._saver.share_directory(checkpoint.path))
+            if self._runtime.config.identity.uses_plain_resume and not checkpoint.is_finished:
+                checkpoint = StartingPoint(path=checkpoint.path, step=checkpoint.step, is_plain=True)
+                self._runtime.checks.add_not_restored("whatever the framework's own resume leaves out")
         if changed := checkpoint.changed_settings:
             self._runtime.checks.add_unchecked(f"the effect of settings that have changed ({changed})")
         return checkpoint
@@ -98,7 +101,7 @@ class StateRestorer:
             assert self._loaded is not None, "the client has not called load_state"
             self._loaded.state.clear()
             self._state.confirm_memory(is_resized=self._loaded.world_size != self._group.world_size)
-        elif checkpoint.path is not None:
+        elif checkpoint.path is not None and not checkpoint.is_plain:
             self._state.confirm_checkpoint(
                 checkpoint.path,
                 self._group.rank,

@@ -92,6 +92,7 @@ class StartingPoint:
         is_finished: Whether the checkpoint is the result of the call, so that nothing is left to train.
         digest: The digest of a verified checkpoint's manifest.
         changed_settings: The names of the settings that differ from those of the checkpoint, for a message.
+        is_plain: Whether `path` is the directory of a verified checkpoint that only the framework may load.
     """
 
     path: Path | None = None
@@ -101,6 +102,7 @@ class StartingPoint:
     is_finished: bool = False
     digest: str = ""
     changed_settings: str = ""
+    is_plain: bool = False
 
 
 class FrameworkCheckpoints:

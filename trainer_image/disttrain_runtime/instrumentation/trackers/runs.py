@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import hashlib
 import json
+import os
 import sys
 import threading
 from collections.abc import Collection, Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
+from disttrain_contract import env
 from disttrain_runtime.instrumentation import records
 from disttrain_runtime.rank.connection import get_connection
 from disttrain_runtime.rank.features import guarded
@@ -69,6 +71,8 @@ class RunHistory:
     def find_run(self, name: object) -> str | None:
         """Return the ID of the run to continue, if there is one. Call `add_run` once a run has been started."""
         wait_for_promotion("starting a run in an experiment tracker")
+        if os.environ.get(env.PLAIN_RESUME) == "1":
+            return None
         runs = self._read_runs()
         connection = get_connection()
         index = select_run(

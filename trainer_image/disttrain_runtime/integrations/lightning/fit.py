@@ -141,10 +141,12 @@ class FitCall:
         elif checkpoint.path is not None and checkpoint.world_size:
             self._point = resume.read_resume_point(checkpoint.path, self._session.group.rank, checkpoint.world_size)
             ckpt_path = self._point.file
+        elif checkpoint.path is not None and checkpoint.is_plain:
+            ckpt_path = resume.find_lightning_file(checkpoint.path)
         elif checkpoint.path or files.to_local_path(ckpt_path):
             ckpt_path = checkpoint.path
         has_point = checkpoint is None or self._point is not None
-        if has_point and "weights_only" in self._options:
+        if (has_point or (checkpoint is not None and checkpoint.is_plain)) and "weights_only" in self._options:
             self._options = {**self._options, "weights_only": False}
         with ExitStack() as patches:
             is_resuming = has_point and not (self._point is not None and self._point.is_end)

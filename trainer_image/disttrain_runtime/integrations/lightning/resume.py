@@ -129,6 +129,12 @@ def read_resume_point(directory: Path, rank: int, world_size: int) -> ResumePoin
     )
 
 
+def find_lightning_file(directory: Path) -> Path:
+    """Return Lightning's own checkpoint in a verified one."""
+    name: str = torch.load(directory / _SHARED_FILE, map_location="cpu", weights_only=False)["checkpoint"]
+    return directory / name
+
+
 def convert_batch_index(point: ResumePoint, world_size: int, num_batches: float, accumulate: int) -> int:
     """Return the last batch of the step that ends at or just before the same sample, in an epoch of another length."""
     consumed = point.shared.batch_index + 1
