@@ -217,8 +217,11 @@ class TrainerCall:
                 self._live.load_state_dict(self._memory)
                 self._loop.restore_schedule(self._saved.snapshot)
         stage = self._loop.restore(self._saved, is_finished=self._is_restored_result)
+        snapshot = self._saved.snapshot
         self._saved = None
         self._session.restorer.confirm_restore()
+        if names := self._loop.compare_schedule(snapshot):
+            self._session.checks.add_not_restored(f"the learning rate schedule ({summarize_names(names)})")
         self._session.heartbeat.enter(Phase.BETWEEN_STEPS)
         return stage
 

@@ -31,6 +31,7 @@ from disttrain_runtime.recovery.rank_state import (
     to_bytes,
 )
 from disttrain_runtime.recovery.saving import read_state_file, write_state_file
+from disttrain_runtime.serialization.digests import digest_state, find_differences
 from disttrain_runtime.serialization.host_copy import HostCopy
 from disttrain_runtime.torch_compat.ddp import BucketLayout
 
@@ -170,6 +171,15 @@ class LoopState:
         trainer.lr_scheduler.load_state_dict(copy.deepcopy(snapshot["scheduler"]))
         for group, rate in zip(trainer.optimizer.param_groups, snapshot["learning_rates"], strict=True):
             group["lr"] = copy.deepcopy(rate)
+
+    def compare_schedule(self, snapshot: Mapping[str, Any]) -> list[str]:
+        """Return where the scheduler and the learning rates differ from a snapshot, if it has them."""
+        if "scheduler" not in snapshot:
+            return []
+        trainer = self._trainer
+        rates = [group["lr"] for group in trainer.optimizer.param_groups]
+        live = {"scheduler": trainer.lr_scheduler.state_dict(), "learning_rates": rates}
+        return find_differences(digest_state({name: snapshot[name] for name in live}), digest_state(live))
 
     def restore(self, saved: SavedLoop, *, is_finished: bool) -> StepStage:
         """Restore all but the position, and return how far the last step had come.

@@ -516,6 +516,7 @@ class StateTracker:
         self.constants.accept(self.list_paths(self.roots.list_weights().values()))  # The client has loaded them.
         # Whatever has changed since the last capture, such as in a batch that the client has repeated, is not state.
         self.find_changes(is_full=True)
+        loaded = [(o, list(o.param_groups)) for o in self._graph.by_kind[Kind.OBJECT].values() if _has_groups(o)]
         self._write_saved(skipped={id(tensor) for tensor in self.roots.list_weights().values()})
         decoder = Decoder(self._graph, self._device)
         failures = []
@@ -524,6 +525,11 @@ class StateTracker:
                 self._load_entry(key, encoded, decoder, is_constant=key not in entries)
             except (LookupError, TypeError, ValueError, AttributeError):
                 failures.append(self.describe(key))
+        # `load_state_dict` replaces the groups of an inner optimizer, which now has its tracked ones again. The outer
+        # one must share those, or its scheduler would set learning rates that nothing uses.
+        tracked = {id(new): old for o, groups in loaded for new, old in zip(groups, o.param_groups, strict=False)}
+        for optimizer in filter(_has_groups, self.roots.get_optimizers()):
+            optimizer.param_groups[:] = [tracked.get(id(group), group) for group in optimizer.param_groups]
         self.constants.remove(self._entries)
         self.constants.accept(constants)
         for path in self._initial.keys() & self.constants.checksums.keys():
@@ -590,6 +596,11 @@ class StateTracker:
         if hooked := [path for path, module in modules if len(list_script_hooks(module)) != self._num_hooks[path]]:
             found.append(f"the hooks of {summarize_names(hooked)}")
         return found
+
+
+def _has_groups(value: object) -> bool:
+    """Return whether a value is an optimizer with a list of groups. Some wrappers have none."""
+    return isinstance(value, Optimizer) and isinstance(getattr(value, "param_groups", None), list)
 
 
 def _list_parameters(models: Iterable[nn.Module]) -> list[Tensor]:
