@@ -296,12 +296,12 @@ class CarriedState:
                 return self.tracker.find_lost(with_weights=with_weights)
         return [f"untracked state ({self._problem})"]
 
-    def roll_back(self, *, with_weights: bool = True) -> None:
+    def roll_back(self) -> None:
         """Return to the last sync point. Raises RecoveryError if that is impossible."""
         self._sent = {}
         if self.tracker is not None:
             with self._guard():
-                self.tracker.restore(with_weights=with_weights)
+                self.tracker.restore()
                 return
         raise RecoveryError(f"the state of the last step cannot be restored, because {self._problem}")
 

@@ -439,16 +439,13 @@ class StateTracker:
             outdated += [parameter for parameter in sharded if id(parameter) not in current]
         return self._lost + [self._graph.paths.get(id(t), f"a tensor of shape {list(t.shape)}") for t in outdated]
 
-    def restore(self, *, with_weights: bool = True) -> None:
+    def restore(self) -> None:
         """Return to the last sync point, in place.
-
-        Args:
-            with_weights: False if the caller compares the parameters itself.
 
         Raises:
             RecoveryError: Something has changed that was not captured. Nothing is restored then.
         """
-        if lost := self.find_lost(with_weights=with_weights):
+        if lost := self.find_lost():
             raise RecoveryError(f"the interrupted step has changed {summarize_names(lost)}, which cannot be undone")
         self._write_saved()
 
