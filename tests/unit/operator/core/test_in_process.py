@@ -29,15 +29,15 @@ from support.snapshots import (
     make_report,
 )
 
-TRAINER = Instrumentation(integration="Trainer", recovery=RecoveryMode.IN_PROCESS)
-OUTSIDE_TRAINING = replace(TRAINER, recovery=RecoveryMode.CHECKPOINT)
+CONTEXT = Instrumentation(integration="TrainingContext", recovery=RecoveryMode.IN_PROCESS)
+OUTSIDE_TRAINING = replace(CONTEXT, recovery=RecoveryMode.CHECKPOINT)
 SCRIPT = Instrumentation(integration="Script", recovery=RecoveryMode.RESTART)
 KILLED = failed("killed by SIGKILL", FailureClass.SIGNAL, 137, rank=1)
 FROM_SURVIVOR = Restore(step=25, source="survivor")
 
 
 def survivor(index: int, incarnation: int = 1, state: AgentState = AgentState.RUNNING, **fields: Any) -> Pod:
-    fields = {"instrumentation": TRAINER, "in_process_ranks": 1, "kept_ranks": int(incarnation > 1), **fields}
+    fields = {"instrumentation": CONTEXT, "in_process_ranks": 1, "kept_ranks": int(incarnation > 1), **fields}
     fields.setdefault("ranks_with_state", fields["in_process_ranks"])
     return make_pod(index, make_report(incarnation, state, **fields))
 
@@ -78,7 +78,7 @@ def test_replacement_joins_survivors() -> None:
         (True, True)
     ] * 2
     assert condition(job.plan(21, survivor(0, 2), replacement(1)), ConditionType.RESTARTING).reason == "Restarted"
-    assert job.status.instrumentation == TRAINER, "a starting replacement does not change it"
+    assert job.status.instrumentation == CONTEXT, "a starting replacement does not change it"
     decision = job.plan(22, survivor(0, 2, step=26, restore=FROM_SURVIVOR), survivor(1, 2, kept_ranks=0))
     assert condition(decision, ConditionType.RESTARTING).reason == "Recovered"
     assert (job.recovery.source, job.recovery.lost_steps, job.recovery.recover_seconds) == ("survivor", 0, 2.0)
@@ -139,7 +139,7 @@ def test_fallback_after_timeout(spec: dict[str, Any], seconds: int) -> None:
     assignments = get_assignments(job.plan(200, *pods)).values()
     assert [(a.joins_survivors, a.membership) for a in assignments] == [(False, None)] * 2, "they save"
     job.plan(201, idle(0, 3), idle(1, 3))
-    restored = make_report(3, step=26, restore=Restore(step=20, source="volume"), instrumentation=TRAINER)
+    restored = make_report(3, step=26, restore=Restore(step=20, source="volume"), instrumentation=CONTEXT)
     job.plan(220, make_pod(0, restored), survivor(1, 3, kept_ranks=0))
     assert (job.recovery.source, job.recovery.lost_steps, job.recovery.recover_seconds) == ("volume", 5, 200.0)
 
@@ -281,7 +281,7 @@ def test_non_finite_state_is_not_joined() -> None:
 
 @pytest.mark.parametrize("can_resize", [True, False])
 def test_shrinking_restarts_ranks_that_cannot_resize(can_resize: bool) -> None:
-    job, pod = CommandJob(min_workers=1), survivor(0, instrumentation=replace(TRAINER, can_resize=can_resize))
+    job, pod = CommandJob(min_workers=1), survivor(0, instrumentation=replace(CONTEXT, can_resize=can_resize))
     job.plan(10, pod, dead(1))
     (assignment,) = get_assignments(job.plan(10, pod)).values()
     assert (job.status.members, assignment.joins_survivors, assignment.membership is None) == (
@@ -294,8 +294,8 @@ def test_shrinking_restarts_ranks_that_cannot_resize(can_resize: bool) -> None:
 def test_status_keeps_the_mode_of_training() -> None:
     job, limited = CommandJob(workers=1), replace(OUTSIDE_TRAINING, message="FSDP shards the state")
     for reported, expected in (
-        (SCRIPT, SCRIPT), (TRAINER, TRAINER), (OUTSIDE_TRAINING, TRAINER), (limited, limited),
-        (OUTSIDE_TRAINING, limited), (SCRIPT, limited), (TRAINER, TRAINER),
+        (SCRIPT, SCRIPT), (CONTEXT, CONTEXT), (OUTSIDE_TRAINING, CONTEXT), (limited, limited),
+        (OUTSIDE_TRAINING, limited), (SCRIPT, limited), (CONTEXT, CONTEXT),
     ):  # fmt: skip
         job.plan(10, make_pod(0, make_report(instrumentation=reported)))
         assert job.status.instrumentation == expected

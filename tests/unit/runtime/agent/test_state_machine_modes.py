@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from disttrain_contract.exits import ExitCode
 from disttrain_contract.messages import AgentState, Progress
 from disttrain_runtime.agent.reports import RankReports
 from disttrain_runtime.agent.state_machine import (
+    FLUSH_BYTES_PER_SECOND,
     AbortGroup,
     AgentEvent,
     Assigned,
+    ExitAgent,
     KillRanks,
     RankExited,
     RankModeChanged,
@@ -21,7 +26,15 @@ from disttrain_runtime.agent.state_machine import (
     TerminateRanks,
     Tick,
 )
-from tests.support.harness.agent_simulator import EVENTS, AgentSimulator, assign, assign_waiting, failure, members
+from tests.support.harness.agent_simulator import (
+    CONFIG,
+    EVENTS,
+    AgentSimulator,
+    assign,
+    assign_waiting,
+    failure,
+    members,
+)
 
 
 def join(event: Assigned) -> Assigned:
@@ -87,6 +100,96 @@ def test_exit_code_zero_after_sigterm_is_not_success() -> None:
     assert pod.state is AgentState.STOPPED and pod.agent.exit_code != 0
 
 
+RESTART_FROM_MEMORY = AbortGroup(2, must_restart=True, restores_memory=True)
+
+
+def waiting_in_memory_mode() -> AgentSimulator:
+    """Return a pod whose ranks have left a failed group, while the next one is not complete."""
+    pod = running()
+    for rank in (0, 1):
+        pod.send(RankModeChanged(rank, in_process=True, can_save=True))
+    assert pod.send(join(assign_waiting(2))) == (AbortGroup(2),)
+    return pod
+
+
+def exiting_in_memory_mode() -> AgentSimulator:
+    pod = waiting_in_memory_mode()
+    assert pod.send(join(assign(2))) == (RESTART_FROM_MEMORY,)
+    return pod
+
+
+def test_memory_ranks_wait_for_the_group() -> None:
+    pod = waiting_in_memory_mode()
+    assert (pod.agent.survivors, pod.agent.next_deadline()) == ({0, 1}, None)
+    assert pod.send(join(assign(2)), after=3600.0) == (RESTART_FROM_MEMORY,)
+
+
+def test_ranks_start_after_all_memory_ranks_have_exited() -> None:
+    pod = exiting_in_memory_mode()
+    assert pod.send(RankModeChanged(0, in_process=False)) == pod.send(RankExited(1, None)) == ()
+    assert pod.send(RankExited(0, failure())) == (StartRanks(members(2), 0),)
+    assert (pod.state, pod.agent.failure, pod.agent.next_deadline()) == (AgentState.RUNNING, None, None)
+    assert not pod.agent.kept
+
+
+def test_memory_rank_restarts_beside_a_dead_one() -> None:
+    pod = running()
+    pod.send(RankModeChanged(1, in_process=True, can_save=True))
+    assert pod.send(RankExited(0, failure())) == ()
+    assert pod.send(join(assign(2))) == (AbortGroup(2), RESTART_FROM_MEMORY)
+    assert pod.send(RankExited(1, None)) == (StartRanks(members(2), 0),)
+
+
+def test_memory_rank_is_killed_at_the_deadline() -> None:
+    pod = exiting_in_memory_mode()
+    pod.send(RankExited(0, None))
+    assert pod.send(Tick(), after=CONFIG.stop_seconds - 1) == ()
+    assert pod.send(Tick(), after=1.0) == (KillRanks(),)
+    assert pod.send(RankExited(1, None)) == (StartRanks(members(2), 0),)
+
+
+def test_memory_rank_that_writes_gets_more_time() -> None:
+    pod = exiting_in_memory_mode()
+    assert pod.send(Tick(saved_bytes=FLUSH_BYTES_PER_SECOND), after=CONFIG.stop_seconds) == ()
+    assert pod.send(Tick(), after=CONFIG.stop_seconds) == ()
+    assert pod.send(Tick(), after=1.0) == (KillRanks(),)
+
+
+def test_sigterm_reaches_waiting_memory_ranks() -> None:
+    pod = waiting_in_memory_mode()
+    assert pod.send(SigtermReceived(may_hand_over=True)) == (TerminateRanks(),)
+    assert pod.send(join(assign(2))) == ()
+    assert pod.agent.next_deadline() == pod.now + CONFIG.stop_seconds
+
+
+@pytest.mark.parametrize("create_pod", [waiting_in_memory_mode, exiting_in_memory_mode])
+def test_memory_ranks_do_not_restart_after_sigterm(create_pod: Callable[[], AgentSimulator]) -> None:
+    pod = create_pod()
+    for event in (SigtermReceived(), join(assign(2)), RankExited(0, None)):
+        pod.send(event)
+    assert pod.send(RankExited(1, None)) == (ExitAgent(ExitCode.STOPPED),)
+
+
+def test_waiting_memory_ranks_outlive_a_second_incarnation() -> None:
+    pod = waiting_in_memory_mode()
+    assert pod.send(join(assign_waiting(3))) == (AbortGroup(3),)
+    assert pod.send(join(assign(3))) == (replace(RESTART_FROM_MEMORY, incarnation=3),)
+
+
+@pytest.mark.parametrize("event", [assign(3), join(assign(3))])
+def test_exiting_memory_ranks_skip_an_incarnation(event: Assigned) -> None:
+    pod = exiting_in_memory_mode()
+    deadline = pod.agent.next_deadline()
+    assert pod.send(event, after=1.0) == pod.send(RankExited(0, None)) == ()
+    assert pod.agent.next_deadline() == deadline
+    assert pod.send(RankExited(1, None)) == (StartRanks(members(3), 0),)
+
+
+def test_memory_ranks_save_after_oom_kill() -> None:
+    assignment = replace(join(assign(2)).assignment, membership=replace(members(2), was_oom_killed=True))
+    assert waiting_in_memory_mode().send(Assigned(assignment)) == (AbortGroup(2, must_restart=True),)
+
+
 MODE_EVENTS = st.one_of(
     EVENTS,
     st.builds(RankModeChanged, st.integers(0, 1), st.booleans(), st.booleans()),
@@ -94,13 +197,20 @@ MODE_EVENTS = st.one_of(
 )
 
 
-@given(st.lists(MODE_EVENTS, max_size=30))
-def test_only_in_process_ranks_enter_the_next_group(events: list[AgentEvent]) -> None:
-    pod = running(0)
+@given(
+    st.sampled_from([lambda: running(0), waiting_in_memory_mode, exiting_in_memory_mode]),
+    st.lists(MODE_EVENTS, max_size=30),
+)
+def test_only_in_process_ranks_enter_the_next_group(
+    create_pod: Callable[[], AgentSimulator], events: list[AgentEvent]
+) -> None:
+    pod = create_pod()
     for event in filter(pod.is_possible, events):
         live = pod.agent.live - {event.local_rank} if isinstance(event, RankExited) else pod.agent.live
         if any(isinstance(action, StartRanks) for action in pod.send(event, after=0.5)):
-            assert live == pod.agent.kept <= pod.agent.in_process
+            assert live == pod.agent.kept <= pod.agent.in_process - pod.agent.can_save
+        if pod.agent.live and pod.agent.stop_reason is not None and pod.agent.exit_code is None:
+            assert pod.agent.kill_at is not None
     pod.shut_down()
 
 
