@@ -101,6 +101,7 @@ from disttrain_contract.messages import RecoveryMode
 from disttrain_runtime.agent.state_machine import ABANDON_SECONDS
 from disttrain_runtime.checkpoint.framework import CallIdentity, checkpoints
 from disttrain_runtime.rank.connection import connect
+from disttrain_runtime.recovery.client import TrainingCall
 from disttrain_runtime.recovery.session import TrainingSession
 
 def delay_commit():
@@ -117,11 +118,12 @@ class Client:
         seal = checkpoints.seal_draft
         checkpoints.seal_draft = lambda *args: delay_commit() or seal(*args)
         session.checkpoints.commit(session.checkpoints.create_draft(1), 1)
-        session.begin_step()
+        session.steps.begin_step()
         print("blocked", flush=True)
         torch.futures.Future().wait()  # Like a lost collective, this ignores both the abort and SIGTERM.
 
-session = Session("Trainer", CallIdentity(framework="Trainer", model="", settings={}, output_dir=""))
+identity = CallIdentity(framework="Trainer", model="", settings={}, output_dir="")
+session = Session(TrainingCall(identity=identity, device=torch.device("cpu"), is_sharded=True))
 session.run(Client())
 """
 

@@ -11,11 +11,12 @@ from typing import TYPE_CHECKING
 import torch
 
 from disttrain_contract.env import WAS_OOM_KILLED
-from disttrain_runtime.agent.shard_memory import ShardMemory
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.recovery.buddy import BuddyCopies
+from disttrain_runtime.recovery.pod_memory import PodMemory
 from disttrain_runtime.system.memory import find_memory_cgroup
 from disttrain_runtime.task import Task
+from support.scenarios.pod_memory import create_pod
 from support.tasks.parallel import build
 
 if TYPE_CHECKING:
@@ -40,7 +41,7 @@ def copy_under_limit(
     Path("/proc/self/clear_refs").write_text("5")  # This resets the peak.
     shard = {"model": {"weight": allocate(64)}}
     allocate(options.get("peak", 0))
-    copies = BuddyCopies(1, time.monotonic, ShardMemory().get_paths(0).split(os.pathsep))
+    copies = BuddyCopies(1, time.monotonic, PodMemory(create_pod(), 0))
     copies.join(group, options.get("shards", 2))
     group.barrier()
     copies.replicate(1, lambda: shard, lambda: None)
@@ -54,7 +55,7 @@ def copy_under_limit(
             allocate(options.get("growth", 0) // 2)
         group.barrier()
     copies.check_memory(lambda: shard)
-    if copies.has_replicas:
+    if copies.has_replicas and not copies.obstacle:
         copies.keep(1, shard, lambda: None)
     group.barrier()
     used = find_memory_cgroup().unreclaimable_bytes()

@@ -45,6 +45,15 @@ def print_line(line: str) -> None:
     print(f"{line}\n", end="", flush=True)
 
 
+def damage_own_copy() -> None:
+    path = os.environ[SHARD_FILES].split(os.pathsep)[2 * int(os.environ["LOCAL_RANK"])]
+    buffer = ShardBuffer(path)
+    values = buffer.read()["state"]["optimizer"]["state"][0]["exp_avg"].values.numpy()
+    with Path(path).open("r+b") as file:  # A change of the view would not reach the file.
+        file.seek(file.read().index(values.tobytes()))
+        file.write((values + 1).tobytes())
+
+
 def inject_faults(ctx: TrainingContext, place: str) -> None:
     """Send this process a signal if FAULTS has `SIGNAL:RANK:PLACE:STEP` for this moment. Each fault strikes once.
 
@@ -61,8 +70,7 @@ def inject_faults(ctx: TrainingContext, place: str) -> None:
             if name == "OOM":
                 torch.ones(2**30)
             if name == "DAMAGE":
-                copy = ShardBuffer(os.environ[SHARD_FILES].split(os.pathsep)[0]).read()
-                copy["state"]["optimizer"]["state"][0]["exp_avg"].values.add_(1)
+                damage_own_copy()
                 name = "SIGKILL"
             os.kill(os.getpid(), signal.Signals[name])
 

@@ -139,7 +139,7 @@ def roll_back(join_group):
         loop.state.roll_back(loop.rank)
         assert loop.read() == expected
         assert loop.roots.list_weights()["model.head.weight"] is loop.weights[-2]
-        assert not loop.state.pack_record(loop.rank)["export"]["not_restored"]
+        assert not loop.state.pack_records([loop.rank])["exports"][loop.rank]["not_restored"]
     for loop in (written, replaced):
         with pytest.raises(RecoveryError, match=r"changed model\.body\.0\.weight"):
             loop.state.roll_back(loop.rank)
@@ -154,8 +154,8 @@ def carry(join_group, folder):
     old.state.prepare_save(group, at_sync_point=False)(folder)
     group.barrier()
     from_memory, from_checkpoint, from_other_rank = (old.create_replacement() for _ in range(3))
-    from_memory.state.expect_record(clone_state(old.state.pack_record(group.rank)))
-    from_memory.state.confirm_transfer()
+    from_memory.state.expect_record(clone_state(old.state.pack_records([group.rank])), group.rank)
+    from_memory.state.confirm_memory(is_resized=False)
     from_checkpoint.state.confirm_checkpoint(folder, group.rank, is_resized=False, allows_changes=False)
     expected = old.train(group, 2).read()
     for new in (from_memory, from_checkpoint):
@@ -170,7 +170,7 @@ def carry(join_group, folder):
     assert from_other_rank.averages.replaced[0].to_local().equal(initial)
 
     old.averages.norm = old.weights[0].detach().norm()
-    problems = old.train(group, 1, "view").state.pack_record(group.rank)["export"]["not_restored"]
+    problems = old.train(group, 1, "view").state.pack_records([group.rank])["exports"][group.rank]["not_restored"]
     assert [problem.split()[0] for problem in problems[:2]] == ["averages.norm", "model.view"], problems
 
 

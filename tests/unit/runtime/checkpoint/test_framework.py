@@ -41,7 +41,7 @@ class Events(Reporter):
 class Rank(FrameworkCheckpoints):
     """A new process that has begun its first call."""
 
-    def __init__(self, folder, *, call=CALL, uid="a", incarnation=1, rank=0, args=(), **checkpoint):
+    def __init__(self, folder, *, call=CALL, uid="a", incarnation=1, rank=0, args=(), script_limit=None, **checkpoint):
         self.events = Events()
         config = WorkerConfig(
             rank_info=RankInfo(rank=rank, world_size=2),
@@ -50,7 +50,7 @@ class Rank(FrameworkCheckpoints):
             job_dir=folder / "job",
         )
         super().__init__(config, self.events)
-        self.begin_call(call)
+        self.begin_call(call, script_limit)
         self.join(config)
 
     def save(self, step, text="weights", **options):
@@ -219,7 +219,7 @@ def test_rank_with_other_data_saves_into_the_directory_of_rank_zero(tmp_path):
     start(tmp_path, call=replace(CALL, data=1)).save(8, is_finished=True)
     zero = start(tmp_path, call=replace(CALL, data=2), incarnation=2)
     other = Rank(tmp_path, call=replace(CALL, data=1), incarnation=2, rank=1)
-    other.set_data_fingerprint(2)
+    other.call_name = zero.find_call_name()
     assert zero.find_call_name() == other.find_call_name() == "call-0002"
 
 
@@ -237,6 +237,14 @@ def test_next_fold_takes_no_remote_checkpoint_of_a_finished_one(tmp_path):
     assert next_fold.restore().path is None
     assert len(next_fold.events.last(Restore).skipped) == 2
     next_fold.begin_call(CALL)
+
+
+@pytest.mark.parametrize(("is_finished", "has_later_call"), [(True, True), (True, False), (False, True)])
+def test_finished_call_before_state_in_memory_is_earlier(tmp_path, is_finished, has_later_call):
+    start(tmp_path).save(8, is_finished=is_finished)
+    rank = Rank(tmp_path, incarnation=2)
+    rank.restore(has_later_call=has_later_call)
+    assert rank.events.last(Restore).is_earlier_call == (is_finished and has_later_call)
 
 
 def test_older_incarnation_cannot_commit(tmp_path):
@@ -279,8 +287,7 @@ def test_default_interval_follows_failures_but_not_stops(tmp_path, is_default, e
     for incarnation in (1, 2, 3):
         rank = Rank(tmp_path, incarnation=incarnation, every_seconds=60, has_default_interval=is_default)
         rank._clock = lambda: 0.0
-        rank.begin_call(CALL)
-        rank.adapts_interval = True
+        rank.begin_call(CALL, adapts_interval=True)
         assert not rank.is_due(1)
         intervals.append(next(now for now in range(1000) if rank._store.is_due(1, now)))
         if incarnation == 2:
@@ -387,8 +394,7 @@ def test_job_fails_if_every_checkpoint_is_rejected(tmp_path, has_remote):
 
 
 def test_script_limit_waits_for_verification(tmp_path):
-    rank = start(tmp_path)
-    rank.script_limit = 1
+    rank = start(tmp_path, script_limit=1)
     first = rank.save(10)
     rank._verifier.paused_until = float("inf")
     rank.save(20, "w" * ALWAYS_VERIFY_BYTES)
@@ -413,17 +419,18 @@ def test_restart_from_memory_continues_schedule(tmp_path):
     old = start(tmp_path, every_steps=10)
     old.save(10)
     new = Rank(tmp_path, incarnation=2, every_steps=10)
-    new.resume(25)
-    new.continue_schedule(*old.export_schedule())
+    new.resume(25, schedule=old.export_schedule())
     assert new.is_due(26)
 
     timed = Rank(tmp_path, incarnation=3, every_seconds=3600)
     timed.resume(12)
     timed.wait()
     assert timed.is_due(13)
-    timed.continue_schedule(*old.export_schedule())
+    timed.resume(12, schedule=old.export_schedule())
+    timed.wait()
     assert not timed.is_due(13)
-    timed.continue_schedule(10, 3601)
+    timed.resume(12, schedule=(10, 3601))
+    timed.wait()
     assert timed.is_due(13)
 
 

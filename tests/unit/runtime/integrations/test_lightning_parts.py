@@ -15,7 +15,8 @@ from disttrain_runtime.distributed.rendezvous import single_rank_group
 from disttrain_runtime.errors import RecoveryError
 from disttrain_runtime.integrations.lightning import files, support
 from disttrain_runtime.integrations.lightning.gradients import LeftoverGradients
-from disttrain_runtime.integrations.lightning.resume import convert_batch_index
+from disttrain_runtime.integrations.lightning.resume import convert_batch_index, pack_objects, unpack_objects
+from disttrain_runtime.recovery.shard_buffer import Label, PackedShard, ShardBuffer
 
 pytestmark = pytest.mark.torch
 
@@ -43,6 +44,34 @@ def test_recognizes_a_torn_last_checkpoint(tmp_path, name, size, is_torn):
     torch.save({"weights": torch.ones(100)}, path)
     path.write_bytes(path.read_bytes()[:size])
     assert files.is_torn_last_checkpoint(path) == is_torn
+
+
+def test_plain_tensors_are_packed_without_copies():
+    weight = torch.ones(100_000)
+    packed = pack_objects(checkpoint={"weights": [weight]})
+    assert packed["pickle"].nbytes < 1000
+    assert unpack_objects(packed)["checkpoint"]["weights"][0] is weight
+
+
+def test_packed_objects_pass_through_memory():
+    model = nn.BatchNorm1d(3)
+    tensors = {
+        "transposed": torch.randn(2, 3).t(),
+        "empty": torch.ones(0),
+        "sparse": torch.eye(2).to_sparse(),
+        "complex": torch.ones(2, dtype=torch.complex128),
+        "parameter": model.weight,
+        "leaf": torch.ones(1, requires_grad=True),
+    }
+    options = SimpleNamespace(path=Path("a"), sizes={(1, 2): {3}})
+    packed = PackedShard({"state": pack_objects(tensors=tensors, weights=model.state_dict(), options=options)})
+    buffer = ShardBuffer()
+    buffer.write(packed, Label(1, tensor_bytes=packed.tensor_bytes, total_bytes=packed.total_bytes), lambda: None)
+    objects = unpack_objects(buffer.read()["state"])
+    torch.testing.assert_close(objects["tensors"], tensors)
+    assert type(objects["tensors"]["parameter"]) is nn.Parameter and objects["tensors"]["leaf"].requires_grad
+    assert objects["weights"]._metadata == model.state_dict()._metadata
+    assert objects["options"] == options
 
 
 def test_keeps_gradients_that_the_next_batch_adds_to():

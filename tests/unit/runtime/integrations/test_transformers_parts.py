@@ -77,24 +77,25 @@ def test_signatures_count_instead_of_the_version(tmp_path, monkeypatch, method, 
     trainer = Trainer(nn.Linear(1, 1), TrainingArguments(str(tmp_path), use_cpu=True))
     monkeypatch.setattr("transformers.__version__", "99.0.0")
     monkeypatch.setattr(Trainer, "_finalize_training", method)
-    assert find_mismatch(trainer, private_api.IN_PROCESS).rpartition(" ")[2] == expected
+    assert find_mismatch(trainer, private_api.EPOCHS).rpartition(" ")[2] == expected
 
 
 def test_hyperparameter_search_is_only_observed(tmp_path, monkeypatch):
     from transformers import Trainer, TrainingArguments
 
-    from disttrain_runtime.integrations.transformers.support import create_call
+    from disttrain_runtime.integrations.transformers.support import plan_call
 
     monkeypatch.setattr(features, "_reasons", {})
     trainer = Trainer(nn.Linear(1, 1), TrainingArguments(str(tmp_path), use_cpu=True))
-    assert create_call(trainer, Trainer.train, {"trial": {"learning_rate": 0.1}}) is None
+    assert plan_call(trainer, {"trial": {"learning_rate": 0.1}}) is None
     assert "hyperparameter_search" in features.describe_features_off()[0]
 
 
-def test_auto_find_batch_size_needs_a_restart(tmp_path):
+@pytest.mark.parametrize(("finds_size", "client"), [(False, "EpochTrainerCall"), (True, "EventTrainerCall")])
+def test_auto_find_batch_size_is_followed_through_events(tmp_path, finds_size, client):
     from transformers import Trainer, TrainingArguments
 
-    from disttrain_runtime.integrations.transformers.support import _describe_unknown_loop
+    from disttrain_runtime.integrations.transformers.support import plan_call
 
-    trainer = Trainer(nn.Linear(1, 1), TrainingArguments(str(tmp_path), use_cpu=True, auto_find_batch_size=True))
-    assert _describe_unknown_loop(trainer) == "auto_find_batch_size is set"
+    trainer = Trainer(nn.Linear(1, 1), TrainingArguments(str(tmp_path), use_cpu=True, auto_find_batch_size=finds_size))
+    assert plan_call(trainer, {})[0].__name__ == client

@@ -174,19 +174,26 @@ def write_shard(buffer: ShardBuffer, value: float, on_tensor=lambda: None) -> di
     tensors = {"w": torch.full((2, 3), value).t(), "empty": torch.ones(0, 3), "step": torch.tensor(value).bfloat16()}
     shard = {"model": tensors, "groups": [{"lr": value}]}
     packed = PackedShard(shard)
-    buffer.write(packed, Label(1, 0, 0, 2, tensor_bytes=packed.tensor_bytes, total_bytes=packed.total_bytes), on_tensor)
+    buffer.write(packed, Label(1, tensor_bytes=packed.tensor_bytes, total_bytes=packed.total_bytes), on_tensor)
     return shard
 
 
 def test_buffer_is_reused_and_released() -> None:
     buffer = ShardBuffer()
     write_shard(buffer, 1.0)
-    address = buffer.read()["model"]["w"].data_ptr()
+    allocated = buffer.allocated_bytes
     shard = write_shard(buffer, 2.0)
     torch.testing.assert_close(buffer.read(), shard)
-    assert buffer.read()["model"]["w"].data_ptr() == address
+    assert buffer.allocated_bytes == allocated
     buffer.release()
     assert (buffer.label, buffer.allocated_bytes) == (None, 0)
+
+
+def test_writing_to_a_view_does_not_change_the_buffer() -> None:
+    buffer = ShardBuffer()
+    shard = write_shard(buffer, 1.0)
+    buffer.read()["model"]["w"].add_(1)
+    torch.testing.assert_close(buffer.read(), shard)
 
 
 def test_interrupted_copy_is_no_copy() -> None:
@@ -201,9 +208,7 @@ def test_snapshot_allocates_only_what_the_copy_lacks() -> None:
     model = {"a": torch.randn(2, 3).t(), "frozen": torch.randn(5), "half": torch.randn(3).half(), "e": torch.ones(0)}
     packed = PackedShard({"other_key": model})
     buffer = ShardBuffer()
-    buffer.write(
-        packed, Label(1, 0, 0, 2, tensor_bytes=packed.tensor_bytes, total_bytes=packed.total_bytes), lambda: None
-    )
+    buffer.write(packed, Label(1, tensor_bytes=packed.tensor_bytes, total_bytes=packed.total_bytes), lambda: None)
     state = {"model": {**model, "b": torch.randn(7)}}
     constants = Constants({"model": {"frozen": model["frozen"]}}, {})
     buffers = SnapshotBuffers()

@@ -187,7 +187,7 @@ KINDS = {
 }
 
 
-@pytest.mark.parametrize("method", ["transfer", "checkpoint"])
+@pytest.mark.parametrize("method", ["memory", "checkpoint"])
 @pytest.mark.parametrize("kind", KINDS)
 def test_recovery_is_exact(kind, method, tmp_path):
     def create_ranks():
@@ -202,12 +202,12 @@ def test_recovery_is_exact(kind, method, tmp_path):
         survivor.state.roll_back(1 - lost)
         assert not survivor.state.describe_missing()
         ranks = create_ranks()
-        if method == "transfer":
-            ranks[1 - lost] = survivor
-            ranks[lost].load_weights(survivor)
-            ranks[lost].state.receive(copy.deepcopy(survivor.state.pack_transfer(lost)))
-            for rank in ranks:
-                rank.state.confirm_transfer()
+        if method == "memory":
+            records = survivor.state.pack_records([0, 1])
+            for index, rank in enumerate(ranks):
+                rank.load_weights(survivor)
+                rank.state.expect_record(copy.deepcopy(records), index)
+                rank.state.confirm_memory(is_resized=False)
         else:
             survivor.state.write_all_ranks(tmp_path)
             for index, rank in enumerate(ranks):
