@@ -13,15 +13,15 @@ RUNTIME = Path(__file__).resolve().parents[3] / "trainer_image/disttrain_runtime
 PRIVATE = re.compile(r"\b_(?!disttrain|DISTTRAIN)[A-Za-z]\w*")
 OTHER_NAMES = {
     "Python": "_abc_ _asdict _collections_abc _current_frames _exit _fields _getframe _initializing _io _replace "
-    "_run_exitfuncs _run_module_as_main _shutdown",
+    "_run_exitfuncs _run_module_as_main _shutdown _frozen_importlib _gcd_import _load_unlocked",
     "accelerate": "_custom_objects _models _optimizers _original_forward _schedulers _set_sync_gradients _shared_state",
     "Lightning": "_AcceleratorConnector _Connector _atomic_save _average_model _data_source "
     "_defer_save_until_validation _early_exit _forward_cache _get_next_version _get_rank _hparams _iterator "
     "_last_checkpoint_saved _last_global_step_saved _latest_update_epoch _latest_update_step _run "
     "_broadcast_sigterm_tensor",
     "transformers": "_auto_class _checkpoint_conversion_mapping _commit_hash _from_model_config "
-    "_hf_peft_config_loaded _init_weights _initial_global_step _is_hf_initialized _keys_to_ignore_on_save "
-    "_peft_config _pp_plan _tp_plan _weight_conversions",
+    "_hf_peft_config_loaded _init_weights _initial_global_step _inner_training_loop _is_hf_initialized "
+    "_keys_to_ignore_on_save _peft_config _pp_plan _tp_plan _weight_conversions",
     "datasets, DeepSpeed, h5py and Opacus": "_indices _load_checkpoint _hl _current_grad_sample",
     "suffixes": "_CACHE _CACHE_DIR _CACHE_HOME _like _per_second _preparation_time _runtime",
 }

@@ -17,6 +17,7 @@ from disttrain_runtime.integrations.lightning import files, support
 from disttrain_runtime.integrations.lightning.gradients import LeftoverGradients
 from disttrain_runtime.integrations.lightning.resume import convert_batch_index, pack_objects, unpack_objects
 from disttrain_runtime.recovery.shard_buffer import Label, PackedShard, ShardBuffer
+from disttrain_runtime.torch_compat.ddp import has_hook_state
 
 pytestmark = pytest.mark.torch
 
@@ -157,12 +158,11 @@ def test_lbfgs_and_sharded_optimizer_need_a_checkpoint():
             assert type(optimizer).__name__ in support.find_snapshot_obstacle(package, trainer)
 
 
-def test_communication_hook_with_state_needs_a_restart():
+def test_communication_hook_with_state_is_found():
     from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
 
-    package, trainer, model = create_trainer()
     with single_rank_group():
-        trainer.strategy.model = nn.parallel.DistributedDataParallel(model)
-        assert support.find_in_process_obstacle(package, trainer) == ""
-        trainer.strategy.model.register_comm_hook(PowerSGDState(None), powerSGD_hook)
-        assert "hook with state" in support.find_in_process_obstacle(package, trainer)
+        model = nn.parallel.DistributedDataParallel(nn.Linear(2, 1))
+        assert not has_hook_state(model)
+        model.register_comm_hook(PowerSGDState(None), powerSGD_hook)
+        assert has_hook_state(model)
