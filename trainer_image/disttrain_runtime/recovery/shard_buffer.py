@@ -173,9 +173,9 @@ class ShardBuffer:
         assert label is not None
 
         def read_chunks() -> Iterator[Tensor]:
-            for offset, chunk in _allocate_chunks(label.total_bytes):
-                os.preadv(self._fd, [view_bytes(chunk)], mmap.PAGESIZE + offset)
-                yield chunk
+            for offset, size in _list_chunks(label.total_bytes):
+                mapping = mmap.mmap(self._fd, size, mmap.MAP_PRIVATE, offset=mmap.PAGESIZE + offset)
+                yield torch.frombuffer(mapping, dtype=torch.uint8)
 
         group.send(torch.tensor(astuple(label), device="cpu"), to)
         send_chunks(read_chunks(), group, to, on_chunk)
@@ -186,15 +186,19 @@ class ShardBuffer:
         group.receive(fields, src_rank)
         label = Label(*fields.tolist())
         pending: deque[tuple[int, Tensor]] = deque()
+        unused: list[Tensor] = []
 
         def provide_chunks() -> Iterator[Tensor]:
-            for offset, chunk in _allocate_chunks(label.total_bytes):
+            for offset, size in _list_chunks(label.total_bytes):
+                # malloc would keep the memory of the chunks after the transfer, which the budget does not expect.
+                chunk = unused.pop()[:size] if unused else torch.frombuffer(mmap.mmap(-1, size), dtype=torch.uint8)
                 pending.append((offset, chunk))
                 yield chunk
 
         def write_chunk() -> None:
             offset, chunk = pending.popleft()
             self._write_bytes(view_bytes(chunk), offset)
+            unused.append(chunk)
             on_chunk()
 
         self.label = None
@@ -208,6 +212,6 @@ class ShardBuffer:
             memory.madvise(mmap.MADV_REMOVE)
 
 
-def _allocate_chunks(size: int) -> Iterator[tuple[int, Tensor]]:
-    for offset in range(0, size, CHUNK):
-        yield offset, torch.empty(min(CHUNK, size - offset), dtype=torch.uint8, device="cpu")
+def _list_chunks(size: int) -> list[tuple[int, int]]:
+    """Return the offset and the size of each chunk."""
+    return [(offset, min(CHUNK, size - offset)) for offset in range(0, size, CHUNK)]
