@@ -45,13 +45,15 @@ def print_line(line: str) -> None:
     print(f"{line}\n", end="", flush=True)
 
 
-def damage_own_copy() -> None:
-    path = os.environ[SHARD_FILES].split(os.pathsep)[2 * int(os.environ["LOCAL_RANK"])]
-    buffer = ShardBuffer(path)
-    values = buffer.read()["state"]["optimizer"]["state"][0]["exp_avg"].values.numpy()
-    with Path(path).open("r+b") as file:  # A change of the view would not reach the file.
-        file.seek(file.read().index(values.tobytes()))
-        file.write((values + 1).tobytes())
+def damage_copies(shard: int) -> None:
+    """Change each copy of a shard in this pod, because the next ranks may load any of them."""
+    for path in os.environ[SHARD_FILES].split(os.pathsep):
+        buffer = ShardBuffer(path)
+        if buffer.label is not None and buffer.label.shard == shard:
+            values = buffer.read()["state"]["optimizer"]["state"][0]["exp_avg"].values.numpy()
+            with Path(path).open("r+b") as file:  # A change of the view would not reach the file.
+                file.seek(file.read().index(values.tobytes()))
+                file.write((values + 1).tobytes())
 
 
 def inject_faults(ctx: TrainingContext, place: str) -> None:
@@ -70,7 +72,7 @@ def inject_faults(ctx: TrainingContext, place: str) -> None:
             if name == "OOM":
                 torch.ones(2**30)
             if name == "DAMAGE":
-                damage_own_copy()
+                damage_copies(ctx.rank)
                 name = "SIGKILL"
             os.kill(os.getpid(), signal.Signals[name])
 
