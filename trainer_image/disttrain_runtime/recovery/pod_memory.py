@@ -118,10 +118,10 @@ class PodMemory:
 
         Further calls in the same process group only return the version. All other copies are dropped.
         """
-        assert dist.group.WORLD is not None
-        if self._world is not None and self._world() is dist.group.WORLD:
+        world = dist.group.WORLD  # A single rank may have none.
+        if world is not None and self._world is not None and self._world() is world:
             return self._version
-        self._world = weakref.ref(dist.group.WORLD)
+        self._world = weakref.ref(world) if world is not None else None
         if self._transfer is not None:  # The script has replaced its process group.
             self._transfer.cancel()
             self._transfer = None

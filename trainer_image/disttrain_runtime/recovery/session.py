@@ -132,7 +132,8 @@ class TrainingSession:
         checkpoints.join(config)
         state = self._state = CheckedState(call.device, config.identity.job_uid, self.checks, call.is_sharded)
         self._is_protected = group.world_size > 1 and config.run.in_process_recovery
-        memory = get_pod_memory(runtime) if self._is_protected and not call.obstacle else None
+        # A single rank leaves nothing, but it may be what remains of a larger group.
+        memory = get_pod_memory(runtime) if config.run.in_process_recovery and not call.obstacle else None
         self._copies = MemoryCopies(runtime, group, checkpoints, state, memory)
         self.status = CallStatus(connection, group, call.identity.framework, is_sharded=call.is_sharded)
         self.steps = StepProtocol(runtime, group, state, self._request_flags)
