@@ -6,9 +6,11 @@ Otherwise the ranks send copies to their buddies during training.
 
 from __future__ import annotations
 
+import json
 import logging
 from collections.abc import Callable, Mapping
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from disttrain_contract.stall import Phase
@@ -51,9 +53,30 @@ class MemoryCopies:
         self.buddies: BuddyCopies | None = None
         self._version = memory.start_fetch(group) if memory is not None else None
         if memory is not None and memory.is_available:
-            owner = group.broadcast_bytes(checkpoints.identify_call().encode()).decode()
-            self.buddies = BuddyCopies(runtime.config.run.buddy_every_steps, runtime.clock, memory, owner)
+            self.buddies = self._open_copies(memory)
         self.has_other_call = self._version is not None and self.find_step() is None
+
+    def _open_copies(self, memory: PodMemory) -> BuddyCopies:
+        """Return the copies of this call, under the name that the previous processes gave it. Collective.
+
+        A restarted script may skip calls or generate other settings. The volume then knows which call this one is.
+        Without a volume its position decides, unless the model is sharded, whose copies can outlast their call.
+        """
+        group = self._group
+        checkpoints = self._checkpoints
+        create = partial(BuddyCopies, self._runtime.config.run.buddy_every_steps, self._runtime.clock, memory)
+        owner = checkpoints.identify_call(by_position=not checkpoints.is_enabled and not self._state.is_sharded)
+        copies = create(group.broadcast_bytes(owner.encode()).decode())
+        if self._version is None or self._version.owner == copies.owner:
+            return copies
+        message = json.dumps(checkpoints.identify_recorded_call()).encode() if group.is_rank_zero else None
+        owner, changed = json.loads(group.broadcast_bytes(message))
+        recorded = create(owner)
+        if self._version.owner != recorded.owner:
+            return copies
+        if changed:
+            self._runtime.checks.add_unchecked(f"the effect of settings that have changed ({changed})")
+        return recorded
 
     @property
     def is_active(self) -> bool:

@@ -543,10 +543,31 @@ class FrameworkCheckpoints:
             return self._open_call().checkpoints.name if self.is_enabled else ""
         return ""
 
-    def identify_call(self) -> str:
-        """Return a text that is the same for the current call in each start of the script."""
+    def identify_call(self, *, by_position: bool = False) -> str:
+        """Return a text that is the same for the current call in each start of a script that repeats itself.
+
+        Args:
+            by_position: Whether to leave out the settings, the data and the directory, which a script may generate.
+        """
         call = self._calls[-1]
-        identity = replace(call.identity, output_dir=hash_without_times([call.identity.output_dir]))
+        if by_position:
+            call = replace(call, identity=replace(call.identity, settings={}, output_dir="", data=0))
+        return self._identify(call)
+
+    def identify_recorded_call(self) -> tuple[str, str]:
+        """Return `identify_call` of the process whose directory the current call continues, and the changed settings.
+
+        Both are empty if the volume has no such directory.
+        """
+        with suppress(OSError):
+            if self.is_enabled and (recorded := self._locate_call()[1]) is not None:
+                changed = list_changed_settings(recorded.identity, self._calls[-1].identity)
+                return self._identify(recorded), summarize_names(changed)
+        return "", ""
+
+    def _identify(self, call: CallRecord) -> str:
+        settings = dict(sorted(call.identity.settings.items()))
+        identity = replace(call.identity, settings=settings, output_dir=hash_without_times([call.identity.output_dir]))
         return f"{self._config.run.stage} {call.position} {identity} {call.program_without_times}"
 
     def _open_call(self) -> Volume:
