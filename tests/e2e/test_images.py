@@ -230,8 +230,8 @@ def test_oldest_versions_are_observed_and_restarted(cluster: Cluster, script: st
     digests = read_digests(train)
     status = train.status
     assert status["recovery"]["count"] == 1 and status["progress"]["step"] == 40
-    # A plain loop has all of its features on this version.
-    assert ("in-process recovery is off" in status["instrumentation"].get("message", "")) == (script != "ddp_loop.py")
+    last = status["recovery"]["last"]
+    assert script == "ddp_loop.py" or (last["method"], last["lostSteps"]) == ("Memory", 0)
     assert digests == {run_torchrun(cluster, "stock-oldest", f"/code/{script}", path="/opt/conda/envs/train/bin/")}
 
 

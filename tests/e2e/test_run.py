@@ -151,7 +151,7 @@ def test_verify_reports_identical_runs_and_removes_its_jobs(project: Project) ->
     with project.start("verify", *line) as process:
         assert process.wait(1400) == 0, project.output
     rows = re.findall(r"^(\S+) +\d+ +(\w+) .* Identical", project.output, re.MULTILINE)
-    methods = {"kill-rank": "InProcess", "kill-rank-0": "InProcess", "kill-all": "Checkpoint", "sigterm": "Checkpoint"}
+    methods = {"kill-rank": "Memory", "kill-rank-0": "Memory", "kill-all": "Checkpoint", "sigterm": "Checkpoint"}
     assert dict(rows) == methods, project.output
     (log,) = project.directory.glob("disttrain-runs/verify-*/kill-all/output.log")
     assert "restored from step 5" in log.read_text()

@@ -9,7 +9,7 @@ from tests.support.gpu.jobs import parse_results, simulator_only
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(300)]
 
 
-def assert_recovered_in_process(gpus, program, run, failure_class, count=1):
+def assert_recovered_from_survivor(gpus, program, run, failure_class, count=1):
     recovery = run.status["recovery"]
     last = recovery["last"]
     assert (recovery["count"], last["class"], last["rank"]) == (count, failure_class, 1)
@@ -21,7 +21,7 @@ def assert_recovered_in_process(gpus, program, run, failure_class, count=1):
 @pytest.mark.parametrize("abort_seconds", ["3", "0"])
 def test_frozen_rank_is_replaced(gpus, abort_seconds):
     run = gpus.run("own_loop", "freeze", env={"SIMGPU_ABORT_SECONDS": abort_seconds})
-    assert_recovered_in_process(gpus, "own_loop", run, "Hang")
+    assert_recovered_from_survivor(gpus, "own_loop", run, "Hang")
 
 
 @pytest.mark.more
@@ -31,7 +31,7 @@ def test_rank_with_stuck_device_is_replaced(gpus, program, is_recorded):
     """Without a record, the ranks look alike, as they do if all have enqueued the collective."""
     env = {"SIMGPU_ABORT_SECONDS": "3", "TORCH_FR_BUFFER_SIZE": "2000" if is_recorded else "0"}
     run = gpus.run(program, "stuck-device", env=env, recovery={"hangTimeoutSeconds": 5})
-    assert_recovered_in_process(gpus, program, run, "Hang")
+    assert_recovered_from_survivor(gpus, program, run, "Hang")
     cause = "the other ranks wait for rank 1 in " if is_recorded else "although its group was aborted"
     assert cause in run.status["recovery"]["last"]["cause"]
     assert any(cause in event["message"] for event in run.events)
@@ -50,7 +50,7 @@ def test_timeout_of_script_ends_wait_for_stuck_device(gpus):
 @pytest.mark.parametrize("program", ["own_loop", "task", "hf_trainer", "lightning_fit"])
 def test_slow_connect_is_no_hang(gpus, program):
     run = gpus.run(program, "kill", env={"SIMGPU_CONNECT_SECONDS": "35"}, timeout=240)
-    assert_recovered_in_process(gpus, program, run, "Signal")
+    assert_recovered_from_survivor(gpus, program, run, "Signal")
 
 
 @simulator_only
@@ -61,4 +61,4 @@ def test_peer_dies_while_connecting(gpus, program):
         run.wait_for_log("connecting forever")
         run.kill_rank(1)
         run.wait()
-    assert_recovered_in_process(gpus, program, run, "Signal", count=2)
+    assert_recovered_from_survivor(gpus, program, run, "Signal", count=2)

@@ -1,4 +1,4 @@
-"""State travels over the training backend, once per pod, and returns to its device."""
+"""State travels once per pod, over the training backend or between the pods' memory, and returns to its device."""
 
 from __future__ import annotations
 
@@ -25,11 +25,16 @@ def test_custom_state_returns_to_its_device(gpus):
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("program", ["own_loop", "hf_trainer"])
-def test_replaced_pod_receives_one_copy(gpus, program):
+@pytest.mark.parametrize(
+    ("program", "device", "expected"),
+    [("own_loop", DEVICE_TYPE, "2:0 3:2"), ("hf_trainer", "cpu", "2:[01]")],
+    ids=["own_loop", "hf_trainer"],
+)
+def test_replaced_pod_receives_one_copy(gpus, program, device, expected):
+    """After a restart from memory, all ranks of a pod read the same copy."""
     run = gpus.run(program, "transfers ecc:3:6", processesPerWorker=2)
-    pairs = set(re.findall(rf"CHUNK destination (\d) peer (\d) on {DEVICE_TYPE}", run.log))
-    assert pairs == {("2", "0"), ("3", "2")}
+    pairs = set(re.findall(rf"CHUNK destination (\d) peer (\d) on {device}", run.log))
+    assert re.fullmatch(expected, " ".join(sorted(map(":".join, pairs))))
     assert parse_results(run.log) == parse_results(gpus.run_undisturbed(program, processesPerWorker=2))
 
 
@@ -48,4 +53,5 @@ def test_destination_dies_during_transfer(gpus, program):
 def test_partly_received_state_is_discarded(gpus, program):
     run = gpus.run(program, "transfers kill-in-transfer:0:3:source")
     assert not (run.job_dir / "kill-source").exists()
+    assert program != "hf_trainer" or run.status["recovery"]["last"]["restoredStep"] == 3, "the source's pod had it"
     assert parse_results(run.log) == parse_results(gpus.run_undisturbed(program))

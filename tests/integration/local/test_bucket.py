@@ -96,7 +96,7 @@ def test_all_pods_load_the_best_model(bucket: Bucket) -> None:
     script = bucket.folder / "best.py"
     script.write_text(text.replace("train_dataset=", "eval_dataset=rows(16), train_dataset="))
     with bucket.start(with_fault("kill", 0, 25, script)) as run:
-        assert run.wait()["status"]["recovery"]["last"]["method"] == "InProcess"
+        assert run.wait()["status"]["recovery"]["last"]["method"] == "Memory"
     assert run.digests == reference_digests(script)
 
 

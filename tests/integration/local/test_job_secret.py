@@ -11,7 +11,7 @@ from tests.support.harness.local_run import LocalRun, reference_digests, with_fa
 
 pytestmark = [pytest.mark.torch, pytest.mark.more]
 
-LOSE_SECRET = 'if [ "$DISTTRAIN_INCARNATION" = 2 ]; then export DISTTRAIN_JOB_SECRET=guess; fi; exec "$@"'
+LOSE_SECRET = 'if [ "$DISTTRAIN_INCARNATION:$RANK" = 2:1 ]; then export DISTTRAIN_JOB_SECRET=guess; fi; exec "$@"'
 
 
 @pytest.mark.parametrize(
@@ -28,6 +28,5 @@ def test_replacement_with_wrong_secret_is_refused(
 
     assert "does not have the job's secret" in run.log
     assert (status["state"], status["incarnation"]) == ("Succeeded", 3)
-    # After a failed join, the survivor either joins again or saves its state and restarts.
-    assert re.findall(r"(?:resuming at|restored from) step (\d+)", run.log) == ["25"]
+    assert re.findall(r"(resuming at|restored from) step (\d+)", run.log) == [("resuming at", "25")]
     assert run.digests == reference_digests(script, *reference_options)

@@ -163,13 +163,13 @@ def test_default_trainer_averages_gradients_on_cpu(tmp_path: Path) -> None:
 @pytest.mark.more
 @pytest.mark.torch
 @pytest.mark.parametrize("launcher", ["torchrun", "python"])
-def test_trainer_in_shell_recovers_in_process(tmp_path: Path, launcher: str) -> None:
+def test_trainer_in_shell_restarts_from_memory(tmp_path: Path, launcher: str) -> None:
     arguments = shlex.join(with_fault("kill", 1, 25, "hf_trainer.py")[1:])
     with LocalRun(tmp_path, shell(f"echo setup && cd / && {launcher} {arguments} 2>&1 | tee"), workers=2) as run:
         status = run.wait()["status"]
     assert run.digests == reference_digests("hf_trainer.py", ranks=2)
     assert (status["state"], status["incarnation"], run.log.count("] setup\n")) == ("Succeeded", 2, 2)
-    assert "kept 1" in run.log
+    assert (status["recovery"]["last"]["method"], status["recovery"]["last"]["lostSteps"]) == ("Memory", 0)
 
 
 @pytest.mark.more
@@ -183,7 +183,8 @@ def test_replacement_pod_skips_to_survivors(tmp_path: Path) -> None:
         status = run.wait()["status"]
     assert run.digests == reference_digests("hf_trainer.py", ranks=2)
     assert (status["state"], status["incarnation"]) == ("Succeeded", 2)
-    assert len(re.findall(r"\] RESULT first", run.log)) == 2 and "kept 1" in run.log
+    assert len(re.findall(r"\] RESULT first", run.log)) == 2
+    assert (status["recovery"]["last"]["method"], status["recovery"]["last"]["lostSteps"]) == ("Memory", 0)
 
 
 @pytest.mark.more

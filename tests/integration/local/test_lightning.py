@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.harness.local_run import OUT, SCRIPTS, LocalRun, reference_digests, with_fault
+from tests.support.harness.local_run import ONE_POD, OUT, SCRIPTS, LocalRun, reference_digests, with_fault
 
 pytestmark = pytest.mark.torch
 
@@ -54,7 +54,7 @@ def test_killed_rank_loses_no_step(tmp_path):
     assert run.digests == expect_plain_digests()
     recovery, progress = status["recovery"]["last"], status["progress"]
     assert (recovery["source"], recovery["restoredStep"], recovery["lostSteps"]) == ("survivor", 25, 0)
-    assert recovery["recoverSeconds"] > 0
+    assert recovery["method"] == "Memory" and recovery["recoverSeconds"] > 0
     assert (progress["step"], progress["totalSteps"], progress["epoch"]) == (40, 40, 3)
     assert progress["loss"] > 0
     assert status["instrumentation"]["integration"] == "Lightning"
@@ -69,13 +69,21 @@ def test_killed_rank_loses_no_step(tmp_path):
 
 
 @pytest.mark.more
-def test_generated_run_name_resumes_and_is_named(tmp_path):
+@pytest.mark.parametrize(("workers", "restore"), [(1, "checkpoint 20"), (2, "memory 25")])
+def test_generated_run_name_resumes_and_is_named(tmp_path, workers, restore):
     command = ["python", SCRIPTS / "lightning_run_name.py"]
-    with LocalRun(tmp_path, command, workers=1, checkpoint={"everySteps": 10}) as run:
+    with LocalRun(tmp_path, command, workers=workers, checkpoint={"everySteps": 10}) as run:
         status = run.wait()["status"]
     assert status["state"] == "Succeeded"
-    assert list_restores(run) == ["checkpoint 20"]
+    assert list_restores(run) == [restore]
     assert "model.hparams.run_name" in next(c["message"] for c in status["conditions"] if c["type"] == "RecoveryExact")
+
+
+@pytest.mark.more
+def test_generated_run_name_resumes_without_a_volume(tmp_path):
+    with LocalRun(tmp_path, ["python", SCRIPTS / "lightning_run_name.py"], checkpoint=None, **ONE_POD) as run:
+        assert run.wait()["status"]["state"] == "Succeeded"
+    assert list_restores(run) == ["memory 25"]
 
 
 @pytest.mark.more
@@ -109,22 +117,21 @@ def test_state_in_a_callback_is_restored(tmp_path):
 
 @pytest.mark.more
 @pytest.mark.parametrize(
-    ("variant", "faults", "steps", "reason"),
+    ("variant", "faults", "restores"),
     [
-        ("manual", "0:forward:18 1:between:31", [18, 28], "manual optimization"),
-        ("averaged", "0:forward:18 1:update:25", [18, 25], "WeightAveraging keeps state"),
-        ("swa", "1:forward:10 0:forward:20 1:forward:26", [7, 20, 26], "StochasticWeightAveraging"),
+        ("manual", "0:forward:18 1:between:31", ["memory 18", "checkpoint 28"]),
+        ("averaged", "0:forward:18 1:update:25", ["memory 18", "memory 25"]),
+        ("swa", "1:forward:10 0:forward:20 1:forward:26", ["checkpoint 7", "memory 20", "memory 26"]),
     ],
     ids=["manual", "averaged", "swa"],
 )
-def test_survivor_saves_its_step_if_it_is_intact(tmp_path, variant, faults, steps, reason):
-    run, status = run_variant(tmp_path, variant, faults, checkpoint={"everySteps": 7})
-    assert list_restores(run) == [f"checkpoint {step}" for step in steps]
-    assert reason in status["instrumentation"]["message"]
+def test_survivor_leaves_its_step_if_it_is_intact(tmp_path, variant, faults, restores):
+    run, _ = run_variant(tmp_path, variant, faults, checkpoint={"everySteps": 7})
+    assert list_restores(run) == restores
 
 
 @pytest.mark.more
-def test_survivors_checkpoint_that_does_not_load_is_skipped(tmp_path):
+def test_survivors_state_that_does_not_load_is_skipped(tmp_path):
     run, _ = run_variant(tmp_path, "hooked", "0:forward:18", checkpoint={"everySteps": 7})
     assert "KeyError: 'note'" in run.log
     assert list_restores(run)[-1] == "checkpoint 14"
@@ -141,7 +148,7 @@ def test_sharded_model_restarts_from_the_checkpoint(tmp_path):
 @pytest.mark.more
 def test_finished_folds_are_restored(tmp_path):
     run, _ = run_variant(tmp_path, "folds", "1:forward:5 0:forward:37", checkpoint={"everySteps": 4, "keep": 1})
-    assert list_restores(run) == ["memory 5", "checkpoint 20", "checkpoint 17"]
+    assert list_restores(run) == ["memory 5", "checkpoint 20", "memory 17"]
     assert [path.name for path in run.job_dir.glob("checkpoints/*/step-*")] == ["step-00000020"] * 3
 
 

@@ -28,7 +28,7 @@ runpy.run_path(sys.argv[0], run_name="__main__")
 
 
 def evict_worker(folder, command: list[str], action: str, step_seconds: float = 0.3) -> LocalRun:
-    """Send SIGTERM to worker 1, and check that only its handler runs and that the job recovers in process."""
+    """Send SIGTERM to worker 1, and check that only its handler runs and that the job recovers from memory."""
     wrapper = folder / "with_handler.py"
     wrapper.write_text(WITH_HANDLER.format(action=action))
     with LocalRun(folder, ["python", wrapper, *command[1:]], workers=2, env={"STEP_SECONDS": str(step_seconds)}) as run:

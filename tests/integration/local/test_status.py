@@ -58,7 +58,7 @@ def test_hung_trainer_rank_is_replaced_on_request(tmp_path: Path) -> None:
 
 
 @pytest.mark.more
-def test_join_that_times_out_falls_back_to_the_checkpoint(tmp_path: Path) -> None:
+def test_restart_that_times_out_is_repeated_from_memory(tmp_path: Path) -> None:
     """The pod is lost, because a spare in the same pod would already be past the delay."""
     (tmp_path / "slow.py").write_text(SLOW_TO_JOIN)
     command = ["python", str(tmp_path / "slow.py"), *with_fault("none", 0, 0, "hf_trainer.py")[1:]]
@@ -69,6 +69,6 @@ def test_join_that_times_out_falls_back_to_the_checkpoint(tmp_path: Path) -> Non
         status = run.wait()["status"]
     last = status["recovery"]["last"]
     assert (status["state"], status["incarnation"], status["recovery"]["count"]) == ("Succeeded", 3, 1)
-    assert last["source"] == "volume" and "within 2 s" in last["fallback"]
+    assert (last["method"], last["lostSteps"]) == ("Memory", 0) and "within 2 s" in last["fallback"]
     assert "RecoveryFailed" in list_warnings(run)
     assert run.digests == reference_digests("hf_trainer.py", ranks=2)

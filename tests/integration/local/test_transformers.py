@@ -12,7 +12,9 @@ from pathlib import Path
 import pytest
 
 from dev.overlays import ensure_overlay
+from tests.support.harness.limits import temporary_cgroup
 from tests.support.harness.local_run import (
+    ONE_POD,
     OUT,
     SCRIPTS,
     LocalRun,
@@ -26,6 +28,7 @@ from tests.support.pretrained import download_vit
 pytestmark = pytest.mark.torch
 
 RECIPES = "hf_recipes.py"
+SMALL = "hf_memory.py"
 MANY_FAILURES = {"budget": {"failures": 20}}
 
 
@@ -33,6 +36,12 @@ def list_restores(run: LocalRun) -> list[str]:
     """Return each resume that rank zero has logged, as in "memory 25" or "checkpoint 20"."""
     found = re.findall(r"resuming at step (\d+) with the state of a surviving|restored from step (\d+)", run.log)
     return [f"memory {memory}" if memory else f"checkpoint {stored}" for memory, stored in found]
+
+
+def list_recoveries(status: dict) -> list[tuple[str, int, int]]:
+    """Return the method, the restored step and the lost steps of each recovery that no failure has interrupted."""
+    recoveries = [*status["recovery"].get("history", ()), status["recovery"]["last"]]
+    return [(each["method"], each["restoredStep"], each["lostSteps"]) for each in recoveries if "method" in each]
 
 
 def run_recipe(
@@ -64,7 +73,7 @@ def test_killed_rank_loses_no_step(tmp_path, step, arguments):
     assert run.digests == reference_digests("hf_trainer.py")
     recovery, progress = status["recovery"]["last"], status["progress"]
     assert (recovery["source"], recovery["restoredStep"], recovery["lostSteps"]) == ("survivor", step, 0)
-    assert recovery["recoverSeconds"] > 0
+    assert recovery["method"] == "Memory" and recovery["recoverSeconds"] > 0
     assert (progress["step"], progress["totalSteps"], progress["epoch"]) == (40, 40, 2)
     assert progress["loss"] > 0
     assert progress["metrics"]["learning_rate"] > 0
@@ -130,12 +139,11 @@ def test_adapter_on_a_stream_with_output_outside_the_volume(tmp_path):
 
 @pytest.mark.more
 @pytest.mark.parametrize("has_own_loop", [False, True])
-def test_each_call_resumes_from_its_own_checkpoints(tmp_path, has_own_loop):
+def test_each_call_resumes_from_its_own_state(tmp_path, has_own_loop):
     env = {"OWN_LOOP": "1"} if has_own_loop else {}
     run, status = run_recipe(tmp_path, "folds", "1:on_step_begin:5:fold-0 0:on_step_begin:5:phase-2", env=env)
-    first = "checkpoint 5" if has_own_loop else "memory 5"
-    assert list_restores(run) == [first, "checkpoint 8", "checkpoint 8", "checkpoint 5"]
-    assert ("has its own" if has_own_loop else "first training call") in status["instrumentation"]["message"]
+    assert list_restores(run) == ["memory 5", "checkpoint 8", "checkpoint 8", "memory 5"]
+    assert list_recoveries(status) == [("Memory", 5, 0)] * 2
 
 
 @pytest.mark.more
@@ -150,15 +158,15 @@ def test_recent_versions_recover_in_process(tmp_path, version):
 def test_old_version_loses_no_step(tmp_path):
     faults = "0:on_substep_end:3 2:on_prediction_step:8 1:on_epoch_end:10 0:on_optimizer_step:13 1:on_log:20"
     run, status = run_recipe(tmp_path, "evaluation", faults, workers=3, overlay="transformers-4.57")
-    assert list_restores(run) == [f"checkpoint {step}" for step in (3, 8, 10, 14, 20)]
-    assert "has no Trainer._run_epoch" in status["instrumentation"]["message"]
+    assert list_restores(run) == [f"memory {step}" for step in (3, 8, 10, 14, 20)]
+    assert "message" not in status["instrumentation"]
 
 
 @pytest.mark.more
 def test_old_version_resumes_a_stream_and_its_result(tmp_path):
     faults = "0:on_step_begin:9 1:on_optimizer_step:17 1:on_train_end:18"
     run, _ = run_recipe(tmp_path, "adapter", faults, overlay="transformers-4.57")
-    assert list_restores(run) == ["checkpoint 9", "checkpoint 18", "checkpoint 18"]
+    assert list_restores(run) == ["memory 9", "memory 18", "memory 18"]
 
 
 @pytest.mark.more
@@ -207,8 +215,13 @@ def test_finished_fold_loads_its_own_best_model(tmp_path):
 
 @pytest.mark.more
 def test_script_that_skips_a_finished_fold_resumes_the_next_one(tmp_path):
-    run, _ = run_recipe(tmp_path, "skipped-folds", "1:on_step_begin:6")
-    assert list_restores(run) == ["checkpoint 6"]
+    run, _ = run_recipe(
+        tmp_path,
+        "skipped-folds",
+        "1:on_step_begin:2 0:on_step_begin:3 0+1:on_step_begin:7",
+        env={"STEP_SECONDS": "0.2"},
+    )
+    assert list_restores(run) == ["memory 2", "memory 3", "checkpoint 4"]
 
 
 @pytest.mark.parametrize("reruns_finished_job", [False, True])
@@ -253,10 +266,10 @@ def test_new_world_size_continues_at_the_same_sample(tmp_path):
 
 
 @pytest.mark.more
-def test_replacement_with_another_broadcast_restarts_all(tmp_path):
+def test_set_up_may_broadcast_another_value(tmp_path):
     run, status = run_recipe(tmp_path, "timestamp", "0:on_step_begin:5", env={"STEP_SECONDS": "0.2"})
-    assert list_restores(run) == ["checkpoint 5"]
-    assert "broadcast_object_list" in status["recovery"]["last"]["fallback"]
+    assert list_restores(run) == ["memory 5"]
+    assert "fallback" not in status["recovery"]["last"]
 
 
 @pytest.mark.more
@@ -279,6 +292,97 @@ def test_survivor_saves_alone_and_another_job_starts_there(tmp_path):
         run.wait()
     assert list_restores(run) == ["memory 33"]
     assert run.digests == reference_digests("hf_trainer.py")
+
+
+def start_small(folder: Path, faults: str, *arguments: str, **spec) -> LocalRun:
+    command = ["python", SCRIPTS / SMALL, "--output-dir", OUT, *arguments]
+    return LocalRun(folder, command, env={"FAULTS": faults}, recovery=MANY_FAILURES, **{"workers": 2, **spec})
+
+
+def finish_small(run: LocalRun, faults: str, *arguments: str) -> dict:
+    """Check that each fault happens and that the job ends with the undisturbed weights, and return its status."""
+    status = run.wait()["status"]
+    assert status["state"] == "Succeeded"
+    assert re.findall(r"fault: (\S+)", run.log) == faults.split()
+    assert run.digests == reference_digests(SMALL, *arguments)
+    assert run.condition("RecoveryExact")["status"] == "True", run.condition("RecoveryExact")
+    return status
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize(
+    ("faults", "layout"),
+    [
+        ("1:1:5 1:0:waiting 2:1:5", ONE_POD),
+        ("1:1:5 2:0:set-up", {}),
+        ("1:0:5 2:1:5", {}),
+        ("1:1:5 1:0:waiting", {}),
+        ("1:0:5 1:1:waiting 2:0:set-up", {}),
+    ],
+    ids=["one-pod", "set-up", "first-step", "survivor", "survivor-and-set-up"],
+)
+def test_second_failure_loses_no_step(tmp_path, faults, layout):
+    with start_small(tmp_path, faults, **layout) as run:
+        status = finish_small(run, faults)
+    assert set(list_restores(run)) == {"memory 5"}
+    assert list_recoveries(status)[-1] == ("Memory", 5, 0)
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM], ids=["lost", "evicted"])
+def test_replaced_pod_needs_no_checkpoint(tmp_path, number):
+    command = with_fault("none", 0, 0, "hf_trainer.py", "--save-steps", "1000")
+    with LocalRun(tmp_path, command, workers=2, env={"STEP_SECONDS": "0.2"}, checkpoint={"everySteps": 15}) as run:
+        run.wait_until(lambda: run.status.get("checkpoint", {}).get("lastCommitted"))
+        (run.job_dir / "checkpoints").rename(tmp_path / "removed")
+        run.kill_worker(0, number=number)
+        status = run.wait()["status"]
+
+    ((method, step, lost_steps),) = list_recoveries(status)
+    assert (status["state"], method, lost_steps) == ("Succeeded", "Memory", 0)
+    assert list_restores(run) == [f"memory {step}"]
+    assert run.digests == reference_digests("hf_trainer.py")
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("workers", [2, 3])
+def test_smaller_group_continues_from_memory(tmp_path, workers):
+    command = ["python", SCRIPTS / RECIPES, "--output-dir", OUT, "samples"]
+    elastic = {"minWorkers": workers - 1, "maxWorkers": workers}
+    with LocalRun(tmp_path, command, workers=workers, elastic=elastic, env={"STEP_SECONDS": "1"}) as run:
+        run.wait_until(lambda: run.log.count("samples of epoch 0") >= 3 * workers)
+        run.kill_worker(0)
+        status = run.wait()["status"]
+
+    method, step, lost_steps = list_recoveries(status)[0]
+    assert (status["state"], method, lost_steps) == ("Succeeded", "Memory", 0)
+    assert f"a step had {4 * workers} samples and has {4 * (workers - 1)} after step {step}" in run.log
+    for epoch in range(2):
+        batches = re.findall(rf"samples of epoch {epoch}: \[(.*)\]", run.log)
+        assert {int(index) for batch in batches for index in batch.split(",")} == set(range(48))
+
+
+@pytest.mark.more
+def test_state_that_does_not_fit_goes_through_the_volume(tmp_path):
+    """The limit holds both pods while DDP broadcasts their models, but not with another copy in each."""
+    size = "--frozen-megabytes=512"
+    with temporary_cgroup() as cgroup:
+        cgroup.limit_memory(4 * 2**30)
+        with start_small(tmp_path, "1:1:5", size) as run:
+            cgroup.enter(run.process.pid)
+            status = finish_small(run, "1:1:5", size)
+        assert cgroup.count_oom_kills() == 0
+    assert "a recovery goes through the volume: the copies take" in status["instrumentation"]["message"]
+    assert list_recoveries(status) == [("SurvivorCheckpoint", 5, 0)]
+
+
+@pytest.mark.more
+def test_object_in_optimizer_goes_through_the_volume(tmp_path):
+    with start_small(tmp_path, "1:1:5", "--object-in-optimizer") as run:
+        status = finish_small(run, "1:1:5", "--object-in-optimizer")
+    assert list_recoveries(status) == [("SurvivorCheckpoint", 5, 0)]
+    assert status["recovery"]["last"]["fallback"].startswith("Memory: ")
+    assert re.search("step 5 cannot be left in memory: .*Decay", run.log)
 
 
 EVALUATES_FIRST = """

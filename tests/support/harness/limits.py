@@ -48,6 +48,10 @@ class Cgroup:
     def limit_memory(self, size: int) -> None:
         self._write("memory", "memory.max" if cgroups.is_v2() else "memory.limit_in_bytes", str(size))
 
+    def count_oom_kills(self) -> int:
+        fields = (self._folder("memory") / ("memory.events" if cgroups.is_v2() else "memory.oom_control")).read_text()
+        return int(fields.partition("oom_kill ")[2].split()[0])
+
     def _write(self, controller: str, file: str, text: str) -> None:
         (self._folder(controller) / file).write_text(text)
 

@@ -1,4 +1,4 @@
-"""A Lightning module with a generated run name among its hyperparameters. Its first process is killed in step 25."""
+"""A Lightning module with a generated run name among its hyperparameters. Rank zero is killed once, in step 25."""
 
 import os
 import random
@@ -10,7 +10,7 @@ from pathlib import Path
 import lightning
 import torch
 
-JOB_DIR = Path(os.environ["DISTTRAIN_JOB_DIR"])
+JOB_DIR = Path(os.environ.get("DISTTRAIN_JOB_DIR", "."))
 
 
 class Module(lightning.LightningModule):
@@ -20,8 +20,9 @@ class Module(lightning.LightningModule):
         self.layer = torch.nn.Linear(8, 1)
 
     def training_step(self, batch):
-        if self.global_step == 25 and not (JOB_DIR / "killed").exists():
-            while not any(JOB_DIR.glob("checkpoints/*/step-00000020")):  # It is committed in the background.
+        if self.global_step == 25 and self.global_rank == 0 and not (JOB_DIR / "killed").exists():
+            # It is committed in the background.
+            while (JOB_DIR / "checkpoints").exists() and not any(JOB_DIR.glob("checkpoints/*/step-00000020")):
                 time.sleep(0.01)
             (JOB_DIR / "killed").touch()
             os.kill(os.getpid(), signal.SIGKILL)

@@ -9,6 +9,7 @@ import hashlib
 import itertools
 import os
 import signal
+import threading
 import time
 from pathlib import Path
 
@@ -58,7 +59,9 @@ def inject_into_transfers():
             if not (tensor.is_cpu or RESULTS.has_unconfirmed()):
                 print("UNMONITORED chunk", flush=True)
             print(f"CHUNK {side} {group.rank} peer {peer} on {tensor.device.type}", flush=True)
-            if not tensor.is_cpu and (JOB / f"kill-{side}").exists():
+            # A fetch between the pods' memory runs in a thread, and starts with a label of a few numbers.
+            is_fetch = threading.current_thread() is not threading.main_thread() and tensor.numel() > 100
+            if (is_fetch or not tensor.is_cpu) and (JOB / f"kill-{side}").exists():
                 (JOB / f"kill-{side}").unlink()
                 kill(None)
             return work
