@@ -19,7 +19,7 @@ from disttrain_runtime.checkpoint.framework import FrameworkCheckpoints
 from disttrain_runtime.checkpoint.pod_transfer import list_signatures, open_transfer
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.state_transfer import pack_state, unpack_state
-from disttrain_runtime.errors import StorageError, is_device_failure, is_peer_failure
+from disttrain_runtime.errors import RecoveryError, StorageError, is_device_failure, is_peer_failure
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.collective_save import catch_collective_errors
 from disttrain_runtime.recovery.consistency import digest_tensors
@@ -74,7 +74,12 @@ class CheckpointSaver:
         def fill(draft: Path) -> None:
             self._write_error = None
             with self.catch_write_errors():
-                write(draft)
+                try:
+                    write(draft)
+                except RecoveryError as lost:  # Nothing is wrong with the volume.
+                    logger.warning("this rank cannot save step %d alone, because %s", step, lost)
+                    self._checkpoints.discard(draft)
+                    return
                 self._state.write_all_ranks(draft)
             self._commit(draft, step, self._write_error)
 

@@ -402,7 +402,7 @@ class FrameworkCheckpoints:
 
         Args:
             step: The number of completed steps.
-            write: Fills a draft, and passes it to `commit` or `abandon`.
+            write: Fills a draft, and passes it to `commit`, `abandon` or `discard`.
         """
 
         def save() -> None:
@@ -417,10 +417,14 @@ class FrameworkCheckpoints:
 
     def abandon(self, draft: Path, step: int, error: BaseException | str) -> None:
         """Delete a draft that could not be written, and report why. Training continues."""
-        self._drafts.pop(draft, None)
         problem = self._describe_problem(step, error)
-        self._open_call().try_discard(draft)
+        self.discard(draft)
         self._report(problem)
+
+    def discard(self, draft: Path) -> None:
+        """Delete a draft without reporting a problem."""
+        self._drafts.pop(draft, None)
+        self._open_call().try_discard(draft)
 
     def poll(self) -> None:
         """Report the commits and uploads that have ended. Raises FencedError."""
