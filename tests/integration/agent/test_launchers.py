@@ -106,7 +106,7 @@ async def test_lost_launcher_is_never_success(start: Start, end: str) -> None:
     ("text", "expected"),
     [
         (f"N=4; torchrun --nproc_per_node=$N {PROGRAM} job/rank.py || true", "processesPerWorker to 4"),
-        (f"$(echo tor)chrun --nnodes=1:2 {PROGRAM} job/rank.py", "Set spec.launch to PerPod"),
+        (f"$(echo tor)chrun --nnodes=1:2 --nproc-per-node=3 {PROGRAM} job/rank.py", "Set spec.launch to PerPod"),
         ("mpirun python job/rank.py", "Write `torchrun job/rank.py`"),
     ],
 )
@@ -122,6 +122,19 @@ async def test_hidden_launcher_is_replaced_with_one_process(start: Start) -> Non
     agent = start(f"$(echo tor)chrun --nproc-per-node=2 {PROGRAM} job/rank.py", processes_per_worker=None)
     assert await agent.wait_for_exit() == 0
     assert agent.output.count(f"/2 parent={agent.pid}") == 2
+
+
+@pytest.mark.parametrize("size", ["", "--nproc-per-node=3", "--nnodes=1:2"])
+async def test_hidden_launcher_of_several_copies_starts_one_group(start: Start, size: str) -> None:
+    agent = start(f"$(echo tor)chrun {size} {PROGRAM} job/rank.py && echo done", processes_per_worker=3)
+    assert await agent.wait_for_exit() == 0, agent.output
+    assert agent.output.count(f"/3 parent={agent.pid}") == 3 and agent.output.count("] done") == 1
+
+
+async def test_hidden_launcher_of_one_rank_is_its_helper(start: Start) -> None:
+    agent = start(f'if [ "$RANK" = 0 ]; then $(echo tor)chrun --standalone {PROGRAM} job/rank.py; fi; echo done')
+    assert await agent.wait_for_exit() == 0, agent.output
+    assert "args=" in agent.output and agent.output.count("] done") == 2
 
 
 async def test_pip_installs_once_for_all_ranks(start: Start, tmp_path: Path) -> None:

@@ -12,6 +12,7 @@ import asyncio
 import logging
 import os
 import shutil
+import signal
 import tempfile
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -25,7 +26,7 @@ from disttrain_contract.launchers import PYTHON
 from disttrain_contract.messages import Assignment, Failure, LaunchState, Membership
 from disttrain_contract.topology import rank_of
 from disttrain_runtime.agent.command.group_check import ExpectedGroup, GroupCheck
-from disttrain_runtime.agent.command.program import Program, decide_launch, name_script, plan_program
+from disttrain_runtime.agent.command.program import Program, decide_launch, name_script, plan_per_pod, plan_program
 from disttrain_runtime.agent.command.server import CommandServer, Connection
 from disttrain_runtime.agent.command.shims import create_shims
 from disttrain_runtime.agent.launch import SPARE, build_rank_command
@@ -109,6 +110,10 @@ class CommandController:
         """The script of each launcher that has finished since the command was started."""
         self._skipped = 0
         """The number of launchers at the start of the command that return at once, because the group is past them."""
+        self._first_callers: dict[tuple[str, ...], RankProcess] = {}
+        """For the program of each launcher that a rank has reached before it joined a group, the first such rank."""
+        self._killed: set[int] = set()
+        """The processes that `_restart_per_pod` has killed in this incarnation, whose messages may still arrive."""
         self._check: GroupCheck | None = None
         self._check_timer: asyncio.TimerHandle | None = None
         self._has_absent_rank = False
@@ -141,6 +146,8 @@ class CommandController:
     def begin_incarnation(self, members: Membership, group_rank: int, *, keeps_ranks: bool) -> Membership:
         """Choose between the active launcher's ranks and a new start of the command, and return the group to start."""
         self._group = (members, group_rank)
+        self._first_callers.clear()
+        self._killed.clear()
         self._has_absent_rank = False
         is_elsewhere = members.completed_launches != len(self._completed)
         if self._launch and not keeps_ranks and (is_elsewhere or (self._must_rerun and not members.joins_survivors)):
@@ -251,6 +258,9 @@ class CommandController:
     # Launchers
 
     def _on_message(self, connection: Connection, message: protocol.Message) -> None:
+        if isinstance(message, LaunchRequest | GroupEvent) and message.pid in self._killed:
+            connection.close()
+            return
         if isinstance(message, LaunchRequest):
             self._on_launch_request(connection, message)
             return
@@ -267,6 +277,11 @@ class CommandController:
         if self._group is None or not self._callbacks.is_running() or not self._supervisor.ranks:
             connection.close(Exit(ExitCode.STOPPED))
             return
+        per_pod = plan_per_pod(self._command, request)
+        if per_pod is not None and self._is_job_launcher(request):
+            self._restart_per_pod(per_pod, request)
+            connection.close(Exit(ExitCode.STOPPED))
+            return
         decision = decide_launch(self._command, request, self._group[0].workers, self._completed)
         if isinstance(decision, RunAlone):
             connection.close(decision)
@@ -278,6 +293,35 @@ class CommandController:
             connection.close(Exit(ExitCode.DONE))
         else:
             self._begin_launch(connection, request, decision)
+
+    def _is_job_launcher(self, request: LaunchRequest) -> bool:
+        """Return whether a launcher that one of several ranks has reached is meant to start the job's ranks.
+
+        That is so if it spans several nodes, or if another rank has reached it too. One rank alone may run a helper.
+        """
+        ranks = self._supervisor.ranks
+        caller = next((rank for rank in ranks if request.pid in (rank.pid, *procfs.list_descendants(rank.pid))), None)
+        if caller is None or len(ranks) == 1 or self._check is None or self._check.has_joined:
+            return False
+        first = self._first_callers.setdefault(request.argv, caller)
+        return (request.call.size.max_nodes or 1) > 1 or first is not caller
+
+    def _restart_per_pod(self, command: Program, request: LaunchRequest) -> None:
+        """Kill the copies of the command and whatever their launchers have started, and start it once instead."""
+        assert self._group is not None
+        logger.info("the command starts %s by itself, so it starts again and runs once in this pod", request.call.name)
+        for copy in self._supervisor.ranks:
+            processes = {copy.pid, *procfs.list_descendants(copy.pid)}
+            self._killed |= processes
+            self._supervisor.park(copy, lambda _: None)
+            self._supervisor.kill_parked(copy)
+            for pid in processes:  # A launcher gives its ranks sessions of their own.
+                with suppress(OSError):
+                    os.kill(pid, signal.SIGKILL)
+        self.program = self._command = command
+        self._callbacks.use_program(command)
+        self._begin_check(has_trained=False)
+        self._callbacks.start_ranks(*self._group)
 
     def _on_further_launcher(self, launch: _Launch, connection: Connection, request: LaunchRequest) -> None:
         """Let a launcher that a rank has started run by itself. One that the command has started is a mistake."""

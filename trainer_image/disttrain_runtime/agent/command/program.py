@@ -127,6 +127,20 @@ def _replace_command(worker: WorkerEnv, argv: Sequence[str], environment: Mappin
     return Program(worker=replace(worker, run=run), environment=kept, processes=processes)
 
 
+def plan_per_pod(command: Program, request: LaunchRequest) -> Program | None:
+    """Return the command to run once in each pod instead, if its copies reach this launcher, or None if it may stay.
+
+    The text of a command such as `axolotl train` does not show its launcher, so it first runs once for each rank. A
+    launcher that asks for another number of processes than the pod has is taken for a helper of its rank.
+    """
+    if command.runs_per_pod or not command.is_guessed:
+        return None
+    worker = command.worker
+    if count_processes(request.call.size, worker.workers, command.processes) != command.processes:
+        return None
+    return replace(command, worker=replace(worker, run=replace(worker.run, launch=LaunchMode.PER_POD)))
+
+
 def decide_launch(
     command: Program, request: LaunchRequest, workers: int, completed: Sequence[str]
 ) -> Program | RunAlone | str:
