@@ -2,8 +2,8 @@
 
     PYTHONPATH=$(python -m dev.overlays libraries) python train.py
 
-An overlay holds only the packages that `uv.lock` lacks or has in another version, so it never holds a second torch.
-`make lock` pins them in `dev/locks/overlay-NAME.txt`.
+An overlay holds only the packages that `uv.lock` lacks or has in another version. `make lock` pins them in
+`dev/locks/overlay-NAME.txt`. It has its own torch only if `overlay-NAME.json` locks a CPU build from conda-forge.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ import sys
 import tempfile
 from pathlib import Path
 
+from dev import conda
 from dev.cluster.paths import LOCKS, REPOSITORY, Paths
 
 OVERLAYS = {
@@ -34,16 +35,27 @@ OVERLAYS = {
     "trackers": ("mlflow-skinny", "tensorboard", "wandb"),
     "deepspeed": ("deepspeed",),
     "transformers-4.57": ("transformers==4.57.*",),
-    "transformers-5.25": ("transformers==5.25.*",),
-    "transformers-5.26": ("transformers==5.26.*",),
+    # transformers 5.6 cannot be imported beside the newer `kernels` of the virtual environment.
+    "transformers-5.6": ("transformers[kernels]==5.6.*",),
+    "transformers-5.19": ("transformers==5.19.*",),
+    "lightning-2.5": ("lightning==2.5.*", "pytorch-lightning==2.5.*"),
+    # Older versions of its gradio require a websockets that is too old for the agent.
+    "llamafactory": ("llamafactory==0.9.*", "transformers[kernels]==5.6.*", "websockets>=15"),
+    "ms-swift": ("ms-swift==4.6.*",),
+    # Axolotl requires torch 2.13 or older. With a CUDA build and several ranks, it also needs an NVIDIA driver.
+    "axolotl": ("axolotl==0.19.*",),
 }
+NATIVE_LIBRARIES = "native-libraries"
+"""The folder in an overlay with its own torch that must be on LD_LIBRARY_PATH."""
 _UV = str(Path(sys.executable).with_name("uv"))
 
 
 def ensure_overlay(name: str) -> Path:
     """Return the folder of an overlay, installing it in the cache if necessary. Safe to call from several processes."""
     lock = _get_lock_path(name)
-    version = hashlib.sha256(lock.read_bytes()).hexdigest()[:12]
+    torch_lock = lock.with_suffix(".json")
+    pins = lock.read_bytes() + (torch_lock.read_bytes() if torch_lock.exists() else b"")
+    version = hashlib.sha256(pins).hexdigest()[:12]
     # The fork server takes a package outside of site-packages for the user's own code, and does not preload it.
     parent = Paths.from_env(os.environ).root / "overlays" / "site-packages"
     folder = parent / f"{name}-{sys.implementation.cache_tag}-{version}"
@@ -56,6 +68,8 @@ def ensure_overlay(name: str) -> Path:
             command = [_UV, "pip", "install", "--quiet", "--python", sys.executable, "--target", str(partial),
                        "--no-deps", "--require-hashes", "--compile-bytecode", "--requirements", str(lock)]  # fmt: skip
             subprocess.run(command, cwd=parent, check=True)
+            if torch_lock.exists():
+                _link_torch(torch_lock, parent.with_name(folder.name), partial)
             partial.rename(folder)
     return folder
 
@@ -70,12 +84,28 @@ def update_overlay_lock(name: str) -> None:
         # uv prefers the versions that the output file already has.
         output = Path(folder, "output.txt")
         output.write_text("\n".join([*locked, *previous]))
-        Path(folder, "torch.txt").write_text("\n".join(pin for pin in locked if pin.startswith("torch==")))
-        command = [_UV, "pip", "compile", "--quiet", "-", "--python", sys.executable, "--constraints", "torch.txt",
+        if lock.with_suffix(".json").exists():
+            option, torch = "--excludes", "torch"
+        else:
+            option, torch = "--constraints", next(pin for pin in locked if pin.startswith("torch=="))
+        Path(folder, "torch.txt").write_text(torch)
+        command = [_UV, "pip", "compile", "--quiet", "-", "--python", sys.executable, option, "torch.txt",
                    "--generate-hashes", "--no-header", "--no-annotate", "-o", output.name]  # fmt: skip
         subprocess.run(command, input="\n".join(OVERLAYS[name]), text=True, cwd=folder, check=True)
         entries = re.split(r"^(?=\S)", output.read_text(), flags=re.MULTILINE)
     lock.write_text("".join(entry for entry in entries if entry and entry.split()[0] not in locked))
+
+
+def _link_torch(lock: Path, prefix: Path, overlay: Path) -> None:
+    """Install a conda environment in `prefix`, and link its torch into an overlay."""
+    conda.install_packages(lock, prefix)
+    python = f"python3.{sys.version_info.minor}"
+    site = prefix / "lib" / python / "site-packages"
+    if not (site / "torch").exists():
+        raise RuntimeError(f"{lock} has no torch for {python}. Change the Python in its specs and run `make lock`")
+    for package in site.glob("*torch*"):
+        (overlay / package.name).symlink_to(package)
+    (overlay / NATIVE_LIBRARIES).symlink_to(prefix / "lib")
 
 
 def _find_pins(requirements: str) -> list[str]:

@@ -40,6 +40,7 @@ jobs:
           - cluster-strategies
           - cluster-faults
           - cluster-images
+          - torch-2.8
           - torch-2.14
           - torch-2.16
           - server-1.37

@@ -161,6 +161,13 @@ _TORCH_FILES = (
     | find_files("integration/gloo/recovery", "reconfigure timeouts")
     | find_files("unit/runtime/distributed")
 )
+_FRAMEWORK_KILLS = Selection(_LOCAL_FILES["frameworks"], options=("-k", "test_version_restarts_from_memory and locked"))
+_TORCH_SELECTIONS = {
+    # The strategies run in a `Task`, which needs torch 2.14.
+    "2.8": [_FRAMEWORK_KILLS],
+    "2.14": [Selection(_TORCH_FILES, _FIRST_CASES), _FRAMEWORK_KILLS],
+    "2.16": [Selection(_TORCH_FILES, _FIRST_CASES), _FRAMEWORK_KILLS],
+}
 _KUBERNETES = Stack(
     "kubernetes-1.37",
     {"DISTTRAIN_KUBERNETES": "1.37", "TORCH_VARIANT": "cuda"},
@@ -182,10 +189,10 @@ ALL_PARTS = {
     ),
     **{
         f"torch-{version}": Part(
-            [Selection(_TORCH_FILES, _FIRST_CASES)],
+            selections,
             stack=Stack(f"torch-{version}", before=("other-venv", f"TORCH=torch=={version}.*"), venv=".venv/other"),
         )
-        for version in ("2.14", "2.16")
+        for version, selections in _TORCH_SELECTIONS.items()
     },
     "server-1.37": Part(
         [

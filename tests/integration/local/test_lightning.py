@@ -2,13 +2,23 @@
 
 from __future__ import annotations
 
+import os
 import re
 import signal
 from pathlib import Path
 
 import pytest
 
-from tests.support.harness.local_run import ONE_POD, OUT, SCRIPTS, LocalRun, reference_digests, with_fault
+from dev.overlays import ensure_overlay
+from tests.support.harness.local_run import (
+    ONE_POD,
+    OUT,
+    SCRIPTS,
+    LocalRun,
+    build_environment,
+    reference_digests,
+    with_fault,
+)
 
 pytestmark = pytest.mark.torch
 
@@ -66,6 +76,24 @@ def test_killed_rank_loses_no_step(tmp_path):
     assert losses[0][0] < 25
     assert losses[-1] == (40, pytest.approx(progress["loss"]))
     assert run.curves.checkpoints[-1].step == 40
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("version", ["2.5", "locked"])
+def test_version_restarts_from_memory(tmp_path, version):
+    packages = {}
+    if version != "locked":
+        overlay = ensure_overlay(f"lightning-{version}")
+        packages["PYTHONPATH"] = f"{overlay}{os.pathsep}{build_environment()['PYTHONPATH']}"
+    command = ["python", SCRIPTS / VARIANTS, "--output-dir", OUT, "--variant", "epochs"]
+    with LocalRun(tmp_path, command, env={"FAULTS": "0:forward:4 1:update:17", **packages}, workers=2) as run:
+        status = run.wait()["status"]
+
+    assert status["state"] == "Succeeded"
+    assert run.digests == reference_digests(VARIANTS, "--variant", "epochs", env=packages)
+    assert list_restores(run) == ["memory 4", "memory 17"]
+    assert (status["recovery"]["last"]["method"], status["recovery"]["last"]["lostSteps"]) == ("Memory", 0)
+    assert run.condition("RecoveryExact")["status"] == "True", run.condition("RecoveryExact")
 
 
 @pytest.mark.more

@@ -147,11 +147,13 @@ def test_each_call_resumes_from_its_own_state(tmp_path, has_own_loop):
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("version", ["5.25", "5.26"])
-def test_recent_versions_recover_in_process(tmp_path, version):
+@pytest.mark.parametrize("version", ["4.57", "5.6", "5.19", "locked"])
+def test_version_restarts_from_memory(tmp_path, version):
     faults = "0:on_substep_end:3 1:on_prediction_step:8"
-    run, _ = run_recipe(tmp_path, "evaluation", faults, overlay=f"transformers-{version}")
+    overlay = None if version == "locked" else f"transformers-{version}"
+    run, status = run_recipe(tmp_path, "evaluation", faults, overlay=overlay)
     assert list_restores(run) == ["memory 3", "memory 8"]
+    assert (status["recovery"]["last"]["method"], status["recovery"]["last"]["lostSteps"]) == ("Memory", 0)
 
 
 @pytest.mark.more
