@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ast
 import json
 import os
 import shutil
@@ -13,7 +12,7 @@ from importlib import metadata
 from pathlib import Path
 from typing import Any
 
-from dev.overlays import ensure_overlay
+from dev.overlays import NATIVE_LIBRARIES, ensure_overlay
 
 SCRIPTS = Path(__file__).parent / "recipes"
 RUN_SECONDS = 240
@@ -21,22 +20,33 @@ RUN_SECONDS = 240
 
 @dataclass(frozen=True)
 class Recipe:
-    """A script in `recipes/`.
+    """A script in `recipes/`, or the configuration file of a tool.
 
     Attributes:
         name: The file's name without its suffix.
         packages: The distributions whose versions the table shows.
         is_held_out: Whether it was written after the recovery was finished. The table then also shows its first result.
+        program: The tool's command, which gets the configuration file as its last argument.
+        variables: The environment variables that the command needs, as `NAME=value`.
+        overlay: The overlay with the libraries.
     """
 
     name: str
     packages: tuple[str, ...]
     is_held_out: bool = False
+    program: str = "python"
+    variables: tuple[str, ...] = ()
+    overlay: str = "libraries"
+
+    @property
+    def file(self) -> str:
+        """The name of the file in `recipes/`."""
+        return self.name + (".py" if self.program == "python" else ".yaml")
 
     @property
     def description(self) -> str:
-        """The first line of the script's docstring."""
-        return ast.get_docstring(ast.parse((SCRIPTS / f"{self.name}.py").read_text())).splitlines()[0].rstrip(".")
+        """The first line of the file, which is a docstring or a comment."""
+        return (SCRIPTS / self.file).read_text().splitlines()[0].strip('#" .')
 
 
 RECIPES = (
@@ -55,6 +65,29 @@ RECIPES = (
     Recipe("lightning_average", ("lightning",)),
     Recipe("lightning_litdata", ("lightning", "litdata")),
     Recipe("context_datasets", ("datasets", "torchdata")),
+    Recipe("trainer_compile", ("transformers",)),
+    Recipe("lightning_cli", ("lightning", "jsonargparse")),
+    Recipe(
+        "llamafactory_sft",
+        ("llamafactory", "transformers"),
+        program="llamafactory-cli train",
+        variables=("FORCE_TORCHRUN=1", "NPROC_PER_NODE=2"),
+        overlay="llamafactory",
+    ),
+    Recipe(
+        "swift_sft",
+        ("ms-swift", "transformers"),
+        program="swift sft",
+        variables=("NPROC_PER_NODE=2",),
+        overlay="ms-swift",
+    ),
+    Recipe(
+        "axolotl_sft",
+        ("axolotl", "transformers"),
+        program="axolotl train",
+        variables=("AXOLOTL_DO_NOT_TRACK=1",),
+        overlay="axolotl",
+    ),
     Recipe("timm_mixup", ("timm", "lightning", "torchmetrics"), is_held_out=True),
     Recipe("lightning_gan", ("lightning",), is_held_out=True),
     Recipe("peft_adalora", ("peft", "transformers"), is_held_out=True),
@@ -71,15 +104,21 @@ class RecipeError(Exception):
 def verify_recipe(recipe: Recipe, directory: Path) -> dict[str, Any]:
     """Return the JSON report of `disttrain verify`, which keeps its logs in `directory`. Raises `RecipeError`."""
     shutil.copytree(SCRIPTS, directory, dirs_exist_ok=True)
+    overlay = ensure_overlay(recipe.overlay)
     environment = os.environ | {
-        "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
-        "PYTHONPATH": os.pathsep.join(filter(None, [str(ensure_overlay("libraries")), os.environ.get("PYTHONPATH")])),
+        "PATH": os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"], str(overlay / "bin")]),
+        "PYTHONPATH": os.pathsep.join(filter(None, [str(overlay), os.environ.get("PYTHONPATH")])),
         "CUDA_VISIBLE_DEVICES": "",
         "HF_HUB_OFFLINE": "1",
     }
+    if (overlay / NATIVE_LIBRARIES).exists():
+        environment["LD_LIBRARY_PATH"] = str(overlay / NATIVE_LIBRARIES)
+    if recipe.program != "python":
+        subprocess.run([sys.executable, "common_files.py"], cwd=directory, env=environment, check=True)
     # The ranks of one worker share a fork server, so each run imports the libraries only once.
     command = [sys.executable, "-m", "disttrain.cli.main", "verify", "--local", "--processes-per-worker=2",
-               f"--timeout={RUN_SECONDS}", "--output=json", "--", "python", f"{recipe.name}.py"]  # fmt: skip
+               f"--timeout={RUN_SECONDS}", "--output=json", *(f"--env={variable}" for variable in recipe.variables),
+               "--", *recipe.program.split(), recipe.file]  # fmt: skip
     done = subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, check=False)
     if not done.stdout:
         raise RecipeError(f"{recipe.name} cannot be verified:\n{done.stderr}")
@@ -88,6 +127,6 @@ def verify_recipe(recipe: Recipe, directory: Path) -> dict[str, Any]:
 
 def read_versions(recipe: Recipe) -> dict[str, str]:
     """Return the versions of the recipe's packages and of torch."""
-    path = [str(ensure_overlay("libraries")), *sys.path]
+    path = [str(ensure_overlay(recipe.overlay)), *sys.path]
     names = (*recipe.packages, "torch")
     return {name: next(iter(metadata.distributions(name=name, path=path))).version for name in names}

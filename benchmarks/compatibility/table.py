@@ -30,6 +30,18 @@ worker. *Identical* means that the batches and weights of every step, and the fi
 of an undisturbed run on both ranks. Each cell also names the method of the recovery. Your script may keep other state
 than these, so verify it too.
 """
+_TOOLS = """
+## Training tools
+
+The recipes of these tools are configuration files, which run with `--processes-per-worker 2` through
+[the tool's own command](guides/launch.md#tools-that-start-a-launcher).
+
+| Command | What two CPU ranks need |
+|---|---|
+| `FORCE_TORCHRUN=1 NPROC_PER_NODE=2 llamafactory-cli train FILE` | `use_cpu` |
+| `NPROC_PER_NODE=2 swift sft FILE` | `use_cpu` and `ddp_backend: gloo` |
+| `axolotl train FILE` | `max_memory`, no LoRA kernels, and a CPU build of torch, because a CUDA build stops in Axolotl's test of peer access with "Found no NVIDIA driver" |
+"""  # noqa: E501
 _SHARDED = """
 ## Sharded models
 
@@ -85,13 +97,13 @@ def format_page(results: Mapping[Recipe, Result]) -> str:
             f"{passed} of {len(first)} passed at the first try.\n",
             *_format_table(first),
         ]
-    return "\n".join(lines) + "\n" + _SHARDED
+    return "\n".join(lines) + "\n" + _TOOLS + _SHARDED
 
 
 def _format_table(rows: Mapping[Recipe, Result]) -> list[str]:
     lines = [f"| Recipe | Versions | {' | '.join(_FAULTS.values())} | Commit |", "|---" * (len(_FAULTS) + 3) + "|"]
     for recipe, result in rows.items():
-        link = f"[{recipe.description}](../benchmarks/compatibility/recipes/{recipe.name}.py)"
+        link = f"[{recipe.description}](../benchmarks/compatibility/recipes/{recipe.file})"
         versions = ", ".join(f"{name} {version}" for name, version in result["versions"].items())
         by_fault = {cell["fault"]: _format_cell(cell) for cell in result["faults"]}
         cells = [link + " †" * recipe.is_held_out, versions, *(by_fault[fault] for fault in _FAULTS), result["commit"]]

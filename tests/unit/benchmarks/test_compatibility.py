@@ -16,8 +16,8 @@ EXACT = make_result(*[("Identical", "True")] * 4)
 
 
 def test_every_script_is_listed():
-    scripts = {path.stem for path in SCRIPTS.glob("*.py") if not path.stem.startswith("common")}
-    assert scripts == {recipe.name for recipe in RECIPES}
+    scripts = {path.name for path in SCRIPTS.glob("*.*") if not path.stem.startswith("common")}
+    assert scripts == {recipe.file for recipe in RECIPES}
 
 
 def test_difference_is_silent_unless_condition_is_false():

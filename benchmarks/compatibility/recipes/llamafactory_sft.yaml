@@ -1,0 +1,19 @@
+# `llamafactory-cli train` with LoRA.
+model_name_or_path: model
+stage: sft
+do_train: true
+finetuning_type: lora
+lora_target: all
+lora_dropout: 0.1
+dataset: rows
+template: default
+output_dir: out
+overwrite_output_dir: true
+use_cpu: true
+disable_tqdm: true
+report_to: none
+logging_steps: 1
+max_steps: 12
+save_steps: 5
+per_device_train_batch_size: 4
+learning_rate: 1.0e-2

@@ -1,0 +1,20 @@
+# `swift sft` with LoRA.
+model: model
+model_type: llama
+template: llama
+tuner_type: lora
+lora_dropout: 0.1
+dataset: data/rows.jsonl
+torch_dtype: float32
+output_dir: out
+use_cpu: true
+check_model: false
+ddp_backend: gloo
+disable_tqdm: true
+report_to: none
+logging_steps: 1
+max_steps: 12
+save_steps: 5
+per_device_train_batch_size: 4
+gradient_accumulation_steps: 1
+learning_rate: 1.0e-2
