@@ -178,8 +178,6 @@ def _has_new_step(report: Report, status: Status) -> bool:
         return progress is not None
     if program.is_earlier_call(restore, status):
         return False
-    if status.joins_survivors and restore.call > 1 and restore.source != "survivor":
-        return True  # The script has gone on to its next training call.
     if report.recovery is not None and report.recovery.step == restore.step:
         return True
     return progress is not None and progress.step > restore.step  # A start at step 0 has no checks to report.
