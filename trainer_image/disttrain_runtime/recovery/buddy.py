@@ -39,7 +39,7 @@ from disttrain_runtime.recovery.memory_budget import (
     format_quantity,
 )
 from disttrain_runtime.recovery.pod_memory import GROUP_ID_BITS, PodMemory
-from disttrain_runtime.recovery.shard_buffer import Label, PackedShard, Shard, ShardBuffer
+from disttrain_runtime.recovery.shard_buffer import TRANSFER_BYTES, Label, PackedShard, Shard, ShardBuffer
 from disttrain_runtime.system.memory import MemoryLimit, find_memory_cgroup, read_bytes_below_peak, read_memory_limits
 from disttrain_runtime.system.schedule import PeriodicSchedule
 
@@ -388,7 +388,7 @@ class BuddyCopies:
         allocated = self._measure_buffers()
         loaded = self._memory.loaded_bytes if self._memory is not None else 0
         released = max(self._peak_allocated_bytes - allocated, loaded)  # The process's peak includes earlier copies.
-        reserve = max(read_bytes_below_peak() - released, self._recovery_bytes)
+        reserve = max(read_bytes_below_peak() - released, self._recovery_bytes, min(self._shard_bytes, TRANSFER_BYTES))
         if os.environ.get(env.WAS_OOM_KILLED) == "1":
             problem = (
                 "a process of this job was killed for lack of memory, and the copies take "

@@ -25,7 +25,7 @@ from torch import Tensor
 from disttrain_runtime.checkpoint.buffers import ExistingCopy
 from disttrain_runtime.checkpoint.snapshot import SharedMemory
 from disttrain_runtime.distributed.group import Group
-from disttrain_runtime.distributed.state_transfer import CHUNK, recv_chunks, send_chunks
+from disttrain_runtime.distributed.state_transfer import CHUNK, MAX_IN_FLIGHT, recv_chunks, send_chunks
 from disttrain_runtime.serialization.digests import flatten_to_bytes, split_into_chunks
 from disttrain_runtime.serialization.structure import flatten_state, unflatten_state
 from disttrain_runtime.serialization.tensor_file import DTYPE_NAMES, DTYPES_BY_NAME
@@ -35,6 +35,8 @@ from disttrain_runtime.system.buffers import view_bytes
 Shard = Mapping[str, Any]
 """The state of one shard, as nested dicts and lists of tensors."""
 
+TRANSFER_BYTES = 3 * MAX_IN_FLIGHT * CHUNK
+"""By how much a send and a receive together raise the resident memory of a process."""
 _ALIGNMENT = 64
 _LABEL = struct.Struct("=10q")
 
