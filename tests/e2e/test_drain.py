@@ -1,4 +1,7 @@
-"""Tests that a Hugging Face Trainer job keeps training while a drain moves a worker. This needs two nodes."""
+"""Tests that a Hugging Face Trainer job restarts from memory after a kill, a lost pod and a drain.
+
+This needs two nodes.
+"""
 
 from __future__ import annotations
 
@@ -16,12 +19,12 @@ pytestmark = [pytest.mark.cluster, pytest.mark.disruptive, pytest.mark.more, pyt
 SCRIPTS = Path(__file__).parents[1] / "support" / "scripts"
 
 
-def test_drained_worker_trains_until_replacement_is_ready(cluster: Cluster) -> None:
+def test_trainer_survives_kill_lost_pod_and_drain(cluster: Cluster) -> None:
     if len(cluster.kubectl("get", "nodes", "-o", "name").stdout.split()) < 2:
         pytest.skip("two nodes are needed: make cluster-up NODES=2")
     files = {name: (SCRIPTS / name).read_text() for name in ("hf_trainer.py", "with_fault.py")}
     cluster.apply({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "code"}, "data": files})
-    script = ["/code/hf_trainer.py", "--steps=160", "--output-dir=$(DISTTRAIN_JOB_DIR)/out"]
+    script = ["/code/hf_trainer.py", "--steps=240", "--output-dir=$(DISTTRAIN_JOB_DIR)/out"]
     spec = {
         "image": image("stock", environment()),
         "workers": 2,
@@ -30,10 +33,15 @@ def test_drained_worker_trains_until_replacement_is_ready(cluster: Cluster) -> N
         "volumes": [{"name": "code", "configMap": {"name": "code"}}],
         "volumeMounts": [{"name": "code", "mountPath": "/code"}],
     }
-    slowed = ["python", "/code/with_fault.py", "none", "0", "0", *script]
+    slowed = ["python", "/code/with_fault.py", "kill", "0", "5", *script]
     cluster.apply(job("train", command=slowed, env=[{"name": "STEP_SECONDS", "value": "0.4"}], **spec))
     train = cluster.job("train")
-    train.wait_step(5)
+    train.wait_step(10)
+    cluster.kubectl("delete", "pod", "train-1", "--force", "--grace-period=0")
+    cluster.until(
+        "the second recovery",
+        lambda: (recovery := train.status["recovery"])["count"] == 2 and "recoverSeconds" in recovery["last"],
+    )
     node = train.pods()["train-1"]["spec"]["nodeName"]
     try:
         cluster.kubectl(
@@ -49,12 +57,14 @@ def test_drained_worker_trains_until_replacement_is_ready(cluster: Cluster) -> N
 
     train.wait("Succeeded", timeout=400)
     status = train.status
-    last = status["recovery"]["last"]
-    assert (status["members"], status["incarnation"], status["attempts"]) == ([0, 2], 2, 0)
-    assert (last["class"], last["source"], last["lostSteps"]) == ("Node", "survivor", 0)
+    recoveries = [*status["recovery"]["history"], status["recovery"]["last"]]
+    assert (status["members"], status["incarnation"], status["attempts"]) == ([0, 2], 4, 1)
+    assert [(r["class"], r["method"], r["source"], r["lostSteps"]) for r in recoveries] == [
+        (cause, "Memory", "survivor", 0) for cause in ("Signal", "PodLost", "Node")
+    ]
     assert train.pods()["train-2"]["spec"]["nodeName"] != node
     log = train.wait_logs(2, "digest=")
-    assert log.index("imported the program's libraries") < log.index("incarnation 2:")
+    assert log.index("imported the program's libraries") < log.index("incarnation 4:")
     undisturbed = cluster.job("undisturbed")
     undisturbed.wait("Succeeded", timeout=400)
     assert len(set(re.findall(r"digest=(\w+)", log + undisturbed.wait_logs(1, "digest=")))) == 1
