@@ -78,7 +78,7 @@ def find_failed_method(snapshot: JobSnapshot, status: Status, cause: MemberFailu
         has_attempts = status.incarnation - last.incarnation < MAX_ATTEMPTS
         return method if has_attempts and last.failure_class is not FailureClass.RECOVERY else None
     if method is RecoveryMode.CHECKPOINT and cause.failure_class is FailureClass.CODE:
-        return method if _has_loaded_additions(status) else None
+        return method if _has_loaded_additions(status) and not snapshot.job.run.require_exact else None
     if cause.failure_class is FailureClass.DEVICE:  # Replacing the ranks one by one would lose the last copy.
         return method if method is RecoveryMode.IN_PROCESS else None
     if snapshot.job.spec.runs_task and method is RecoveryMode.IN_PROCESS:

@@ -251,6 +251,13 @@ def _has_oom_kill(status: Status) -> bool:
     )
 
 
+def _has_only_memory(job: Job) -> bool:
+    """Return whether a replicated model would have to start over without the copy that a survivor leaves."""
+    attached = job.status.instrumentation
+    is_replicated = attached is not None and attached.recovery is RecoveryMode.MEMORY and attached.outlives_group
+    return is_replicated and not job.spec.has_storage
+
+
 def is_resizing(status: Status) -> bool:
     """Return whether the current incarnation was started by a resize and is not running yet."""
     running = find(status.conditions, ConditionType.RUNNING)
@@ -305,7 +312,7 @@ def build_membership(snapshot: JobSnapshot, completed_launches: int = 0) -> Memb
         joins_survivors=job.status.joins_survivors,
         rejects_survivors_since=_find_rejected_incarnation(job.status),
         uses_plain_resume=job.status.last_recovery is not None and job.status.last_recovery.uses_plain_resume,
-        was_oom_killed=_has_oom_kill(job.status),
+        was_oom_killed=_has_oom_kill(job.status) and not _has_only_memory(job),
         uses_secret=all(pod.report.version >= FIRST_VERSION_WITH_SECRET for pod in members.values() if pod.report),
     )
 

@@ -174,6 +174,20 @@ def test_trainer_in_shell_restarts_from_memory(tmp_path: Path, launcher: str) ->
 
 @pytest.mark.more
 @pytest.mark.torch
+def test_earlier_program_leaves_state_of_later_one_alone(tmp_path: Path) -> None:
+    """Both programs have the same arguments, settings and data."""
+    programs = [shlex.join(with_fault(fault, 1, 25, "hf_trainer.py")) for fault in ("none", "kill")]
+    with LocalRun(tmp_path, shell(" && ".join(programs)), workers=2) as run:
+        run.wait()
+    assert re.findall(r"(restored from step|resuming at step) (\d+)", run.log) == [
+        ("restored from step", "40"),
+        ("resuming at step", "25"),
+    ]
+    assert run.digests == reference_digests("hf_trainer.py", ranks=2)
+
+
+@pytest.mark.more
+@pytest.mark.torch
 def test_replacement_pod_skips_to_survivors(tmp_path: Path) -> None:
     arguments = shlex.join(with_fault("none", 0, 0, "hf_trainer.py")[1:])
     line = f"{RANK} 'echo RESULT first' && torchrun {arguments}"

@@ -96,6 +96,7 @@ def test_plain_resume(tmp_path, script, updates, steps):
     assert run.condition("RecoveryExact")["status"] == "False"
 
 
-def test_plain_resume_fails_with_require_exact(tmp_path):
+def test_require_exact_rules_out_plain_resume(tmp_path):
     run = run_with_handle(tmp_path, "lightning_batch_norm.py", recovery={"requireExact": True})
-    assert run.condition("Failed")["reason"] == "InexactRecovery"
+    assert run.condition("Failed")["reason"] == "NoProgress"
+    assert "another process" in run.condition("Failed")["message"]

@@ -30,6 +30,8 @@ ABANDON_SECONDS = 2.0
 
 It lets a nearly finished checkpoint complete.
 """
+LEAVE_SECONDS = 120.0
+"""How long the next group waits for a survivor that still computes, as in a long step or a callback."""
 HANDOVER_REPLY_SECONDS = 0.5
 """How long SIGTERM is held back if the operator neither announces a replacement nor tells the pod to stop."""
 MIN_SAVE_BYTES_PER_SECOND = 100_000
@@ -443,7 +445,8 @@ def _start_ranks(
         agent = replace(agent, state=AgentState.RUNNING, started_incarnation=members.incarnation)
         return agent, (StartRanks(members, group_rank),)
     # SIGTERM would make the ranks write a checkpoint. After an OOM kill they must, because the memory is cleared.
-    agent = replace(agent, stop_reason=StopReason.ABANDON, kill_at=now + config.stop_seconds, killed=False)
+    kill_at = now + max(LEAVE_SECONDS, config.stop_seconds)
+    agent = replace(agent, stop_reason=StopReason.ABANDON, kill_at=kill_at, killed=False)
     return agent, (AbortGroup(members.incarnation, must_restart=True, restores_memory=not members.was_oom_killed),)
 
 

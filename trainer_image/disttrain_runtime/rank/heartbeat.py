@@ -67,8 +67,9 @@ _ANSWER = struct.Struct("=127s?d")
 """The pending collective, whether it is known, and the start time of the phase in which it was read."""
 _IS_ASKED_OFFSET = _ANSWER_OFFSET + _ANSWER.size
 _NEW_GROUP_OFFSET = _IS_ASKED_OFFSET + 1
-_CONTEXT_BIT, _FRAMEWORK_BIT = 1, 2
-"""The flags at `_FINISHED_OFFSET`."""
+_CONTEXT_BIT = 1
+"""The flag at `_FINISHED_OFFSET`. The other bits count a framework's calls."""
+_MAX_ENDED_CALLS = 127
 _PTHREAD_PROCESS_SHARED = _PTHREAD_MUTEX_ROBUST = 1
 _libc = ctypes.CDLL(None)
 
@@ -193,9 +194,14 @@ class Heartbeat:
         """Whether a `TrainingContext` or a framework's call has ended on this page, possibly in an earlier program."""
         return bool(self._page[_FINISHED_OFFSET])
 
+    @property
+    def ended_calls(self) -> int:
+        """The number of `mark_ended_call` calls on this page, which starts again at 1 after 127."""
+        return self._page[_FINISHED_OFFSET] >> 1
+
     def mark_ended_call(self) -> None:
         """Record that a framework's `train()` or `fit()` has returned or raised."""
-        self._page[_FINISHED_OFFSET] |= _FRAMEWORK_BIT
+        self._page[_FINISHED_OFFSET] = (self.ended_calls % _MAX_ENDED_CALLS + 1) << 1 | self.has_finished_run
 
     def begin(self) -> None:
         """Reset the step and the phase for a new process group. The recorded durations are preserved.

@@ -49,6 +49,7 @@ FIRST_COPY_SLOWDOWN = 2.5
 """An estimate of how many times longer a process's first copy takes, because it also maps the memory."""
 SYNCHRONOUS_BYTES = 4 * 1024 * 1024
 """Training waits for the transfer of a shard up to this size, which takes about as long as starting it."""
+COPIES_OFF = "buddy copies are off, so a failure returns to the last checkpoint"
 _MAX_LISTED_COPIES = 2
 
 
@@ -225,6 +226,7 @@ class BuddyCopies:
 
     Attributes:
         owner: The value for `Label.owner`.
+        call: The value for `Label.call`.
         num_shards: The number of shards, or 0 before `join`.
         group_id: The ID of the process group that computes the steps.
         obstacle: Why the ranks have stopped making copies, or an empty string. It is equal on all ranks.
@@ -262,6 +264,7 @@ class BuddyCopies:
         self._peak_allocated_bytes = 0
         self._num_checks = 0
         self.is_being_saved: Callable[[], bool] = lambda: False
+        self.call = 0
         self.group_id = memory.group_id if memory is not None else 0
         self.obstacle = ""
 
@@ -283,7 +286,7 @@ class BuddyCopies:
     @property
     def note(self) -> str:
         """The sentence about `obstacle` for the job's status, or an empty string."""
-        return self.obstacle and f"buddy copies are off, so a failure returns to the last checkpoint: {self.obstacle}"
+        return self.obstacle and f"{COPIES_OFF}: {self.obstacle}"
 
     def join(self, group: Group, num_shards: int) -> None:
         """Attach to a process group in which rank r holds shard r modulo `num_shards`. Collective."""
@@ -421,7 +424,7 @@ class BuddyCopies:
             step: The number of completed steps.
             shard: The state.
             on_chunk: Called after each chunk that is written.
-            revision: That of the sync point.
+            revision: The value for `Label.revision`.
             is_whole: Whether a group of any size can load it.
 
         Raises:
@@ -441,6 +444,7 @@ class BuddyCopies:
             group=self.group_id,
             num_shards=self.num_shards,
             owner=self.owner,
+            call=self.call,
             world_size=self._group.world_size,
             tensor_bytes=packed.tensor_bytes,
             total_bytes=packed.total_bytes,

@@ -44,7 +44,7 @@ class Start:
 
     Attributes:
         step: The number of completed steps.
-        checkpoint: A checkpoint or the beginning, or None if the state comes from `TrainingSession.load_state`.
+        checkpoint: A checkpoint or the beginning, or None if the state comes from `StateRestorer.load_state`.
     """
 
     step: int

@@ -6,13 +6,12 @@ Otherwise the ranks send copies to their buddies during training.
 
 from __future__ import annotations
 
-import json
 import logging
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from functools import partial
 from typing import Any
 
+from disttrain_contract import paths
 from disttrain_contract.stall import Phase
 from disttrain_runtime.checkpoint.framework import FrameworkCheckpoints
 from disttrain_runtime.distributed.group import Group
@@ -59,24 +58,20 @@ class MemoryCopies:
     def _open_copies(self, memory: PodMemory) -> BuddyCopies:
         """Return the copies of this call, under the name that the previous processes gave it. Collective.
 
+        The programs of a shell line may differ only in a variable, so the name includes the number of earlier calls.
         A restarted script may skip calls or generate other settings. The volume then knows which call this one is.
         Without a volume its position decides, unless the model is sharded, whose copies can outlast their call.
         """
         group = self._group
         checkpoints = self._checkpoints
-        create = partial(BuddyCopies, self._runtime.config.run.buddy_every_steps, self._runtime.clock, memory)
-        owner = checkpoints.identify_call(by_position=not checkpoints.is_enabled and not self._state.is_sharded)
-        copies = create(group.broadcast_bytes(owner.encode()).decode())
-        if self._version is None or self._version.owner == copies.owner:
-            return copies
-        message = json.dumps(checkpoints.identify_recorded_call()).encode() if group.is_rank_zero else None
-        owner, changed = json.loads(group.broadcast_bytes(message))
-        recorded = create(owner)
-        if self._version.owner != recorded.owner:
-            return copies
-        if changed:
-            self._runtime.checks.add_unchecked(f"the effect of settings that have changed ({changed})")
-        return recorded
+        runtime = self._runtime
+        name = checkpoints.identify_call(by_position=not checkpoints.is_enabled and not self._state.is_sharded)
+        name = group.broadcast_bytes(f"{runtime.heartbeat.ended_calls} {name}".encode()).decode()
+        copies = BuddyCopies(runtime.config.run.buddy_every_steps, runtime.clock, memory, name)
+        if (version := self._version) is not None and version.owner != copies.owner and version.call:
+            recorded = group.all_gather_int(checkpoints.find_recorded_call() if group.is_rank_zero else 0)[0]
+            copies.owner = version.owner if recorded == version.call else copies.owner
+        return copies
 
     @property
     def is_active(self) -> bool:
@@ -102,6 +97,8 @@ class MemoryCopies:
         rank = group.rank % shard["world_size"]
         self._state.expect_record(shard["records"], rank)
         self._checkpoints.call_name = shard["call"]
+        if changed := self._checkpoints.describe_changed_settings(shard["settings"]):
+            self._runtime.checks.add_unchecked(f"the effect of settings that have changed ({changed})")
         if group.is_rank_zero:
             self._checkpoints.resume(step, self._version.source, shard["schedule"])
         return MemoryState(
@@ -137,18 +134,21 @@ class MemoryCopies:
         point = replace(point, locals={rank: point.locals[rank] for rank in ranks})
         try:
             # Without a volume, a recovery that reports what it lacks is better than starting over.
-            if self._checkpoints.is_enabled and (missing := self._state.describe_missing(list(ranks))):
+            if (missing := self._state.describe_missing(list(ranks))) and self._checkpoints.is_enabled:
                 raise RecoveryError(missing)
             if not digest_tensors(client.list_weights())[1]:
                 raise RecoveryError("the weights are NaN or infinite")
             shard = self._pack(client, point)
-            self.buddies.keep(point.step, shard, self._signal_save, point.revision, is_whole=not self._state.is_sharded)
+            revision = -1 if missing else point.revision
+            self.buddies.keep(point.step, shard, self._signal_save, revision, is_whole=not self._state.is_sharded)
         except Exception as error:  # A checkpoint may still succeed.
             logger.warning("step %d cannot be left in memory: %s", point.step, error)
             return False
         return True
 
     def _pack(self, client: SessionClient[Any], point: SyncPoint) -> Mapping[str, Any]:
+        assert self.buddies is not None
+        self.buddies.call = paths.parse_call_number(self._checkpoints.call_name)
         return {
             "state": client.state_dict(point),
             "snapshot": point.snapshot,
@@ -156,12 +156,16 @@ class MemoryCopies:
             "records": self._state.pack_records(list(point.locals)),
             "world_size": self._group.world_size,
             "call": self._checkpoints.call_name,
+            "settings": self._checkpoints.settings,
             "schedule": self._checkpoints.export_schedule(),
         }
 
     def close(self) -> None:
         """Drop the copies of this call, and make no more."""
-        if self.buddies is not None and not self.has_other_call:  # That state may still be arriving in the files.
+        if self._memory is not None and self.has_other_call:  # The script may now exit, or destroy its group.
+            self._memory.wait(self._signal_transfer)
+            self._runtime.heartbeat.enter(Phase.BETWEEN_STEPS)
+        elif self.buddies is not None:
             self.buddies.close()
         self.buddies = None
 

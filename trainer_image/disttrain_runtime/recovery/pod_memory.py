@@ -32,8 +32,8 @@ from disttrain_runtime.system.memory import find_memory_cgroup, read_memory_limi
 if TYPE_CHECKING:
     from disttrain_runtime.rank.runtime import RankRuntime
 
-MAX_ATTEMPTS = 4
-"""How many groups may start from the same copies without making a newer one."""
+MAX_ATTEMPTS = 3
+"""How many groups may load the same copies without making a newer one."""
 GROUP_ID_BITS = 62
 """The size of a group ID, which must fit into a signed 64-bit integer."""
 
@@ -109,9 +109,8 @@ class PodMemory:
         self._transfer: BackgroundTransfer | None = None
         self._on_chunk: Callable[[], None] = lambda: None
         for buffer in self.own_buffers:
-            if (label := buffer.label) is not None:
-                is_given_up = is_rejected or label.attempts >= MAX_ATTEMPTS
-                buffer.label = None if is_given_up else replace(label, attempts=label.attempts + 1)
+            if (label := buffer.label) is not None and (is_rejected or label.attempts >= MAX_ATTEMPTS):
+                buffer.label = None
 
     def start_fetch(self, group: Group) -> Label | None:
         """Start fetching the newest complete state, and return its version. Collective.
@@ -171,7 +170,10 @@ class PodMemory:
         """
         version = self._version
         assert version is not None
-        self._wait(on_chunk)
+        self.wait(on_chunk)
+        for own in self.own_buffers:
+            if (held := own.label) is not None:
+                own.label = replace(held, attempts=held.attempts + 1)
         group.barrier()
         wanted = (version, group.rank % version.num_shards)
         buffer, label = next((b, x) for b in self._buffers if (x := b.label) and (x.version, x.shard) == wanted)
@@ -180,12 +182,13 @@ class PodMemory:
 
     def detach(self) -> None:
         """Stop depending on the fetched files. After all ranks of the pod have done so, their owners may reuse them."""
-        self._wait(lambda: None)
+        self.wait(lambda: None)
         self._version = None
         del self._buffers[len(self._paths) :]
         ShardBuffer.copy_live_views()
 
-    def _wait(self, on_chunk: Callable[[], None]) -> None:
+    def wait(self, on_chunk: Callable[[], None]) -> None:
+        """Wait until this rank has sent and received its part of the fetch."""
         if self._transfer is not None:
             self._on_chunk = on_chunk
             try:

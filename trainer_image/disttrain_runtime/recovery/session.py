@@ -45,6 +45,7 @@ from disttrain_runtime.rank.connection import AgentConnection, connect
 from disttrain_runtime.rank.heartbeat import track_compilation
 from disttrain_runtime.rank.reporting import configure_logging
 from disttrain_runtime.rank.spare import wait_for_promotion
+from disttrain_runtime.recovery.buddy import COPIES_OFF, BuddyCopies
 from disttrain_runtime.recovery.client import SessionClient, SyncPoint, TrainingCall
 from disttrain_runtime.recovery.consistency import digest_tensors
 from disttrain_runtime.recovery.coordinator import ControlFlags
@@ -119,6 +120,8 @@ class TrainingSession:
         self._connection = connection
         self._obstacle = call.obstacle
         self._is_first_step = True
+        self._can_leave_alone = False
+        """Whether any rank could leave the whole state at any moment. Otherwise a planned stop needs a checkpoint."""
         self.heartbeat = connection.heartbeat
         self.heartbeat.enter(Phase.STARTING)
         self.checks = runtime.checks
@@ -135,7 +138,7 @@ class TrainingSession:
         # A single rank leaves nothing, but it may be what remains of a larger group.
         memory = get_pod_memory(runtime) if config.run.in_process_recovery and not call.obstacle else None
         self._copies = MemoryCopies(runtime, group, checkpoints, state, memory)
-        self.status = CallStatus(connection, group, call.identity.framework, is_sharded=call.is_sharded)
+        self.status = CallStatus(connection, group, call.identity.framework)
         self.steps = StepProtocol(runtime, group, state, self._request_flags)
         self.saver = CheckpointSaver(runtime, group, checkpoints, state, self._list_replicated)
         self.restorer = StateRestorer(runtime, group, checkpoints, state, self._copies, self.saver)
@@ -261,7 +264,7 @@ class TrainingSession:
 
     def _note_no_memory(self, obstacle: str) -> None:
         if self._call.is_sharded:
-            effect = "buddy copies are off, so a failure returns to the last checkpoint"
+            effect = COPIES_OFF
         elif self.checkpoints.is_enabled:
             effect = "the state is not kept in memory, so a recovery goes through the volume"
         else:
@@ -304,7 +307,8 @@ class TrainingSession:
         flags = self.steps.flags
         buddies = self._copies.buddies
         if self._is_first_step:
-            self.status.set_mode(self.recovery_mode)
+            self._can_leave_alone = not self._call.is_sharded and not self.steps.has_early_updates
+            self.status.set_mode(self.recovery_mode, can_resize=self._waits_for_restart)
             if buddies is not None:
                 buddies.discard_other_calls()
             self._check_replicas()
@@ -316,17 +320,23 @@ class TrainingSession:
         if buddies is not None and is_restored and not buddies.is_active:
             buddies.discard()  # They would become older than a checkpoint.
             self.group.barrier()  # The check below must not count them.
-        if buddies is not None and (flags.report or flags.stop):
-            self._check_memory()
+        if self._is_first_step or flags.report or flags.stop:
+            self._update_mode()
         self._is_first_step = False
         self.heartbeat.enter(Phase.BETWEEN_STEPS)
         if flags.stop and flags.leave and self._waits_for_restart:
             raise PeerStoppedError(f"rank {flags.stop - 1} was asked to stop after step {self.steps.step}")
         return flags
 
-    def _check_memory(self) -> None:
-        buddies = self._copies.buddies
-        assert buddies is not None
+    def _update_mode(self) -> None:
+        """Find out what a survivor could do now, and tell the agent. Collective."""
+        if self._copies.buddies is not None:
+            self._check_memory(self._copies.buddies)
+            is_whole = self._state.carried.is_row_complete and not self.steps.has_early_updates
+            self._can_leave_alone = not self._call.is_sharded and all(self.group.all_gather_int(is_whole))
+        self.status.set_mode(self.recovery_mode, can_resize=self._waits_for_restart)
+
+    def _check_memory(self, buddies: BuddyCopies) -> None:
         point = self.steps.sync_point
         # A framework's whole state may be costly to assemble, but a shard can leave out frozen weights.
         is_shard = self._call.is_sharded and point is not None
@@ -420,7 +430,7 @@ class TrainingSession:
     @property
     def _waits_for_restart(self) -> bool:
         """Whether the agent keeps this process after a failure, until the next group is ready to start."""
-        return self.recovery_mode is RecoveryMode.MEMORY and not self._call.is_sharded
+        return self.recovery_mode is RecoveryMode.MEMORY and self._can_leave_alone
 
     def _handle_failure(self, error: BaseException) -> None:
         """Leave the state if it is still of use, and exit. Return if the script should see the error."""
@@ -470,7 +480,9 @@ class TrainingSession:
         if point is None or self.checks.is_unverified(point.step):
             return
         is_kept = (self._call.is_sharded or not runtime.is_stopping_pod) and self._copies.leave(self._client, point)
-        if is_kept and not self._call.is_sharded and runtime.wait_for_restart():
+        # An earlier call that has to train again would drop the state of this one from memory.
+        is_safe = is_kept and not (self.checkpoints.is_enabled and self.checkpoints.has_unsaved_call)
+        if is_safe and self._waits_for_restart and runtime.wait_for_restart():
             with suppress(Exception):
                 self.checkpoints.wait_briefly(COMMIT_SECONDS)
             runtime.exit_for_restart()

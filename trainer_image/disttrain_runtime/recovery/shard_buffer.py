@@ -38,7 +38,7 @@ Shard = Mapping[str, Any]
 TRANSFER_BYTES = 3 * MAX_IN_FLIGHT * CHUNK
 """By how much a send and a receive together raise the resident memory of a process."""
 _ALIGNMENT = 64
-_LABEL = struct.Struct("=10q")
+_LABEL = struct.Struct("=11q")
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -46,9 +46,10 @@ class Label:
     """What a buffer holds. A newer state has the greater label.
 
     Attributes:
-        revision: That of the sync point.
+        revision: That of the sync point, or -1 if some state of another rank is missing.
         group: The ID of the process group that computed the step.
         owner: Identifies the training call.
+        call: The number of its directory on the volume, or 0.
         world_size: The size of the only group that can load the shard, or 0 if it is a whole model.
         attempts: How many groups have started from this copy.
     """
@@ -58,6 +59,7 @@ class Label:
     group: int = 0
     num_shards: int = 1
     owner: int = 0
+    call: int = 0
     world_size: int = 0
     shard: int = 0
     attempts: int = 0

@@ -22,12 +22,12 @@ class CallStatus:
         progress: Takes the loss and the number of samples of each step from the client.
     """
 
-    def __init__(self, connection: AgentConnection, group: Group, integration: str, *, is_sharded: bool) -> None:
+    def __init__(self, connection: AgentConnection, group: Group, integration: str) -> None:
         self._connection = connection
         self._runtime = connection.runtime
         self._group = group
         self._instrumentation = Instrumentation(
-            integration=integration, recovery=RecoveryMode.RESTART, can_resize=not is_sharded
+            integration=integration, recovery=RecoveryMode.RESTART, can_resize=False
         )
         self._notes = list[str]()
         self._loss: float | None = None
@@ -36,11 +36,12 @@ class CallStatus:
         self._metrics: dict[str, float] = {}
         self.progress = ProgressTracker(group, connection.heartbeat, self._runtime.clock)
 
-    def set_mode(self, mode: RecoveryMode) -> None:
-        """Tell the agent what this rank would do if a peer failed now."""
-        if mode is not self._instrumentation.recovery or not self._connection.is_taken_over:
-            self._instrumentation = replace(self._instrumentation, recovery=mode)
-            self._connection.take_over(self._instrumentation)
+    def set_mode(self, mode: RecoveryMode, *, can_resize: bool = False) -> None:
+        """Tell the agent what this rank would do if a peer failed now. See `Instrumentation`."""
+        changed = replace(self._instrumentation, recovery=mode, can_resize=can_resize)
+        if changed != self._instrumentation or not self._connection.is_taken_over:
+            self._instrumentation = changed
+            self._connection.take_over(changed)
 
     def add_note(self, note: str, mode: RecoveryMode | None = None) -> None:
         """Add a sentence about a feature that is off or a result that is not exact, with the mode that it implies."""

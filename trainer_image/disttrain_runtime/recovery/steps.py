@@ -46,6 +46,7 @@ class StepProtocol:
         phase: Where the rank is.
         sync_point: The state to which this rank can return, or None.
         keeps_snapshots: Whether the client must pass snapshots and the rank's own state.
+        has_early_updates: Whether the client has called `begin_early_update`.
         flags: What the ranks have agreed on in the last `before_update`.
     """
 
@@ -63,7 +64,7 @@ class StepProtocol:
         self.step = 0
         self.phase = StepPhase.STARTING
         self.sync_point: SyncPoint | None = None
-        self.keeps_snapshots = False
+        self.keeps_snapshots = self.has_early_updates = False
         self.flags = ControlFlags()
 
     def configure(self, *, keeps_snapshots: bool, captures_state: bool = False) -> None:
@@ -78,10 +79,14 @@ class StepProtocol:
         Raises:
             PeerGoneError: The group is superseded.
         """
-        if self._runtime.is_superseded():
-            raise PeerGoneError("the process group was replaced by a newer incarnation")
+        self.raise_if_superseded()
         self._heartbeat.enter(Phase.LOADING, self.step)
         self._heartbeat.enter(Phase.SYNCHRONIZING)  # Frameworks communicate while they load data.
+
+    def raise_if_superseded(self) -> None:
+        """Raise `PeerGoneError` if the next group waits for this rank. Call this during long work between steps."""
+        if self._runtime.is_superseded():
+            raise PeerGoneError("the process group was replaced by a newer incarnation")
 
     def raise_if_aborted(self) -> None:
         """Raise `PeerGoneError` if the current step can no longer complete. This does not communicate."""
@@ -96,6 +101,7 @@ class StepProtocol:
         if self.keeps_snapshots or self._captures_state:
             self._state.carried.check_step(self._group.confirm_collectives)
         self.phase = StepPhase.UPDATING
+        self.has_early_updates = True
 
     def before_update(self, read_local: Callable[[], bytes] = bytes) -> bytes:
         """Agree on what follows this step, and exchange the ranks' own state. Collective.

@@ -14,6 +14,7 @@ from disttrain_contract.messages import AgentState, Progress
 from disttrain_runtime.agent.reports import RankReports
 from disttrain_runtime.agent.state_machine import (
     FLUSH_BYTES_PER_SECOND,
+    LEAVE_SECONDS,
     AbortGroup,
     AgentEvent,
     Assigned,
@@ -143,14 +144,14 @@ def test_memory_rank_restarts_beside_a_dead_one() -> None:
 def test_memory_rank_is_killed_at_the_deadline() -> None:
     pod = exiting_in_memory_mode()
     pod.send(RankExited(0, None))
-    assert pod.send(Tick(), after=CONFIG.stop_seconds - 1) == ()
+    assert pod.send(Tick(), after=LEAVE_SECONDS - 1) == ()
     assert pod.send(Tick(), after=1.0) == (KillRanks(),)
     assert pod.send(RankExited(1, None)) == (StartRanks(members(2), 0),)
 
 
 def test_memory_rank_that_writes_gets_more_time() -> None:
     pod = exiting_in_memory_mode()
-    assert pod.send(Tick(saved_bytes=FLUSH_BYTES_PER_SECOND), after=CONFIG.stop_seconds) == ()
+    assert pod.send(Tick(saved_bytes=FLUSH_BYTES_PER_SECOND), after=LEAVE_SECONDS) == ()
     assert pod.send(Tick(), after=CONFIG.stop_seconds) == ()
     assert pod.send(Tick(), after=1.0) == (KillRanks(),)
 

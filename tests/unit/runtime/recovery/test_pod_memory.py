@@ -7,12 +7,14 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
 import pytest
+import torch
 
 pytest.importorskip("torch")
 
 from hypothesis import given
 from hypothesis import strategies as st
 
+from disttrain_runtime.distributed.group import SoloGroup
 from disttrain_runtime.recovery.pod_memory import MAX_ATTEMPTS, FetchPlan, PodMemory, plan_fetch
 from disttrain_runtime.recovery.shard_buffer import Label, ShardBuffer
 from support.scenarios.pod_memory import Pod, create_pod, keep
@@ -120,7 +122,12 @@ def test_newer_copy_replaces_older_one(label: Label, values: list[float]) -> Non
 def test_copy_is_given_up_after_max_attempts() -> None:
     pod = create_pod()
     keep(PodMemory(pod, 0), Label(7), 1.0)
-    has_copy = [PodMemory(pod, 0).own_buffers[0].label is not None for _ in range(MAX_ATTEMPTS + 1)]
+    group = SoloGroup(0, 1, torch.device("cpu"))
+    has_copy = []
+    for _ in range(MAX_ATTEMPTS + 1):
+        PodMemory(pod, 0).start_fetch(group)  # A program that does not load the copy makes no attempt.
+        memory = PodMemory(pod, 0)
+        has_copy.append(memory.start_fetch(group) is not None and bool(memory.load(group, lambda: None)))
     assert has_copy == [True] * MAX_ATTEMPTS + [False]
 
 

@@ -131,8 +131,9 @@ class FrameworkCheckpoints:
         self._drafts: dict[Path, float] = {}
         """When each draft of this process was created. Any other draft is a leftover."""
         self._calls: list[CallRecord] = []
-        self._used: frozenset[str] = frozenset()
-        """The directories of earlier programs of the command."""
+        self._used: frozenset[str] | None = None
+        """The directories of earlier programs of the command, once they have been looked up."""
+        self._num_results = 0
         self._latest: dict[str, int] = {}
         """The step that this process has last committed or restored, by the directory of its call."""
         self._script_limit: int | None = None
@@ -240,8 +241,6 @@ class FrameworkCheckpoints:
 
     def _find_starting_point(self, fence: Fence, named: Path | None) -> tuple[StartingPoint, Restore]:
         root = self._store.volume
-        if len(self._calls) == 1:
-            self._used = find_used_directories(self._calls[0], read_call_records(root.job_dir))
         volume, recorded = self._locate_call()
         self._volume = volume
         volume.create()
@@ -446,6 +445,7 @@ class FrameworkCheckpoints:
     def finish(self, *, is_result: bool = True) -> bool:
         """Wait as `wait` does, and also for the copy to remote storage. See `CheckpointStore.wait_for_uploads`."""
         is_saved = self.wait()
+        self._num_results += is_result and is_saved
         self._update_history(is_training=False)
         # After a failed save the result is only in memory, and an error would keep the script from saving it.
         self._store.wait_for_uploads(is_result=is_result and is_saved)
@@ -554,25 +554,32 @@ class FrameworkCheckpoints:
             by_position: Whether to leave out the settings, the data and the directory, which a script may generate.
         """
         call = self._calls[-1]
+        identity = replace(call.identity, output_dir=hash_without_times([call.identity.output_dir]))
         if by_position:
-            call = replace(call, identity=replace(call.identity, settings={}, output_dir="", data=0))
-        return self._identify(call)
-
-    def identify_recorded_call(self) -> tuple[str, str]:
-        """Return `identify_call` of the process whose directory the current call continues, and the changed settings.
-
-        Both are empty if the volume has no such directory.
-        """
-        with suppress(OSError):
-            if self.is_enabled and (recorded := self._locate_call()[1]) is not None:
-                changed = list_changed_settings(recorded.identity, self._calls[-1].identity)
-                return self._identify(recorded), summarize_names(changed)
-        return "", ""
-
-    def _identify(self, call: CallRecord) -> str:
-        settings = dict(sorted(call.identity.settings.items()))
-        identity = replace(call.identity, settings=settings, output_dir=hash_without_times([call.identity.output_dir]))
+            identity = replace(identity, settings={}, output_dir="", data=0)
         return f"{self._config.run.stage} {call.position} {identity} {call.program_without_times}"
+
+    def find_recorded_call(self) -> int:
+        """Return the number of the directory that the current call continues, or 0 if the volume has none."""
+        with suppress(OSError):
+            if self.is_enabled and (located := self._locate_call())[1] is not None:
+                return paths.parse_call_number(located[0].call)
+        return 0
+
+    @property
+    def settings(self) -> dict[str, str]:
+        """The settings of the current call."""
+        return dict(self._calls[-1].identity.settings)
+
+    def describe_changed_settings(self, earlier: dict[str, str]) -> str:
+        """Return the names of the settings that differ from the `settings` of an earlier process."""
+        identity = self._calls[-1].identity
+        return summarize_names(list_changed_settings(replace(identity, settings=earlier), identity))
+
+    @property
+    def has_unsaved_call(self) -> bool:
+        """Whether an earlier call has no result on the volume, so that a restart would train it again."""
+        return self._num_results < len(self._calls) - 1
 
     def _open_call(self) -> Volume:
         """Return the directory of the current call. A rank that has not restored looks it up on its first save."""
@@ -587,6 +594,8 @@ class FrameworkCheckpoints:
     def _locate_call(self) -> tuple[Volume, CallRecord | None]:
         assert self._config.job_dir is not None
         records = read_call_records(self._config.job_dir)
+        if self._used is None:
+            self._used = find_used_directories(self._calls[0], records)
         name = choose_directories(self._calls, records, allow_changes=self._allows_changes, used=self._used)[-1]
         name = self.call_name or name
         return Volume(self._config.job_dir, name), records.get(name)
@@ -596,11 +605,12 @@ class FrameworkCheckpoints:
         job_dir = self._store.volume.job_dir
         call = self._calls[-1]
         records = read_call_records(job_dir)
-        own = choose_directories(self._calls, records, allow_changes=self._allows_changes, used=self._used)
+        used = self._used or frozenset()
+        own = choose_directories(self._calls, records, allow_changes=self._allows_changes, used=used)
         return [
             f"step {step} of {name}: {describe_other_call(record, call)}"
             for name, record in sorted(records.items())
-            if name not in (*own, *self._used) and (record.position == call.position or not record.is_finished)
+            if name not in (*own, *used) and (record.position == call.position or not record.is_finished)
             for step in Volume(job_dir, name).steps()[:1]
         ]
 

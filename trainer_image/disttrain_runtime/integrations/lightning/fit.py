@@ -228,6 +228,7 @@ class FitCall:
             _hook(patches, loop.automatic_optimization, "run", self._run_batch)
             _hook(patches, loop.manual_optimization, "run", self._run_batch)
             _hook(patches, trainer.precision_plugin, "_after_closure", self._after_closure)
+            _hook(patches, trainer.strategy, "validation_step", self._validate_batch)
             _hook(patches, trainer, "save_checkpoint", self._save_script_checkpoint)
             if hasattr(loop, "_broadcast_sigterm_tensor"):
                 _hook(patches, loop, "_broadcast_sigterm_tensor", _skip)
@@ -374,6 +375,10 @@ class FitCall:
         if flags.stop:
             session.stop()
         return outputs
+
+    def _validate_batch(self, validation_step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        self._session.steps.raise_if_superseded()  # A validation may run for long without a collective.
+        return validation_step(*args, **kwargs)
 
     def _record_outputs(self, training_step: Callable[..., Any], *args: Any) -> Any:
         result = training_step(*args)
@@ -532,6 +537,7 @@ class FitCall:
         self._set_last_step(replace(point.shared, callbacks={}, is_from_survivor=False), point.rank_bytes)
         self._finish_resume()
         snapshot.check_schedule(trainer, point.shared, self._session.checks)
+        point.shared.callbacks.clear()  # They may be as large as the model, and `point` lives as long as `fit`.
         trainer.fit_loop.epoch_loop.batch_progress.is_last_batch = is_last_batch
         self._data.finish_resume()
         self._start_validation_workers()

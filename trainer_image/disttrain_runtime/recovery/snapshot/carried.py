@@ -155,6 +155,8 @@ class CarriedState:
         self._updated_keys: set[str] = set()
         """The entries that change between the exchange and the sync point, so that a row has an outdated value."""
         self._sent: dict[str, str] = {}
+        self._omitted_keys: set[str] = set()
+        """The entries whose values the last row lacks."""
         self._num_examined = 0
         self._inherited: list[str] = []
         """What earlier restores have left out. It stays wrong, also if another failure prevents the report."""
@@ -215,6 +217,7 @@ class CarriedState:
         entries, failures = tracker.encode(at_sync_point=False, abridge=True)
         read_checksums = _start_entry_checksums(entries, tracker.copies.hash_part)
         values = self._select_values(entries, max(MAX_TABLE_BYTES // world_size, _MIN_ROW_BYTES))
+        self._omitted_keys = entries.keys() - values.keys()
         tensors = HostCopy([tensor for entry in values.values() for tensor in entry.tensors])
 
         def read() -> bytes:
@@ -231,6 +234,11 @@ class CarriedState:
                 values[key] = entries[key]
                 room -= size
         return values
+
+    @property
+    def is_row_complete(self) -> bool:
+        """Whether the other ranks could supply all tracked state of this one."""
+        return self.tracker is not None and not (self._omitted_keys | self._updated_keys) & self.rank_local_keys
 
     def set_rows(self, rows: Sequence[bytes]) -> bool:
         """Keep the rows of a completed step, learn which entries differ between ranks, and return whether any does."""
