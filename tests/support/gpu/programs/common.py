@@ -99,7 +99,7 @@ FAULTS = {
     "kill-in-transfer": ("forward", kill_in_transfer),
     "freeze": ("forward", freeze),
     "stuck-device": ("forward", block_backward),
-    "block-connect": ("forward", lambda _: os.environ.update(SIMGPU_BLOCK_CONNECT="1")),
+    "block-connect": ("forward", lambda _: (JOB / f"block-{dist.get_rank()}").touch()),
     "link-error": ("validation", break_link),
     "die-on-sigterm": ("forward", die_on_sigterm),
     "ecc": ("forward", lambda _: (JOB / f"broken-pod-{os.getppid()}").touch()),
@@ -110,6 +110,7 @@ FAULTS = {
 
 def plan_faults(default_step, default_steps=None):
     """Return the function `inject(place, step, model)`. A fault that names no step takes one from the arguments."""
+    os.environ["SIMGPU_BLOCK_CONNECT"] = str(JOB)
     if "transfers" in CASES:
         inject_into_transfers()
     plan = []

@@ -14,6 +14,7 @@ import queue
 import random
 import threading
 import time
+from pathlib import Path
 
 import torch
 import torch.distributed as dist
@@ -100,7 +101,9 @@ class StrictBackend(c10d.Backend):
         self._batch = None
         self._queue = queue.SimpleQueue()
         self._exits = os.environ.get("TORCH_NCCL_ASYNC_ERROR_HANDLING") != "0"
-        if os.environ.pop("SIMGPU_BLOCK_CONNECT", None):  # NCCL does not notice a peer that dies while it connects.
+        # NCCL does not notice a peer that dies while it connects. A file can ask a later process for that too.
+        if (folder := os.environ.get("SIMGPU_BLOCK_CONNECT")) and (request := Path(folder, f"block-{rank}")).exists():
+            request.unlink()
             os.write(2, b"simgpu: connecting forever\n")
             threading.Event().wait()
         time.sleep(float(os.environ.get("SIMGPU_CONNECT_SECONDS", 0)) if size > 1 else 0)
