@@ -1,5 +1,6 @@
 # `axolotl train` with LoRA.
 base_model: model
+seed: 1
 adapter: lora
 lora_r: 8
 lora_alpha: 16
