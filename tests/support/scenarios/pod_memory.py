@@ -11,10 +11,11 @@ from unittest.mock import patch
 import torch
 
 from disttrain_runtime.agent.shard_memory import ShardMemory
+from disttrain_runtime.checkpoint.memory_file import Label
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.state_transfer import CHUNK
 from disttrain_runtime.recovery.pod_memory import PodMemory
-from disttrain_runtime.recovery.shard_buffer import Label, PackedShard
+from disttrain_runtime.recovery.shard_buffer import PackedShard
 
 JoinGroup = Callable[[], tuple[Group, object]]
 Pod = Sequence[str]

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import signal
+import threading
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
@@ -214,6 +215,7 @@ class App:
             self._fork_server.close()
         await self._command.close(code, max(self._stop_deadline, self._loop.time() + COMMAND_EXIT_SECONDS))
         self._supervisor.kill_orphans()
+        await self._store_memory()
         if self._file_sync is not None:
             code = await self._store_files(self._file_sync, code)
             write_termination_message(self.report, self._paths.termination_log)
@@ -221,6 +223,14 @@ class App:
             await self._client.flush(FLUSH_SECONDS)
             connection.cancel()
         return code
+
+    async def _store_memory(self) -> None:
+        """Store what the ranks have left in memory, for at most the grace period, because the volume may hang."""
+        directory = get_job_directory(self._worker)
+        if directory is not None and self._file_sync is None and self._shard_memory.has_copy:
+            thread = threading.Thread(target=self._shard_memory.store, args=(Path(directory),), daemon=True)
+            thread.start()
+            await asyncio.to_thread(thread.join, self._config.stop_seconds)
 
     def kill_ranks(self) -> None:
         """Kill all ranks. This is the cleanup after an unexpected exception."""

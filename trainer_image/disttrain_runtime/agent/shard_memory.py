@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+import logging
 import os
+from pathlib import Path
 
+from disttrain_runtime.checkpoint.memory_file import read_label, store_copy
 from disttrain_runtime.system import syscalls
+
+logger = logging.getLogger(__name__)
 
 
 class ShardMemory:
@@ -18,6 +23,20 @@ class ShardMemory:
         while len(self._files) < 2 * processes:
             self._files.append(syscalls.memfd_create("disttrain-shard"))
         return os.pathsep.join(f"/proc/{os.getpid()}/fd/{fd}" for fd in self._files)
+
+    @property
+    def has_copy(self) -> bool:
+        """Whether a rank has left anything."""
+        return any(map(read_label, self._files))
+
+    def store(self, job_dir: Path) -> None:
+        """Put the state on the volume if no checkpoint has it, before the pod exits. This blocks."""
+        for fd in self._files:
+            try:
+                if (step := store_copy(fd, job_dir)) is not None:
+                    logger.info("stored the state of step %d from memory on the volume", step)
+            except OSError as error:
+                logger.warning("the state in memory could not be stored on the volume: %s", error)
 
     def clear(self) -> None:
         """Drop all copies. No rank may be running."""

@@ -506,6 +506,11 @@ def _record_failure(
         if _can_reconfigure(config, agent):
             return agent, ()
         return _stop_ranks(agent, StopReason.FAILURE, now + ABANDON_SECONDS, skip)
+    is_awaited = agent.state is AgentState.IDLE and agent.stop_reason is StopReason.ABANDON
+    if is_awaited and failure.stall is not None and failure.stall.ignores_abort:
+        # This shows which rank has made the previous group hang. The operator answers with a further incarnation.
+        agent = replace(agent, state=AgentState.FAILED, failure=failure, failed_at=now)
+        return replace(agent, started_incarnation=agent.incarnation), ()
     is_undecided = agent.stop_reason is None or _can_reconfigure(config, agent)
     is_failed = agent.stop_reason is StopReason.FAILURE or (is_undecided and agent.state is AgentState.FAILED)
     if is_failed and _explains(failure, agent.failure):

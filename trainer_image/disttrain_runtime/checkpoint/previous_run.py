@@ -15,6 +15,7 @@ from disttrain_contract import paths
 from disttrain_contract.env import ResumePolicy
 from disttrain_runtime.checkpoint.fence import Fence, read_holder
 from disttrain_runtime.checkpoint.manifest import RejectedError
+from disttrain_runtime.checkpoint.memory_file import STORED_PREFIX
 from disttrain_runtime.checkpoint.volume import REPLACING, CheckpointReader, Volume
 from disttrain_runtime.errors import RunChangedError
 from disttrain_runtime.run_record import (
@@ -141,7 +142,12 @@ def _has_started(volume: Volume, recorded: RunRecord | None, run: RunRecord, pol
 
 
 def _has_checkpoints(volume: Volume) -> bool:
-    patterns = (f"{REPLACING}*", f"{paths.CALL_PREFIX}*/step-*", f"{paths.CALL_PREFIX}*/{REPLACING}*")
+    patterns = (
+        f"{REPLACING}*",
+        f"{paths.CALL_PREFIX}*/step-*",
+        f"{paths.CALL_PREFIX}*/{REPLACING}*",
+        f"{paths.CALL_PREFIX}*/{STORED_PREFIX}*",
+    )
     return bool(_list_steps(volume)) or any(any(volume.checkpoints.glob(pattern)) for pattern in patterns)
 
 

@@ -91,6 +91,8 @@ class Reporter:
             logger.info("resuming at step %d with buddy copies from surviving ranks", restore.step)
         elif restore.source == "script":
             logger.info("starting at step %d, from the checkpoint that the script names", restore.step)
+        elif restore.step and not restore.digest:
+            logger.info("restored from step %d, which a pod has stored from its memory", restore.step)
         elif restore.step:
             source = " in remote storage" if restore.source == "remote" else ""
             logger.info("restored from step %d%s, %s, verified", restore.step, source, restore.digest[:19])

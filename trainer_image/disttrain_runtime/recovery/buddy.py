@@ -27,6 +27,7 @@ import xxhash
 
 from disttrain_contract import env
 from disttrain_runtime.checkpoint.buffers import ExistingCopy
+from disttrain_runtime.checkpoint.memory_file import Label
 from disttrain_runtime.distributed.background import BackgroundTransfer
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.state_transfer import NO_STATE, TransferPlan, recv_state, send_state
@@ -39,7 +40,7 @@ from disttrain_runtime.recovery.memory_budget import (
     format_quantity,
 )
 from disttrain_runtime.recovery.pod_memory import GROUP_ID_BITS, PodMemory
-from disttrain_runtime.recovery.shard_buffer import TRANSFER_BYTES, Label, PackedShard, Shard, ShardBuffer
+from disttrain_runtime.recovery.shard_buffer import TRANSFER_BYTES, PackedShard, Shard, ShardBuffer
 from disttrain_runtime.system.memory import MemoryLimit, find_memory_cgroup, read_bytes_below_peak, read_memory_limits
 from disttrain_runtime.system.schedule import PeriodicSchedule
 

@@ -23,6 +23,7 @@ from disttrain_runtime.recovery.consistency import digest_tensors
 from disttrain_runtime.recovery.dtensors import clone_state
 from disttrain_runtime.recovery.pod_memory import PodMemory
 from disttrain_runtime.recovery.rank_state import from_bytes, to_bytes
+from disttrain_runtime.recovery.shard_buffer import ShardBuffer
 from disttrain_runtime.recovery.snapshot.records import CheckedState
 
 logger = logging.getLogger(__name__)
@@ -88,19 +89,23 @@ class MemoryCopies:
         is_own = self._version is not None and self.buddies is not None and self._version.owner == self.buddies.owner
         return self._version.step if self._version is not None and is_own else None
 
-    def load(self, step: int) -> MemoryState:
-        """Return this rank's state of `find_step`, and report the restore once all pods have theirs. Collective."""
+    def load(self, stored_copy: str = "") -> MemoryState:
+        """Return this rank's state of `find_step`, and report the restore once all pods have theirs. Collective.
+
+        Args:
+            stored_copy: A file on the volume to read instead, whose restore has been reported.
+        """
         group = self._group
         assert self._memory is not None
-        assert self._version is not None
-        shard = self._memory.load(group, self._signal_transfer)
+        shard = ShardBuffer(stored_copy).read() if stored_copy else self._memory.load(group, self._signal_transfer)
         rank = group.rank % shard["world_size"]
         self._state.expect_record(shard["records"], rank)
-        self._checkpoints.call_name = shard["call"]
         if changed := self._checkpoints.describe_changed_settings(shard["settings"]):
             self._runtime.checks.add_unchecked(f"the effect of settings that have changed ({changed})")
-        if group.is_rank_zero:
-            self._checkpoints.resume(step, self._version.source, shard["schedule"])
+        if self._version is not None and not stored_copy:
+            self._checkpoints.call_name = shard["call"]
+            if group.is_rank_zero:
+                self._checkpoints.resume(self._version.step, self._version.source, shard["schedule"])
         return MemoryState(
             state=shard["state"],
             snapshot=clone_state(shard["snapshot"]),

@@ -23,17 +23,16 @@ from typing import TYPE_CHECKING, Any
 
 import torch.distributed as dist
 
+from disttrain_runtime.checkpoint.memory_file import MAX_ATTEMPTS, Label
 from disttrain_runtime.distributed.background import BackgroundTransfer
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.recovery.memory_budget import KEEP_FRACTION, RankMemory, describe_shortage
-from disttrain_runtime.recovery.shard_buffer import Label, PackedShard, ShardBuffer
+from disttrain_runtime.recovery.shard_buffer import PackedShard, ShardBuffer
 from disttrain_runtime.system.memory import find_memory_cgroup, read_memory_limits
 
 if TYPE_CHECKING:
     from disttrain_runtime.rank.runtime import RankRuntime
 
-MAX_ATTEMPTS = 3
-"""How many groups may load the same copies without making a newer one."""
 GROUP_ID_BITS = 62
 """The size of a group ID, which must fit into a signed 64-bit integer."""
 

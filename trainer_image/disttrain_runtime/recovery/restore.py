@@ -43,6 +43,7 @@ class StateRestorer:
         self._state = state
         self._copies = copies
         self._saver = saver
+        self._stored_copy = ""
         self._loaded: MemoryState | None = None
         self.start = Start(step=0)
         self.is_confirmed = False
@@ -53,7 +54,8 @@ class StateRestorer:
             self.start = Start(step=step)
         else:
             checkpoint = self._find_checkpoint(named_checkpoint, read_step)
-            self.start = Start(step=checkpoint.step, checkpoint=checkpoint)
+            self._stored_copy = checkpoint.stored_copy
+            self.start = Start(step=checkpoint.step, checkpoint=None if checkpoint.stored_copy else checkpoint)
         self._runtime.checks.set_restored_step(self.start.step)
         return self.start
 
@@ -61,7 +63,12 @@ class StateRestorer:
         group = self._group
         message = None
         if group.is_rank_zero:
-            found = self._checkpoints.restore(named_checkpoint, read_step, has_later_call=self._copies.has_other_call)
+            found = self._checkpoints.restore(
+                named_checkpoint,
+                read_step,
+                has_later_call=self._copies.has_other_call,
+                loads_copies=self._copies.buddies is not None and not self._state.is_sharded,
+            )
             message = json.dumps([asdict(found), self._checkpoints.find_call_name()], default=str).encode()
         fields, call_name = json.loads(group.broadcast_bytes(message))
         self._checkpoints.call_name = call_name
@@ -83,7 +90,7 @@ class StateRestorer:
         heartbeat = self._runtime.heartbeat
         heartbeat.enter(Phase.STATE_TRANSFER)
         with convert_to_recovery_error("the state in memory cannot be read"):
-            self._loaded = self._copies.load(self.start.step)
+            self._loaded = self._copies.load(self._stored_copy)
         heartbeat.enter(Phase.STARTING, self.start.step)
         return self._loaded
 

@@ -12,17 +12,17 @@ import json
 import math
 import mmap
 import os
-import struct
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import astuple, dataclass, replace
+from dataclasses import astuple
 from typing import Any, ClassVar
 
 import torch
 from torch import Tensor
 
 from disttrain_runtime.checkpoint.buffers import ExistingCopy
+from disttrain_runtime.checkpoint.memory_file import Label, read_label, write_label
 from disttrain_runtime.checkpoint.snapshot import SharedMemory
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.state_transfer import CHUNK, MAX_IN_FLIGHT, recv_chunks, send_chunks
@@ -38,43 +38,6 @@ Shard = Mapping[str, Any]
 TRANSFER_BYTES = 3 * MAX_IN_FLIGHT * CHUNK
 """By how much a send and a receive together raise the resident memory of a process."""
 _ALIGNMENT = 64
-_LABEL = struct.Struct("=11q")
-
-
-@dataclass(frozen=True, slots=True, order=True)
-class Label:
-    """What a buffer holds. A newer state has the greater label.
-
-    Attributes:
-        revision: That of the sync point, or -1 if some state of another rank is missing.
-        group: The ID of the process group that computed the step.
-        owner: Identifies the training call.
-        call: The number of its directory on the volume, or 0.
-        world_size: The size of the only group that can load the shard, or 0 if it is a whole model.
-        attempts: How many groups have started from this copy.
-    """
-
-    step: int
-    revision: int = 0
-    group: int = 0
-    num_shards: int = 1
-    owner: int = 0
-    call: int = 0
-    world_size: int = 0
-    shard: int = 0
-    attempts: int = 0
-    tensor_bytes: int = 0
-    total_bytes: int = 0
-
-    @property
-    def version(self) -> Label:
-        """What the labels of all shards of one state have in common."""
-        return replace(self, shard=0, attempts=0, tensor_bytes=0, total_bytes=0)
-
-    @property
-    def source(self) -> str:
-        """The name for `Restore.source`."""
-        return "buddy" if self.num_shards == self.world_size else "survivor"
 
 
 class PackedShard:
@@ -108,12 +71,11 @@ class ShardBuffer:
     @property
     def label(self) -> Label | None:
         """What the buffer holds, or None if it has no complete copy."""
-        label = Label(*_LABEL.unpack(os.pread(self._fd, _LABEL.size, 0).ljust(_LABEL.size, b"\0")))
-        return label if label.total_bytes else None
+        return read_label(self._fd)
 
     @label.setter
     def label(self, label: Label | None) -> None:
-        os.pwrite(self._fd, _LABEL.pack(*astuple(label)) if label else bytes(_LABEL.size), 0)
+        write_label(self._fd, label)
 
     @property
     def allocated_bytes(self) -> int:
@@ -186,7 +148,7 @@ class ShardBuffer:
 
     def receive(self, group: Group, src_rank: int, on_chunk: Callable[[], None] = lambda: None) -> None:
         """Replace the contents with those of another rank's buffer. Raises TransferError if they arrive damaged."""
-        fields = torch.zeros(_LABEL.size // 8, dtype=torch.int64, device="cpu")
+        fields = torch.zeros(len(astuple(Label(0))), dtype=torch.int64, device="cpu")
         group.receive(fields, src_rank)
         label = Label(*fields.tolist())
         pending: deque[tuple[int, Tensor]] = deque()

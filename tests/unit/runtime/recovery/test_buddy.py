@@ -13,6 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from disttrain_runtime.checkpoint.buffers import Constants, SnapshotBuffers
+from disttrain_runtime.checkpoint.memory_file import Label
 from disttrain_runtime.distributed.state_transfer import NO_STATE, TransferPlan
 from disttrain_runtime.recovery.buddy import (
     RankInventory,
@@ -21,7 +22,7 @@ from disttrain_runtime.recovery.buddy import (
     plan_shard_transfer,
     select_layout,
 )
-from disttrain_runtime.recovery.shard_buffer import Label, PackedShard, ShardBuffer
+from disttrain_runtime.recovery.shard_buffer import PackedShard, ShardBuffer
 
 pytestmark = pytest.mark.torch
 

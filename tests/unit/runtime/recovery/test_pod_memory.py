@@ -14,9 +14,10 @@ pytest.importorskip("torch")
 from hypothesis import given
 from hypothesis import strategies as st
 
+from disttrain_runtime.checkpoint.memory_file import MAX_ATTEMPTS, Label
 from disttrain_runtime.distributed.group import SoloGroup
-from disttrain_runtime.recovery.pod_memory import MAX_ATTEMPTS, FetchPlan, PodMemory, plan_fetch
-from disttrain_runtime.recovery.shard_buffer import Label, ShardBuffer
+from disttrain_runtime.recovery.pod_memory import FetchPlan, PodMemory, plan_fetch
+from disttrain_runtime.recovery.shard_buffer import ShardBuffer
 from support.scenarios.pod_memory import Pod, create_pod, keep
 
 pytestmark = pytest.mark.torch

@@ -51,6 +51,7 @@ from disttrain_runtime.checkpoint.framework.files import (
 )
 from disttrain_runtime.checkpoint.interval import choose_interval, read_history, write_history
 from disttrain_runtime.checkpoint.manifest import ExpectedCheckpoint, Fingerprint, Manifest, RejectedError, Sampling
+from disttrain_runtime.checkpoint.memory_file import delete_stored_copies, take_stored_copy
 from disttrain_runtime.checkpoint.read_back import ReadBackVerifier
 from disttrain_runtime.checkpoint.restore import VerifiedCheckpoint
 from disttrain_runtime.checkpoint.search import truncate_reasons
@@ -91,6 +92,7 @@ class StartingPoint:
         world_size: The size of the group that wrote a verified checkpoint.
         is_finished: Whether the checkpoint is the result of the call, so that nothing is left to train.
         digest: The digest of a verified checkpoint's manifest.
+        stored_copy: A file with the state of `step` that an agent has stored. It takes the place of `path`.
         changed_settings: The names of the settings that differ from those of the checkpoint, for a message.
         is_plain: Whether `path` is the directory of a verified checkpoint that only the framework may load.
     """
@@ -101,6 +103,7 @@ class StartingPoint:
     world_size: int | None = None
     is_finished: bool = False
     digest: str = ""
+    stored_copy: str = ""
     changed_settings: str = ""
     is_plain: bool = False
 
@@ -206,7 +209,12 @@ class FrameworkCheckpoints:
         self._store.join(config.identity, is_rank_zero=config.rank_info.rank == 0)
 
     def restore(
-        self, named: Path | None = None, read_step: Callable[[Path], int] = lambda _: 0, *, has_later_call: bool = False
+        self,
+        named: Path | None = None,
+        read_step: Callable[[Path], int] = lambda _: 0,
+        *,
+        has_later_call: bool = False,
+        loads_copies: bool = False,
     ) -> StartingPoint:
         """Claim the volume, apply the resume policy, and choose and report where the call starts. Rank zero only.
 
@@ -216,6 +224,7 @@ class FrameworkCheckpoints:
             named: The checkpoint from which the script asks to resume.
             read_step: Returns the step of a checkpoint that the script names, for the report.
             has_later_call: Whether the state of another call is in memory, so that a finished one is only passed.
+            loads_copies: Whether the ranks can load the state that an agent has stored from its memory.
 
         Raises:
             RunChangedError: The checkpoints are from a different run.
@@ -236,6 +245,11 @@ class FrameworkCheckpoints:
             message = replace(message, step=start.step, source="script" if start.step else "none")
         self.committed_step = start.step if start.is_verified else None
         self._store.last_save = StepTime(start.step, self._clock())
+        can_load = loads_copies and not (start.is_finished or self._config.identity.rejects_survivors_since)
+        if can_load and self._volume is not None and (stored := take_stored_copy(self._volume, start.step)):
+            start = StartingPoint(stored_copy=str(stored[0]), step=stored[1])
+            message = replace(message, step=start.step, source="volume", digest="")
+            self._store.last_save = StepTime(start.step - 1, -math.inf)
         self._reporter.report_restore(replace(message, is_earlier_call=has_later_call and start.is_finished))
         return start
 
@@ -493,6 +507,7 @@ class FrameworkCheckpoints:
             if is_owner:
                 keep = self._config.run.checkpoint.keep
                 apply_retention(volume, fence, step, self._rejected, keep, verifier=self._verifier)
+                delete_stored_copies(volume)
                 self._latest[volume.call] = step
                 if self._script_limit and keep == DEFAULT_KEEP:
                     list(space.delete_older(volume, fence, step, self._verifier, keep=self._script_limit))

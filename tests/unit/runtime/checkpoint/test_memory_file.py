@@ -1,0 +1,56 @@
+"""Tests the copy of a pod's memory that an agent stores on the volume."""
+
+from __future__ import annotations
+
+import mmap
+import os
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from disttrain_runtime.checkpoint.memory_file import Label, store_copy, take_stored_copy, write_label
+from disttrain_runtime.checkpoint.volume import Volume
+from disttrain_runtime.system.syscalls import memfd_create
+
+LABEL = Label(7, call=1, attempts=1, total_bytes=5)
+
+
+def store(folder: Path, label: Label = LABEL) -> int | None:
+    fd = memfd_create("state")
+    try:
+        os.pwrite(fd, b"state", mmap.PAGESIZE)
+        write_label(fd, label)
+        return store_copy(fd, folder)
+    finally:
+        os.close(fd)
+
+
+@pytest.fixture
+def volume(tmp_path: Path) -> Volume:
+    volume = Volume(tmp_path, "call-0001")
+    volume.create()
+    return volume
+
+
+def test_copy_is_stored_once_and_loaded_twice(tmp_path: Path, volume: Volume) -> None:
+    assert [store(tmp_path), store(tmp_path)] == [7, None]
+    (path,) = volume.checkpoints.iterdir()
+    assert path.read_bytes().endswith(b"state")
+    assert take_stored_copy(volume, 7) is None
+    assert [take_stored_copy(volume, 6) for _ in range(3)] == [(path, 7), (path, 7), None]
+
+
+def test_shard_and_saved_step_are_not_stored(tmp_path: Path, volume: Volume) -> None:
+    assert store(tmp_path, replace(LABEL, world_size=2)) is None
+    volume.path(7).mkdir()
+    assert store(tmp_path) is None
+
+
+@pytest.mark.parametrize("offset", [0, mmap.PAGESIZE + 2])
+def test_damaged_copy_is_skipped(tmp_path: Path, volume: Volume, offset: int) -> None:
+    store(tmp_path)
+    (path,) = volume.checkpoints.iterdir()
+    with path.open("r+b") as file:
+        os.pwrite(file.fileno(), b"\x09", offset)
+    assert take_stored_copy(volume, 0) is None
