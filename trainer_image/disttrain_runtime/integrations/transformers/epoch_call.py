@@ -44,17 +44,16 @@ class EpochTrainerCall(TrainerCall):
 
     @override
     def _list_hooks(self) -> list[tuple[Any, str, Method]]:
-        trainer = self._trainer
-        hooks: list[tuple[Any, str, Method]] = [
-            (trainer, "set_initial_training_values", self._plan_training),
-            (trainer, "_init_training_state", self._init_state),
-            (trainer, "_prepare_for_training", self._wrap_model),
-            (trainer, "_evaluate", self._evaluate),
-            (trainer, "_run_epoch", self._run_epoch),
-            (trainer, "_get_grad_norm", self._record_grad_norm),
-            (trainer, "_finalize_training", self._finish_before),
-        ]
-        return super()._list_hooks() + hooks
+        hooks: dict[str, Method] = {
+            "set_initial_training_values": self._plan_training,
+            "_init_training_state": self._init_state,
+            "_prepare_for_training": self._wrap_model,
+            "_evaluate": self._evaluate,
+            "_run_epoch": self._run_epoch,
+            "_get_grad_norm": self._record_grad_norm,
+            "_finalize_training": self._finish_before,
+        }
+        return super()._list_hooks() + [(self._trainer, name, hook) for name, hook in hooks.items()]
 
     def _plan_training(self, original: Method, args: Any, loader: Any, *rest: Any, **kwargs: Any) -> Any:
         """Convert the position and the end of training if the size of a step has changed."""
