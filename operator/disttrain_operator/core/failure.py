@@ -207,7 +207,7 @@ def _get_silence_timeout(snapshot: JobSnapshot) -> float:
 
 def find_suspects(snapshot: JobSnapshot) -> tuple[Pod, ...]:
     """Return the members that are disconnected or shutting down but have not exited yet."""
-    terminating = {pod.uid for pod in graceful_stop.find_terminating_members(snapshot)}
+    terminating = {pod.uid for pod in graceful_stop.list_stopping_members(snapshot)}
     return tuple(
         p
         for p in group.member_pods(snapshot).values()

@@ -20,12 +20,15 @@ _MAY_HAVE_RANKS = (AgentState.RUNNING, AgentState.FAILED)
 
 
 def find_terminating_members(snapshot: JobSnapshot) -> tuple[Pod, ...]:
-    """Return the members that were asked to stop in this incarnation, unless other ranks will survive them.
+    """Return the members that were asked to stop in this incarnation, unless other ranks will survive them."""
+    return () if in_process.has_in_process_ranks(snapshot) else list_stopping_members(snapshot)
+
+
+def list_stopping_members(snapshot: JobSnapshot) -> tuple[Pod, ...]:
+    """Return the members that were asked to stop in this incarnation.
 
     The agent's report is used rather than the deletion timestamp, which an eviction by the kubelet does not set.
     """
-    if in_process.has_in_process_ranks(snapshot):
-        return ()
     incarnation = snapshot.job.status.incarnation
     reports = ((pod, pod.report) for pod in group.member_pods(snapshot).values())
     return tuple(pod for pod, r in reports if r is not None and r.terminating and r.incarnation == incarnation)

@@ -166,3 +166,11 @@ def test_worker_stays_until_all_ranks_have_state() -> None:
     pod = replace(training(1, in_process_ranks=0), node="bad")
     decision = plan_without_volume(REPLICATED, pod, idle(2), unhealthy_nodes={"bad": "the condition GPUMissing"})
     assert DeletePod(pod.name, pod.uid) not in decision.actions
+
+
+def test_restart_waits_for_pod_that_the_kubelet_stops() -> None:
+    job = CommandJob()
+    job.plan(10, training(0), training(1))
+    stopped = replace(failed("rank 1 was asked to stop", FailureClass.NETWORK, rank=0), seconds_ago=5.0)
+    survivor = training(0, state=AgentState.FAILED, failure=stopped)
+    assert job.plan(20, survivor, training(1, terminating=True)).status.incarnation == 1
