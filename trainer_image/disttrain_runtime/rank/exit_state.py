@@ -7,10 +7,13 @@ shell has started therefore records in its heartbeat page that it is running, an
 from __future__ import annotations
 
 import atexit
+import logging
 import os
 import sys
+from contextlib import suppress
 from pathlib import Path
-from typing import NoReturn
+from typing import Any, NoReturn
+from weakref import WeakSet
 
 from disttrain_runtime.rank.heartbeat import ExitState, Heartbeat
 
@@ -42,3 +45,19 @@ def _is_child_of_shell() -> bool:
         return Path(f"/proc/{os.getppid()}/exe").readlink().name in _SHELLS
     except OSError:
         return False
+
+
+_writers: WeakSet[Any] = WeakSet()
+
+
+def flush_at_restart(writer: Any) -> None:
+    """Have `flush_writers` call the `flush` of this object, for as long as it exists."""
+    _writers.add(writer)
+
+
+def flush_writers() -> None:
+    """Write what logs and trackers still hold, before an exit that runs no handlers."""
+    logging.shutdown()
+    for writer in (*_writers, sys.stdout, sys.stderr):
+        with suppress(Exception):
+            writer.flush()

@@ -9,7 +9,6 @@ fails, so on a GPU a second thread watches for that.
 from __future__ import annotations
 
 import atexit
-import logging
 import os
 import signal
 import sys
@@ -37,6 +36,7 @@ from disttrain_runtime.distributed.results import PEER_LOST, RESULTS, find_backe
 from disttrain_runtime.errors import PeerGoneError, RecoveryError, TaskError, classify_failure, is_peer_failure
 from disttrain_runtime.rank.checks import RecoveryChecks
 from disttrain_runtime.rank.control import ControlChannel, is_control_socket
+from disttrain_runtime.rank.exit_state import flush_writers
 from disttrain_runtime.rank.heartbeat import Heartbeat
 from disttrain_runtime.rank.nccl import configure_nccl_for_recovery
 from disttrain_runtime.rank.reporting import Reporter
@@ -250,10 +250,7 @@ class RankRuntime:
 
     def exit_for_restart(self) -> NoReturn:
         """End the process at once, as torchrun would. The script's handlers would only delay the next group."""
-        logging.shutdown()
-        for stream in (sys.stdout, sys.stderr):
-            with suppress(OSError, ValueError, AttributeError):
-                stream.flush()
+        flush_writers()
         os._exit(ExitCode.STOPPED)
 
     def report_failure(self, error: BaseException, step: int | None = None, *, keep_group: bool = False) -> int:

@@ -11,12 +11,15 @@ import os
 from typing import Any
 
 from disttrain_runtime.instrumentation.trackers.runs import get_history
+from disttrain_runtime.rank.exit_state import flush_at_restart
 from disttrain_runtime.rank.import_hooks import when_imported
 
 
 def install() -> None:
     """Attach to torch's writer, to transformers and to Lightning when they are imported."""
     when_imported("torch.utils.tensorboard.writer", _wrap_writer)
+    for name in ("torch.utils.tensorboard.writer", "tensorboardX.writer"):
+        when_imported(name, _register_writers)
     for name in ("transformers.training_args", "transformers.integrations.integration_utils"):  # Versions 4 and 5.
         when_imported(name, _wrap_default_logdir)
     for package in ("lightning.pytorch", "lightning.fabric", "pytorch_lightning"):
@@ -45,6 +48,17 @@ def _wrap_writer(module: Any) -> None:
         original(self, earlier if earlier and _can_reuse(earlier) else log_dir, comment, *args, **kwargs)
         if not log_dir:
             history.add_run(comment, self.log_dir)
+
+    module.SummaryWriter.__init__ = initialize
+
+
+def _register_writers(module: Any) -> None:
+    original = module.SummaryWriter.__init__
+
+    @functools.wraps(original)
+    def initialize(self: Any, *args: Any, **kwargs: Any) -> None:
+        original(self, *args, **kwargs)
+        flush_at_restart(self)
 
     module.SummaryWriter.__init__ = initialize
 
