@@ -40,7 +40,7 @@ The recipes of these tools are configuration files, which run with `--processes-
 |---|---|
 | `FORCE_TORCHRUN=1 NPROC_PER_NODE=2 llamafactory-cli train FILE` | `use_cpu` |
 | `NPROC_PER_NODE=2 swift sft FILE` | `use_cpu` and `ddp_backend: gloo` |
-| `axolotl train FILE` | `max_memory`, no LoRA kernels, and a CPU build of torch, because a CUDA build stops in Axolotl's test of peer access with "Found no NVIDIA driver" |
+| `axolotl train FILE` | `max_memory`, no LoRA kernels with an adapter, and a CPU build of torch, because a CUDA build stops in Axolotl's test of peer access with "Found no NVIDIA driver" |
 """  # noqa: E501
 _SHARDED = """
 ## Sharded models

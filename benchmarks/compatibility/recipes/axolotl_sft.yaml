@@ -1,15 +1,7 @@
-# `axolotl train` with LoRA.
+# `axolotl train` with full fine-tuning.
+# It draws the initial weights of an adapter before it sets the seed, so two runs with LoRA cannot be compared.
 base_model: model
 seed: 1
-adapter: lora
-lora_r: 8
-lora_alpha: 16
-lora_dropout: 0.1
-lora_target_linear: true
-# These kernels need a GPU.
-lora_mlp_kernel: false
-lora_qkv_kernel: false
-lora_o_kernel: false
 datasets:
   - path: data/rows.jsonl
     type: alpaca
