@@ -1,5 +1,5 @@
 # `axolotl train` with full fine-tuning.
-# It draws the initial weights of an adapter before it sets the seed, so two runs with LoRA cannot be compared.
+# With LoRA, two undisturbed runs have other weights after the first step despite the seed, so nothing can be compared.
 base_model: model
 seed: 1
 datasets:
