@@ -174,3 +174,13 @@ def test_restart_waits_for_pod_that_the_kubelet_stops() -> None:
     stopped = replace(failed("rank 1 was asked to stop", FailureClass.NETWORK, rank=0), seconds_ago=5.0)
     survivor = training(0, state=AgentState.FAILED, failure=stopped)
     assert job.plan(20, survivor, training(1, terminating=True)).status.incarnation == 1
+
+
+@pytest.mark.parametrize("has_storage", [True, False])
+def test_oom_kill_clears_memory_only_with_storage(has_storage: bool) -> None:
+    job, survivor = CommandJob(is_remote_only=has_storage), training(0, step=25)
+    job.plan(10, survivor, training(1))
+    oom_killed = crashed(1, failure=failed("killed for lack of memory", FailureClass.OOM, 137, rank=1))
+    job.plan(20, survivor, oom_killed)
+    assignments = get_assignments(job.plan(40, survivor, oom_killed)).values()
+    assert [a.membership and a.membership.was_oom_killed for a in assignments] == [has_storage] * 2
