@@ -2,7 +2,7 @@
 
 The file starts with a label, which is erased before the contents change and written after them. A process that is
 killed in between therefore leaves an empty buffer, and never a mixture of two steps. The file is written with system
-calls, which take half as long as the page faults of a new mapping.
+calls, which avoid the page faults of a new mapping.
 """
 
 from __future__ import annotations

@@ -46,6 +46,8 @@ from disttrain_runtime.torch_compat.pytree import tree_leaves
 FEATURE = "the Lightning integration"
 _MAX_RANK_BYTES = 8 * 1024 * 1024
 """The most that a rank sends to the others in every step. The usual size is 30 KB."""
+_MEMORY_PATH = "<memory of this pod>"
+"""Lightning calls the hooks of a resume only if it has a path, which it also prints."""
 _LOSS_NAMES = ("loss", "train_loss", "train/loss")
 """Where the loss is looked for if `training_step` returns none."""
 
@@ -137,7 +139,7 @@ class FitCall:
         self._saved_step = start.step
         self._is_finished = checkpoint is not None and checkpoint.is_finished
         if checkpoint is None:
-            ckpt_path = "memory"  # Lightning calls the hooks of a resume only if it has a path.
+            ckpt_path = _MEMORY_PATH
         elif checkpoint.path is not None and checkpoint.world_size:
             self._point = resume.read_resume_point(checkpoint.path, self._session.group.rank, checkpoint.world_size)
             ckpt_path = self._point.file
@@ -559,7 +561,7 @@ class FitCall:
             checkpoint = objects["checkpoint"]
             checkpoint["optimizer_states"] = clone_state(checkpoint["optimizer_states"])
             _hook(patches, trainer.strategy, "load_checkpoint", lambda *_, **__: checkpoint)
-            trainer._checkpoint_connector.restore("memory", **self._options)
+            trainer._checkpoint_connector.restore(_MEMORY_PATH, **self._options)
             load_weights(self._model, objects["weights"])
 
     def _finish_resume(self) -> None:
