@@ -262,6 +262,8 @@ class Instrumentation:
     """Whether the state of a survivor can also continue in a group of another size."""
     fixed_workers: int | None = None
     """The number of workers, if no other number can load the program's checkpoints, as with DeepSpeed ZeRO."""
+    not_recoverable: tuple[str, ...] | None = None
+    """What a recovery would not restore, each with its fix, or None until the ranks have tested their state."""
 
     @property
     def outlives_group(self) -> bool:
