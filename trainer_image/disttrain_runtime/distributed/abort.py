@@ -18,6 +18,8 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
+from disttrain_runtime.distributed.links import Links
+
 _FDS = "/proc/self/fd"
 _TCP_INFO = struct.Struct("=128xQ64xQQ")
 """`struct tcp_info` up to `tcpi_bytes_received`, `tcpi_bytes_sent` and `tcpi_bytes_retrans` (Linux 4.19)."""
@@ -29,10 +31,11 @@ _MAX_IDLE_CHECKS = 8
 
 
 class GroupSockets:
-    """The connections of gloo and the store, including later subgroups. Create it just before forming a group."""
+    """The connections of gloo, of the store and of `Links`, including later ones. Create it before forming a group."""
 
     def __init__(self, *, includes_existing: bool = False) -> None:
         self._preexisting = {} if includes_existing else _list_sockets()
+        self._earlier_links = None if includes_existing else Links.latest
         self._store_port = os.environ.get("MASTER_PORT")
         self._peers: list[tuple[int, str]] = []
         self._last_traffic: list[tuple[int, int]] | None = None
@@ -58,8 +61,12 @@ class GroupSockets:
         )
 
     def has_lost_peer(self) -> bool:
-        """Return whether a recorded connection has closed. Ranks are fully connected, so all notice a death."""
-        return any(_read_name(fd) != name for fd, name in self._peers)
+        """Return whether a recorded connection has closed. All ranks notice a death."""
+        links = self._get_links()
+        return (links is not None and links.is_broken) or any(_read_name(fd) != name for fd, name in self._peers)
+
+    def _get_links(self) -> Links | None:
+        return Links.latest if Links.latest is not self._earlier_links else None
 
     def abort(self) -> None:
         """Shut down the connected TCP sockets: for this process at once, and for the peers after `LINGER_SECONDS`.
@@ -67,6 +74,8 @@ class GroupSockets:
         At first only reading is shut down, and a duplicate descriptor keeps each socket open after gloo closes it. That
         way no write fails on either side, which gloo would not report to the waiting thread (docs/design/0018).
         """
+        if (links := self._get_links()) is not None:
+            links.close()
         for fd, name in self._list_group_sockets():
             with suppress(OSError), _duplicate(fd, name) as connection:  # It was just closed.
                 self._stop_reading(name, connection)

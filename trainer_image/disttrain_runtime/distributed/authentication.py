@@ -19,7 +19,7 @@ import torch.distributed as dist
 from disttrain_contract import env
 from disttrain_runtime.errors import UnknownPeerError
 
-_MESSAGE_BYTES = 32
+MESSAGE_BYTES = 32
 """The size of a challenge, and of a response."""
 _authenticated: WeakSet[dist.ProcessGroup] = WeakSet()
 
@@ -42,7 +42,7 @@ def authenticate_peers(group: dist.ProcessGroup | None = None) -> None:
         return
     rank = group.rank()
     peers = range(group.size())
-    challenge = os.urandom(_MESSAGE_BYTES)  # torch's generators are seeded, and their state belongs to the script.
+    challenge = os.urandom(MESSAGE_BYTES)  # torch's generators are seeded, and their state belongs to the script.
     challenges = _exchange([challenge for _ in peers], group)
     responses = _exchange([compute_response(secret, challenges[peer], rank, peer) for peer in peers], group)
     for peer in peers:
@@ -62,7 +62,7 @@ def compute_response(secret: str, challenge: bytes, prover: int, verifier: int) 
 def _exchange(messages: Sequence[bytes], group: dist.ProcessGroup) -> list[bytes]:
     """Send one message to each rank, and return the message from each. gloo's all-to-all forwards nothing."""
     sent = bytearray(b"".join(messages))
-    received = bytearray(_MESSAGE_BYTES * len(messages))
+    received = bytearray(MESSAGE_BYTES * len(messages))
     output, source = (torch.frombuffer(buffer, dtype=torch.uint8) for buffer in (received, sent))
     dist.all_to_all_single(output, source, group=group)
-    return [bytes(received[start : start + _MESSAGE_BYTES]) for start in range(0, len(received), _MESSAGE_BYTES)]
+    return [bytes(received[start : start + MESSAGE_BYTES]) for start in range(0, len(received), MESSAGE_BYTES)]

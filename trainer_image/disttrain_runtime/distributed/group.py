@@ -55,8 +55,11 @@ class Group:
         """Whether this is the rank that reports progress and commits checkpoints."""
         return self.rank == 0
 
-    def with_p2p_channel(self) -> Group:
-        """Return the same group with separate connections for sends and receives. Collective."""
+    def open_channel(self) -> Group:
+        """Return the same group for messages that must not mix with those of this one. Collective.
+
+        With gloo, only sends and receives are kept apart.
+        """
         return replace(self, channel=new_p2p_group())
 
     def all_reduce_max(self, values: Sequence[int]) -> list[int]:
@@ -102,6 +105,16 @@ class Group:
             self._row_bytes[kind] = max(lengths) + max(lengths) // 8
             if max(lengths) <= room:
                 return [data[_LENGTH.size :][:length] for data, length in zip(rows, lengths, strict=True)]
+
+    def gather_bytes(self, message: bytes) -> list[bytes]:
+        """Return the message of each rank on rank zero, and an empty list elsewhere. Collective."""
+        messages = self.all_gather_bytes(message)
+        return messages if self.is_rank_zero else []
+
+    def reduce_bytes_async(self, message: bytes, merge: Callable[[Sequence[bytes]], bytes]) -> Callable[[], bytes]:
+        """Start combining the messages of all ranks, and return a function that waits for the result. Collective."""
+        merged = merge(self.all_gather_bytes(message))
+        return lambda: merged
 
     def send(self, tensor: Tensor, to: int) -> None:
         """Send a CPU tensor to the rank `to`."""
@@ -209,6 +222,14 @@ class Group:
 
 class SoloGroup(Group):
     """The only rank of a program that has no process group. It supports the gathers and `broadcast_bytes`."""
+
+    @override
+    def open_channel(self) -> Group:
+        return self
+
+    @override
+    def all_gather_bytes(self, message: bytes, kind: str = "") -> list[bytes]:
+        return [message]
 
     @override
     def all_reduce_max_async(self, values: Sequence[int]) -> Callable[[], list[int]]:

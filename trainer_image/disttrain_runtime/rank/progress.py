@@ -7,6 +7,7 @@ ranks combine their values only when a report is due.
 from __future__ import annotations
 
 import math
+import struct
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -26,6 +27,7 @@ MAX_REPORT_FRACTION = 0.02
 """The fraction of the time that reports may take. On a link with a long round trip they become less frequent."""
 _MAX_UNREAD = 1024
 """Bounds the copies that no step waits for, such as those on another stream."""
+_ROW = struct.Struct("=3d")
 _REPORT_SCHEDULE = PeriodicSchedule(every_seconds=PROGRESS_SECONDS)
 
 
@@ -104,22 +106,23 @@ class ProgressTracker:
         self._report_seconds = self._clock() - start
 
     def collect(self, step: int, *, waits: bool = True) -> Progress:
-        """Return the group's mean loss, throughput and straggler since the last call. Collective.
+        """Return the group's mean loss, throughput and straggler since the last call, on rank zero. Collective.
 
         Without `waits`, values that are still on a GPU are left to the next report, unless this is the first.
         """
         self._read_scalars(waits=waits or not self._has_reported)
         self._has_reported = True
         compute_seconds = self._heartbeat.pop_mean_compute_seconds()
-        rows = self._group.all_gather_floats([self._loss_sum, self._loss_weight, compute_seconds])
-        loss_sum, loss_weight, _ = rows.sum(0).tolist()
+        own = _ROW.pack(self._loss_sum, self._loss_weight, compute_seconds)
+        losses, weights, seconds = zip(*map(_ROW.unpack, self._group.gather_bytes(own) or [own]), strict=True)
+        loss_sum, loss_weight = sum(losses), sum(weights)
         now = self._clock()
         speed = self._samples / max(now - self._interval_start, 1e-9)
         self._loss_sum = 0.0
         self._loss_weight = 0.0
         self._samples = 0
         self._interval_start = now
-        self._stragglers = update_straggler_state(self._stragglers, rows[:, 2].tolist())
+        self._stragglers = update_straggler_state(self._stragglers, list(seconds))
         return Progress(
             step=step,
             loss=loss_sum / loss_weight if loss_weight else None,

@@ -300,7 +300,7 @@ class BuddyCopies:
         self.obstacle = ""
         if group.world_size == num_shards > 1:
             never = group.all_reduce_max([self._every_steps == 0])[0]  # Pods may have different settings.
-            self._channel = None if never else group.with_p2p_channel()
+            self._channel = None if never else group.open_channel()
 
     def is_due(self, step: int, now: float) -> bool:
         """Return whether rank zero should request a copy after `step`."""

@@ -135,7 +135,7 @@ class PodMemory:
             if buffer.label is None or buffer.label.version != self._version:
                 buffer.release()
         if plan is not None and plan.sources:
-            self._transfer = BackgroundTransfer(self._list_transfers(plan, group.with_p2p_channel()))
+            self._transfer = BackgroundTransfer(self._list_transfers(plan, group.open_channel()))
         return self._version
 
     def _list_transfers(self, plan: FetchPlan, channel: Group) -> list[Callable[[], None]]:

@@ -32,6 +32,7 @@ from disttrain_contract import env
 from disttrain_runtime.config import RankInfo
 from disttrain_runtime.distributed.authentication import authenticate_peers
 from disttrain_runtime.distributed.group import Group, SoloGroup, new_p2p_group
+from disttrain_runtime.distributed.linked_group import link_ranks
 from disttrain_runtime.distributed.rendezvous import join_default_group
 from disttrain_runtime.distributed.reverse_lookups import disable_reverse_lookups
 from disttrain_runtime.errors import RecoveryError
@@ -227,7 +228,9 @@ class ScriptGroup:
 
     def _form(self, rank_info: RankInfo, is_cancelled: Callable[[], bool]) -> Group:
         join_default_group(rank_info, is_cancelled, **self._options)
-        return attach_group(torch.device("cpu"))
+        if _CONTEXT_MODULE in sys.modules:
+            attach_group(torch.device("cpu"))
+        return link_ranks(torch.device("cpu"))
 
 
 _script_group: ScriptGroup | None = None
@@ -242,7 +245,7 @@ def get_script_group() -> ScriptGroup | None:
 
 
 def attach_group(device: torch.device) -> Group:
-    """Return the runtime's handle on the current default group, whoever created it. Collective.
+    """Return the handle of a `TrainingContext` on the current default group, whoever created it. Collective.
 
     Args:
         device: The device on which this rank trains.

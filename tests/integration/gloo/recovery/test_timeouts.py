@@ -89,7 +89,7 @@ def transfer_from_late_rank(join_group: JoinGroup) -> list[float]:
     """Wait for rank 0 on every kind of group at once, in both directions."""
     rendezvous.CONNECT = CONNECT
     group, _ = join_group()
-    channel, stages = group.with_p2p_channel(), Mesh(group, 2, 1).get_group(STAGE)
+    channel, stages = group.open_channel(), Mesh(group, 2, 1).get_group(STAGE)
     values = torch.full((3,), float(group.rank))
 
     def transfer_state() -> None:
@@ -161,7 +161,7 @@ def test_abandoned_connect_does_not_replace_next_group() -> None:
 
 def use_group_after_timeout(join_group: JoinGroup) -> tuple[str, bool] | None:
     group, _ = join_group()
-    channel, result = group.with_p2p_channel(), None
+    channel, result = group.open_channel(), None
     if group.is_rank_zero:
         with pytest.raises(RuntimeError, match="Timed out"):
             channel.start_receive(torch.zeros(1), 1).wait(timedelta(milliseconds=10))

@@ -1,0 +1,301 @@
+"""`Links`: the TCP connections over which the ranks of a script exchange the runtime's own messages.
+
+A gloo group connects every pair of ranks. These connections are made on demand instead, so their number does not grow
+with the job. Collectives go up and down a tree, which takes logarithmic time and, on average, two messages per rank.
+Threads forward them, so a rank can start one, compute, and collect the result later. When a connection of the tree
+closes, each rank closes its others, and so all ranks learn of a death.
+
+Both ends of a connection prove that they have the job's secret. See docs/design/0065-constant-cost-per-rank.md.
+"""
+
+from __future__ import annotations
+
+import hmac
+import logging
+import os
+import socket
+import struct
+import threading
+import time
+from collections import defaultdict, deque
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from queue import SimpleQueue
+from typing import Any, ClassVar, TypeVar
+
+from disttrain_runtime.distributed.authentication import MESSAGE_BYTES, compute_response
+from disttrain_runtime.errors import PeerGoneError, UnknownPeerError
+
+logger = logging.getLogger(__name__)
+T = TypeVar("T")
+Merge = Callable[[Sequence[bytes]], bytes]
+"""Combines the messages of several subtrees. It runs on any thread, and their order is not that of the ranks."""
+
+FAN_OUT = 4
+CONNECT_SECONDS = 10.0
+_HANDSHAKE_SECONDS = 60.0
+_RETRY_SECONDS = 0.1
+_TREE = 0
+"""The channel of the tree's connections."""
+_HELLO = struct.Struct(f"=qq{MESSAGE_BYTES}s")
+"""The rank that connects, the channel and a challenge."""
+_HEADER = struct.Struct("=IQ")
+"""The channel and the length of a message."""
+
+
+class Links:
+    """The connections of one rank. A channel is a number that keeps independent sequences of messages apart.
+
+    Attributes:
+        address: The host and the port on which this rank listens.
+        addresses: Those of the other ranks, as far as they are known.
+        is_broken: Whether a rank has died or has left.
+        latest: The newest instance in this process.
+    """
+
+    latest: ClassVar[Links | None] = None
+
+    def __init__(self, rank: int, world_size: int, family: socket.AddressFamily, host: str, secret: str) -> None:
+        self._rank = rank
+        self._secret = secret
+        self.parent = (rank - 1) // FAN_OUT if rank else None
+        self._children = range(world_size)[rank * FAN_OUT + 1 : (rank + 1) * FAN_OUT + 1]
+        self._listener = socket.create_server((host, 0), family=family)
+        self.address: tuple[str, int] = self._listener.getsockname()[:2]
+        self.addresses: dict[int, tuple[str, int]] = {}
+        self.is_broken = self._is_closed = False
+        self._num_channels = _TREE
+        self._lock = threading.RLock()
+        """Guards the tables below. It is never held while waiting for a peer."""
+        self._sockets: list[socket.socket] = []
+        self._outgoing: dict[tuple[int, int], socket.socket] = {}
+        self._incoming: dict[tuple[int, int], socket.socket] = {}
+        self._mailboxes: dict[tuple[int, int], SimpleQueue[bytes | None]] = {}
+        self._queues: dict[object, SimpleQueue[Any]] = {}
+        """What waits for a connection or for a result. Each queue gets None when the tree breaks."""
+        self._tree: dict[int, socket.socket] = {}
+        self._tree_lock = threading.Lock()
+        self._merges: defaultdict[int, deque[tuple[Merge, bool]]] = defaultdict(deque)
+        self._inputs: defaultdict[tuple[int, int], deque[bytes]] = defaultdict(deque)
+        _start_thread(self._accept_all)
+        Links.latest = self
+
+    def create_channel(self) -> int:
+        """Return a new channel. All ranks must create theirs in the same order."""
+        self._num_channels += 1
+        return self._num_channels
+
+    def close(self) -> None:
+        """Make all waits fail, here and on the peers. Any thread may call this."""
+        with self._lock:
+            self._is_closed = True
+            self._break_tree()
+            for connection in (self._listener, *self._sockets):
+                _shut_down(connection)
+
+    # Pairs of ranks
+
+    def connect(self, peer: int, channel: int) -> socket.socket:
+        """Return the connection to a rank that calls `accept`. Raises PeerGoneError."""
+        if (peer, channel) not in self._outgoing:
+            challenge = os.urandom(MESSAGE_BYTES)
+            try:
+                connection = self._adopt(socket.create_connection(self.addresses[peer], CONNECT_SECONDS))
+            except OSError as error:
+                raise PeerGoneError(f"rank {peer} cannot be reached ({error})") from None
+            send_all(connection, _HELLO.pack(self._rank, channel, challenge))
+            if not self._is_proof(_receive(connection, MESSAGE_BYTES), challenge, peer):
+                raise UnknownPeerError(
+                    f"the process that joined as rank {peer} does not have the job's secret, so it was sent no state. "
+                    "If this happens again, check who can reach the job's pods"
+                )
+            send_all(connection, compute_response(self._secret, _receive(connection, MESSAGE_BYTES), self._rank, peer))
+            self._outgoing[peer, channel] = connection
+        return self._outgoing[peer, channel]
+
+    def accept(self, peer: int, channel: int) -> socket.socket:
+        """Return the connection from a rank that calls `connect`. Raises PeerGoneError."""
+        if (peer, channel) not in self._incoming:
+            self._incoming[peer, channel] = _take(self._get_queue((peer, channel)))
+        return self._incoming[peer, channel]
+
+    def post(self, message: bytes, peer: int, channel: int) -> None:
+        """Send a message to a rank that calls `listen`. Raises PeerGoneError."""
+        _send_message(self.connect(peer, channel), channel, message)
+
+    def listen(self, peer: int, channel: int) -> Callable[[], bytes]:
+        """Receive what a rank posts in the background, and return a function that waits for its next message."""
+        if (peer, channel) not in self._mailboxes:
+            mailbox = self._mailboxes[peer, channel] = SimpleQueue()
+
+            def receive_all() -> None:
+                with suppress(PeerGoneError):
+                    connection = self.accept(peer, channel)
+                    while True:
+                        mailbox.put(_receive_message(connection)[1])
+                mailbox.put(None)
+
+            _start_thread(receive_all)
+        return partial(_take, self._mailboxes[peer, channel])
+
+    def _adopt(self, connection: socket.socket) -> socket.socket:
+        connection.settimeout(None)
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        with self._lock:
+            self._sockets.append(connection)
+            if self._is_closed:
+                _shut_down(connection)
+        return connection
+
+    def _accept_all(self) -> None:
+        while not self._is_closed:
+            try:
+                connection, _ = self._listener.accept()
+            except OSError:  # The peer has gone again, or no descriptor is free at the moment.
+                time.sleep(_RETRY_SECONDS)
+            else:
+                _start_thread(partial(self._admit, connection))
+
+    def _admit(self, connection: socket.socket) -> None:
+        challenge = os.urandom(MESSAGE_BYTES)
+        with suppress(PeerGoneError, OSError):
+            connection.settimeout(_HANDSHAKE_SECONDS)
+            peer, channel, theirs = _HELLO.unpack(_receive(connection, _HELLO.size))
+            if peer != self._rank:  # Otherwise this rank could be made to answer its own challenge.
+                send_all(connection, compute_response(self._secret, theirs, self._rank, peer) + challenge)
+                if self._is_proof(_receive(connection, MESSAGE_BYTES), challenge, peer):
+                    self._get_queue((peer, channel)).put(self._adopt(connection))
+                    return
+            logger.warning("a process without the job's secret has connected as rank %d", peer)
+        connection.close()
+
+    def _is_proof(self, response: bytes, challenge: bytes, peer: int) -> bool:
+        return hmac.compare_digest(response, compute_response(self._secret, challenge, peer, self._rank))
+
+    def _get_queue(self, key: object) -> SimpleQueue[Any]:
+        with self._lock:
+            if key not in self._queues:
+                self._queues[key] = SimpleQueue()
+                if self.is_broken:
+                    self._queues[key].put(None)
+            return self._queues[key]
+
+    # The tree
+
+    def join_tree(self) -> None:
+        """Connect to the parent, whose address must be known, and wait for the children. Raises PeerGoneError."""
+        for peer in [self.parent, *self._children] if self.parent is not None else self._children:
+            connection = self.connect(peer, _TREE) if peer == self.parent else self.accept(peer, _TREE)
+            with self._lock:
+                self._tree[peer] = connection
+                if self.is_broken:
+                    _shut_down(connection)
+            _start_thread(partial(self._forward_all, peer))
+
+    def start_reduce(self, message: bytes, merge: Merge, channel: int, *, to_all: bool = True) -> Callable[[], bytes]:
+        """Start combining the messages of all ranks, and return a function that waits for the result. Collective.
+
+        Args:
+            message: That of this rank.
+            merge: Combines messages.
+            channel: Results must be collected in the order in which they were started on their channel.
+            to_all: Whether all ranks get the result. Otherwise all but rank zero get empty bytes.
+        """
+        with self._tree_lock:
+            self._merges[channel].append((merge, to_all))
+            self._add_input(self._rank, channel, message)
+        return partial(_take, self._get_queue(channel))
+
+    def _forward_all(self, peer: int) -> None:
+        try:
+            with suppress(PeerGoneError):
+                while True:
+                    channel, message = _receive_message(self._tree[peer])
+                    with self._tree_lock:
+                        if peer == self.parent:
+                            self._deliver(channel, message, message)
+                        else:
+                            self._add_input(peer, channel, message)
+        finally:
+            with self._tree_lock:  # The first receiver of a result may exit while the others still need it.
+                self._break_tree()
+
+    def _add_input(self, rank: int, channel: int, message: bytes) -> None:
+        self._inputs[rank, channel].append(message)
+        inputs = [self._inputs[source, channel] for source in (self._rank, *self._children)]
+        if all(inputs):
+            merge, to_all = self._merges[channel].popleft()
+            messages = [queue.popleft() for queue in inputs]
+            merged = merge(messages) if self._children else message
+            if self.parent is None:
+                self._deliver(channel, merged, merged if to_all else b"")
+            else:
+                with suppress(PeerGoneError):  # The thread that reads from this peer notices it too.
+                    _send_message(self._tree[self.parent], channel, merged)
+
+    def _deliver(self, channel: int, result: bytes, forwarded: bytes) -> None:
+        for child in self._children:
+            with suppress(PeerGoneError):
+                _send_message(self._tree[child], channel, forwarded)
+        self._get_queue(channel).put(result)
+
+    def _break_tree(self) -> None:
+        with self._lock:
+            if not self.is_broken:
+                self.is_broken = True
+                for connection in self._tree.values():
+                    _shut_down(connection)
+                for queue in self._queues.values():
+                    queue.put(None)
+
+
+def send_all(connection: socket.socket, data: bytes | memoryview) -> None:
+    """Send all bytes. Raises PeerGoneError."""
+    try:
+        connection.sendall(data, socket.MSG_NOSIGNAL)
+    except OSError as error:
+        raise PeerGoneError(f"the connection to another rank was lost ({error})") from None
+
+
+def receive_into(connection: socket.socket, buffer: memoryview) -> None:
+    """Fill a buffer. Raises PeerGoneError."""
+    while buffer:
+        try:
+            count = connection.recv_into(buffer, 0, socket.MSG_WAITALL)
+        except OSError as error:
+            raise PeerGoneError(f"the connection to another rank was lost ({error})") from None
+        if not count:
+            raise PeerGoneError("another rank has closed its connection")
+        buffer = buffer[count:]
+
+
+def _receive(connection: socket.socket, size: int) -> bytes:
+    buffer = bytearray(size)
+    receive_into(connection, memoryview(buffer))
+    return bytes(buffer)
+
+
+def _send_message(connection: socket.socket, channel: int, message: bytes) -> None:
+    send_all(connection, _HEADER.pack(channel, len(message)) + message)
+
+
+def _receive_message(connection: socket.socket) -> tuple[int, bytes]:
+    channel, size = _HEADER.unpack(_receive(connection, _HEADER.size))
+    return channel, _receive(connection, size)
+
+
+def _take(queue: SimpleQueue[T | None]) -> T:
+    if (item := queue.get()) is None:
+        queue.put(None)
+        raise PeerGoneError("another rank has closed its connection")
+    return item
+
+
+def _shut_down(connection: socket.socket) -> None:
+    with suppress(OSError):  # The peer was first.
+        connection.shutdown(socket.SHUT_RDWR)
+
+
+def _start_thread(run: Callable[[], None]) -> None:
+    threading.Thread(target=run, name="disttrain-links", daemon=True).start()
