@@ -8,6 +8,13 @@ from torch.optim import Optimizer
 
 HAS_STEPPED = "_opt_called"
 """The attribute of an optimizer without which a scheduler warns that it steps first."""
+_BOOKKEEPING = (
+    HAS_STEPPED,
+    "_zero_grad_profile_name",
+    "_warned_capturable_if_run_uncaptured",
+    "grad_scale",
+    "found_inf",
+)
 INIT_OPTIMIZER_STATE = "_init_optim_state"
 """The function of `torch.distributed.checkpoint` that steps an optimizer only to create its state."""
 ORTHOGONALIZE = "_zeropower_via_newtonschulz"
@@ -24,3 +31,14 @@ def list_hook_tables(optimizer: Optimizer) -> list[str]:
 def has_step_hooks(optimizer: Optimizer) -> bool:
     """Return whether the optimizer has a hook before or after its step."""
     return bool(optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks)
+
+
+def has_state_dict_hooks(optimizer: Optimizer) -> bool:
+    """Return whether a hook takes part in `state_dict` or `load_state_dict`."""
+    return any(vars(optimizer)[key] for key in list_hook_tables(optimizer) if "state_dict" in key)
+
+
+def is_bookkeeping(name: str) -> bool:
+    """Return whether an attribute is one that torch keeps in an optimizer for the present process or step."""
+    is_hook_table = name.startswith("_optimizer_") and name.endswith("_hooks")
+    return is_hook_table or name in _BOOKKEEPING

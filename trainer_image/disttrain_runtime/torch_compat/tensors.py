@@ -36,3 +36,14 @@ def count_storage_users(tensor: Tensor) -> int:
 def get_gradient_hooks(tensor: Tensor) -> tuple[Any, Any]:
     """Return the hooks that run before and after a gradient is accumulated, each as a dict or None."""
     return tensor._backward_hooks, tensor._post_accumulate_grad_hooks
+
+
+def get_sparse_parts(tensor: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the indices and the values of a sparse COO tensor, without coalescing it."""
+    return tensor._indices(), tensor._values()
+
+
+def wrap_shard(local: Tensor, like: Any) -> Tensor:
+    """Return a DTensor with the sharding of `like`. Unlike `from_local`, this leaves an offloaded shard on the CPU."""
+    wrapped: Tensor = type(like)(local, like._spec, requires_grad=False)
+    return wrapped

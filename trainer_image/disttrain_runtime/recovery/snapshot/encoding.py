@@ -1,7 +1,8 @@
 """Encodes values as JSON and tensors for another process that runs the same script.
 
 An object that existed before training is named by its path. A newer one is described by its class and its contents.
-Unlike pickle, decoding imports nothing and calls no function that the data names.
+Unlike pickle, decoding imports nothing and calls no function that the data names, other than the
+`__tensor_unflatten__` of a tensor class.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import json
 import marshal
 import sys
 from collections import OrderedDict, defaultdict, deque
-from collections.abc import Callable, Hashable, Mapping
+from collections.abc import Callable, Collection, Hashable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import islice
@@ -22,6 +23,7 @@ from typing import Any
 import torch
 import xxhash
 from torch import Tensor, nn
+from typing_extensions import override
 
 from disttrain_runtime.recovery.dtensors import describe_shard, get_local_tensor, is_dtensor
 from disttrain_runtime.recovery.snapshot.graph import MISSING, ObjectGraph, is_script_function, list_slots
@@ -30,18 +32,27 @@ from disttrain_runtime.recovery.snapshot.kinds import (
     Kind,
     classify,
     classify_type,
+    copy_items,
     make_generator,
+    read_generator,
     replace_items,
 )
 from disttrain_runtime.recovery.snapshot.watchers import list_parts
-from disttrain_runtime.serialization.digests import flatten_to_bytes
+from disttrain_runtime.serialization.digests import flatten_to_bytes, list_dense_parts
 from disttrain_runtime.serialization.frozen import identify_view
 from disttrain_runtime.system.buffers import view_bytes
+from disttrain_runtime.torch_compat.tensors import (
+    DisableTorchFunctionSubclass,
+    get_sparse_parts,
+    make_subclass,
+    wrap_shard,
+)
 
 _MAX_SCALARS = 2048
 _MAX_ITEMS = 256
 _ABRIDGED_ITEMS = 32
 """Where the time per step matters, a longer list of objects is represented by its length and its last items."""
+_PLACEMENTS = ("Shard", "Replicate", "Partial")
 
 
 class EncodingError(Exception):
@@ -187,6 +198,122 @@ class Encoder:
             paths = self._graph.paths
             return [["id", paths[key]] if type(key) is int and key in paths else self._encode(key) for key in items]
         return items if is_flat else [self._encode(item) for item in items]
+
+
+class ExactEncoder(Encoder):
+    """Encodes live values with everything that `torch.save` keeps, for `ExactDecoder`.
+
+    That includes strides, shared memory, tensor subclasses, sparse tensors and the plain objects of any library.
+
+    Args:
+        graph: The objects that the other process has too. A view of one of its tensors stays a view.
+        modules: The names of the Python modules that the other process has imported when it decodes.
+    """
+
+    def __init__(self, graph: ObjectGraph, modules: Collection[str]) -> None:
+        super().__init__(graph, read_live, {})
+        self._modules = modules
+        self._anchors: dict[Hashable, tuple[str, int, Tensor]] = {}
+        """The path and the dense part of a tensor in the graph, by its view and by the ID of its storage."""
+        self._meshes: dict[Hashable, str] = {}
+        for path, tensor in graph.by_kind[Kind.TENSOR].items():
+            if is_dtensor(tensor):
+                self._meshes.setdefault(tensor.device_mesh, path)
+                self._meshes.setdefault((tensor.device_mesh, tensor.placements), path)
+            for index, part in enumerate(list_dense_parts(tensor)):
+                for key in (identify_view(part), id(part.untyped_storage())) if type(part) is Tensor else ():
+                    self._anchors.setdefault(key, (path, index, part))
+
+    def forget_shared(self) -> None:
+        """Let the next value be decoded without the earlier ones."""
+        self._labels.clear()
+
+    def encode_copy(self, name: str, value: Any) -> Encoded:
+        """Encode a value with the bytes of its tensors, even if they are views of those in the graph."""
+        anchors, self._anchors = self._anchors, {}
+        try:
+            return self.encode(name, value)
+        finally:
+            self._anchors = anchors
+
+    @override
+    def _encode(self, value: Any) -> Any:
+        if type(value) not in SCALAR_TYPES and id(value) not in self._graph.paths:
+            cls = value if isinstance(value, type) else type(value)
+            if cls.__module__ not in self._modules or "<locals>" in cls.__qualname__:
+                raise EncodingError(value)
+        return super()._encode(value)
+
+    @override
+    def _encode_new(self, value: Any, kind: Kind) -> list[Any]:
+        if isinstance(value, torch.UntypedStorage):
+            data = torch.empty(0, dtype=torch.uint8, device=value.device).set_(value)
+            return ["storage", self._add_tensors([data]), not data.is_cpu]
+        if kind in (Kind.OBJECT, Kind.FOREIGN):
+            kind = Kind.OBJECT if is_plain_object(value) else Kind.RESOURCE
+        if kind is Kind.CONTAINER and getattr(value, "__dict__", None):
+            raise EncodingError(value)
+        return super()._encode_new(value, kind)
+
+    @override
+    def _encode_tensor(self, value: Any) -> list[Any]:
+        cls = type(value)
+        if is_dtensor(value):
+            return self._encode_dtensor(value)
+        if hasattr(value, "__tensor_flatten__"):
+            names, context = value.__tensor_flatten__()
+            inner = {name: getattr(value, name) for name in names}
+            return ["wrapper", self._encode(cls), self._encode((inner, context, value.shape, value.stride()))]
+        with DisableTorchFunctionSubclass():
+            if value.layout is torch.sparse_coo and cls is Tensor:
+                return ["sparse", self._encode((*get_sparse_parts(value), value.shape)), value.is_coalesced()]
+            is_odd = value.is_quantized or value.is_nested or value.is_meta or value.is_neg()
+            if is_odd or value.layout is not torch.strided or cls.__torch_dispatch__ is not Tensor.__torch_dispatch__:
+                raise EncodingError(value)
+            storage = value.untyped_storage()
+            if value.numel() and not storage.nbytes():  # FSDP has freed its memory.
+                raise EncodingError(value)
+            offset = value.storage_offset() * value.element_size()
+            if anchor := self._anchors.get(identify_view(value)) or self._anchors.get(id(storage)):
+                path, index, part = anchor
+                memory, offset = ["storage of", path, index], offset - part.storage_offset() * part.element_size()
+            else:
+                memory = self._encode(storage)
+            layout = [offset, str(value.dtype), list(value.shape), list(value.stride()), value.is_conj()]
+            is_trained = value.is_leaf and value.requires_grad
+        return ["view", memory, layout, self._encode(cls), is_trained, self._encode_items(vars(value))]
+
+    def _encode_dtensor(self, value: Any) -> list[Any]:
+        """Refer to a tensor with the same mesh, because a mesh cannot be created without communicating."""
+        placements: list[Any] | None = None
+        if (path := self._meshes.get((value.device_mesh, value.placements))) is None:
+            path = self._meshes.get(value.device_mesh)
+            placements = [
+                [type(p).__name__, getattr(p, "dim", getattr(p, "reduce_op", None))] for p in value.placements
+            ]
+            if path is None or any(name not in _PLACEMENTS for name, _ in placements):
+                raise EncodingError(value)
+        layout = [list(value.shape), list(value.stride()), describe_shard(value)]
+        return ["dtensor", self._encode(get_local_tensor(value)), path, placements, *layout]
+
+
+def is_plain_object(value: object) -> bool:
+    """Return whether the attributes of an object are all that it consists of."""
+    cls = type(value)
+    is_python = cls.__new__ is object.__new__ or cls.__name__ == "SimpleNamespace"
+    return is_python and not hasattr(cls, "__del__") and classify_type(cls) in (Kind.OBJECT, Kind.FOREIGN)
+
+
+def read_live(value: Any) -> Any:
+    """Return the present contents of a mutable object, one level deep. Tensors and arrays are not copied."""
+    kind = classify_type(type(value))
+    if kind is Kind.TENSOR:
+        return [part.detach() for part in list_dense_parts(value)]
+    if kind is Kind.ARRAY:
+        return value.view()
+    if kind is Kind.GENERATOR:
+        return read_generator(value)
+    return copy_items(value) if kind is Kind.CONTAINER else read_attributes(value)
 
 
 def _identify_sharding(tensor: Any) -> Hashable:
@@ -340,6 +467,55 @@ class Decoder:
             return found
         # A class that a function defines can be found only through another instance.
         return {_name_class(type(value)): type(value) for value in self._graph.by_kind[Kind.OBJECT].values()}[name]
+
+
+class ExactDecoder(Decoder):
+    """Decodes the values of one `ExactEncoder`, in the same order."""
+
+    def __init__(self, graph: ObjectGraph, device: torch.device) -> None:
+        super().__init__(graph, device)
+        self._decoders |= {
+            "storage": lambda index, is_on_device: self._tensors[index].to(
+                device if is_on_device else "cpu", copy=True
+            ),
+            "storage of": lambda path, index: list_dense_parts(graph.objects[path])[index],
+            "view": self._decode_view,
+            "wrapper": lambda cls, arguments: self._decode(cls).__tensor_unflatten__(*self._decode(arguments)),
+            "sparse": lambda parts, is_coalesced: torch.sparse_coo_tensor(
+                *self._decode(parts), is_coalesced=is_coalesced, check_invariants=False
+            ),
+            "dtensor": self._decode_dtensor,
+        }
+
+    def _decode_view(self, memory: Any, layout: list[Any], name: Any, is_trained: bool, attributes: Any) -> Tensor:
+        base, cls = self._decode(memory), self._decode(name)
+        offset, dtype, shape, stride, is_conjugate = layout
+        tensor = torch.empty(0, dtype=_find_dtype(dtype), device=base.device)
+        offset = (offset + base.storage_offset() * base.element_size()) // tensor.element_size()
+        tensor.set_(base.untyped_storage(), offset, shape, stride)
+        tensor = tensor.conj() if is_conjugate else tensor
+        tensor = tensor.requires_grad_(is_trained) if cls is Tensor else make_subclass(cls, tensor, is_trained)
+        vars(tensor).update(self._decode_items(attributes))
+        return tensor
+
+    def _decode_dtensor(
+        self, encoded: Any, path: str, placements: Any, shape: list[int], stride: list[int], shard: str
+    ) -> Tensor:
+        local, template = self._decode(encoded), self._graph.objects[path]
+        module = sys.modules["torch.distributed.tensor"]
+        if placements is not None:
+            classes = {name: getattr(module, name) for name in _PLACEMENTS}
+            placements = [classes[name]() if option is None else classes[name](option) for name, option in placements]
+        like = module.DTensor.from_local(
+            torch.empty(local.shape, dtype=local.dtype, device="meta"),
+            template.device_mesh,
+            placements or template.placements,
+            shape=torch.Size(shape),
+            stride=tuple(stride),
+        )
+        if describe_shard(like) != shard:
+            raise LookupError(shard)
+        return wrap_shard(local, like)
 
 
 def _find_dtype(name: str) -> torch.dtype:

@@ -1,0 +1,674 @@
+"""`OptimizerState`: copies optimizers exactly, without pickle and without their `state_dict` methods.
+
+Those methods cast dtypes, omit attributes, and raise for some sharded optimizers. Here an optimizer is a list of
+pieces: each item of its `state`, each value in its groups, and whatever else training has changed in it. An object that
+existed before training is loaded in place, because other objects may refer to it.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import sys
+from collections import deque
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+import torch
+import xxhash
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from disttrain_runtime.checkpoint.memory_file import Label
+from disttrain_runtime.errors import RecoveryError
+from disttrain_runtime.recovery.dtensors import get_local_tensor
+from disttrain_runtime.recovery.shard_buffer import PackedShard, ShardBuffer
+from disttrain_runtime.recovery.snapshot import kinds
+from disttrain_runtime.recovery.snapshot.encoding import (
+    Encoded,
+    EncodingError,
+    ExactDecoder,
+    ExactEncoder,
+    is_plain_object,
+    read_attributes,
+    read_live,
+)
+from disttrain_runtime.recovery.snapshot.graph import MISSING, ObjectGraph
+from disttrain_runtime.recovery.snapshot.kinds import SCALAR_TYPES, Kind, classify_type
+from disttrain_runtime.recovery.snapshot.tracker import StateRoots
+from disttrain_runtime.recovery.snapshot.watchers import compute_checksums, have_same_items, list_parts
+from disttrain_runtime.serialization.digests import list_dense_parts, summarize_names
+from disttrain_runtime.torch_compat.optimizers import has_state_dict_hooks, is_bookkeeping
+
+_STATE, _GROUP, _ATTRIBUTE, _CONTENTS, _TENSOR = "state", "group", "attribute", "contents", "tensor"
+_WRAPPER_PACKAGES = ("accelerate", "lightning", "lightning_fabric", "pytorch_lightning", "transformers")
+_MAX_HYPERPARAMETER_SIZE = 64
+"""A larger tensor in a group is a buffer of the optimizer's step, which is never rolled back."""
+_MAX_INITIAL_BYTES = 64 * 1024
+_DETAILS = re.compile(r'\["(path|id|label|storage of)", "[^"]*"|-?\b\d[\d.e+-]*(, )?')
+"""What two encoded pieces of the same kind may differ in."""
+
+
+class _Piece(NamedTuple):
+    """An item of the dict or the object at `path`, as `{key: value}`, or else the contents of that object."""
+
+    section: str
+    path: str
+    label: str
+    value: Any
+
+    @property
+    def name(self) -> str:
+        return f"{self.path}.{self.label}" if self.label else f"{self.path}[...]"
+
+
+class OptimizerState:
+    """The state of the optimizers of some roots. Create it when they are set up, before the first step."""
+
+    def __init__(self, roots: StateRoots, device: torch.device) -> None:
+        self._roots = roots
+        self._device = device
+        self._modules = frozenset(sys.modules)
+        self._problems: dict[str, None] = {}
+        self._tested: set[str] = set()
+        self._build(list(roots.get_optimizers()), is_late=False)
+        known = set(map(id, roots.list_weights().values()))
+        known |= {
+            id(p) for value in roots.excluded.values() if isinstance(value, nn.Module) for p in value.parameters()
+        }
+        parameters = [] if roots.is_opaque else _list_parameters(self._outer)
+        self._external = {id(parameter): parameter for parameter in parameters if id(parameter) not in known}
+        """The parameters whose state the tracker carries for each rank."""
+
+    # Naming objects
+
+    def _build(self, given: list[Any], *, is_late: bool) -> None:
+        """Name what the optimizers consist of. If they may have stepped, nothing counts as unchanged."""
+        self._given = given
+        self._outer = [_unwrap(optimizer) for optimizer in given if optimizer is not None]
+        self._graph = ObjectGraph({}, {})
+        self._optimizers: dict[str, Any] = {}
+        self._owners: dict[str, Any] = {}
+        """The objects whose attributes are compared with the initial ones."""
+        self._mutable: dict[str, Any] = {}
+        """The containers, tensors, arrays and generators whose contents are compared with the initial ones."""
+        self._replaced: list[object] = []
+        """Keeps the IDs of objects that have lost their path to another from being used again."""
+        self._initial: dict[str, str] = {}
+        self._initial_values: dict[str, tuple[_Piece, Encoded]] = {}
+        try:
+            self._walk(is_late=is_late)
+            pieces = [] if is_late else self._list_attributes()
+            self._initial = self._checksum({piece.name: piece.value for piece in pieces})
+            encoder = ExactEncoder(self._graph, self._modules)
+            for piece in pieces:
+                encoder.forget_shared()
+                with suppress(EncodingError):
+                    encoded = _encode(encoder, piece.name, piece)
+                    if encoded.nbytes <= _MAX_INITIAL_BYTES:
+                        copy = Encoded(encoded.text, [tensor.clone() for tensor in encoded.tensors])
+                        self._initial_values[piece.name] = (piece._replace(value=None), copy)
+        except Exception as error:  # An optimizer can run any code when it is read, and training must go on.
+            self._owners, self._mutable = {}, {}
+            self._problems[f"the attributes of the optimizer (reading them raised {error!r})"] = None
+        self.capture()
+
+    def _walk(self, *, is_late: bool) -> None:
+        roots = self._roots
+        queue: deque[tuple[str, Any, bool]] = deque()
+        for index, optimizer in enumerate(self._outer):
+            if id(optimizer) not in self._graph.paths:
+                queue.append((self._name(f"optimizers[{index}]", optimizer), optimizer, True))
+        self._name_weights()
+        others = {**roots.models, **roots.objects, **roots.excluded, "default_generator": torch.default_generator}
+        others |= {f"wrappers[{index}]": optimizer for index, optimizer in enumerate(self._given)}
+        for path, value in others.items():
+            is_module = isinstance(value, nn.Module)
+            members = [*value.named_modules(prefix=path), *value.named_parameters(path)] if is_module else []  # type: ignore[attr-defined]
+            for name, member in [(path, value), *members]:
+                if type(member) not in SCALAR_TYPES and id(member) not in self._graph.paths:
+                    self._name(name, member)
+        for index, parameter in enumerate(_list_parameters(self._outer)):
+            if id(parameter) not in self._graph.paths:
+                self._name(f"parameters outside the model[{index}]", parameter)
+        weights = {
+            id(part.untyped_storage()): part for part in _list_plain_parts(self._graph.by_kind[Kind.TENSOR].values())
+        }
+        while queue:
+            path, value, is_ours = queue.popleft()
+            kind = classify_type(type(value))
+            children: list[tuple[str, Any]] = []
+            if is_optimizer := isinstance(value, Optimizer) or any(value is o for o in self._outer):
+                self._optimizers[path] = value
+                self._name_tables()
+                is_ours = not kinds.is_script_module(type(value).__module__)  # Otherwise the tracker has them.
+                for index, group in enumerate(_get_groups(value)):
+                    prefix = f"{path}.param_groups[{index}]"
+                    for name, item in _list_items(prefix, group):
+                        if classify_type(type(item)) in (Kind.FUNCTION, Kind.RESOURCE):
+                            children.append((name, item))
+                    for name, item in _list_items(f"{prefix}['params']", group.get("params", ())):
+                        if id(item) not in self._graph.paths:  # It is a master weight.
+                            queue.append((self._name(name, item), item, True))
+            if kind in (Kind.CONTAINER, Kind.TUPLE):
+                children += _list_items(path, value)
+            elif is_optimizer or is_plain_object(value):
+                children += [(f"{path}.{name}", item) for name, item in _read_variables(value).items()]
+                if is_ours and (is_optimizer or id(value) in self._graph.paths):
+                    self._owners[path] = value
+            if kind in (Kind.CONTAINER, Kind.TENSOR, Kind.ARRAY, Kind.GENERATOR) and is_ours:
+                is_weight = kind is Kind.TENSOR and any(
+                    id(p.untyped_storage()) in weights for p in _list_plain_parts([value])
+                )
+                if id(value) in self._graph.paths and not is_weight:
+                    self._mutable[path] = value
+            for name, child in children:
+                child_kind = classify_type(type(child))
+                if (
+                    child_kind is Kind.VALUE
+                    or id(child) in self._graph.paths
+                    or any(child is o for o in self._replaced)
+                ):
+                    continue
+                is_fixed = isinstance(child, Optimizer) or child_kind in (Kind.FUNCTION, Kind.RESOURCE)
+                if child_kind is Kind.TUPLE:
+                    queue.append((name, child, is_ours))
+                elif is_late and not is_fixed:  # Another process may not have it, so it is copied as a whole.
+                    self._replaced.append(child)
+                    queue.append((name, child, is_ours))
+                else:
+                    queue.append((self._name(name, child), child, is_ours))
+
+    def _name(self, path: str, value: object) -> str:
+        """Give an object a path, which it takes over from any other."""
+        graph = self._graph
+        if (previous := graph.objects.get(path, value)) is not value:
+            self._replaced.append(previous)
+        graph.objects[path] = value
+        graph.paths[id(value)] = path
+        if isinstance(value, Tensor):
+            graph.by_kind[Kind.TENSOR][path] = value
+        return path
+
+    def _name_weights(self) -> None:
+        self._weights = self._roots.list_weights()
+        for path, weight in reversed(self._weights.items()):
+            # A buffer may be replaced in every step, and must not be kept alive.
+            if isinstance(weight, nn.Parameter) or weight.requires_grad:
+                self._name(path, weight)
+
+    def _name_tables(self) -> None:
+        """Name the dicts and lists that a framework's `load_state_dict` replaces. A shared one has its first name."""
+        self._tables: dict[str, Any] = {}
+        for path, optimizer in self._optimizers.items():
+            self._tables[f"{path}.state"] = _get_state(optimizer)
+            self._tables[f"{path}.param_groups"] = groups = _get_groups(optimizer)
+            self._tables |= {f"{path}.param_groups[{index}]": group for index, group in enumerate(groups)}
+        for path, table in reversed(self._tables.items()):
+            self._name(path, table)
+
+    def _follow_replacement(self) -> None:
+        given = list(self._roots.get_optimizers())
+        if not have_same_items(given, self._given):
+            stepped = [optimizer for optimizer in map(_unwrap, given) if _get_state(optimizer)]
+            self._build(given, is_late=any(not type(o).__module__.startswith("torch.optim.") for o in stepped))
+
+    def _refresh(self) -> None:
+        self._follow_replacement()
+        self._name_weights()
+        self._name_tables()
+
+    # Steps
+
+    def capture(self) -> None:
+        """Remember the hyperparameters of a sync point. This does not wait for the device."""
+        self._follow_replacement()
+        self._captured = [[dict(group) for group in _get_groups(o)] for o in self._optimizers.values()]
+        self._captured_tensors = {
+            id(value): (value, value.detach().clone())
+            for groups in self._captured
+            for group in groups
+            for value in group.values()
+            if type(value) is Tensor and value.numel() <= _MAX_HYPERPARAMETER_SIZE
+        }
+
+    def roll_back(self) -> None:
+        """Put the hyperparameters of the last `capture` back in place, and drop the groups that were added since."""
+        for optimizer, captured in zip(self._optimizers.values(), self._captured, strict=True):
+            groups = _get_groups(optimizer)
+            for parameter in (p for group in groups[len(captured) :] for p in group["params"]):
+                _get_state(optimizer).pop(parameter, None)
+            del groups[len(captured) :]
+            for group, values in zip(groups, captured, strict=False):
+                kinds.replace_items(group, values)
+        for tensor, copy in self._captured_tensors.values():
+            tensor.detach().copy_(copy)
+
+    def list_learning_rates(self) -> list[float | Tensor]:
+        """Return the learning rate of each group that has one."""
+        groups = (group for optimizer in self._roots.get_optimizers() for group in _get_groups(optimizer))
+        return [group["lr"] for group in groups if isinstance(group.get("lr"), int | float | Tensor)]
+
+    # Pieces
+
+    def _list_state(self) -> list[_Piece]:
+        paths = self._graph.paths
+        outer = {id(_get_state(optimizer)) for optimizer in self._outer}
+        return [
+            _Piece(_STATE, path, paths.get(id(key)) or self._label_key(key, index), {key: value})
+            for path, table in self._tables.items()
+            if path.endswith(".state") and paths[id(table)] == path
+            for index, (key, value) in enumerate(table.items())
+            if id(key) not in self._external or id(table) not in outer
+        ]
+
+    def _label_key(self, key: Any, index: int) -> str:
+        return self._graph.paths.get(key) or repr(key) if type(key) in SCALAR_TYPES else f"#{index}"
+
+    def _list_groups(self, *, at_sync_point: bool) -> list[_Piece]:
+        copies = {key: copy for key, (_, copy) in self._captured_tensors.items()} if at_sync_point else {}
+        return [
+            _Piece(_GROUP, f"{path}.param_groups[{index}]", str(key), {key: copies.get(id(value), value)})
+            for (path, optimizer), captured in zip(self._optimizers.items(), self._captured, strict=True)
+            for index, group in enumerate(captured if at_sync_point else _get_groups(optimizer))
+            for key, value in group.items()
+        ]
+
+    def _list_attributes(self) -> list[_Piece]:
+        pieces = [
+            _Piece(_TENSOR if isinstance(value, Tensor) else _CONTENTS, path, "", read_live(value))
+            for path, value in self._mutable.items()
+        ]
+        for path, owner in self._owners.items():
+            variables = _read_variables(owner)
+            pieces += [_Piece(_ATTRIBUTE, path, name, {name: value}) for name, value in variables.items()]
+        names = {piece.name for piece in pieces if piece.section == _ATTRIBUTE}
+        for name, (piece, _) in self._initial_values.items():
+            if piece.section == _ATTRIBUTE and name not in names:
+                pieces.append(piece._replace(value={piece.label: MISSING}))
+        return pieces
+
+    def _list_changed(self) -> list[_Piece]:
+        pieces = self._list_attributes()
+        checksums = self._checksum({piece.name: piece.value for piece in pieces})
+        return [piece for piece in pieces if checksums[piece.name] != self._initial.get(piece.name)]
+
+    def _list_pieces(self, *, at_sync_point: bool = False) -> list[_Piece]:
+        self._refresh()
+        return [*self._list_changed(), *self._list_groups(at_sync_point=at_sync_point), *self._list_state()]
+
+    def list_tensors(self) -> list[Tensor]:
+        """Return dense tensors whose size is about that of `state_dict`."""
+        self._refresh()
+        tensors: list[Tensor] = []
+        _describe([piece.value for piece in (*self._list_state(), *self._list_attributes())], self._graph, tensors)
+        return tensors
+
+    # Other processes
+
+    def state_dict(self, *, at_sync_point: bool = False) -> dict[str, Any]:
+        """Return the state with views of the live tensors, and without the pieces that `find_problems` names."""
+        pieces = self._list_pieces(at_sync_point=at_sync_point)
+        encoder = ExactEncoder(self._graph, self._modules)
+        rows, tensors = [], {}
+        for index, piece in enumerate(pieces):
+            encoded = Encoded()
+            with suppress(EncodingError):
+                encoded = self._encode_checked(encoder, str(index), piece)
+            rows.append([*piece[:3], encoded.text, self._initial.get(piece.name)])
+            if encoded.tensors:
+                tensors[index] = encoded.tensors
+        paths = self._graph.paths
+        return {
+            "classes": {path: type(optimizer).__name__ for path, optimizer in self._optimizers.items()},
+            "shared": {path: paths[id(table)] for path, table in self._tables.items() if paths[id(table)] != path},
+            "pieces": json.dumps(rows),
+            "tensors": tensors,
+        }
+
+    def _encode_checked(self, encoder: ExactEncoder, name: str, piece: _Piece) -> Encoded:
+        if piece.section == _GROUP and any(
+            piece.path.startswith(f"{self._graph.paths[id(o)]}.param_groups") for o in self._outer
+        ):
+            for parameter in piece.value.get("params", ()):
+                if id(parameter) not in self._graph.paths:  # A copy would not be the tensor that gets the gradients.
+                    raise EncodingError(parameter)
+        return _encode(encoder, name, piece)
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Load a copy of the result of `state_dict`.
+
+        Raises:
+            RecoveryError: The state is that of other optimizers, parameters or shards.
+        """
+        self._refresh()
+        classes = {path: type(optimizer).__name__ for path, optimizer in self._optimizers.items()}
+        if classes != state["classes"]:
+            saved, live = (", ".join(names.values()) or "none" for names in (state["classes"], classes))
+            raise RecoveryError(f"the saved state is that of other optimizers ({saved}) than this process has ({live})")
+        rows = [(_Piece(*row[:3], None), *row[3:]) for row in json.loads(state["pieces"])]
+        decoder = ExactDecoder(self._graph, self._device)
+        name = "the groups"
+        try:
+            self._prepare_tables([piece for piece, _, _ in rows], state["shared"])
+            saved_names = {piece.name for piece, _, _ in rows}
+            for name in [piece.name for piece in self._list_changed() if piece.name not in saved_names]:
+                self._reset(name, decoder)
+            kept: dict[int, Tensor] = {}
+            for index, (piece, text, initial) in enumerate(rows):
+                name = piece.name
+                if text:
+                    value = decoder.decode(str(index), Encoded(text, state["tensors"].get(index, [])))
+                    self._write(piece._replace(value=value), kept)
+                if piece.section not in (_STATE, _GROUP):  # This process may have started from a loaded value.
+                    self._initial[name] = initial
+        except (LookupError, TypeError, ValueError, AttributeError, RuntimeError) as error:
+            raise RecoveryError(f"{name} does not fit the optimizer of this process ({error!r})") from error
+        self.capture()
+
+    def _prepare_tables(self, pieces: Sequence[_Piece], shared: Mapping[str, str]) -> None:
+        """Give the optimizers the saved groups and keys, and free their state."""
+        keys: dict[str, set[str]] = {}
+        for piece in pieces:
+            if piece.section == _GROUP:
+                keys.setdefault(piece.path, set()).add(piece.label)
+        for path, optimizer in self._optimizers.items():
+            # A framework's `load_state_dict` separates an outer optimizer from the tables of the one inside it.
+            for name in ("state", "param_groups"):
+                if (table := self._tables.get(shared.get(f"{path}.{name}", ""))) is not None:
+                    if getattr(optimizer, name) is not table:
+                        setattr(optimizer, name, table)
+            groups = _get_groups(optimizer)
+            count = sum(name.startswith(f"{path}.param_groups[") for name in keys)
+            groups[:] = [*groups[:count], *({} for _ in range(count - len(groups)))]
+            for index, group in enumerate(groups):
+                name = f"{path}.param_groups[{index}]"
+                groups[index] = self._tables[name] = self._tables.get(shared.get(name, ""), group)
+                for key in [key for key in group if str(key) not in keys[name]]:
+                    del group[key]
+        self._name_tables()
+        for piece in self._list_state():
+            del self._tables[piece.path][next(iter(piece.value))]
+
+    def _reset(self, name: str, decoder: ExactDecoder) -> None:
+        """Undo a change that the saved state does not have."""
+        if self._initial.get(name) is None:
+            path, _, label = name.rpartition(".")
+            self._write(_Piece(_ATTRIBUTE, path, label, {label: MISSING}), {})
+        else:
+            piece, encoded = self._initial_values[name]
+            self._write(piece._replace(value=decoder.decode(name, encoded)), {})
+
+    def _write(self, piece: _Piece, kept: dict[int, Tensor]) -> None:
+        """Put a piece in place. `kept` has the hyperparameter that stands for each decoded tensor."""
+        target = self._graph.objects[piece.path]
+        if piece.section in (_CONTENTS, _TENSOR):
+            _write_contents(target, piece.value)
+            return
+        ((key, value),) = piece.value.items()
+        if piece.section == _ATTRIBUTE:
+            if value is not MISSING:
+                object.__setattr__(target, key, value)
+            elif key in read_attributes(target):
+                object.__delattr__(target, key)
+        elif piece.section == _GROUP and key == "params" and have_same_items(target.get(key, [None]), value):
+            return
+        elif piece.section == _GROUP and type(value) is Tensor and value.numel() == 1:
+            # The script or a CUDA graph may refer to a learning rate that is a tensor.
+            old = target.get(key)
+            is_free = type(old) is Tensor and not any(old is tensor for tensor in kept.values())
+            if id(value) not in kept and is_free and (old.shape, old.dtype) == (value.shape, value.dtype):
+                old.detach().copy_(value)
+                kept[id(value)] = old
+            target[key] = kept.get(id(value), value)
+        else:
+            target[key] = value
+
+    # Checks
+
+    def compute_checksums(self) -> dict[str, str]:
+        """Return a checksum of each part of the live state other than the groups, by a name for messages."""
+        self._refresh()
+        weights = set(map(id, self._weights.values()))
+        outer = {f"{self._graph.paths[id(optimizer)]}.state" for optimizer in self._outer}
+        values = {piece.name: piece.value for piece in self._list_changed()}
+        for piece in self._list_state():
+            ((key, state),) = piece.value.items()
+            if piece.path in outer and isinstance(key, nn.Parameter) and id(key) not in weights:
+                continue
+            suffix = "" if piece.path == "optimizers[0].state" else f" of {piece.path.removesuffix('.state')}"
+            for index, (name, value) in enumerate(state.items() if isinstance(state, dict) else [("state", state)]):
+                label = name if type(name) is str else self._label_key(name, index)
+                values[f"{piece.label} ({label}{suffix})"] = value
+        return self._checksum(values)
+
+    def _checksum(self, values: Mapping[str, Any], *, with_strides: bool = False) -> dict[str, str]:
+        groups: list[list[Tensor]] = [[] for _ in values]
+        texts = [
+            _describe(value, self._graph, group, with_strides=with_strides)
+            for value, group in zip(values.values(), groups, strict=True)
+        ]
+        checksums = zip(values, texts, compute_checksums(groups), strict=True)
+        return {name: xxhash.xxh3_64_hexdigest(ascii(text + checksum).encode()) for name, text, checksum in checksums}
+
+    def find_problems(self) -> list[str]:
+        """Describe what a recovery would not restore. The smallest piece of each new kind is copied as a test."""
+        try:
+            self._test_pieces()
+        except Exception as error:  # An optimizer can run any code when it is read, and training must go on.
+            self._problems[f"the optimizer state (reading it raised {error!r})"] = None
+        return list(self._problems)
+
+    def _test_pieces(self) -> None:
+        pieces = self._list_pieces()
+        encoder = ExactEncoder(self._graph, self._modules)
+        failures: dict[tuple[str, str], list[str]] = {}
+        smallest: dict[str, tuple[int, _Piece]] = {}
+        for piece in pieces:
+            try:
+                encoder.forget_shared()
+                encoded = self._encode_checked(encoder, "", piece)
+            except EncodingError as error:
+                cause = f"a {error} cannot be copied"
+                failures.setdefault((_find_subject(encoder, piece), cause), []).append(_name_owner(piece))
+                continue
+            kind = piece.section + _DETAILS.sub("", encoded.text)
+            if kind not in self._tested and (kind not in smallest or encoded.nbytes < smallest[kind][0]):
+                smallest[kind] = (encoded.nbytes, piece)
+        for kind, (_, piece) in smallest.items():
+            self._tested.add(kind)
+            if cause := self._test_copy(encoder, piece):
+                failures.setdefault((_find_subject(encoder, piece), cause), []).append(_name_owner(piece))
+        for (subject, cause), names in failures.items():
+            if not any(text.startswith(f"{subject} ") and text.endswith(f"({cause})") for text in self._problems):
+                self._problems[f"{subject} {summarize_names(names)} ({cause})"] = None
+
+    def _test_copy(self, encoder: ExactEncoder, piece: _Piece) -> str:
+        """Send a piece the way of a recovery, and return what goes wrong, or an empty string."""
+        try:
+            encoder.forget_shared()
+            encoded = _encode(encoder, "", piece)
+            packed, buffer = PackedShard({"text": encoded.text, "tensors": encoded.tensors}), ShardBuffer()
+            label = Label(0, tensor_bytes=packed.tensor_bytes, total_bytes=packed.total_bytes)
+            buffer.write(packed, label, lambda: None)
+            copy = ExactDecoder(self._graph, self._device).decode("", Encoded(**buffer.read()))
+            checksums = self._checksum({"live": piece.value, "copy": copy}, with_strides=True)
+        except Exception as error:  # A tensor class can raise anything.
+            return f"copying it raised {type(error).__name__}"
+        return "" if checksums["live"] == checksums["copy"] else "a copy differs from it"
+
+    @property
+    def is_plain(self) -> bool:
+        """Whether `state_dict`, `torch.save`, a load of only weights and `load_state_dict` are certainly exact."""
+        self._refresh()
+        if len(self._optimizers) != len(self._outer) or not all(map(_has_plain_tables, self._outer)):
+            return False
+        states = (state for optimizer in self._outer for state in optimizer.state.values())
+        tensors = [value for state in states for value in state.values() if isinstance(value, Tensor)]
+        storages = [part.untyped_storage() for part in _list_plain_parts(tensors)]
+        weights = [part.untyped_storage() for part in _list_plain_parts(_list_parameters(self._outer))]
+        is_separate = len(set(map(id, storages)) - set(map(id, weights))) == len(storages)
+        return is_separate and not self._list_changed()
+
+
+def _unwrap(optimizer: Any) -> Any:
+    """Return the optimizer inside a framework's wrappers, whose own attributes belong to the process."""
+    if type(optimizer).__module__.partition(".")[0] in _WRAPPER_PACKAGES:
+        for inner in vars(optimizer).values():
+            if hasattr(inner, "param_groups") and inner.param_groups is _get_groups(optimizer):
+                return _unwrap(inner)
+    return optimizer
+
+
+def _get_state(optimizer: Any) -> dict[Any, Any]:
+    state = getattr(optimizer, "state", None)
+    return state if isinstance(state, dict) else _NO_STATE
+
+
+def _get_groups(optimizer: Any) -> list[dict[Any, Any]]:
+    groups = getattr(optimizer, "param_groups", None)
+    return groups if isinstance(groups, list) else _NO_GROUPS
+
+
+_NO_STATE: dict[Any, Any] = {}
+_NO_GROUPS: list[dict[Any, Any]] = []
+
+
+def _list_parameters(optimizers: Iterable[Any]) -> list[Tensor]:
+    return [p for optimizer in optimizers for group in _get_groups(optimizer) for p in group.get("params", ())]
+
+
+def _list_plain_parts(tensors: Iterable[Tensor]) -> list[Tensor]:
+    return [part for tensor in tensors for part in list_dense_parts(tensor) if type(part) is Tensor]
+
+
+def _list_items(path: str, container: Any) -> Iterator[tuple[str, Any]]:
+    """Yield the items of a container with paths that are the same in every process. A set has no such order."""
+    if not isinstance(container, set | frozenset):
+        for index, (key, item) in enumerate(container.items() if isinstance(container, dict) else enumerate(container)):
+            yield f"{path}[{key!r}]" if type(key) is str else f"{path}[{index}]", item
+
+
+def _read_variables(owner: Any) -> dict[str, Any]:
+    """Return the attributes of an object, without an optimizer's tables and without what belongs to the process."""
+    attributes = read_attributes(owner)
+    if not hasattr(owner, "param_groups"):
+        return attributes
+    return {
+        name: value
+        for name, value in attributes.items()
+        if name not in ("state", "param_groups", "defaults") and not is_bookkeeping(name)
+        if not (callable(value) and callable(getattr(type(owner), name, None)))  # A scheduler wraps `step`.
+    }
+
+
+def _encode(encoder: ExactEncoder, name: str, piece: _Piece) -> Encoded:
+    return (encoder.encode_copy if piece.section == _TENSOR else encoder.encode)(name, piece.value)
+
+
+def _write_contents(target: Any, contents: Any) -> None:
+    """Load the result of `read_live`."""
+    kind = classify_type(type(target))
+    if kind is Kind.CONTAINER:
+        kinds.replace_items(target, contents)
+    elif kind is Kind.GENERATOR:
+        kinds.write_generator(target, contents)
+    elif kind is Kind.ARRAY:
+        target[...] = contents
+    elif [(p.shape, p.dtype) for p in list_dense_parts(target)] == [(p.shape, p.dtype) for p in contents]:
+        for part, values in zip(list_dense_parts(target), contents, strict=True):
+            part.copy_(values)
+    else:
+        (target.data,) = contents
+
+
+def _describe(root: Any, graph: ObjectGraph, tensors: list[Tensor], *, with_strides: bool = False) -> str:
+    """Return the types, shapes and scalars in a value, and add its dense tensors to a list.
+
+    This shares no code with the encoder, so that it reveals what the encoder loses.
+    """
+    seen: dict[int, tuple[int, object]] = {}
+
+    def describe(value: Any) -> str:
+        cls = type(value)
+        if path := graph.paths.get(value if cls is int else id(value)):
+            return path
+        kind = classify_type(cls)
+        if kind is Kind.VALUE:
+            return value.type if cls is torch.device else repr(value)
+        if kind in (Kind.TENSOR, Kind.ARRAY):
+            tensors.extend(list_parts(value))
+            text = f"{cls.__name__} {value.dtype} {tuple(value.shape)}"
+            if kind is Kind.TENSOR and with_strides:
+                parts = list_dense_parts(value) if value.layout is torch.strided else []
+                text += f" {value.layout} {[(part.stride(), part.is_cpu) for part in parts]}"
+            return text
+        if kind is not Kind.TUPLE:
+            if id(value) in seen:
+                return f"#{seen[id(value)][0]}"
+            seen[id(value)] = (len(seen), value)
+        if isinstance(value, dict):
+            items = [f"{describe(key)}: {describe(item)}" for key, item in value.items()]
+        elif isinstance(value, set | frozenset):
+            items = sorted(map(describe, value))
+        elif kind in (Kind.CONTAINER, Kind.TUPLE):
+            items = [*map(describe, value), str(getattr(value, "maxlen", ""))]
+        elif kind is Kind.GENERATOR:
+            items = [describe(kinds.read_generator(value))]
+        else:
+            items = [describe(read_attributes(value))] if kind in (Kind.OBJECT, Kind.FOREIGN) else []
+        return f"{cls.__name__}({', '.join(items)})"
+
+    return describe(root)
+
+
+def _find_subject(encoder: ExactEncoder, piece: _Piece) -> str:
+    """Return the start of a message about a piece, with the key that cannot be encoded."""
+    if piece.section != _STATE:
+        return f"the hyperparameter {piece.label!r} of" if piece.section == _GROUP else "the optimizer attribute"
+    (state,) = piece.value.values()
+    for key, value in state.items() if isinstance(state, dict) else ():
+        try:
+            encoder.encode("", value)
+        except EncodingError:
+            return f"the optimizer state {key!r} of"
+    return "the optimizer state of"
+
+
+def _name_owner(piece: _Piece) -> str:
+    return {_STATE: piece.label, _GROUP: piece.path}.get(piece.section, piece.name)
+
+
+def _has_plain_tables(optimizer: Any) -> bool:
+    """Return whether the methods of `Optimizer` save and load the state and the groups without changing them."""
+    methods = ("state_dict", "load_state_dict")
+    if any(getattr(type(optimizer), name, None) is not getattr(Optimizer, name) for name in methods):
+        return False
+    if not all(name in vars(optimizer) for name in ("state", "param_groups")) or has_state_dict_hooks(optimizer):
+        return False
+    groups = {id(parameter): group for group in optimizer.param_groups for parameter in group["params"]}
+    for parameter, state in optimizer.state.items():
+        if id(parameter) not in groups or type(state) is not dict:
+            return False
+        is_step_cast = groups[id(parameter)].get("fused") or groups[id(parameter)].get("capturable")
+        for key, value in state.items():
+            if not isinstance(value, Tensor):
+                is_kept = type(value) in SCALAR_TYPES - {str}  # A string is loaded as the text of a generator.
+            elif type(get_local_tensor(value)) is not Tensor or value.layout is not torch.strided:
+                is_kept = False
+            elif key == "step":
+                is_kept = value.dtype is torch.float32 or not is_step_cast
+            else:
+                is_kept = (value.dtype, value.device) == (parameter.dtype, parameter.device)
+            if not is_kept or type(key) is not str:
+                return False
+    return all(_is_simple(v) for group in optimizer.param_groups for key, v in group.items() if key != "params")
+
+
+def _is_simple(value: Any) -> bool:
+    if type(value) in (list, tuple):
+        return all(map(_is_simple, value))
+    return (
+        type(value) in SCALAR_TYPES or isinstance(value, torch.dtype) or (type(value) is Tensor and value.numel() == 1)
+    )
