@@ -194,13 +194,14 @@ def test_pretrained_vit_resumes_exactly(tmp_path):
 
 
 @pytest.mark.more
-def test_lost_hook_state_is_not_exact(tmp_path):
+def test_hook_state_fails_require_exact_before_any_fault(tmp_path):
     command = ["python", SCRIPTS / RECIPES, "--output-dir", OUT, "power-sgd"]
     env = {"FAULTS": "1:on_step_begin:9"}
     with LocalRun(tmp_path, command, env=env, workers=2, recovery={"requireExact": True}) as run:
         job = run.wait()
     assert find_condition(job, "Succeeded")["reason"] == "InexactRecovery"
-    assert job["status"]["recovery"]["checks"]["notRestored"] == ["the state of DDP's communication hook"]
+    assert job["status"]["incarnation"] == 1
+    assert "the state of DDP's communication hook would be lost" in find_condition(job, "Recoverable")["message"]
 
 
 @pytest.mark.more
@@ -379,12 +380,10 @@ def test_state_that_does_not_fit_goes_through_the_volume(tmp_path):
 
 
 @pytest.mark.more
-def test_object_in_optimizer_goes_through_the_volume(tmp_path):
+def test_object_in_optimizer_stays_in_memory(tmp_path):
     with start_small(tmp_path, "1:1:5", "--object-in-optimizer") as run:
         status = finish_small(run, "1:1:5", "--object-in-optimizer")
-    assert list_recoveries(status) == [("SurvivorCheckpoint", 5, 0)]
-    assert status["recovery"]["last"]["fallback"].startswith("Memory: ")
-    assert re.search("step 5 cannot be left in memory: .*Decay", run.log)
+    assert list_recoveries(status) == [("Memory", 5, 0)]
 
 
 EVALUATES_FIRST = """

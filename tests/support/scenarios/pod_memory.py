@@ -13,6 +13,7 @@ import torch
 from disttrain_runtime.agent.shard_memory import ShardMemory
 from disttrain_runtime.checkpoint.memory_file import Label
 from disttrain_runtime.distributed.group import Group
+from disttrain_runtime.distributed.linked_group import link_ranks
 from disttrain_runtime.distributed.state_transfer import CHUNK
 from disttrain_runtime.recovery.pod_memory import PodMemory
 from disttrain_runtime.recovery.shard_buffer import PackedShard
@@ -35,7 +36,7 @@ def keep(memory: PodMemory, label: Label, value: float, on_chunk: Callable[[], N
 
 
 def join_pods(join_group: JoinGroup, pods: Sequence[Pod]) -> tuple[Group, PodMemory]:
-    group, _ = join_group()
+    group = link_ranks(join_group()[0].device)
     processes = group.world_size // len(pods)
     memory = PodMemory(pods[group.rank // processes], group.rank % processes)
     return replace(group, local_world_size=processes), memory

@@ -54,6 +54,8 @@ class ToyClient:
             trainer.optimizer.step()
             session.steps.end_step(step, snapshot={})
             flags = session.run_sync_point()
+            if flags.copy or flags.save or flags.stop:
+                session.copy_shard(dict, capture_rng)
             if flags.save or flags.stop or step == trainer.steps:
                 self.save(step)
             if flags.stop:
@@ -65,18 +67,19 @@ class ToyClient:
     def count_shards(self, world_size):
         return 1
 
-    def state_dict(self, point=None):
-        return {"model": self.trainer.model.state_dict(), "optimizer": self.trainer.optimizer.state_dict()}
+    def state_dict(self, point):
+        return {"model": self.trainer.model.state_dict()}
 
     def write_checkpoint(self, directory, point):
         self.write(directory, point.locals.values())
 
     def write(self, directory, generators):
-        write_state_file(directory, {**self.state_dict(), "rng": [from_bytes(state) for state in generators]})
+        state = {"model": self.trainer.model.state_dict(), "optimizer": self.trainer.optimizer.state_dict()}
+        write_state_file(directory, {**state, "rng": [from_bytes(state) for state in generators]})
 
     def save(self, step):
         session = self.session
-        generators = session.group.all_gather_bytes(capture_rng(), "rng")
+        generators = session.group.gather_bytes(capture_rng())
         with session.saver.save(step, is_finished=step == self.trainer.steps) as directory:
             if directory is not None and session.group.is_rank_zero:
                 self.write(directory, generators)
@@ -92,7 +95,8 @@ class ToyClient:
         else:
             return
         self.trainer.model.load_state_dict(state["model"])
-        self.trainer.optimizer.load_state_dict(state["optimizer"])
+        if not self.session.restorer.loads_optimizers:
+            self.trainer.optimizer.load_state_dict(state["optimizer"])
 
 
 def install():

@@ -6,21 +6,21 @@ import logging
 import os
 from pathlib import Path
 
-from disttrain_runtime.checkpoint.memory_file import read_label, store_copy
+from disttrain_runtime.checkpoint.memory_file import FILES_PER_RANK, read_label, store_copy, store_rank_file
 from disttrain_runtime.system import syscalls
 
 logger = logging.getLogger(__name__)
 
 
 class ShardMemory:
-    """Two files for each local rank. They use no memory until a rank writes to them."""
+    """The files of each local rank. They use no memory until a rank writes to them."""
 
     def __init__(self) -> None:
         self._files: list[int] = []
 
     def get_paths(self, processes: int) -> str:
         """Return the value of `env.SHARD_FILES` for a pod with this many ranks."""
-        while len(self._files) < 2 * processes:
+        while len(self._files) < FILES_PER_RANK * processes:
             self._files.append(syscalls.memfd_create("disttrain-shard"))
         return os.pathsep.join(f"/proc/{os.getpid()}/fd/{fd}" for fd in self._files)
 
@@ -31,9 +31,11 @@ class ShardMemory:
 
     def store(self, job_dir: Path) -> None:
         """Put the state on the volume if no checkpoint has it, before the pod exits. This blocks."""
-        for fd in self._files:
+        for index, fd in reversed(list(enumerate(self._files))):
             try:
-                if (step := store_copy(fd, job_dir)) is not None:
+                if index % FILES_PER_RANK == FILES_PER_RANK - 1:
+                    store_rank_file(fd, job_dir)
+                elif (step := store_copy(fd, job_dir)) is not None:
                     logger.info("stored the state of step %d from memory on the volume", step)
             except OSError as error:
                 logger.warning("the state in memory could not be stored on the volume: %s", error)

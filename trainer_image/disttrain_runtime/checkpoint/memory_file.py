@@ -3,26 +3,36 @@
 A survivor exits when the next group starts. If the pod must stop before that group has made a step, no process is left
 that could write a checkpoint. The agent then stores the file as it is, beside the checkpoints of its training call,
 with its digest in the name.
+
+What only one rank has is kept apart from the model, in a `RankFile`. On the volume, each such state has its own file.
 """
 
 from __future__ import annotations
 
+import base64
 import hashlib
+import json
 import os
 import struct
+from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import astuple, dataclass, replace
+from dataclasses import astuple, dataclass, field, replace
 from pathlib import Path
+from typing import NamedTuple
 
 from disttrain_contract.paths import CALL_PREFIX
 from disttrain_runtime.checkpoint.volume import Volume
 from disttrain_runtime.system.durable import sync_directory
 
+FILES_PER_RANK = 3
+"""Two for copies of shards, and then one for a `RankFile`."""
 MAX_ATTEMPTS = 3
 """How many groups may load the same copy without making a newer one."""
 STORED_PREFIX = "memory-"
 _CHUNK_BYTES = 16 * 1024 * 1024
-_LABEL = struct.Struct("=11q")
+_LABEL = struct.Struct("=12q")
+_STATE_PREFIX = "rank-state-"
+_DIGEST_BYTES = 32
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -30,11 +40,12 @@ class Label:
     """What a buffer holds. A newer state has the greater label.
 
     Attributes:
-        revision: That of the sync point, or -1 if some state of another rank is missing.
+        revision: That of the sync point.
         group: The ID of the process group that computed the step.
         owner: Identifies the training call.
         call: The number of its directory on the volume, or 0.
         world_size: The size of the only group that can load the shard, or 0 if it is a whole model.
+        num_ranks: The number of ranks whose own state is in `RankFile`s, or 0 if each shard includes it.
         attempts: How many groups have started from this copy.
     """
 
@@ -45,6 +56,7 @@ class Label:
     owner: int = 0
     call: int = 0
     world_size: int = 0
+    num_ranks: int = 0
     shard: int = 0
     attempts: int = 0
     tensor_bytes: int = 0
@@ -59,6 +71,53 @@ class Label:
     def source(self) -> str:
         """The name for `Restore.source`."""
         return "buddy" if self.num_shards == self.world_size else "survivor"
+
+
+class StateKey(NamedTuple):
+    """Identifies what only one rank had after one step of one process group."""
+
+    group: int
+    step: int
+    rank: int
+
+    @property
+    def file_name(self) -> str:
+        """The name of its file on the volume."""
+        return f"{_STATE_PREFIX}{self.group}-{self.step}-{self.rank}"
+
+
+@dataclass(slots=True, kw_only=True)
+class RankFile:
+    """The small things that a rank leaves, also if another rank of its pod leaves the model.
+
+    Attributes:
+        call: See `Label`.
+        states: Its own state, and that of the ranks whose buddy it is.
+        author: The training call, the rank and the size of the group to which `history` applies.
+        history: See `StepHistory`.
+    """
+
+    call: int = 0
+    states: dict[StateKey, bytes] = field(default_factory=dict)
+    author: list[int] = field(default_factory=list)
+    history: dict[int, dict[str, str]] = field(default_factory=dict)
+
+    def write(self, fd: int) -> None:
+        """Replace the contents of a file. If the process dies meanwhile, the file is empty."""
+        states = [[key, base64.b64encode(state).decode()] for key, state in self.states.items()]
+        data = json.dumps([states, self.author, list(self.history.items())]).encode()
+        os.ftruncate(fd, 0)
+        os.pwrite(fd, data, _LABEL.size)
+        write_label(fd, Label(0, call=self.call, total_bytes=len(data)))
+
+    @classmethod
+    def read(cls, fd: int) -> RankFile:
+        """Return the contents of a file, which may be empty."""
+        if (label := read_label(fd)) is None:
+            return cls()
+        states, author, history = json.loads(os.pread(fd, label.total_bytes, _LABEL.size))
+        decoded = {StateKey(*key): base64.b64decode(state) for key, state in states}
+        return cls(call=label.call, states=decoded, author=author, history=dict(history))
 
 
 def read_label(fd: int) -> Label | None:
@@ -81,7 +140,7 @@ def store_copy(fd: int, job_dir: Path) -> int | None:
     label = read_label(fd)
     if label is None or label.world_size or not label.call:
         return None
-    volume = Volume(job_dir, f"{CALL_PREFIX}{label.call:04d}")
+    volume = _open_call(job_dir, label.call)
     name = f"{STORED_PREFIX}{label.step:08d}"
     draft = volume.checkpoints / name
     if max(volume.steps(), default=0) >= label.step or any(volume.checkpoints.glob(f"{name}*")):
@@ -104,7 +163,40 @@ def store_copy(fd: int, job_dir: Path) -> int | None:
     return label.step
 
 
-def take_stored_copy(volume: Volume, after_step: int) -> tuple[Path, int] | None:
+def store_rank_file(fd: int, job_dir: Path) -> None:
+    """Store the states in a `RankFile` on the volume. Raises OSError."""
+    if (contents := RankFile.read(fd)).call:
+        store_states(_open_call(job_dir, contents.call), contents.states)
+
+
+def store_states(volume: Volume, states: Mapping[StateKey, bytes]) -> None:
+    """Store the states of ranks where every pod finds them, unless a checkpoint has their step. Raises OSError."""
+    saved = max(volume.steps(), default=0)
+    for key, state in states.items():
+        path = volume.checkpoints / key.file_name
+        if key.step >= saved and not path.exists():
+            draft = path.with_suffix(f".{os.urandom(8).hex()}")
+            with draft.open("xb") as file:
+                file.write(hashlib.sha256(state).digest() + state)
+                file.flush()
+                os.fsync(file.fileno())
+            draft.rename(path)
+
+
+def read_stored_state(directory: Path, key: StateKey) -> bytes | None:
+    """Return what `store_states` has put into the directory of a call, or None if it is missing or damaged."""
+    with suppress(OSError):
+        data = (directory / key.file_name).read_bytes()
+        if hashlib.sha256(data[_DIGEST_BYTES:]).digest() == data[:_DIGEST_BYTES]:
+            return data[_DIGEST_BYTES:]
+    return None
+
+
+def _open_call(job_dir: Path, call: int) -> Volume:
+    return Volume(job_dir, f"{CALL_PREFIX}{call:04d}")
+
+
+def take_stored_copy(volume: Volume, after_step: int, world_size: int) -> tuple[Path, int] | None:
     """Return the path and the step of the newest intact copy after `after_step`, and count an attempt to load it.
 
     It gets one attempt fewer than a copy in memory, because the operator ends a job after the third equal error.
@@ -112,8 +204,11 @@ def take_stored_copy(volume: Volume, after_step: int) -> tuple[Path, int] | None
     for path in sorted(volume.checkpoints.glob(f"{STORED_PREFIX}*.*"), reverse=True):
         with suppress(OSError), path.open("r+b") as file:
             label = read_label(file.fileno())
-            is_wanted = label is not None and label.step > after_step and label.attempts < MAX_ATTEMPTS - 1
-            if label is not None and is_wanted and path.suffix == f".{_digest_file(file.fileno(), label)}":
+            if label is None or label.step <= after_step or label.attempts >= MAX_ATTEMPTS - 1:
+                continue
+            keys = (StateKey(label.group, label.step, rank) for rank in range(min(label.num_ranks, world_size)))
+            is_complete = all(read_stored_state(volume.checkpoints, key) is not None for key in keys)
+            if is_complete and path.suffix == f".{_digest_file(file.fileno(), label)}":
                 write_label(file.fileno(), replace(label, attempts=label.attempts + 1))
                 return path, label.step
     return None
@@ -130,6 +225,6 @@ def _digest_file(fd: int, label: Label) -> str:
 
 def delete_stored_copies(volume: Volume) -> None:
     """Delete all stored copies, after a checkpoint has taken their place."""
-    for path in volume.checkpoints.glob(f"{STORED_PREFIX}*"):
+    for path in (*volume.checkpoints.glob(f"{STORED_PREFIX}*"), *volume.checkpoints.glob(f"{_STATE_PREFIX}*")):
         with suppress(OSError):
             path.unlink()

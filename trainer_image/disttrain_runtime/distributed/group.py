@@ -20,6 +20,7 @@ from typing_extensions import override
 
 from disttrain_runtime.distributed.abort import GroupSockets
 from disttrain_runtime.distributed.authentication import authenticate_peers
+from disttrain_runtime.distributed.links import Links
 from disttrain_runtime.distributed.results import RESULTS
 from disttrain_runtime.errors import PeerGoneError
 from disttrain_runtime.system.buffers import view_bytes
@@ -107,9 +108,8 @@ class Group:
                 return [data[_LENGTH.size :][:length] for data, length in zip(rows, lengths, strict=True)]
 
     def gather_bytes(self, message: bytes) -> list[bytes]:
-        """Return the message of each rank on rank zero, and an empty list elsewhere. Collective."""
-        messages = self.all_gather_bytes(message)
-        return messages if self.is_rank_zero else []
+        """Return the message of each rank on rank zero. The other ranks may get an empty list. Collective."""
+        return self.all_gather_bytes(message)
 
     def reduce_bytes_async(self, message: bytes, merge: Callable[[Sequence[bytes]], bytes]) -> Callable[[], bytes]:
         """Start combining the messages of all ranks, and return a function that waits for the result. Collective."""
@@ -354,6 +354,8 @@ def leave_group() -> None:
         deadline = time.monotonic() + ABORT_SECONDS
         for thread in list(_aborts.values()):  # Otherwise torch would wait for the collectives being aborted.
             thread.join(max(0.0, deadline - time.monotonic()))
+        if Links.latest is not None:
+            Links.latest.close()
         _left_groups.extend(list_process_groups())
         dist.destroy_process_group()
     RESULTS.reset()

@@ -131,7 +131,9 @@ def link_ranks(device: torch.device) -> Group:
             authenticate_peers()  # The script's own messages use these connections.
         links = _links[world] = _connect_tree()
         weakref.finalize(world, links.close)
-        rows = attach(links=links, channel_id=links.create_channel()).all_gather_bytes(json.dumps(links.address).encode())
+        rows = attach(links=links, channel_id=links.create_channel()).all_gather_bytes(
+            json.dumps(links.address).encode()
+        )
         links.addresses = {rank: tuple(json.loads(row)) for rank, row in enumerate(rows)}
     return attach(links=_links[world], channel_id=_links[world].create_channel())
 

@@ -59,6 +59,7 @@ class Links:
     def __init__(self, rank: int, world_size: int, family: socket.AddressFamily, host: str, secret: str) -> None:
         self._rank = rank
         self._secret = secret
+        self._pid = os.getpid()
         self.parent = (rank - 1) // FAN_OUT if rank else None
         self._children = range(world_size)[rank * FAN_OUT + 1 : (rank + 1) * FAN_OUT + 1]
         self._listener = socket.create_server((host, 0), family=family)
@@ -88,6 +89,8 @@ class Links:
 
     def close(self) -> None:
         """Make all waits fail, here and on the peers. Any thread may call this."""
+        if os.getpid() != self._pid:  # A forked process shares the connections with the rank.
+            return
         with self._lock:
             self._is_closed = True
             self._break_tree()

@@ -50,7 +50,8 @@ class RecoveryChecks:
                 group, which may have failed before it could publish that.
         """
         self.is_pending = False
-        self._checked: list[str] = []
+        self._checked: set[str] = set()
+        self._num_published = 0
         if not (keeps_state and self.has_restored):
             self._step = 0
             self._not_restored.clear()
@@ -66,17 +67,32 @@ class RecoveryChecks:
         """Whether training in the current process group continues from an earlier state."""
         return self._step > 0
 
+    @property
+    def is_exact(self) -> bool:
+        """Whether nothing on this rank is known to differ from an undisturbed run."""
+        return not self._not_restored
+
+    @property
+    def is_verified(self) -> bool:
+        """Whether this rank has also compared everything."""
+        return self.is_exact and not self._unchecked
+
+    @property
+    def has_news(self) -> bool:
+        """Whether a difference has been found since the last `publish`."""
+        return self.has_restored and not self.is_pending and len(self._not_restored) > self._num_published
+
     def is_unverified(self, step: int) -> bool:
         """Return whether `step` was made after the restore, and the ranks have not compared their results yet."""
         return self.is_pending and step > self._step
 
     def add_passed(self, check: Check) -> None:
         """Record that the live state equals what was recorded before the failure."""
-        self._checked.append(check.value)
+        self._checked.add(check.value)
 
     def remove_passed(self, check: Check) -> None:
         """Withdraw a check that has failed when it was repeated."""
-        self._checked = [passed for passed in self._checked if passed != check.value]
+        self._checked.discard(check.value)
 
     def add_not_restored(self, description: str) -> None:
         """Record state that differs from an undisturbed run, as a noun phrase such as "the data position"."""
@@ -94,7 +110,7 @@ class RecoveryChecks:
         """
         if not self.has_restored:
             return
-        own = json.dumps([self._checked, self._not_restored, self._unchecked]).encode()
+        own = json.dumps([sorted(self._checked), self._not_restored, self._unchecked]).encode()
         checked, not_restored, unchecked = zip(*map(json.loads, group.all_gather_bytes(own)), strict=True)
         report = RecoveryReport(
             step=self._step,
@@ -103,6 +119,7 @@ class RecoveryChecks:
             unchecked=_merge(unchecked),
         )
         self.is_pending = False
+        self._num_published = len(self._not_restored)
         if group.is_rank_zero:
             self._reporter.report_recovery(report)
         if report.not_restored and self._require_exact:

@@ -399,7 +399,16 @@ class BuddyCopies:
                 f"{format_quantity(self._shard_bytes * (1 if self.has_replicas else 2))} per rank"
             )
         own = [self._shard_bytes, problem, allocated, reserve, list(map(astuple, read_memory_limits(self._cgroup)))]
-        rows = [json.loads(row) for row in self._group.all_gather_bytes(json.dumps(own).encode())]
+        rows = [json.loads(row) for row in self._group.gather_bytes(json.dumps(own).encode())]
+        verdict = json.dumps(self._judge_memory(rows)).encode() if self._group.is_rank_zero else None
+        self.obstacle, largest = json.loads(self._group.broadcast_bytes(verdict))
+        self._num_checks += 1
+        if self.obstacle:
+            self.wait()
+            self.close()
+        return int(largest)
+
+    def _judge_memory(self, rows: Sequence[Any]) -> tuple[str, int]:
         sizes: list[int] = [row[0] for row in rows]
         ranks = []
         for rank, (size, _, allocated, reserve, limits) in enumerate(rows):
@@ -409,12 +418,7 @@ class BuddyCopies:
                 wanted = size + sizes[rank - self._buddy_distance]
             ranks.append(RankMemory(wanted, allocated, reserve, [MemoryLimit(*limit) for limit in limits]))
         fraction = KEEP_FRACTION if self._num_checks else START_FRACTION
-        self._num_checks += 1
-        self.obstacle = next((row[1] for row in rows if row[1]), "") or describe_shortage(ranks, fraction)
-        if self.obstacle:
-            self.wait()
-            self.close()
-        return max(sizes)
+        return next((row[1] for row in rows if row[1]), "") or describe_shortage(ranks, fraction), max(sizes)
 
     def keep(
         self, step: int, shard: Shard, on_chunk: Callable[[], None], revision: int = 0, *, is_whole: bool = False
@@ -434,7 +438,9 @@ class BuddyCopies:
         assert self._memory is not None
         packed = PackedShard(shard)
         label = self._build_label(step, packed)
-        label = replace(label, revision=revision, world_size=0 if is_whole else label.world_size)
+        label = replace(
+            label, revision=revision, num_ranks=label.world_size, world_size=0 if is_whole else label.world_size
+        )
         if obstacle := self.obstacle or self._memory.keep(packed, label, self._group.rank, on_chunk):
             raise RecoveryError(obstacle)
 

@@ -57,7 +57,7 @@ class SyncPoint:
 
     Attributes:
         snapshot: What the client has passed to `end_step` or `set_snapshot`.
-        locals: What the ranks have passed to `before_update`, by rank.
+        locals: What the ranks have passed to `before_update`, by rank. Only `write_checkpoint` gets that of all.
         revision: How often the snapshot has been replaced by a later one.
     """
 
@@ -97,9 +97,9 @@ class SessionClient(Protocol[T_co]):
         """Return the n for which rank r holds shard r modulo n. It is 1 for a replicated model."""
 
     def state_dict(self, point: SyncPoint) -> Mapping[str, Any]:
-        """Return the weights and the optimizers of `point` as tensors, numbers, strings, lists and dicts.
+        """Return the weights of `point`, and what else is equal on replicas, as tensors, numbers, lists and dicts.
 
-        The tensors may be live ones, on any device.
+        The tensors may be live ones, on any device. The session adds the optimizers.
         """
 
     def write_checkpoint(self, directory: Path, point: SyncPoint) -> None:

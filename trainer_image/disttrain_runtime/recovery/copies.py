@@ -7,13 +7,16 @@ Otherwise the ranks send copies to their buddies during training.
 from __future__ import annotations
 
 import logging
+import random
+import time
 from collections.abc import Callable, Mapping
-from dataclasses import replace
-from typing import Any
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
 from disttrain_contract import paths
 from disttrain_contract.stall import Phase
 from disttrain_runtime.checkpoint.framework import FrameworkCheckpoints
+from disttrain_runtime.checkpoint.memory_file import RankFile, StateKey, read_stored_state, store_states
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import RecoveryError
 from disttrain_runtime.rank.runtime import RankRuntime
@@ -21,12 +24,20 @@ from disttrain_runtime.recovery.buddy import BuddyCopies
 from disttrain_runtime.recovery.client import MemoryState, SessionClient, SyncPoint
 from disttrain_runtime.recovery.consistency import digest_tensors
 from disttrain_runtime.recovery.dtensors import clone_state
-from disttrain_runtime.recovery.pod_memory import PodMemory
-from disttrain_runtime.recovery.rank_state import from_bytes, to_bytes
+from disttrain_runtime.recovery.history import StepHistory
+from disttrain_runtime.recovery.pod_memory import GROUP_ID_BITS, PodMemory
+from disttrain_runtime.recovery.rank_state import RankState, to_bytes
 from disttrain_runtime.recovery.shard_buffer import ShardBuffer
 from disttrain_runtime.recovery.snapshot.records import CheckedState
 
+if TYPE_CHECKING:
+    from disttrain_runtime.recovery.steps import StepProtocol
+
 logger = logging.getLogger(__name__)
+
+COLLECT_SECONDS = 2.0
+"""How long a survivor that saves alone waits for the states of other ranks. The last one to arrive finds them all."""
+_POLL_SECONDS = 0.05
 
 
 class MemoryCopies:
@@ -35,6 +46,7 @@ class MemoryCopies:
     Attributes:
         buddies: Makes the copies during training, and knows whether they fit. None if the call uses no memory.
         has_other_call: Whether the memory holds the state of another call of the script.
+        is_loaded: Whether training continues from memory.
     """
 
     def __init__(
@@ -51,7 +63,10 @@ class MemoryCopies:
         self._state = state
         self._memory = memory
         self.buddies: BuddyCopies | None = None
+        self.is_loaded = False
+        self._confirm: Callable[[], None] | None = None
         self._version = memory.start_fetch(group) if memory is not None else None
+        self._group_id = memory.group_id if memory is not None else int(group.broadcast_bytes(_create_group_id()))
         if memory is not None and memory.is_available:
             self.buddies = self._open_copies(memory)
         self.has_other_call = self._version is not None and self.find_step() is None
@@ -84,6 +99,20 @@ class MemoryCopies:
         """Whether a survivor would leave its live state."""
         return self.buddies is not None and self.buddies.has_replicas and not self.buddies.obstacle
 
+    @property
+    def loss(self) -> str:
+        """Why the state that the previous processes have left cannot be used, or an empty string."""
+        return self._memory.loss if self._memory is not None else ""
+
+    @property
+    def _author(self) -> list[int]:
+        return [self.buddies.owner if self.buddies is not None else 0, self._group.rank, self._group.world_size]
+
+    def load_history(self) -> StepHistory:
+        """Return the steps that the earlier processes of this rank have made in this call."""
+        file = self._memory.rank_file if self._memory is not None else RankFile()
+        return StepHistory(file.history if file.author == self._author else {})
+
     def find_step(self) -> int | None:
         """Return the step of this call that the previous processes have left completely, if there is one."""
         is_own = self._version is not None and self.buddies is not None and self._version.owner == self.buddies.owner
@@ -97,9 +126,20 @@ class MemoryCopies:
         """
         group = self._group
         assert self._memory is not None
-        shard = ShardBuffer(stored_copy).read() if stored_copy else self._memory.load(group, self._signal_transfer)
-        rank = group.rank % shard["world_size"]
-        self._state.expect_record(shard["records"], rank)
+        stored = ShardBuffer(stored_copy) if stored_copy else None
+        shard = stored.read() if stored is not None else self._memory.load(group, self._signal_transfer)
+        label = stored.label if stored is not None else self._version
+        assert label is not None
+        state = None
+        if label.num_ranks:
+            key = StateKey(label.group, label.step, group.rank % label.num_ranks)
+            data = read_stored_state(Path(stored_copy).parent, key) if stored else self._memory.rank_file.states[key]
+            state = RankState.decode(data or b"")
+        checked = shard["checked"]
+        is_resized = shard["world_size"] != group.world_size
+        can_refuse = self._checkpoints.is_enabled
+        self._confirm = lambda: self._state.load(checked, state, is_resized=is_resized, can_refuse=can_refuse)
+        self.is_loaded = True
         if changed := self._checkpoints.describe_changed_settings(shard["settings"]):
             self._runtime.checks.add_unchecked(f"the effect of settings that have changed ({changed})")
         if self._version is not None and not stored_copy:
@@ -109,9 +149,15 @@ class MemoryCopies:
         return MemoryState(
             state=shard["state"],
             snapshot=clone_state(shard["snapshot"]),
-            local=to_bytes(shard["locals"][rank]),
+            local=(state or RankState.decode(to_bytes(checked["own"]))).local,
             world_size=shard["world_size"],
         )
+
+    def confirm(self) -> None:
+        """Load the optimizers and the tracked state after the client has used the result of `load`, and check all."""
+        confirm, self._confirm = self._confirm, None
+        assert confirm is not None, "the client has not called load_state"
+        confirm()
 
     def detach(self) -> None:
         """Stop depending on what was fetched. All ranks must do so before the collective that precedes a sync point."""
@@ -125,40 +171,90 @@ class MemoryCopies:
             return
         self._group.confirm_collectives()
         self._signal_transfer()
-        if all(self._group.all_gather_int(digest_tensors(client.list_weights())[1])):
-            self.buddies.replicate(step, lambda: self._pack(client, take_point()), self._signal_transfer)
+
+        def pack() -> Mapping[str, Any]:
+            point = take_point()
+            return self._pack(client, point, RankState(point.locals[self._group.rank]))
+
+        if not self._group.all_reduce_max([not digest_tensors(client.list_weights())[1]])[0]:
+            self.buddies.replicate(step, pack, self._signal_transfer)
         self._runtime.heartbeat.enter(Phase.BETWEEN_STEPS)
 
-    def leave(self, client: SessionClient[Any], point: SyncPoint) -> bool:
+    def discard_earlier(self, *, is_restored: bool) -> None:
+        """Drop what earlier processes have left, after the first step of this one has passed its checks. Collective."""
+        if self._memory is None or (buddies := self.buddies) is None:
+            return
+        buddies.discard_other_calls()
+        self._memory.clear_rank_file()
+        if is_restored and not buddies.is_active:
+            buddies.discard()  # They would become older than a checkpoint.
+            self._group.barrier()  # The next check of the memory must not count them.
+
+    def forget_step(self, steps: StepProtocol, *, is_source_kept: bool) -> None:
+        """Make sure that no rank leaves the present state, before all of them fail. Collective."""
+        steps.configure(keeps_snapshots=False)
+        if self.buddies is not None and not is_source_kept:
+            self.buddies.wait()
+            self.buddies.close()
+            self.leave_rank_file(steps, with_states=False)
+        self._group.barrier()
+
+    def _list_states(self, steps: StepProtocol) -> dict[StateKey, bytes]:
+        by_step = steps.rank_states.items()
+        return {StateKey(self._group_id, step, rank): state for step, own in by_step for rank, state in own.items()}
+
+    def leave_rank_file(self, steps: StepProtocol, *, with_states: bool = True) -> None:
+        """Leave the recent steps, and the state of this rank and of those whose buddy it is."""
+        if self._memory is not None and self.buddies is not None:
+            file = self._memory.rank_file
+            file.states |= self._list_states(steps) if with_states else {}
+            file.call = paths.parse_call_number(self._checkpoints.call_name) or file.call
+            file.author = self._author
+            file.history = steps.history.export()
+            self._memory.write_rank_file()
+
+    def leave(self, client: SessionClient[Any], point: SyncPoint, steps: StepProtocol) -> bool:
         """Leave the state to which this rank has rolled back, and return whether the pod has it now."""
         if self.buddies is None or not self.can_leave:
             return False
-        group = self._group
-        num_shards = self.buddies.num_shards
-        ranks = range(group.rank % num_shards, group.world_size, num_shards)
-        point = replace(point, locals={rank: point.locals[rank] for rank in ranks})
         try:
-            # Without a volume, a recovery that reports what it lacks is better than starting over.
-            if (missing := self._state.describe_missing(list(ranks))) and self._checkpoints.is_enabled:
-                raise RecoveryError(missing)
             if not digest_tensors(client.list_weights())[1]:
                 raise RecoveryError("the weights are NaN or infinite")
-            shard = self._pack(client, point)
-            revision = -1 if missing else point.revision
-            self.buddies.keep(point.step, shard, self._signal_save, revision, is_whole=not self._state.is_sharded)
+            shard = self._pack(client, point, RankState.decode(steps.rank_states[point.step][self._group.rank]))
+            self.buddies.keep(point.step, shard, self._signal_save, point.revision, is_whole=not self._state.is_sharded)
         except Exception as error:  # A checkpoint may still succeed.
             logger.warning("step %d cannot be left in memory: %s", point.step, error)
             return False
         return True
 
-    def _pack(self, client: SessionClient[Any], point: SyncPoint) -> Mapping[str, Any]:
+    def collect_states(self, steps: StepProtocol, step: int) -> list[RankState]:
+        """Give the other survivors this rank's states through the volume, and return those of all ranks at `step`.
+
+        Raises:
+            RecoveryError: The state of a rank is not there in time.
+            OSError: The volume cannot be used.
+        """
+        states: dict[StateKey, bytes | None] = dict(own := self._list_states(steps))
+        keys = [StateKey(self._group_id, step, rank) for rank in range(self._group.world_size)]
+        if not all(map(own.get, keys)):
+            volume = self._checkpoints.open_call()
+            store_states(volume, own)
+            deadline = time.monotonic() + COLLECT_SECONDS
+            for key in keys:
+                while (state := states.get(key) or read_stored_state(volume.checkpoints, key)) is None:
+                    if time.monotonic() > deadline:
+                        raise RecoveryError(f"neither rank {key.rank} nor one of its buddies has stored its state yet")
+                    time.sleep(_POLL_SECONDS)
+                states[key] = state
+        return [RankState.decode(states[key] or b"") for key in keys]
+
+    def _pack(self, client: SessionClient[Any], point: SyncPoint, own: RankState) -> Mapping[str, Any]:
         assert self.buddies is not None
         self.buddies.call = paths.parse_call_number(self._checkpoints.call_name)
         return {
             "state": client.state_dict(point),
             "snapshot": point.snapshot,
-            "locals": {rank: from_bytes(local) for rank, local in point.locals.items()},
-            "records": self._state.pack_records(list(point.locals)),
+            "checked": self._state.pack(own, point.revision),
             "world_size": self._group.world_size,
             "call": self._checkpoints.call_name,
             "settings": self._checkpoints.settings,
@@ -179,3 +275,7 @@ class MemoryCopies:
 
     def _signal_save(self) -> None:
         self._runtime.heartbeat.enter(Phase.SAVING)
+
+
+def _create_group_id() -> bytes:
+    return str(random.SystemRandom().getrandbits(GROUP_ID_BITS)).encode()

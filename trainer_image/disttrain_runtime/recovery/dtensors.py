@@ -10,7 +10,6 @@ import sys
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
@@ -108,36 +107,6 @@ def count_shards(parameters: Iterable[Any], world_size: int) -> int:
         for mesh, placement in layouts
     }
     return counts.pop() if len(counts) == 1 else world_size
-
-
-def export_optimizer_shard(optimizer: Optimizer) -> dict[str, Any]:
-    """Return this rank's part of an optimizer's state with plain tensors. Nothing is copied.
-
-    Raises:
-        TypeError: A `DTensor` in the state is not sharded like its parameter.
-    """
-    parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
-    state = optimizer.state_dict()
-    plain = {index: dict(values) for index, values in state["state"].items()}
-    sharded: dict[int, dict[str, Tensor]] = {}
-    for index, values in plain.items():
-        for key in [key for key, value in values.items() if is_dtensor(value)]:
-            value = values.pop(key)
-            if (value.shape, value.placements) != (parameters[index].shape, parameters[index].placements):
-                raise TypeError(f"the optimizer's {key} is not sharded like its parameter")
-            sharded.setdefault(index, {})[key] = get_local_tensor(value)
-    return {"plain": {**state, "state": plain}, "sharded": sharded}
-
-
-def import_optimizer_shard(optimizer: Optimizer, shard: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the state dict for the result of `export_optimizer_shard`, with tensors of its own."""
-    parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
-    state: dict[str, Any] = clone_state(shard["plain"])
-    for index, values in shard["sharded"].items():
-        for key, local in values.items():
-            state["state"][index][key] = torch.empty_like(parameters[index], dtype=local.dtype)
-            get_local_tensor(state["state"][index][key]).copy_(local)
-    return state
 
 
 def load_local_tensors(targets: Mapping[str, Tensor], values: Mapping[str, Tensor]) -> None:

@@ -62,6 +62,6 @@ class BuddyExchange:
                 group.links.post(delta, buddy, group.channel_id)
 
     def receive(self, step: int) -> None:
-        """Wait for the ranks whose buddy this is. Call this after `send` and before the update. Raises PeerGoneError."""
+        """Wait for the ranks whose buddy this is. Call this between `send` and the update. Raises PeerGoneError."""
         for rank, wait in self._receivers.items():
             self.states[step][rank] = self._latest[rank] = apply_delta(self._latest[rank], wait())

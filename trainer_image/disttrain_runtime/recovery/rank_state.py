@@ -1,6 +1,6 @@
 """Captures the state that differs between ranks as bytes of a fixed length, and copies weights between ranks.
 
-An unchanged script is never reseeded. Its ranks instead give each other these bytes in every step, so that each
+An unchanged script is never reseeded. Its ranks instead give their buddies these bytes in every step, so that each
 rank continues with its own random numbers and running statistics after a restart.
 """
 
@@ -11,15 +11,15 @@ import math
 import random
 import struct
 import sys
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
-from typing import Any
+from collections.abc import Mapping
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 
 from disttrain_runtime.errors import RecoveryError
-from disttrain_runtime.system.patching import patch_attribute
+from disttrain_runtime.recovery.dtensors import is_dtensor
+from disttrain_runtime.serialization.digests import list_dense_parts
 from disttrain_runtime.torch_compat.modules import get_buffer_table, get_non_persistent_names
 
 _PYTHON_STATE = struct.Struct("=625Id")
@@ -27,6 +27,31 @@ _PYTHON_STATE = struct.Struct("=625Id")
 _NUMPY_STATE = struct.Struct("=2496sqqd")
 """The Mersenne Twister's words, its position (-1 for no state), and whether and which normal variate is cached."""
 _LENGTH = struct.Struct("=q")
+
+
+class RankState(NamedTuple):
+    """What only one rank has at a sync point. Any replica of the model makes it that rank's whole state.
+
+    Attributes:
+        local: What the client has passed to `before_update`.
+        row: The checksums and the small values of the tracked state. See `CarriedState`.
+        constants: The checksums of the tracked tensors that training does not change.
+        checksums: Those of the live weights and optimizers, if the rank has survived at this step.
+    """
+
+    local: bytes
+    row: bytes = b""
+    constants: bytes = b""
+    checksums: bytes = b""
+
+    def encode(self) -> bytes:
+        """Return the state as bytes."""
+        return join_parts(*self)
+
+    @classmethod
+    def decode(cls, data: bytes) -> RankState:
+        """Invert `encode`."""
+        return cls(*split_parts(data))
 
 
 def to_bytes(tensor: Tensor) -> bytes:
@@ -88,13 +113,20 @@ def export_weights(model: nn.Module) -> dict[str, Tensor]:
         for name, buffer in get_buffer_table(module).items()
         if buffer is not None and name not in get_non_persistent_names(module)
     }
-    return {name: _strip_subclass(tensor.data) for name, tensor in (*model.named_parameters(), *buffers.items())}
+    weights: dict[str, Tensor] = {}
+    for name, tensor in (*model.named_parameters(), *buffers.items()):
+        data = tensor.data
+        if type(data) is Tensor or is_dtensor(data):
+            weights[name] = data
+        elif hasattr(data, "__tensor_flatten__"):  # A quantized weight of torchao consists of other tensors.
+            weights |= {f"{name}#{index}": part.data for index, part in enumerate(list_dense_parts(data))}
+        else:  # One of bitsandbytes has memory of its own.
+            weights[name] = data.as_subclass(Tensor) if _has_own_memory(data) else data
+    return weights
 
 
-def _strip_subclass(tensor: Tensor) -> Tensor:
-    """Return a plain tensor for a subclass that has memory of its own, such as a quantized weight of bitsandbytes."""
-    is_wrapper = type(tensor).__torch_dispatch__ is not Tensor.__torch_dispatch__
-    return tensor if type(tensor) is Tensor or is_wrapper else tensor.as_subclass(Tensor)
+def _has_own_memory(tensor: Tensor) -> bool:
+    return type(tensor).__torch_dispatch__ is Tensor.__torch_dispatch__
 
 
 def load_weights(model: nn.Module, weights: Mapping[str, Any]) -> None:
@@ -104,22 +136,3 @@ def load_weights(model: nn.Module, weights: Mapping[str, Any]) -> None:
         raise RecoveryError("the model has other parameters or buffers than before the restart")
     for name, tensor in own.items():
         tensor.copy_(weights[name])
-
-
-@contextmanager
-def keep_optimizer_dtypes(optimizer: torch.optim.Optimizer) -> Iterator[None]:
-    """Keep `load_state_dict` from rounding the state to the dtype of its parameter, as for Adafactor in bfloat16."""
-    load = optimizer.load_state_dict
-
-    def load_state_dict(state: dict[str, Any]) -> None:
-        load(state)
-        indices = (index for group in state.get("param_groups", ()) for index in group["params"])
-        parameters = (parameter for group in optimizer.param_groups for parameter in group["params"])
-        for index, parameter in zip(indices, parameters, strict=False):
-            live = optimizer.state.get(parameter, {})
-            for name, saved in state["state"].get(index, {}).items():
-                if type(saved) is type(live.get(name)) is Tensor and saved.dtype != live[name].dtype:
-                    live[name] = saved.to(live[name].device, copy=True)
-
-    with patch_attribute(optimizer, "load_state_dict", load_state_dict):
-        yield

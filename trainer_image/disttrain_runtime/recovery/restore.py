@@ -17,7 +17,7 @@ from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.client import MemoryState, Start
 from disttrain_runtime.recovery.copies import MemoryCopies
 from disttrain_runtime.recovery.saving import CheckpointSaver
-from disttrain_runtime.recovery.snapshot.records import CheckedState
+from disttrain_runtime.recovery.snapshot.records import CheckedState, find_tensors_file
 
 
 class StateRestorer:
@@ -82,6 +82,16 @@ class StateRestorer:
             self._runtime.checks.add_unchecked(f"the effect of settings that have changed ({changed})")
         return checkpoint
 
+    @property
+    def loads_optimizers(self) -> bool:
+        """Whether `confirm_restore` loads the optimizers, so that the client must not let its framework do so."""
+        if (checkpoint := self.start.checkpoint) is None:
+            return True
+        if checkpoint.path is None or not checkpoint.is_verified:
+            return False
+        is_resized = checkpoint.world_size != self._group.world_size
+        return find_tensors_file(checkpoint.path, self._group.rank, is_resized=is_resized) is not None
+
     def load_state(self) -> MemoryState:
         """Wait for the state in memory, and return it. Call this once if `start` has no checkpoint. Collective.
 
@@ -95,7 +105,7 @@ class StateRestorer:
         return self._loaded
 
     def confirm_restore(self) -> None:
-        """Restore the tracked state, and compare the weights and the optimizers with those that were recorded.
+        """Restore the tracked state and, if `loads_optimizers`, the optimizers, and compare all with what was live.
 
         Call this after the load, from memory or from a checkpoint. It does not communicate.
 
@@ -107,7 +117,8 @@ class StateRestorer:
         if checkpoint is None:
             assert self._loaded is not None, "the client has not called load_state"
             self._loaded.state.clear()
-            self._state.confirm_memory(is_resized=self._loaded.world_size != self._group.world_size)
+            with convert_to_recovery_error("the state in memory cannot be loaded"):
+                self._copies.confirm()
         elif checkpoint.path is not None and not checkpoint.is_plain:
             self._state.confirm_checkpoint(
                 checkpoint.path,

@@ -64,6 +64,11 @@ class CheckpointSaver:
         rank_info = self._config.rank_info
         return (rank_info.rank if self._transfer is None else rank_info.local_rank) == 0
 
+    @property
+    def has_own_optimizers(self) -> bool:
+        """Whether each rank's optimizers are saved apart, because the framework's file of one rank would be wrong."""
+        return self._state.has_own_tensors and not self._state.are_optimizers_equal and not self._state.is_sharded
+
     def share_directory(self, path: Path) -> Path:
         """Return where this rank can read a directory in rank zero's job directory. Collective."""
         return self._transfer.broadcast(path) if self._transfer is not None else path
@@ -80,7 +85,6 @@ class CheckpointSaver:
                     logger.warning("this rank cannot save step %d alone, because %s", step, lost)
                     self._checkpoints.discard(draft)
                     return
-                self._state.write_all_ranks(draft)
             self._commit(draft, step, self._write_error)
 
         self._checkpoints.save_without_group(step, fill)

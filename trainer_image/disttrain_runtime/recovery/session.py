@@ -7,6 +7,8 @@ Every recovery is a restart:
    it does not fit, or if the pod must stop, the survivor writes a checkpoint instead (`saving`).
 3. All ranks start again, and run the script from the top.
 4. Each loads the newest complete state from memory or from a checkpoint, and compares it with the record (`restore`).
+
+`protection` tests before any failure that this would work.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, nullcontext, suppress
 from dataclasses import replace
-from functools import cache, partial
+from functools import cache
 from pathlib import Path
 from typing import Any, NoReturn, TypeVar
 
@@ -27,6 +29,7 @@ from disttrain_contract.messages import RecoveryMode
 from disttrain_contract.stall import Phase
 from disttrain_runtime.checkpoint.framework import FrameworkCheckpoints
 from disttrain_runtime.distributed.group import is_group_aborted
+from disttrain_runtime.distributed.linked_group import link_ranks
 from disttrain_runtime.errors import (
     FencedError,
     LaunchError,
@@ -40,21 +43,20 @@ from disttrain_runtime.errors import (
     is_peer_failure,
     unwrap_checkpoint_error,
 )
-from disttrain_runtime.rank.checks import Check
 from disttrain_runtime.rank.connection import AgentConnection, connect
 from disttrain_runtime.rank.heartbeat import track_compilation
 from disttrain_runtime.rank.reporting import configure_logging
 from disttrain_runtime.rank.spare import wait_for_promotion
-from disttrain_runtime.recovery.buddy import COPIES_OFF, BuddyCopies
 from disttrain_runtime.recovery.client import SessionClient, SyncPoint, TrainingCall
 from disttrain_runtime.recovery.consistency import digest_tensors
 from disttrain_runtime.recovery.coordinator import ControlFlags
 from disttrain_runtime.recovery.copies import MemoryCopies
 from disttrain_runtime.recovery.loop import defer_sigterm_handler
 from disttrain_runtime.recovery.pod_memory import get_pod_memory
+from disttrain_runtime.recovery.protection import FIRST_REVIEWS, Protection
 from disttrain_runtime.recovery.restore import StateRestorer
 from disttrain_runtime.recovery.saving import CheckpointSaver
-from disttrain_runtime.recovery.script_group import attach_group, get_script_group
+from disttrain_runtime.recovery.script_group import get_script_group
 from disttrain_runtime.recovery.snapshot.records import CheckedState
 from disttrain_runtime.recovery.snapshot.tracker import StateRoots
 from disttrain_runtime.recovery.status import CallStatus
@@ -105,6 +107,7 @@ class TrainingSession:
         checkpoints: The checkpoints on the volume.
         status: Takes notes and metrics.
         steps: Keeps the state of the last completed step.
+        protection: Knows what a recovery would restore, and takes what the client knows to be lost.
         saver: Commits the framework's checkpoints.
         restorer: Provides the state in memory, and checks each load.
     """
@@ -118,28 +121,24 @@ class TrainingSession:
         config = runtime.config
         self._call = call
         self._connection = connection
-        self._obstacle = call.obstacle
-        self._is_first_step = True
-        self._can_leave_alone = False
-        """Whether any rank could leave the whole state at any moment. Otherwise a planned stop needs a checkpoint."""
         self.heartbeat = connection.heartbeat
         self.heartbeat.enter(Phase.STARTING)
         self.checks = runtime.checks
         self.checks.reset()
         if (script_group := get_script_group()) is not None:
             script_group.stop_recording()
-        group = self.group = attach_group(call.device)
+        group = self.group = link_ranks(call.device)
         checkpoints = self.checkpoints = _get_checkpoints(connection)
-        data = group.all_gather_int(call.identity.data)[0]  # All ranks must choose the same directory.
+        data = int(group.broadcast_bytes(str(call.identity.data).encode()))  # All ranks must choose the same directory.
         checkpoints.begin_call(replace(call.identity, data=data), call.kept_checkpoints, call.adapts_interval)
         checkpoints.join(config)
         state = self._state = CheckedState(call.device, config.identity.job_uid, self.checks, call.is_sharded)
-        self._is_protected = group.world_size > 1 and config.run.in_process_recovery
         # A single rank leaves nothing, but it may be what remains of a larger group.
         memory = get_pod_memory(runtime) if config.run.in_process_recovery and not call.obstacle else None
         self._copies = MemoryCopies(runtime, group, checkpoints, state, memory)
         self.status = CallStatus(connection, group, call.identity.framework)
-        self.steps = StepProtocol(runtime, group, state, self._request_flags)
+        self.steps = StepProtocol(runtime, group, state, self._copies.load_history(), self._request_flags)
+        self.protection = Protection(runtime, group, call, checkpoints, state, self._copies, self.steps, self.status)
         self.saver = CheckpointSaver(runtime, group, checkpoints, state, self._list_replicated)
         self.restorer = StateRestorer(runtime, group, checkpoints, state, self._copies, self.saver)
 
@@ -162,7 +161,7 @@ class TrainingSession:
             TrainingStopped: This rank or a peer received SIGTERM, or all ranks restart. The state has been saved if
                 that was possible.
         """
-        self._client = client
+        self._client = self.protection.client = client
         runtime = self._runtime
         with ExitStack() as cleanup:
             cleanup.callback(self._release)
@@ -184,10 +183,12 @@ class TrainingSession:
     def _train(self, named_checkpoint: Path | None, read_step: Callable[[Path], int]) -> Any:
         self._runtime.start_recovering()
         self._runtime.handle_sigterm()
-        self.status.set_mode(self.recovery_mode)
-        if self._obstacle:
-            self.disable_snapshots(self._obstacle)
+        self.protection.announce()
+        self.protection.disable_snapshots()
+        if self._copies.loss:
+            self.status.add_note(self._copies.loss)
         start = self.restorer.find_start(named_checkpoint, read_step)
+        self.steps.can_return = start.checkpoint is None and self.checkpoints.is_enabled
         self._connection.is_repeating_call = start.checkpoint is not None and start.checkpoint.is_finished
         self.steps.step = start.step
         self.heartbeat.enter(Phase.STARTING, start.step)
@@ -214,7 +215,7 @@ class TrainingSession:
     def _end_steps(self) -> None:
         self.steps.finish()
         self._runtime.stop_recovering()
-        self.status.set_mode(self.recovery_mode)
+        self.protection.announce()
         self.heartbeat.enter(Phase.BETWEEN_STEPS)
 
     def _wait_for_writes(self) -> None:
@@ -226,17 +227,6 @@ class TrainingSession:
 
     # What is protected
 
-    @property
-    def recovery_mode(self) -> RecoveryMode:
-        """What this rank would do if a peer failed now."""
-        has_state = self.steps.sync_point is not None
-        is_training = self.steps.phase is not StepPhase.FINISHED
-        if (self._copies.is_active and is_training) or (has_state and self._copies.can_leave):
-            return RecoveryMode.MEMORY
-        if not self.checkpoints.is_enabled:
-            return RecoveryMode.RESTART
-        return RecoveryMode.SURVIVOR_CHECKPOINT if has_state and not self._call.is_sharded else RecoveryMode.CHECKPOINT
-
     def track_state(self, roots: StateRoots, *, captures_each_step: bool = False) -> None:
         """Carry the state that is reachable from `roots`. Call this after the set-up hooks. Collective.
 
@@ -245,31 +235,11 @@ class TrainingSession:
             captures_each_step: Whether the client uses `save(at_sync_point=True)` even without `keeps_snapshots`.
         """
         self._state.track(roots, self.group.world_size)
-        keeps_snapshots = self._is_protected and not self._obstacle
-        if (buddies := self._copies.buddies) is not None:
-            buddies.join(self.group, self._client.count_shards(self.group.world_size))
-        elif keeps_snapshots:
-            self._note_no_memory("the ranks were not started by the agent or by a shell")
-        if self._call.is_sharded:
-            keeps_snapshots &= buddies is not None and buddies.has_replicas
-        self.steps.configure(keeps_snapshots=keeps_snapshots, captures_state=captures_each_step)
-        self.status.set_mode(self.recovery_mode)
+        self.protection.start(captures_each_step=captures_each_step)
 
     def disable_snapshots(self, obstacle: str) -> None:
         """Give up the state of the last step for this call, and say why. All ranks must do so before the same step."""
-        self._obstacle = obstacle
-        self.steps.configure(keeps_snapshots=False)
-        if self._is_protected and not self._copies.is_active:
-            self.status.add_note(f"a failure loses the steps since the last checkpoint: {obstacle}", self.recovery_mode)
-
-    def _note_no_memory(self, obstacle: str) -> None:
-        if self._call.is_sharded:
-            effect = COPIES_OFF
-        elif self.checkpoints.is_enabled:
-            effect = "the state is not kept in memory, so a recovery goes through the volume"
-        else:
-            effect = "the state is not kept in memory, and the job has no volume, so a failure starts training over"
-        self.status.add_note(f"{effect}: {obstacle}", self.recovery_mode)
+        self.protection.disable_snapshots(obstacle)
 
     def refuse_independent_ranks(self, problem: str) -> None:
         """Raise `LaunchError` because the ranks do not average their gradients, unless the job has asked for that."""
@@ -284,9 +254,13 @@ class TrainingSession:
 
     def _request_flags(self, step: int) -> ControlFlags:
         runtime = self._runtime
-        if self._is_first_step:
+        if not self.steps.num_steps:
             self._copies.detach()
-        flags = ControlFlags(stop=self.group.rank + 1 if runtime.stop_requested else 0, leave=runtime.is_superseded())
+        flags = ControlFlags(
+            stop=self.group.rank + 1 if runtime.stop_requested else 0,
+            leave=runtime.is_superseded(),
+            check=self.protection.is_review_due(step),
+        )
         if not self.group.is_rank_zero:
             return flags
         now = runtime.clock()
@@ -304,50 +278,36 @@ class TrainingSession:
         Raises:
             PeerStoppedError: A rank must stop, and the others restart from memory without waiting for a checkpoint.
         """
-        flags = self.steps.flags
-        buddies = self._copies.buddies
-        if self._is_first_step:
-            self._can_leave_alone = not self._call.is_sharded and not self.steps.has_early_updates
-            self.status.set_mode(self.recovery_mode, can_resize=self._waits_for_restart)
-            if buddies is not None:
-                buddies.discard_other_calls()
-            self._check_replicas()
+        steps = self.steps
+        protection = self.protection
+        is_first_step = steps.num_steps == 1
+        steps.compare_tracked_state()
+        if steps.num_steps in FIRST_REVIEWS or steps.flags.check or steps.flags.save:
+            protection.review()
+        if is_first_step:
+            protection.announce()
         is_restored = self.checks.is_pending
         if is_restored:
             self._publish_checks()
+        flags = steps.flags
         if flags.report or flags.stop:  # A new step completes a recovery, so it is reported after the checks.
-            self.status.report(self.steps.step, is_final=bool(flags.stop))
-        if buddies is not None and is_restored and not buddies.is_active:
-            buddies.discard()  # They would become older than a checkpoint.
-            self.group.barrier()  # The check below must not count them.
-        if self._is_first_step or flags.report or flags.stop:
-            self._update_mode()
-        self._is_first_step = False
+            self.status.report(steps.step, is_final=bool(flags.stop))
+        if is_first_step:
+            self._copies.discard_earlier(is_restored=is_restored)
+        if is_first_step or flags.report or flags.stop:
+            protection.check_memory()
         self.heartbeat.enter(Phase.BETWEEN_STEPS)
-        if flags.stop and flags.leave and self._waits_for_restart:
-            raise PeerStoppedError(f"rank {flags.stop - 1} was asked to stop after step {self.steps.step}")
+        if flags.stop and flags.leave and protection.waits_for_restart:
+            raise PeerStoppedError(f"rank {flags.stop - 1} was asked to stop after step {steps.step}")
         return flags
 
-    def _update_mode(self) -> None:
-        """Find out what a survivor could do now, and tell the agent. Collective."""
-        if self._copies.buddies is not None:
-            self._check_memory(self._copies.buddies)
-            is_whole = self._state.carried.is_row_complete and not self.steps.has_early_updates
-            self._can_leave_alone = not self._call.is_sharded and all(self.group.all_gather_int(is_whole))
-        self.status.set_mode(self.recovery_mode, can_resize=self._waits_for_restart)
-
-    def _check_memory(self, buddies: BuddyCopies) -> None:
-        point = self.steps.sync_point
-        # A framework's whole state may be costly to assemble, but a shard can leave out frozen weights.
-        is_shard = self._call.is_sharded and point is not None
-        buddies.check_memory(
-            lambda: self._client.state_dict(point) if is_shard and point else self._state.list_tensors()
-        )
-        if buddies.obstacle and not self._obstacle:
-            self._note_no_memory(buddies.obstacle)
+    @property
+    def copies_shards(self) -> bool:
+        """Whether `copy_shard` makes copies."""
+        return self._copies.is_active
 
     def copy_shard(self, take_snapshot: Callable[[], Mapping[str, Any]], read_local: Callable[[], bytes]) -> None:
-        """Copy the present state of a sharded model to the buddies, if the job has any. Collective.
+        """Copy the present state to the buddies, if no replica could stand in for this rank. Collective.
 
         Call this when `run_sync_point` asks for it and before each save, so that no copy is older than a checkpoint.
         """
@@ -357,32 +317,19 @@ class TrainingSession:
             self._client, lambda: SyncPoint(step=step, snapshot=take_snapshot(), locals={rank: read_local()}), step
         )
         if self._copies.buddies is not None and self._copies.buddies.obstacle:
-            self._note_no_memory(self._copies.buddies.obstacle)
-
-    def _check_replicas(self) -> None:
-        """Compare the parameters of the ranks, after the first step of this process and at the end. Collective."""
-        parameters = self._list_replicated()
-        if not parameters or self.group.world_size == 1:
-            return
-        were_equal = self._state.are_replicas_equal
-        self._state.are_replicas_equal = self._are_equal(parameters)
-        if self._state.are_replicas_equal:
-            self.checks.add_passed(Check.REPLICAS)
-            return
-        self.checks.remove_passed(Check.REPLICAS)
-        self.disable_snapshots("the weights differ between the ranks")
-        if were_equal and self.checks.is_pending and self.restorer.start.checkpoint is None:
-            raise RecoveryError("the weights differ between the ranks after the first new step")
-        if were_equal:
-            self.checks.add_not_restored(f"equal weights on all ranks (they differ after step {self.steps.step})")
+            self.protection.note_no_memory(self._copies.buddies.obstacle)
 
     def _are_equal(self, tensors: Sequence[Tensor]) -> bool:
-        return len(set(self.group.all_gather_int(digest_tensors(tensors)[0]))) == 1
+        digest = digest_tensors(tensors)[0]
+        return sum(self.group.all_reduce_max([digest, -digest])) == 0
 
     def check_comm_hooks(self, model: torch.nn.Module) -> None:
-        """Report lost state of DDP's hooks. Call this after each step, because the first one may register them."""
-        if self.checks.is_pending and has_hook_state(model):
-            self.checks.add_not_restored("the state of DDP's communication hook")
+        """Report the state of DDP's hooks. Call this after each step, because the first one may register them."""
+        if not self.steps.num_steps and has_hook_state(model):
+            lost = "the state of DDP's communication hook"
+            self.protection.add_problem(lost, "Use a hook without state, such as bf16_compress_hook")
+            if self.checks.is_pending:
+                self.checks.add_not_restored(lost)
 
     def _publish_checks(self) -> None:
         if not self.restorer.is_confirmed:
@@ -399,7 +346,7 @@ class TrainingSession:
             PeerStoppedError: Another rank did.
         """
         runtime = self._runtime
-        if runtime.stop_requested or not self._waits_for_restart:
+        if runtime.stop_requested or not self.protection.waits_for_restart:
             self.heartbeat.enter(Phase.SAVING)
             self.checkpoints.finish(is_result=False)
             if self.group.is_rank_zero:
@@ -419,18 +366,13 @@ class TrainingSession:
         if self.restorer.start.checkpoint is None:
             self._copies.detach()
         self.status.report(self.steps.step, is_final=True)
-        self._check_replicas()
+        self.protection.compare_replicas()
         self._publish_checks()
         if self._copies.buddies is not None:
             self._copies.buddies.wait()
         self._end_steps()
 
     # After a failure
-
-    @property
-    def _waits_for_restart(self) -> bool:
-        """Whether the agent keeps this process after a failure, until the next group is ready to start."""
-        return self.recovery_mode is RecoveryMode.MEMORY and self._can_leave_alone
 
     def _handle_failure(self, error: BaseException) -> None:
         """Leave the state if it is still of use, and exit. Return if the script should see the error."""
@@ -453,10 +395,10 @@ class TrainingSession:
             raise TrainingStopped from None
 
     def _is_survivor(self, error: Exception) -> bool:
-        if self.recovery_mode in (RecoveryMode.CHECKPOINT, RecoveryMode.RESTART) or is_device_lost(error):
+        if self.protection.mode in (RecoveryMode.CHECKPOINT, RecoveryMode.RESTART) or is_device_lost(error):
             return False
         if isinstance(error, PeerStoppedError):
-            return self._waits_for_restart  # Otherwise the group has saved this step.
+            return self.protection.waits_for_restart  # Otherwise the group has saved this step.
         return is_peer_failure(error) or is_device_failure(error) or is_group_aborted()
 
     def _leave_state(self, error: Exception) -> None:
@@ -473,16 +415,21 @@ class TrainingSession:
         runtime.leave_failed_group()
         if self._copies.buddies is not None:
             self._copies.buddies.cancel()
-        point = self.steps.roll_back()
+        try:
+            point = self.steps.roll_back()
+        finally:
+            self._copies.leave_rank_file(self.steps)
         if not is_cause and not runtime.stop_requested:
             runtime.report_group_aborted(error, self.steps.step, point.step if point is not None else None)
         # A step whose checks are still pending may be wrong, and the source of this group is still there.
         if point is None or self.checks.is_unverified(point.step):
             return
-        is_kept = (self._call.is_sharded or not runtime.is_stopping_pod) and self._copies.leave(self._client, point)
+        is_kept = (self._call.is_sharded or not runtime.is_stopping_pod) and self._copies.leave(
+            self._client, point, self.steps
+        )
         # An earlier call that has to train again would drop the state of this one from memory.
         is_safe = is_kept and not (self.checkpoints.is_enabled and self.checkpoints.has_unsaved_call)
-        if is_safe and self._waits_for_restart and runtime.wait_for_restart():
+        if is_safe and self.protection.waits_for_restart and runtime.wait_for_restart():
             with suppress(Exception):
                 self.checkpoints.wait_briefly(COMMIT_SECONDS)
             runtime.exit_for_restart()
@@ -492,10 +439,8 @@ class TrainingSession:
         self.heartbeat.enter(Phase.SAVING)
         try:
             self.checkpoints.wait()
-            if not self._call.is_sharded and (missing := self._state.describe_missing()):
-                logger.warning("this rank cannot save step %d alone, because %s", point.step, missing)
-            elif not self._call.is_sharded:
-                self.saver.save_without_group(point.step, partial(self._client.write_checkpoint, point=point))
+            if not self._call.is_sharded and self.checkpoints.is_enabled:
+                self._write_without_group(point)
             config = self._runtime.config
             if self._runtime.is_stopping_pod or config.run.checkpoint.is_remote_only:  # Or the next rank zero uploads.
                 self.checkpoints.finish(is_result=False)
@@ -503,6 +448,20 @@ class TrainingSession:
             pass  # A newer group continues without this rank.
         except Exception:  # This must not take the place of the failure that the rank reports.
             logger.exception("step %d could not be saved without the other ranks", point.step)
+
+    def _write_without_group(self, point: SyncPoint) -> None:
+        try:
+            states = self._copies.collect_states(self.steps, point.step)
+        except RecoveryError as lost:
+            logger.info("this rank does not save step %d, because %s", point.step, lost)
+            return
+
+        def write(directory: Path) -> None:
+            self._state.write_all_ranks(directory, states, self.group.rank, point.revision)
+            locals_ = {rank: state.local for rank, state in enumerate(states)}
+            self._client.write_checkpoint(directory, replace(point, locals=locals_))
+
+        self.saver.save_without_group(point.step, write)
 
     def _give_up_grace_period(self) -> None:
         """Tell the agent if a blocked rank has nothing to save, as `_release` would. Control thread.

@@ -64,8 +64,8 @@ class ShardBuffer:
 
     _views: ClassVar[list[weakref.ref[memoryview]]] = []
 
-    def __init__(self, path: str | None = None) -> None:
-        self._fd = os.open(path, os.O_RDWR) if path else syscalls.memfd_create("disttrain-shard")
+    def __init__(self, path: str | os.PathLike[str] | None = None, flags: int = os.O_RDWR) -> None:
+        self._fd = os.open(path, flags, 0o666) if path else syscalls.memfd_create("disttrain-shard")
         weakref.finalize(self, os.close, self._fd)
 
     @property

@@ -43,6 +43,14 @@ class CallStatus:
             self._instrumentation = changed
             self._connection.take_over(changed)
 
+    def set_not_recoverable(self, problems: tuple[str, ...]) -> None:
+        """Tell the agent what a recovery would not restore, which may be nothing."""
+        if self._group.is_rank_zero:
+            for problem in set(problems).difference(self._instrumentation.not_recoverable or ()):
+                logger.warning("after a failure, %s", problem)
+        self._instrumentation = replace(self._instrumentation, not_recoverable=problems)
+        self._connection.take_over(self._instrumentation)
+
     def add_note(self, note: str, mode: RecoveryMode | None = None) -> None:
         """Add a sentence about a feature that is off or a result that is not exact, with the mode that it implies."""
         if note in self._notes:

@@ -1,28 +1,37 @@
 """`StepProtocol`: keeps the state of the last completed optimizer step, so that a survivor can return to it.
 
 Until the next update, the weights and the optimizer are still those of that step, and the client has a snapshot of the
-small things. Just before each update the ranks exchange what differs between them, together with their requests for the
-next sync point. A rank that has passed this exchange therefore has the state of every rank.
+small things. Just before each update, a rank sends what only it has to its buddies (`exchange`). What follows the step,
+such as a save or a stop, has by then been agreed in the background.
 """
 
 from __future__ import annotations
 
-import struct
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from enum import Enum, auto
 from typing import Any
 
+import xxhash
+from torch import Tensor
+
 from disttrain_contract.stall import Phase
 from disttrain_runtime.distributed.group import Group
+from disttrain_runtime.distributed.linked_group import LinkedGroup
 from disttrain_runtime.errors import PeerGoneError, RecoveryError
 from disttrain_runtime.rank.runtime import RankRuntime
+from disttrain_runtime.recovery.agreement import Agreement, start_agreement
 from disttrain_runtime.recovery.client import SyncPoint
 from disttrain_runtime.recovery.coordinator import ControlFlags, update_together
-from disttrain_runtime.recovery.rank_state import join_parts, split_parts
+from disttrain_runtime.recovery.exchange import BuddyExchange
+from disttrain_runtime.recovery.history import StepHistory
+from disttrain_runtime.recovery.rank_state import RankState, capture_rng
 from disttrain_runtime.recovery.snapshot.records import CheckedState
 
-_FLAGS = struct.Struct(f"={len(ControlFlags().to_ints())}q")
+MAX_OVERLAP_SECONDS = 1.0
+"""After a longer step, a rank makes its requests only before the update, so that a stop need not wait for another."""
+_ROWS_PER_RANK = 3
+"""A rank holds its own row and those of two others."""
 
 
 class StepPhase(Enum):
@@ -47,11 +56,21 @@ class StepProtocol:
         sync_point: The state to which this rank can return, or None.
         keeps_snapshots: Whether the client must pass snapshots and the rank's own state.
         has_early_updates: Whether the client has called `begin_early_update`.
+        has_random_updates: Whether an optimizer step has drawn random numbers, after the generators were sent.
         flags: What the ranks have agreed on in the last `before_update`.
+        num_steps: The number of steps that this process has completed.
+        num_shards: Rank r is a replica of rank r modulo this number.
+        history: The batches and the learning rates of recent steps, also of those before a restart.
+        can_return: Whether the state came from memory, and a checkpoint could take its place.
     """
 
     def __init__(
-        self, runtime: RankRuntime, group: Group, state: CheckedState, request: Callable[[int], ControlFlags]
+        self,
+        runtime: RankRuntime,
+        group: Group,
+        state: CheckedState,
+        history: StepHistory,
+        request: Callable[[int], ControlFlags],
     ) -> None:
         """Prepare the protocol. `request` returns what this rank asks for at the sync point after a given step."""
         self._runtime = runtime
@@ -60,15 +79,31 @@ class StepProtocol:
         self._state = state
         self._request = request
         self._captures_state = False
-        self._exchanged: list[list[bytes]] = []
+        self._channel = group.open_channel()
+        self._exchange: BuddyExchange | None = None
+        self._agreement: Callable[[], Agreement] | None = None
+        self._compared: Mapping[str, str] = {}
+        """The checksums of the tracked state in the last step, which the next agreement compares."""
+        self._must_compare = True
+        self._constants = self._rng = b""
+        self._step_began = 0.0
+        self._is_step_short = False
+        self.history = history
+        self.can_return = False
+        self.num_steps = 0
+        self.num_shards = 1
         self.step = 0
         self.phase = StepPhase.STARTING
         self.sync_point: SyncPoint | None = None
-        self.keeps_snapshots = self.has_early_updates = False
+        self.keeps_snapshots = self.has_early_updates = self.has_random_updates = False
         self.flags = ControlFlags()
 
     def configure(self, *, keeps_snapshots: bool, captures_state: bool = False) -> None:
         """Choose what is kept in each step. `captures_state` keeps the tracked state even without snapshots."""
+        if keeps_snapshots and self._exchange is None:
+            channel = self._group.open_channel()
+            assert isinstance(channel, LinkedGroup)
+            self._exchange = BuddyExchange(channel)
         self.keeps_snapshots = keeps_snapshots
         self._captures_state |= captures_state
         self.sync_point = self.sync_point if keeps_snapshots else None
@@ -80,8 +115,20 @@ class StepProtocol:
             PeerGoneError: The group is superseded.
         """
         self.raise_if_superseded()
+        if self._agreement is None and self._is_step_short and not self.has_early_updates:
+            self._agreement = self._start_agreement()
         self._heartbeat.enter(Phase.LOADING, self.step)
         self._heartbeat.enter(Phase.SYNCHRONIZING)  # Frameworks communicate while they load data.
+
+    def _start_agreement(self) -> Callable[[], Agreement]:
+        local = self._state.carried.rank_local_keys
+        shared = "".join([key + checksum for key, checksum in self._compared.items() if key not in local])
+        checksums = {"": xxhash.xxh3_64_hexdigest(shared.encode())} if self.keeps_snapshots else {}
+        return start_agreement(self._channel, self._request(self.step + 1).to_ints(), checksums, self.num_shards)
+
+    def record_batch(self, name: str, read_digest: Callable[[], object]) -> None:
+        """Record a batch of the current step, so that a repetition of the step is compared with it."""
+        self.history.add(self.step + 1, name, read_digest)
 
     def raise_if_superseded(self) -> None:
         """Raise `PeerGoneError` if the next group waits for this rank. Call this during long work between steps."""
@@ -104,37 +151,69 @@ class StepProtocol:
         self.has_early_updates = True
 
     def before_update(self, read_local: Callable[[], bytes] = bytes) -> bytes:
-        """Agree on what follows this step, and exchange the ranks' own state. Collective.
+        """Send this rank's own state to its buddies, and learn what follows this step. Collective.
 
         Args:
             read_local: Returns what the next process of this rank needs. It is called after the wait for the device.
 
         Returns:
             The result of `read_local`.
+
+        Raises:
+            RecoveryError: The first step after a restart from memory is not the one that was interrupted.
         """
         group = self._group
         carried = self._state.carried
         is_updated = self.phase is StepPhase.UPDATING
         row = b""
         if self.keeps_snapshots:
-            row = carried.check_step(group.wait_for_device, group.world_size, is_updated=is_updated)
+            row = carried.check_step(group.wait_for_device, _ROWS_PER_RANK, is_updated=is_updated)
         elif self._captures_state and not is_updated:
             carried.check_step(group.wait_for_device)
         else:
             group.wait_for_device()
         local = read_local()
-        request = _FLAGS.pack(*self._request(self.step + 1).to_ints())
-        if not carried.constant_rows:
-            carried.constant_rows = carried.gather_constants(group)
-        own = (local, row) if self.keeps_snapshots else (b"", b"")
+        self._compare_with_history()
+        exchange = self._exchange if self.keeps_snapshots else None
+        if exchange is not None:
+            self._constants = self._constants or carried.pack_constants()
+            self._rng = capture_rng()
+            exchange.send(self.step + 1, RankState(local, row, self._constants).encode())
+        wait, self._agreement = self._agreement or self._start_agreement(), None
+        if exchange is not None:
+            exchange.receive(self.step + 1)
         with update_together(group, is_needed=self._state.is_sharded and self.keeps_snapshots):
-            packed = group.all_gather_bytes(join_parts(request, *own), "step")
-        self._exchanged = list(map(split_parts, packed))
-        requests = [_FLAGS.unpack(flags) for flags, _, _ in self._exchanged]
-        self.flags = ControlFlags.from_ints([max(values) for values in zip(*requests, strict=True)])
+            agreed = wait()
+        self.flags = ControlFlags.from_ints(agreed.numbers)
+        self._must_compare |= bool(agreed.differing)
+        if not agreed.differing:
+            carried.add_comparison(self._compared, ())
         self.phase = StepPhase.UPDATING
         self._heartbeat.enter(Phase.UPDATING)
         return local
+
+    def _compare_with_history(self) -> None:
+        checks = self._runtime.checks
+        rates = self._state.optimizers.list_learning_rates() if self._state.optimizers is not None else []
+        numbers = [float(rate) for rate in rates if not (isinstance(rate, Tensor) and rate.is_cuda)]
+        self.history.add(self.step + 1, "the learning rate", lambda: hash(tuple(numbers)))
+        if (names := self.history.compare()) and checks.is_exact:
+            problem = f"{names[0]}, which differs when that step is repeated"
+            if self.can_return and checks.is_pending and checks.is_verified:
+                raise RecoveryError(f"the state in memory does not reproduce {problem}")
+            checks.add_not_restored(problem)
+
+    def compare_tracked_state(self) -> None:
+        """Find out which of the tracked entries differ between the ranks, if any new one does. Collective."""
+        if self._must_compare and self.keeps_snapshots:
+            agreed = start_agreement(self._group, (), self._compared, self.num_shards)()
+            self._state.carried.add_comparison(self._compared, agreed.differing)
+        self._must_compare = False
+
+    @property
+    def rank_states(self) -> dict[int, dict[int, bytes]]:
+        """The encoded `RankState` of this rank and of those whose buddy it is, by step and by rank."""
+        return self._exchange.states if self._exchange is not None and self.keeps_snapshots else {}
 
     def end_step(self, step: int, snapshot: Mapping[str, Any]) -> None:
         """Count the optimizer step as completed. This does not communicate.
@@ -144,14 +223,20 @@ class StepProtocol:
             snapshot: Copies of the small state that is equal on all ranks: tensors, numbers, strings, lists and dicts.
         """
         self._group.confirm_collectives()  # An optimizer or a hook may have communicated.
+        states = self.rank_states.pop(self.step + 1, {})
         self.step = step
+        self.num_steps += 1
         self.phase = StepPhase.COMPUTING
+        now = self._runtime.clock()
+        self._is_step_short = self.num_steps > 1 and now - self._step_began < MAX_OVERLAP_SECONDS
+        self._step_began = now
         if self.keeps_snapshots or self._captures_state:
-            self._state.carried.set_rows([row for _, _, row in self._exchanged])
-            self._state.carried.capture()
+            self._state.capture()
         if self.keeps_snapshots:
-            locals_ = {rank: local for rank, (_, local, _) in enumerate(self._exchanged)}
-            self.sync_point = SyncPoint(step=step, snapshot=snapshot, locals=locals_)
+            self._compared = self._state.carried.checksums
+            self.has_random_updates |= capture_rng() != self._rng
+            self.rank_states[step] = {} if self.has_random_updates else states
+            self.sync_point = None if self.has_random_updates else SyncPoint(step=step, snapshot=snapshot, locals={})
         self._heartbeat.enter(Phase.COORDINATING, step)
         self._heartbeat.announce_step(step)
 
@@ -161,7 +246,7 @@ class StepProtocol:
         if self._state.is_sharded:  # All survivors must leave the same snapshot.
             return
         if (point := self.sync_point) is not None and self._state.carried.can_move_sync_point():
-            self._state.carried.capture()
+            self._state.capture()
             self.sync_point = replace(point, snapshot=snapshot, revision=point.revision + 1)
 
     def roll_back(self) -> SyncPoint | None:
@@ -170,12 +255,16 @@ class StepProtocol:
         Raises:
             RecoveryError: The state of the sync point is lost.
         """
-        if self.sync_point is not None:
-            if self.phase is StepPhase.UPDATING:
-                raise RecoveryError("the group failed while the weights were between two optimizer steps")
-            self._state.roll_back(self._group.rank)
-            self.step = self.sync_point.step
-        return self.sync_point
+        if (point := self.sync_point) is None:
+            return None
+        if self.phase is StepPhase.UPDATING:
+            raise RecoveryError("the group failed while the weights were between two optimizer steps")
+        states = self.rank_states[point.step]
+        rank = self._group.rank
+        checksums = self._state.roll_back(point.revision)
+        states[rank] = RankState.decode(states[rank])._replace(checksums=checksums).encode()
+        self.step = point.step
+        return replace(point, locals={held: RankState.decode(state).local for held, state in states.items()})
 
     def finish(self) -> None:
         """Give up the sync point after the last step."""

@@ -16,6 +16,7 @@ from disttrain_runtime.distributed.group import SoloGroup
 from disttrain_runtime.errors import RecoveryError
 from disttrain_runtime.rank.checks import RecoveryChecks
 from disttrain_runtime.recovery.dtensors import clone_state
+from disttrain_runtime.recovery.rank_state import RankState
 from disttrain_runtime.recovery.snapshot.records import CheckedState
 from disttrain_runtime.recovery.snapshot.tracker import StateRoots
 from support.harness.gloo_group import run_on_ranks
@@ -91,7 +92,7 @@ class Loop:
             self.optimizer.step()
             self.averages.update(self.weights)
             self.state.carried.set_rows(rows)
-            self.state.carried.capture()
+            self.state.capture()
         return self
 
     def evaluate(self):
@@ -136,13 +137,13 @@ def roll_back(join_group):
 
     for loop in loops.values():
         loop.averages.update(loop.weights)
-        loop.state.roll_back(loop.rank)
+        loop.state.roll_back(0)
         assert loop.read() == expected
         assert loop.roots.list_weights()["model.head.weight"] is loop.weights[-2]
-        assert not loop.state.pack_records([loop.rank])["exports"][loop.rank]["not_restored"]
+        assert not loop.state.pack(RankState(b""), 0)["record"]["export"]["not_restored"]
     for loop in (written, replaced):
         with pytest.raises(RecoveryError, match=r"changed model\.body\.0\.weight"):
-            loop.state.roll_back(loop.rank)
+            loop.state.roll_back(0)
     join_group()
 
 
@@ -154,8 +155,7 @@ def carry(join_group, folder):
     old.state.prepare_save(group, at_sync_point=False)(folder)
     group.barrier()
     from_memory, from_checkpoint, from_other_rank = (old.create_replacement() for _ in range(3))
-    from_memory.state.expect_record(clone_state(old.state.pack_records([group.rank])), group.rank)
-    from_memory.state.confirm_memory(is_resized=False)
+    from_memory.state.load(clone_state(old.state.pack(RankState(b""), 0)), None, is_resized=False, can_refuse=True)
     from_checkpoint.state.confirm_checkpoint(folder, group.rank, is_resized=False, allows_changes=False)
     expected = old.train(group, 2).read()
     for new in (from_memory, from_checkpoint):
@@ -170,7 +170,7 @@ def carry(join_group, folder):
     assert from_other_rank.averages.replaced[0].to_local().equal(initial)
 
     old.averages.norm = old.weights[0].detach().norm()
-    problems = old.train(group, 1, "view").state.pack_records([group.rank])["exports"][group.rank]["not_restored"]
+    problems = old.train(group, 1, "view").state.pack(RankState(b""), 0)["record"]["export"]["not_restored"]
     assert [problem.split()[0] for problem in problems[:2]] == ["averages.norm", "model.view"], problems
 
 

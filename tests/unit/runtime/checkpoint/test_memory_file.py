@@ -9,7 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from disttrain_runtime.checkpoint.memory_file import Label, store_copy, take_stored_copy, write_label
+from disttrain_runtime.checkpoint.memory_file import (
+    Label,
+    StateKey,
+    store_copy,
+    store_states,
+    take_stored_copy,
+    write_label,
+)
 from disttrain_runtime.checkpoint.volume import Volume
 from disttrain_runtime.system.syscalls import memfd_create
 
@@ -37,8 +44,8 @@ def test_copy_is_stored_once_and_loaded_twice(tmp_path: Path, volume: Volume) ->
     assert [store(tmp_path), store(tmp_path)] == [7, None]
     (path,) = volume.checkpoints.iterdir()
     assert path.read_bytes().endswith(b"state")
-    assert take_stored_copy(volume, 7) is None
-    assert [take_stored_copy(volume, 6) for _ in range(3)] == [(path, 7), (path, 7), None]
+    assert take_stored_copy(volume, 7, 2) is None
+    assert [take_stored_copy(volume, 6, 2) for _ in range(3)] == [(path, 7), (path, 7), None]
 
 
 def test_shard_and_saved_step_are_not_stored(tmp_path: Path, volume: Volume) -> None:
@@ -53,4 +60,13 @@ def test_damaged_copy_is_skipped(tmp_path: Path, volume: Volume, offset: int) ->
     (path,) = volume.checkpoints.iterdir()
     with path.open("r+b") as file:
         os.pwrite(file.fileno(), b"\x09", offset)
-    assert take_stored_copy(volume, 0) is None
+    assert take_stored_copy(volume, 0, 2) is None
+
+
+def test_copy_needs_the_state_of_each_rank(tmp_path: Path, volume: Volume) -> None:
+    store(tmp_path, replace(LABEL, group=4, num_ranks=3))
+    store_states(volume, {StateKey(4, 7, 0): b"a", StateKey(4, 7, 1): b"b", StateKey(4, 6, 2): b"c"})
+    assert take_stored_copy(volume, 0, 3) is None
+    assert take_stored_copy(volume, 0, 2) is not None
+    (volume.checkpoints / StateKey(4, 7, 1).file_name).write_bytes(b"damaged")
+    assert take_stored_copy(volume, 0, 2) is None

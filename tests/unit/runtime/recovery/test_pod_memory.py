@@ -104,8 +104,9 @@ def test_pod_keeps_one_copy_of_simultaneous_ranks() -> None:
 @pytest.mark.parametrize(
     ("label", "values"),
     [
-        (Label(6), [1.0]),
-        (Label(8), [2.0]),
+        (Label(7), [1.0]),
+        (Label(6), [1.0, 2.0]),
+        (Label(8), [1.0, 2.0]),
         (Label(7, revision=1), [2.0]),
         (Label(6, group=1), [2.0]),
         (Label(7, shard=1), [1.0, 2.0]),

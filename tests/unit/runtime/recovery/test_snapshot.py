@@ -22,6 +22,7 @@ from disttrain_runtime import ignore_state, register_state
 from disttrain_runtime.distributed.group import SoloGroup
 from disttrain_runtime.errors import RecoveryError, StateMismatchError, UsageError
 from disttrain_runtime.rank.checks import RecoveryChecks
+from disttrain_runtime.recovery.rank_state import RankState
 from disttrain_runtime.recovery.snapshot import adapters
 from disttrain_runtime.recovery.snapshot.records import CheckedState
 from disttrain_runtime.recovery.snapshot.tracker import StateRoots
@@ -79,10 +80,11 @@ def train(ranks, steps):
             rank.optimizer.zero_grad()
             rank.model(torch.full((4,), sum(results[-1]) % 3)).square().sum().backward()
         rows = [rank.state.carried.check_step(world_size=len(ranks)) for rank in ranks]
-        for rank in ranks:
+        for rank, row in zip(ranks, rows, strict=True):
             rank.optimizer.step()
             rank.state.carried.set_rows(rows)
-            rank.state.carried.capture()
+            rank.state.capture()
+            rank.sent = RankState(b"", row, rank.state.carried.pack_constants())
     return results
 
 
@@ -199,17 +201,16 @@ def test_recovery_is_exact(kind, method, tmp_path):
     for lost in (0, 1):  # The second time, the first replacement is the survivor.
         survivor = ranks[1 - lost]
         survivor.advance(survivor.callback)
-        survivor.state.roll_back(1 - lost)
-        assert not survivor.state.describe_missing()
+        survivor.state.roll_back(0)
+        states = [rank.sent for rank in ranks]
         ranks = create_ranks()
         if method == "memory":
-            records = survivor.state.pack_records([0, 1])
-            for index, rank in enumerate(ranks):
-                rank.load_weights(survivor)
-                rank.state.expect_record(copy.deepcopy(records), index)
-                rank.state.confirm_memory(is_resized=False)
+            packed = survivor.state.pack(survivor.sent, 0)
+            for rank, state in zip(ranks, states, strict=True):
+                rank.model.load_state_dict(survivor.model.state_dict())
+                rank.state.load(copy.deepcopy(packed), state, is_resized=False, can_refuse=True)
         else:
-            survivor.state.write_all_ranks(tmp_path)
+            survivor.state.write_all_ranks(tmp_path, states, 1 - lost, 0)
             for index, rank in enumerate(ranks):
                 rank.load_weights(survivor)
                 rank.state.confirm_checkpoint(tmp_path, index, is_resized=False, allows_changes=False)
@@ -311,13 +312,15 @@ def test_first_change_without_a_copy_is_refused():
         rank.state.roll_back(0)
 
 
-def test_large_state_of_a_lost_rank_is_missing():
+def test_large_state_of_a_lost_rank_is_missing(tmp_path):
     ranks = [Rank(lambda _: torch.zeros(2_000_000), lambda c: c.value.add_(c.rank)[0], rank) for rank in range(2)]
     train(ranks, 3)
-    for index, rank in enumerate(ranks):
-        rank.state.roll_back(index)
-    assert ranks[0].state.describe_missing() == "only rank 1 had its value of callback.value"
-    assert not ranks[1].state.describe_missing()
+    assert ranks[1].state.carried.describe_omitted() == "callback.value"
+    ranks[0].state.roll_back(0)
+    with pytest.raises(RecoveryError, match=r"only rank 1 had its value of callback\.value"):
+        ranks[0].state.write_all_ranks(tmp_path, [rank.sent for rank in ranks], 0, 0)
+    with pytest.raises(RecoveryError, match=r"no survivor has this rank's value of callback\.value"):
+        ranks[1].state.load(ranks[0].state.pack(ranks[0].sent, 0), ranks[1].sent, is_resized=False, can_refuse=True)
 
 
 def test_registered_state_is_carried(tmp_path, monkeypatch):

@@ -246,7 +246,8 @@ class FrameworkCheckpoints:
         self.committed_step = start.step if start.is_verified else None
         self._store.last_save = StepTime(start.step, self._clock())
         can_load = loads_copies and not (start.is_finished or self._config.identity.rejects_survivors_since)
-        if can_load and self._volume is not None and (stored := take_stored_copy(self._volume, start.step)):
+        world_size = self._config.rank_info.world_size
+        if can_load and self._volume and (stored := take_stored_copy(self._volume, start.step, world_size)):
             start = StartingPoint(stored_copy=str(stored[0]), step=stored[1])
             message = replace(message, step=start.step, source="volume", digest="")
             self._store.last_save = StepTime(start.step - 1, -math.inf)
@@ -379,7 +380,7 @@ class FrameworkCheckpoints:
         self._wait_for_commits(MAX_PENDING_COMMITS - 1)
         self._store.last_save = StepTime(step, self._clock())
         try:
-            volume = self._open_call()
+            volume = self.open_call()
             name = f"{step:08d}-{uuid.uuid4().hex[:8]}"
             self._drafts[volume.draft_path(name)] = began
             return volume.open_sharded_draft(name)
@@ -398,7 +399,7 @@ class FrameworkCheckpoints:
                 call may overwrite.
         """
         try:
-            fence = self._store.fence or Fence(self._open_call().job_dir, self._store.holder).adopt_claim()
+            fence = self._store.fence or Fence(self.open_call().job_dir, self._store.holder).adopt_claim()
             script = ScriptCheckpoint(source, draft, link=not is_finished) if source is not None else None
         except OSError as error:
             self.abandon(draft, step, error)
@@ -408,7 +409,7 @@ class FrameworkCheckpoints:
         if source is None:  # The script would have waited for its own save anyway.
             self._store.save_seconds = time.monotonic() - self._drafts[draft]
             self._stalled_seconds += self._store.save_seconds
-        self._pending.append(self._executor.submit(self._commit, self._open_call(), fence, draft, step, record, script))
+        self._pending.append(self._executor.submit(self._commit, self.open_call(), fence, draft, step, record, script))
 
     def save_without_group(self, step: int, write: Callable[[Path], None]) -> None:
         """Save `step` on a rank that is about to exit, unless another rank has. No checkpoint is deleted.
@@ -426,7 +427,7 @@ class FrameworkCheckpoints:
         self.wait()
         self._is_alone = True
         if self.is_enabled:
-            self._store.save_without_group(self._open_call(), step, save)
+            self._store.save_without_group(self.open_call(), step, save)
 
     def abandon(self, draft: Path, step: int, error: BaseException | str) -> None:
         """Delete a draft that could not be written, and report why. Training continues."""
@@ -437,7 +438,7 @@ class FrameworkCheckpoints:
     def discard(self, draft: Path) -> None:
         """Delete a draft without reporting a problem."""
         self._drafts.pop(draft, None)
-        self._open_call().try_discard(draft)
+        self.open_call().try_discard(draft)
 
     def poll(self) -> None:
         """Report the commits and uploads that have ended. Raises FencedError."""
@@ -559,7 +560,7 @@ class FrameworkCheckpoints:
     def find_call_name(self) -> str:
         """Return the name of the current call's directory, or an empty string if there is no usable volume."""
         with suppress(OSError):
-            return self._open_call().checkpoints.name if self.is_enabled else ""
+            return self.open_call().checkpoints.name if self.is_enabled else ""
         return ""
 
     def identify_call(self, *, by_position: bool = False) -> str:
@@ -596,7 +597,7 @@ class FrameworkCheckpoints:
         """Whether an earlier call has no result on the volume, so that a restart would train it again."""
         return self._num_results < len(self._calls) - 1
 
-    def _open_call(self) -> Volume:
+    def open_call(self) -> Volume:
         """Return the directory of the current call. A rank that has not restored looks it up on its first save."""
         if self._volume is None:
             volume, recorded = self._locate_call()

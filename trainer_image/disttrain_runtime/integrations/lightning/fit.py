@@ -34,7 +34,6 @@ from disttrain_runtime.integrations.lightning.roots import InitialObjects, find_
 from disttrain_runtime.integrations.lightning.snapshot import SharedSnapshot
 from disttrain_runtime.rank.features import guard, switch_off
 from disttrain_runtime.recovery.client import Start, SyncPoint, TrainingCall
-from disttrain_runtime.recovery.dtensors import clone_state
 from disttrain_runtime.recovery.rank_state import capture_rng, export_weights, load_weights, restore_rng
 from disttrain_runtime.recovery.restore import convert_to_recovery_error
 from disttrain_runtime.recovery.session import TrainingSession, connect_for_training
@@ -45,7 +44,7 @@ from disttrain_runtime.torch_compat.pytree import tree_leaves
 
 FEATURE = "the Lightning integration"
 _MAX_RANK_BYTES = 8 * 1024 * 1024
-"""The most that a rank sends to the others in every step. The usual size is 30 KB."""
+"""The most that a rank sends to its buddies in every step. The usual size is 30 KB."""
 _MEMORY_PATH = "<memory of this pod>"
 """Lightning calls the hooks of a resume only if it has a path, which it also prints."""
 _LOSS_NAMES = ("loss", "train_loss", "train/loss")
@@ -121,7 +120,7 @@ class FitCall:
         self._outputs: Mapping[str, Any] = {}
         self._last_step: tuple[SharedSnapshot, bytes] | None = None
         self._rank_bytes: bytes | None = None
-        self._torch_rng = torch.empty(0)
+        self._rng = b""
         self._capture_error = ""
         self._is_updating = False
         self._files: frozenset[str] = frozenset()
@@ -159,6 +158,8 @@ class FitCall:
             if has_point:
                 _hook(patches, trainer._checkpoint_connector, "_restore_modules_and_callbacks", self._restore_modules)
                 _hook(patches, trainer._checkpoint_connector, "restore_loops", _skip)
+                if self._session.restorer.loads_optimizers:
+                    _hook(patches, trainer.strategy, "load_optimizer_state_dict", _skip)
                 _hook(patches, trainer._checkpoint_connector, "restore_datamodule", self._restore_datamodule)
             return self._run(ckpt_path and str(ckpt_path), **self._options)
 
@@ -171,8 +172,9 @@ class FitCall:
         return 1
 
     def state_dict(self, point: SyncPoint) -> Mapping[str, Any]:
-        """Return what `write_checkpoint` would write, and the weights that the module may leave out of that."""
-        checkpoint, shared, gradients = self._dump_last_step(point)
+        """Return what `write_checkpoint` would write without the optimizers, and all weights of the module."""
+        with patch_attribute(self._trainer.strategy, "optimizer_state", lambda _: {"state": {}, "param_groups": []}):
+            checkpoint, shared, gradients = self._dump_last_step(point)
         return resume.pack_objects(
             checkpoint=checkpoint, shared=shared, gradients=gradients, weights=export_weights(self._model)
         )
@@ -196,7 +198,8 @@ class FitCall:
         ranks = [snapshot.decode_rank_snapshot(own) for own in point.locals.values()]
         if len({own.gradient_sum for own in ranks}) > 1:
             raise RecoveryError("each rank had gradients of its own that no optimizer had used yet")
-        for logger in trainer.loggers:  # This process will end without their `finalize`.
+        is_leaving = self._session.steps.keeps_snapshots
+        for logger in trainer.loggers if is_leaving else ():  # This process will end without their `finalize`.
             with suppress(Exception):
                 logger.save()
         shared = replace(shared, callbacks=snapshot.read_callbacks(trainer, large=True), is_from_survivor=True)
@@ -204,9 +207,9 @@ class FitCall:
         snapshot.restore_param_groups(trainer, shared)
         checkpoint = trainer._checkpoint_connector.dump_checkpoint(False)
         checkpoint.update(lr_schedulers=shared.schedulers, callbacks=shared.callbacks | ranks[0].callbacks)
-        for state, groups in zip(checkpoint["optimizer_states"], shared.param_groups, strict=True):
-            del state.get("param_groups", [])[len(groups) :]  # A hook may have added some since the step.
-        return checkpoint, shared, self._gradients.read()
+        if is_leaving:
+            return checkpoint, shared, self._gradients.read()
+        return checkpoint, shared, read_gradients(self._model) if self._has_gradients else {}
 
     # The loops
 
@@ -281,8 +284,6 @@ class FitCall:
         session = self._session
         on_run_start()
         self._has_started = True
-        if not self._is_finished and any(hasattr(each, "consolidate_state_dict") for each in trainer.optimizers):
-            session.checks.add_unchecked("the sharded optimizer state")
         is_plain = support.is_replicated(package, trainer.strategy) and not support.find_checkpoint_dependency(
             package, trainer
         )
@@ -372,11 +373,19 @@ class FitCall:
         self._is_after_step = True
         self._update_status()
         flags = session.run_sync_point()
+        if flags.copy or flags.save or flags.stop or self._is_save_due:
+            session.copy_shard(dict, self._capture_step)
         if flags.save or flags.stop or self._is_save_due:
             self._save()
         if flags.stop:
             session.stop()
         return outputs
+
+    def _capture_step(self) -> bytes:
+        """Make the present moment the last step, and return this rank's part of it."""
+        rank_bytes = self._capture_rank()
+        self._set_last_step(snapshot.capture_shared(self._trainer, self._files), rank_bytes)
+        return rank_bytes
 
     def _validate_batch(self, validation_step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         self._session.steps.raise_if_superseded()  # A validation may run for long without a collective.
@@ -423,12 +432,11 @@ class FitCall:
     def _finish_rank_capture(self, read: Callable[[], bytes]) -> bytes:
         session = self._session
         rank_bytes: bytes = self._try_capture(read) or b""
-        if session.steps.keeps_snapshots and self._is_first_step_of_epoch:
-            sizes = session.group.all_gather_int(len(rank_bytes))
-            if not min(sizes) or max(sizes) > _MAX_RANK_BYTES:
-                cause = self._capture_error or "it is too large, or fails on another rank"
-                session.disable_snapshots(f"the state of a rank cannot be copied in each step ({cause})")
-        self._torch_rng = torch.get_rng_state()
+        is_due = session.steps.keeps_snapshots and self._is_first_step_of_epoch
+        if is_due and session.group.all_reduce_max([not 0 < len(rank_bytes) <= _MAX_RANK_BYTES])[0]:
+            cause = self._capture_error or "it is too large, or fails on another rank"
+            session.disable_snapshots(f"the state of a rank cannot be copied in each step ({cause})")
+        self._rng = capture_rng()
         self._is_first_step_of_epoch = False
         return rank_bytes
 
@@ -436,8 +444,7 @@ class FitCall:
         self._last_step = None
         if not self._takes_snapshots:
             return
-        if not torch.equal(self._torch_rng, torch.get_rng_state()):
-            self._session.disable_snapshots("the optimizer draws random numbers")
+        if capture_rng() != self._rng:  # The optimizer has drawn random numbers.
             self._rank_bytes = self._try_capture(self._capture_rank)
         shared = self._try_capture(lambda: snapshot.capture_shared(self._trainer, self._files))
         if shared is not None and self._rank_bytes:
@@ -559,7 +566,6 @@ class FitCall:
         with convert_to_recovery_error("the state in memory cannot be loaded"), ExitStack() as patches:
             objects = resume.unpack_objects(point.memory)
             checkpoint = objects["checkpoint"]
-            checkpoint["optimizer_states"] = clone_state(checkpoint["optimizer_states"])
             _hook(patches, trainer.strategy, "load_checkpoint", lambda *_, **__: checkpoint)
             trainer._checkpoint_connector.restore(_MEMORY_PATH, **self._options)
             load_weights(self._model, objects["weights"])
@@ -616,7 +622,7 @@ class FitCall:
         is_plain = type(self._trainer.strategy.checkpoint_io) is self._package.plugins.io.TorchCheckpointIO
         can_adopt = is_new and self._adopts_saves and self._is_after_step and not session.find_lost_state()
         last_step = self._try_capture(self._get_last_step) if can_adopt else None
-        if is_new and is_plain and path is not None and all(session.group.all_gather_int(last_step is not None)):
+        if is_new and is_plain and path is not None and not session.group.all_reduce_max([last_step is None])[0]:
             self._saved_step = session.steps.step
             with session.saver.save(session.steps.step, source=path, at_sync_point=True) as directory:
                 save(filepath, weights_only, *args, **kwargs)

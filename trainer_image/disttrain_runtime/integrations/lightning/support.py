@@ -67,8 +67,6 @@ def find_snapshot_obstacle(package: ModuleType, trainer: Any) -> str:
     if not is_replicated(package, trainer.strategy):
         return f"{type(trainer.strategy).__name__} does not support it"
     for optimizer in trainer.optimizers:
-        if hasattr(optimizer, "consolidate_state_dict"):
-            return f"{type(optimizer).__name__} shards its state"
         if isinstance(optimizer, torch.optim.LBFGS):
             return "LBFGS communicates while it changes the weights"
     return ""

@@ -10,6 +10,7 @@ count against `save_total_limit`.
 
 from __future__ import annotations
 
+import io
 import json
 import math
 import shutil
@@ -24,6 +25,7 @@ from typing import Any
 import torch
 from torch import Tensor
 from transformers import TrainerCallback
+from transformers.trainer import OPTIMIZER_NAME, SCHEDULER_NAME
 from transformers.trainer_utils import get_last_checkpoint
 
 from disttrain_contract.stall import Phase
@@ -47,7 +49,7 @@ from disttrain_runtime.integrations.transformers.loop_state import (
 from disttrain_runtime.integrations.transformers.roots import find_state_roots, is_custom
 from disttrain_runtime.recovery.client import Start, SyncPoint
 from disttrain_runtime.recovery.data.recorder import DataRecorder, find_length
-from disttrain_runtime.recovery.rank_state import capture_rng, keep_optimizer_dtypes, restore_rng
+from disttrain_runtime.recovery.rank_state import capture_rng, restore_rng
 from disttrain_runtime.recovery.restore import convert_to_recovery_error
 from disttrain_runtime.recovery.session import TrainingSession
 from disttrain_runtime.serialization.digests import summarize_names
@@ -106,7 +108,7 @@ class TrainerCall:
         self._start = Start(step=0)
         self._step_loss: Tensor | None = None
         self._has_finished = False
-        self._loop = LoopState(trainer, DataRecorder(session.checks))
+        self._loop = LoopState(trainer, DataRecorder(session.checks, on_load=session.steps.record_batch))
         self._saved: SavedLoop | None = None
         self._local: bytes | None = None
         """What this rank has sent to the others in the current step."""
@@ -196,7 +198,7 @@ class TrainerCall:
         return self._live.count_shards(world_size)
 
     def state_dict(self, point: SyncPoint) -> dict[str, Any]:
-        """Return the live weights and the optimizer, and DDP's buckets."""
+        """Return the live weights and DDP's buckets."""
         return self._live.state_dict() | {"layout": self._layout}
 
     # Resuming
@@ -284,21 +286,35 @@ class TrainerCall:
         if not self._loop.position.batches:  # The epoch starts from these generators.
             self._loop.start_epoch(self._loop.position)
 
-    def _load_optimizer(self, original: Method, *args: Any, **kwargs: Any) -> None:
+    def _load_optimizer(self, original: Method, checkpoint: str | None) -> None:
         """Load to `cpu` where older versions of transformers ask for `cpu:0`, which torch rejects."""
         if self._memory:
+            return
+        has_no_optimizer = (
+            self._saved is not None and not self._is_sharded and not Path(checkpoint or "", OPTIMIZER_NAME).exists()
+        )
+        if checkpoint and (self._session.restorer.loads_optimizers or has_no_optimizer):
+            self._trainer.lr_scheduler.load_state_dict(torch.load(Path(checkpoint, SCHEDULER_NAME), weights_only=True))
             return
         restore = torch.serialization.default_restore_location
 
         def restore_location(storage: Any, location: str) -> Any:
             return restore(storage, "cpu" if location.startswith("cpu:") else location)  # type: ignore[no-untyped-call]
 
-        is_exact = self._saved is not None and not self._is_sharded
-        with (
-            patch_attribute(torch.serialization, "default_restore_location", restore_location),
-            keep_optimizer_dtypes(self._trainer.optimizer) if is_exact else ExitStack(),
-        ):
-            original(*args, **kwargs)
+        with patch_attribute(torch.serialization, "default_restore_location", restore_location):
+            original(checkpoint)
+
+    def _check_scheduler(self) -> None:
+        """Report a scheduler that the trainer can save but not load."""
+        file = io.BytesIO()
+        try:
+            torch.save(self._trainer.lr_scheduler.state_dict(), file)
+            torch.load(io.BytesIO(file.getvalue()), weights_only=True)
+        except Exception as error:
+            self._session.protection.add_problem(
+                f"the state of the learning rate scheduler (loading it raises {type(error).__name__})",
+                "Return only tensors, numbers, strings, lists and dicts from its state_dict()",
+            )
 
     def _check_world_size(self, path: Path) -> None:
         checkpoint = self._start.checkpoint
@@ -405,6 +421,8 @@ class TrainerCall:
             )
             self._step_loss = None
         self._update_status()
+        if session.steps.num_steps == 1 and not trainer.is_deepspeed_enabled:
+            self._check_scheduler()
         flags = session.run_sync_point()
         if flags.copy or flags.save or flags.stop or control.should_save or control.should_training_stop:
             session.copy_shard(partial(self._loop.take_snapshot, StepStage.CALLBACKS), self._loop.capture_local)
@@ -591,8 +609,14 @@ class TrainerCall:
             patches.enter_context(patch_attribute(trainer, "_get_output_dir", lambda *_, **__: str(draft)))
             for name, value in _OWN_SAVE_ARGUMENTS.items():
                 patches.enter_context(patch_attribute(trainer.args, name, value))
+            if self._session.saver.has_own_optimizers:
+                patches.enter_context(patch_attribute(trainer, "_save_optimizer_and_scheduler", self._save_scheduler))
             type(trainer)._save_checkpoint(trainer, trainer.model_wrapped, None)
         self._write_omitted_weights(draft)
+
+    def _save_scheduler(self, directory: str) -> None:
+        if self._trainer.args.should_save:
+            torch.save(self._trainer.lr_scheduler.state_dict(), Path(directory, SCHEDULER_NAME))
 
     def _write_omitted_weights(self, draft: Path) -> None:
         trainer = self._trainer
@@ -609,7 +633,7 @@ class TrainerCall:
     def _write_state(self, draft: Path | None, *, after_script_save: bool) -> None:
         """Add the state of the loop to a checkpoint. Collective."""
         session = self._session
-        locals_ = session.group.all_gather_bytes(self._loop.capture_local())
+        locals_ = session.group.gather_bytes(self._loop.capture_local())
         stage = (
             StepStage.EPOCH
             if self._loop.is_epoch_ending

@@ -1,4 +1,4 @@
-"""`LiveState`: this rank's weights and optimizer, or its FSDP2 shard of them, for a restart from memory."""
+"""`LiveState`: this rank's weights, or its FSDP2 shard of them, for a restart from memory."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing_extensions import override
 
 from disttrain_runtime.integrations.transformers.weights import has_adapters
 from disttrain_runtime.recovery import dtensors
-from disttrain_runtime.recovery.rank_state import export_weights, keep_optimizer_dtypes, load_weights
+from disttrain_runtime.recovery.rank_state import export_weights, load_weights
 from disttrain_runtime.torch_compat.fsdp import list_sharded_parameters, reshard
 
 
@@ -36,23 +36,20 @@ class LiveState:
     def state_dict(self) -> dict[str, Any]:
         """Return the live state."""
         scaler = self._trainer.accelerator.scaler
-        weights, optimizer = self._export()
-        return {"weights": weights, "optimizer": optimizer, "scaler": scaler and scaler.state_dict()}
+        return {"weights": self._export(), "scaler": scaler and scaler.state_dict()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Copy the result of `state_dict` into the live state. Raises RecoveryError if it does not fit."""
         trainer = self._trainer
-        with keep_optimizer_dtypes(trainer.optimizer):
-            self._load(state["weights"], state["optimizer"])
+        self._load(state["weights"])
         if state["scaler"] is not None:
             trainer.accelerator.scaler.load_state_dict(state["scaler"])
 
-    def _export(self) -> tuple[Mapping[str, Tensor], Mapping[str, Any]]:
-        return export_weights(self._trainer.model), self._trainer.optimizer.state_dict()
+    def _export(self) -> Mapping[str, Tensor]:
+        return export_weights(self._trainer.model)
 
-    def _load(self, weights: Mapping[str, Tensor], optimizer: Mapping[str, Any]) -> None:
+    def _load(self, weights: Mapping[str, Tensor]) -> None:
         load_weights(self._trainer.model, weights)
-        self._trainer.optimizer.load_state_dict(dtensors.clone_state(optimizer))
 
 
 class LiveShard(LiveState):
@@ -71,19 +68,17 @@ class LiveShard(LiveState):
         return [dtensors.get_local_tensor(parameter) for parameter in parameters if parameter.requires_grad]
 
     @override
-    def _export(self) -> tuple[Mapping[str, Tensor], Mapping[str, Any]]:
+    def _export(self) -> Mapping[str, Tensor]:
         """Leave out the frozen base of an adapter, which is only compared after a load."""
         trainer = self._trainer
         parameters = list_sharded_parameters(trainer.model)
         weights = export_weights(trainer.model) | parameters
         if has_adapters(trainer.model):
             weights = {name: value for name, value in weights.items() if value.requires_grad or name not in parameters}
-        local = {name: dtensors.get_local_tensor(value) for name, value in weights.items()}
-        return local, dtensors.export_optimizer_shard(trainer.optimizer)
+        return {name: dtensors.get_local_tensor(value) for name, value in weights.items()}
 
     @override
-    def _load(self, weights: Mapping[str, Tensor], optimizer: Mapping[str, Any]) -> None:
+    def _load(self, weights: Mapping[str, Tensor]) -> None:
         trainer = self._trainer
         reshard(trainer.model)  # The next forward pass would use the gathered initial weights.
         dtensors.load_local_tensors(export_weights(trainer.model), weights)
-        trainer.optimizer.load_state_dict(dtensors.import_optimizer_shard(trainer.optimizer, optimizer))

@@ -101,13 +101,22 @@ class DataRecorder:
     Args:
         checks: Receives the outcomes.
         records_rng: Whether to record the global generators. A client that seeds them for each batch needs no record.
+        on_load: Gets a name for each load, and a function that returns its digests once the device has them.
         excluded: Objects that a loader may refer to, and whose state is restored by other means.
 
     Attributes:
         batches: How many batches of the current epoch have been loaded.
     """
 
-    def __init__(self, checks: RecoveryChecks, *, records_rng: bool = True, excluded: Sequence[object] = ()) -> None:
+    def __init__(
+        self,
+        checks: RecoveryChecks,
+        *,
+        records_rng: bool = True,
+        on_load: Callable[[str, Callable[[], object]], None] = lambda *_: None,
+        excluded: Sequence[object] = (),
+    ) -> None:
+        self._on_load = on_load
         self._checks = checks
         self._records_rng = records_rng
         self._attributes = LoaderAttributes(excluded)
@@ -167,6 +176,7 @@ class DataRecorder:
         self._next.unread = digests
         self._loads = [*self._loads[:1], *self._loads[1:][-1:], self._next]
         self.batches += count
+        self._on_load(f"batch {self.batches}", self._next.read_digests)
 
     @contextmanager
     def record_load(self, iterator: Iterator[Any]) -> Iterator[Iterator[Any]]:

@@ -1,15 +1,15 @@
 """`CarriedState`: gives a new process the tracked state of the rank that it replaces.
 
-Most entries are equal on all ranks, so any survivor can supply them. To know which are not, the ranks exchange a row
-before the optimizer step. It has a checksum of each entry, and the values of those that differ between ranks, up to a
-limit. An entry that differs and is not in the row exists only in the checkpoints that its own rank has written.
+Most entries are equal on all ranks, so any survivor can supply them. For the others, each rank sends a row before the
+optimizer step. It has a checksum of each entry, and the values of those that differ between ranks, up to a limit. An
+entry that differs and is not in the row exists only in the copies and the checkpoints that its own rank has made.
 """
 
 from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, fields, replace
 from typing import Any
@@ -18,10 +18,9 @@ import torch
 import xxhash
 from torch import Tensor
 
-from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import PeerGoneError, RecoveryError
 from disttrain_runtime.rank.checks import Check, RecoveryChecks
-from disttrain_runtime.recovery.rank_state import from_bytes, join_parts, split_parts
+from disttrain_runtime.recovery.rank_state import RankState, from_bytes, join_parts, split_parts
 from disttrain_runtime.recovery.snapshot.copies import SMALL_BYTES
 from disttrain_runtime.recovery.snapshot.encoding import Encoded
 from disttrain_runtime.recovery.snapshot.tracker import MODES, StateRoots, StateTracker
@@ -33,7 +32,7 @@ from disttrain_runtime.system.buffers import view_bytes
 logger = logging.getLogger(__name__)
 
 MAX_TABLE_BYTES = 8 * 1024 * 1024
-"""The most that all ranks together send in one step, unless that leaves a rank less than `_MIN_ROW_BYTES`."""
+"""The most that the rows which a rank holds take together, unless that leaves each less than `_MIN_ROW_BYTES`."""
 _MIN_ROW_BYTES = 512 * 1024
 _TINY_BYTES = 256
 """An entry of this size is always sent, because it may begin to differ in any step."""
@@ -141,6 +140,7 @@ class CarriedState:
         tracker: None before `track`, and after an error.
         rows: The row of each rank for the last sync point, or an empty list.
         constant_rows: The checksums of each rank's constants, as JSON.
+        checksums: Those in the latest row, by key.
         rank_local_keys: The entries that have differed between ranks.
     """
 
@@ -149,6 +149,7 @@ class CarriedState:
         self.tracker: StateTracker | None = None
         self.rows: list[bytes] = []
         self.constant_rows: list[bytes] = []
+        self.checksums: dict[str, str] = {}
         self.rank_local_keys: set[str] = set()
         self._problem = "it is not tracked"
         self._compared_keys: set[str] = set()
@@ -186,7 +187,7 @@ class CarriedState:
 
         Args:
             wait: Waits for the device. It is called once, when everything that is needed from there is requested.
-            world_size: If it is given, the result is that of `pack_row`.
+            world_size: The number of rows that a rank holds. If it is given, the result is that of `pack_row`.
             is_updated: Whether this is a second call, after the optimizer step.
         """
         if (tracker := self.tracker) is not None:
@@ -202,9 +203,9 @@ class CarriedState:
                 return self.pack_row(world_size) if world_size and len(tracker.keys) > num_keys else read_row()
         return b""
 
-    def gather_constants(self, group: Group) -> list[bytes]:
-        """Return the value for `constant_rows`. Collective."""
-        return group.all_gather_bytes(json.dumps(self._list_constants()).encode())
+    def pack_constants(self) -> bytes:
+        """Return this rank's item of `constant_rows`."""
+        return json.dumps(self._list_constants()).encode()
 
     def pack_row(self, world_size: int) -> bytes:
         """Return this rank's row, after `check_step`. It is empty if nothing is tracked."""
@@ -221,7 +222,7 @@ class CarriedState:
         tensors = HostCopy([tensor for entry in values.values() for tensor in entry.tensors])
 
         def read() -> bytes:
-            self._sent = read_checksums()
+            self._sent = self.checksums = read_checksums()
             return _Row(self._sent, values, failures).encode(tensors.read())
 
         return read
@@ -235,18 +236,24 @@ class CarriedState:
                 room -= size
         return values
 
-    @property
-    def is_row_complete(self) -> bool:
-        """Whether the other ranks could supply all tracked state of this one."""
-        return self.tracker is not None and not (self._omitted_keys | self._updated_keys) & self.rank_local_keys
+    def describe_omitted(self) -> str:
+        """Return the entries that differ between ranks and that a row cannot supply, or an empty string."""
+        if self.tracker is None:
+            return "untracked state"
+        keys = (self._omitted_keys | self._updated_keys) & self.rank_local_keys
+        return summarize_names([self.tracker.describe(key) for key in sorted(keys)])
+
+    def add_comparison(self, keys: Iterable[str], differing: Iterable[str]) -> None:
+        """Record that the checksums of `keys` have been compared between the ranks."""
+        self._compared_keys.update(keys)
+        self.rank_local_keys.update(differing)
 
     def set_rows(self, rows: Sequence[bytes]) -> bool:
         """Keep the rows of a completed step, learn which entries differ between ranks, and return whether any does."""
         self.rows = list(rows)
         tables = [json.loads(table) for table in {split_parts(row)[0] for row in rows if row}]
         for table in tables:
-            self._compared_keys.update(table)
-            self.rank_local_keys.update(key for key, _ in table.items() ^ tables[0].items())
+            self.add_comparison(table, (key for key, _ in table.items() ^ tables[0].items()))
         return len(tables) > 1
 
     def capture(self) -> None:
@@ -339,6 +346,14 @@ class CarriedState:
                 )
         return Export(unchecked=[f"{Check.OTHER_STATE.value} ({self._problem})"])
 
+    def find_problems(self) -> list[str]:
+        """Describe what an `export` would leave out now. The smaller entries are also decoded, as a load would."""
+        if (tracker := self.tracker) is not None:
+            with self._guard():
+                entries, failures = tracker.encode(at_sync_point=False, abridge=True)
+                return [*failures, *tracker.find_undecodable(entries), *tracker.list_untracked()]
+        return [f"{Check.OTHER_STATE.value} ({self._problem})"]
+
     def list_tensors(self) -> list[Tensor]:
         """Return the tensors of the entries, without copying them."""
         if (tracker := self.tracker) is not None:
@@ -365,41 +380,39 @@ class CarriedState:
         self, own: Export, own_rank: int, packed: Sequence[bytes], *, at_sync_point: bool
     ) -> list[Export]:
         """Return the state of every rank at the last sync point, from this rank's export and the `packed` rows."""
-        if self.tracker is None or not all(packed):
-            unknown = replace(own, missing=["untracked state"])
-            return [own if rank == own_rank else unknown for rank in range(len(packed))]
-        rows = [_Row.decode(row) for row in packed]
-        updated = self._find_updated(rows[own_rank].checksums, at_sync_point=at_sync_point)
-        has_tables = len(self.constant_rows) == len(rows)
-        tables = [json.loads(row) for row in self.constant_rows] if has_tables else [own.checksums] * len(rows)
-        outdated = tables[own_rank].keys() - own.checksums.keys()  # They have changed since the ranks listed them.
-        exports = []
-        for rank, row in enumerate(rows):
-            entries = dict(own.entries)
-            missing = []
-            for key in sorted({key for key, _ in row.checksums.items() ^ rows[own_rank].checksums.items()}):
-                if key not in row.checksums:
-                    entries.pop(key, None)
-                elif key in row.values and key not in updated:
-                    entries[key] = row.values[key]
-                else:
-                    missing.append(self.tracker.describe(key))
-            checksums = {path: checksum for path, checksum in tables[rank].items() if path not in outdated}
-            constants = {
-                path: value for path, value in own.constants.items() if checksums.get(path) == own.checksums[path]
-            }
-            failures = list(dict.fromkeys([*own.not_restored, *row.failures]))
-            exports.append(
-                replace(
-                    own,
-                    entries=entries,
-                    checksums=checksums,
-                    constants=constants,
-                    not_restored=failures,
-                    missing=missing,
-                )
-            )
-        return exports
+        updated = self.list_updated(packed[own_rank], at_sync_point=at_sync_point)
+        tables = self.constant_rows if len(self.constant_rows) == len(packed) else [b""] * len(packed)
+        states = [RankState(b"", row, table) for row, table in zip(packed, tables, strict=True)]
+        return [self.derive_export(own, states[own_rank], updated, state) for state in states]
+
+    def list_updated(self, row: bytes, *, at_sync_point: bool) -> list[str]:
+        """Return the keys of the entries that have changed since this rank has made `row`."""
+        if self.tracker is None or not row:
+            return []
+        return sorted(self._find_updated(_Row.decode(row).checksums, at_sync_point=at_sync_point))
+
+    def derive_export(self, base: Export, base_state: RankState, updated: Collection[str], state: RankState) -> Export:
+        """Return the export of the rank with `state`, given that of a replica, its state and its `list_updated`."""
+        if not (state.row and base_state.row):
+            return base if state is base_state else replace(base, missing=["untracked state"])
+        row, base_row = _Row.decode(state.row), _Row.decode(base_state.row)
+        entries = dict(base.entries)
+        missing = []
+        for key in sorted({key for key, _ in row.checksums.items() ^ base_row.checksums.items()}):
+            if key not in row.checksums:
+                entries.pop(key, None)
+            elif key in row.values and key not in updated:
+                entries[key] = row.values[key]
+            else:
+                missing.append(self.tracker.describe(key) if self.tracker is not None else key)
+        table, base_table = (json.loads(s.constants) if s.constants else base.checksums for s in (state, base_state))
+        outdated = base_table.keys() - base.checksums.keys()  # They have changed since the ranks listed them.
+        checksums = {path: checksum for path, checksum in table.items() if path not in outdated}
+        constants = {path: v for path, v in base.constants.items() if checksums.get(path) == base.checksums[path]}
+        failures = list(dict.fromkeys([*base.not_restored, *row.failures]))
+        return replace(
+            base, entries=entries, checksums=checksums, constants=constants, not_restored=failures, missing=missing
+        )
 
     def load(self, export: Export, checks: RecoveryChecks) -> None:
         """Put the state of another process in place, compare the live objects with it, and record the outcome."""

@@ -72,7 +72,7 @@ class ModuleSnapshot:
         is_due = group.world_size > 1 and (self._do_ranks_differ or is_full_check_step(self._num_steps))
         row = self._carried.check_step(wait, group.world_size if is_due else 0)
         if not self._num_steps:
-            self._constant_rows = self._carried.gather_constants(group)
+            self._constant_rows = group.all_gather_bytes(self._carried.pack_constants())
         self._rows = group.all_gather_bytes(row, "rows") if is_due else []
 
     def capture(self) -> None:

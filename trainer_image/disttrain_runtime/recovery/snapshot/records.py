@@ -2,12 +2,14 @@
 
 A framework loads its weights and its optimizer itself, and may silently skip some. The digest of a file says nothing
 about that. So each checkpoint and each copy in memory includes one `StateRecord` per rank, with checksums of the
-objects that were training and with the tracked state that the framework knows nothing about.
+objects that were training and with the tracked state that the framework knows nothing about. A checkpoint also gets
+the optimizers if the framework would not restore them exactly, and each rank's own ones and weights if they differ.
 """
 
 from __future__ import annotations
 
 import json
+import os
 import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
@@ -16,14 +18,16 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.optim import Optimizer
 
+from disttrain_runtime.checkpoint.memory_file import Label
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.state_transfer import pack_state, unpack_state
-from disttrain_runtime.errors import StateMismatchError
+from disttrain_runtime.errors import RecoveryError, StateMismatchError
 from disttrain_runtime.rank.checks import Check, RecoveryChecks
-from disttrain_runtime.recovery.rank_state import from_bytes
+from disttrain_runtime.recovery.rank_state import RankState, from_bytes, to_bytes
+from disttrain_runtime.recovery.shard_buffer import PackedShard, ShardBuffer
 from disttrain_runtime.recovery.snapshot.carried import CarriedState, Export, checksum_entries
+from disttrain_runtime.recovery.snapshot.optimizers import OptimizerState
 from disttrain_runtime.recovery.snapshot.tracker import StateRoots
 from disttrain_runtime.recovery.snapshot.watchers import compute_checksums
 from disttrain_runtime.serialization.digests import find_differences, list_dense_parts, summarize_names
@@ -31,6 +35,8 @@ from disttrain_runtime.system.buffers import view_bytes
 from disttrain_runtime.torch_compat.pytree import tree_leaves
 
 RECORD_FILE = "disttrain_rank_{}"
+TENSORS_FILE = "disttrain_tensors_{}"
+"""The optimizers and any weights that the framework's files lack, of one rank or of "all"."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -42,6 +48,7 @@ class StateRecord:
         optimizer: The checksums of the optimizers' state, by parameter.
         layout: What the checksums depend on: the type of device and, for a sharded model, the number of ranks.
         are_replicas_equal: Whether all ranks had the same parameters.
+        own_state: See `CheckedState`.
     """
 
     export: Export
@@ -50,6 +57,7 @@ class StateRecord:
     layout: str
     job_uid: str
     are_replicas_equal: bool
+    own_state: str = ""
 
     def state_dict(self, shared: Collection[str] = ()) -> dict[str, Any]:
         """Return the record as nested strings and tensors."""
@@ -70,6 +78,9 @@ class CheckedState:
         carried: The tracked state.
         is_sharded: Whether the ranks hold different parts of the model or of the optimizer.
         are_replicas_equal: Whether the ranks had the same parameters when they were last compared.
+        are_optimizers_equal: Whether no comparison has found that the replicas have different optimizer state.
+        own_state: Why a replica cannot stand in for a rank, or an empty string.
+        optimizers: The state of the optimizers, after `track`.
     """
 
     def __init__(self, device: torch.device, job_uid: str, checks: RecoveryChecks, is_sharded: bool = False) -> None:
@@ -78,35 +89,53 @@ class CheckedState:
         self._job_uid = job_uid
         self._checks = checks
         self.carried = CarriedState(device)
-        self.are_replicas_equal = True
+        self.are_replicas_equal = self.are_optimizers_equal = True
+        self.own_state = ""
+        self.optimizers: OptimizerState | None = None
         self._roots = StateRoots(models={})
         self._layout = device.type
-        self._records: list[StateRecord] = []
-        """The record of each rank, after a failure."""
-        self._pending: StateRecord | None = None
+        self._left: StateRecord | None = None
+        """The record that `roll_back` has taken."""
 
     def track(self, roots: StateRoots, world_size: int) -> None:
         """Start tracking objects that are set up and have not been trained."""
         self._roots = roots
         self._layout = f"{self._device.type}/{world_size}" if roots.is_sharded else self._device.type
         self.carried.track(roots)
+        self.optimizers = OptimizerState(roots, self._device)
 
-    def list_tensors(self) -> dict[str, list[Tensor]]:
-        """Return this rank's part of the weights and the optimizers, whose size is about that of a copy in memory."""
-        states = [list(getattr(optimizer, "state", {}).values()) for optimizer in self._list_optimizers()]
-        leaves = tree_leaves([self._roots.list_weights(), states, self.carried.list_tensors()])
-        return {"state": [part for leaf in leaves if isinstance(leaf, Tensor) for part in list_dense_parts(leaf)]}
+    @property
+    def is_testable(self) -> bool:
+        """Whether `find_problems` sees all of the state."""
+        return self.optimizers is not None and not self._roots.is_opaque
 
-    def _list_optimizers(self) -> list[Optimizer]:
-        """Return the optimizers, with those inside a wrapper."""
-        optimizers = list(self._roots.get_optimizers())
-        for optimizer in optimizers:
-            inner = (leaf for leaf in tree_leaves(vars(optimizer)) if isinstance(leaf, Optimizer))
-            optimizers += [leaf for leaf in inner if leaf not in optimizers]
-        return optimizers
+    def find_problems(self) -> list[tuple[str, str]]:
+        """Return what would not survive a save and a load, and for each what the user can do."""
+        if self.optimizers is None:
+            return []
+        for_optimizer = "Keep only tensors, numbers and plain objects in the optimizer"
+        for_others = "Wrap it for register_state(), or pass it to ignore_state() if it cannot affect the result"
+        in_optimizers = self.optimizers.find_problems() if self.is_testable else []
+        return [(lost, for_optimizer) for lost in in_optimizers] + [
+            (x, for_others) for x in self.carried.find_problems()
+        ]
+
+    def capture(self) -> None:
+        """Make the current state the sync point."""
+        self.carried.capture()
+        if self.optimizers is not None:
+            self.optimizers.capture()
+
+    def list_tensors(self, weights: object = None) -> list[Tensor]:
+        """Return about what a copy in memory would hold, given the client's part of it or else with all weights."""
+        optimizers = self.optimizers.list_tensors() if self.optimizers is not None else []
+        leaves = tree_leaves([weights or self._roots.list_weights(), optimizers, self.carried.list_tensors()])
+        return [part for leaf in leaves if isinstance(leaf, Tensor) for part in list_dense_parts(leaf)]
 
     def _take_record(self, *, at_sync_point: bool, with_later_entries: bool = False) -> StateRecord:
         export = self.carried.export(at_sync_point=at_sync_point, with_later_entries=with_later_entries)
+        if self.optimizers is not None and self.is_testable:
+            export = replace(export, not_restored=[*export.not_restored, *self.optimizers.find_problems()])
         tracker = self.carried.tracker
         carried = {id(tracker.get_value(key)) for key in export.entries} if tracker is not None else set()
         weights = {name: tensor for name, tensor in self._roots.list_weights().items() if id(tensor) not in carried}
@@ -117,56 +146,76 @@ class CheckedState:
             layout=self._layout,
             job_uid=self._job_uid,
             are_replicas_equal=self.are_replicas_equal,
+            own_state=self.own_state,
         )
 
     def _checksum_optimizers(self) -> dict[str, str]:
-        names = {id(tensor): name for name, tensor in self._roots.list_weights().items()}
-        return _checksum_values({
-            f"{names[id(parameter)]} ({key}{f' of optimizer {index}' if index else ''})": value
-            for index, optimizer in enumerate(self._roots.get_optimizers())
-            for parameter, state in getattr(optimizer, "state", {}).items()
-            if id(parameter) in names and isinstance(state, Mapping)
-            for key, value in state.items()
-        })  # fmt: skip
+        return self.optimizers.compute_checksums() if self.optimizers is not None else {}
 
     # After a failure
 
-    def roll_back(self, rank: int) -> None:
-        """Return to the last sync point, and record what each rank had then. Raises RecoveryError."""
+    def roll_back(self, revision: int) -> bytes:
+        """Return to the last sync point, and return the value for `RankState.checksums`. Raises RecoveryError."""
         self.carried.roll_back()
-        own = self._take_record(at_sync_point=True)
-        exports = self.carried.derive_exports(own.export, rank, self.carried.rows, at_sync_point=True)
-        self._records = [replace(own, export=export) for export in exports]
+        if self.optimizers is not None:
+            self.optimizers.roll_back()
+        record = self._left = self._take_record(at_sync_point=True)
+        return json.dumps([revision, record.weights, record.optimizer]).encode()
 
-    def describe_missing(self, ranks: list[int] | None = None) -> str:
-        """Return which state of these ranks, or of any, only their own checkpoints have, or an empty string."""
-        for rank in ranks if ranks is not None else range(len(self._records)):
-            if missing := self._records[rank].export.missing:
-                return f"only rank {rank} had its value of {summarize_names(missing)}"
-        return ""
+    def pack(self, own: RankState, revision: int) -> dict[str, Any]:
+        """Return this rank's record and its optimizers for `load`, as of `roll_back` or else of the present moment."""
+        assert self.optimizers is not None
+        return {
+            "record": (self._left or self._take_record(at_sync_point=False)).state_dict(),
+            "optimizers": self.optimizers.state_dict(),
+            "own": from_bytes(own.encode()),
+            "revision": revision,
+            "updated": self.carried.list_updated(own.row, at_sync_point=True),
+        }
 
-    def pack_records(self, ranks: Sequence[int]) -> dict[str, Any]:
-        """Return the records that `roll_back` has taken for these ranks, or else this rank's of the present moment."""
-        records = [self._records[rank] for rank in ranks] if self._records else [self._take_record(at_sync_point=False)]
-        first = records[0].export
-        exports = [record.export.state_dict(record.export.list_shared(first)) for record in records]
-        return {"first": records[0].state_dict(), "exports": dict(zip(ranks, exports, strict=True))}
+    def _derive_record(
+        self, base: StateRecord, base_state: RankState, updated: Collection[str], revision: int, state: RankState
+    ) -> StateRecord:
+        record = replace(base, export=self.carried.derive_export(base.export, base_state, updated, state))
+        own_revision, weights, optimizer = json.loads(state.checksums or b"[null, {}, {}]")
+        return replace(record, weights=weights, optimizer=optimizer) if own_revision == revision else record
 
-    def expect_record(self, records: Mapping[str, Any], rank: int) -> None:
-        """Keep one of the `pack_records` of an earlier process until `confirm_memory`."""
-        first = StateRecord.from_state_dict(records["first"])
-        self._pending = replace(first, export=Export.from_state_dict(records["exports"][rank], first.export))
+    def load(self, packed: Mapping[str, Any], state: RankState | None, *, is_resized: bool, can_refuse: bool) -> None:
+        """Load the result of `pack`, and compare it and the client's weights with what was live.
 
-    def confirm_memory(self, *, is_resized: bool) -> None:
-        """Restore the tracked state from memory, and check what the client has loaded. Raises StateMismatchError."""
-        record = self._pending
-        assert record is not None
-        self._pending = None
-        self.carried.load(replace(record.export, checksums={}) if is_resized else record.export, self._checks)
-        self._check_weights(record, record)
+        Args:
+            packed: What this rank or a replica has left.
+            state: That of this rank, unless `packed` is its own.
+            is_resized: Whether the group had another size.
+            can_refuse: Whether there is another source, for the case that only the lost rank had some value.
+
+        Raises:
+            RecoveryError: The state is incomplete, or the load has not reached the live objects.
+        """
+        assert self.optimizers is not None
+        record = base = StateRecord.from_state_dict(packed["record"])
+        if state is not None:
+            base_state = RankState.decode(to_bytes(packed["own"]))
+            record = self._derive_record(base, base_state, packed["updated"], packed["revision"], state)
+        if record.export.missing and can_refuse:
+            raise RecoveryError(f"no survivor has this rank's value of {summarize_names(record.export.missing)}")
+        self.optimizers.load_state_dict(packed["optimizers"])
+        self._load_record(record, replace(record.export, checksums={}) if is_resized else record.export)
+        self._check_weights(record, base)
         if names := find_differences(record.optimizer, self._checksum_optimizers()):
-            raise StateMismatchError(f"the optimizer state of {summarize_names(names)} differs after loading")
-        self._checks.add_passed(Check.OPTIMIZER)
+            problem = f"the optimizer state of {summarize_names(names)}"
+            if can_refuse and not base.export.not_restored:
+                raise StateMismatchError(f"{problem} differs after loading")
+            self._checks.add_not_restored(problem)
+        else:
+            self._checks.add_passed(Check.OPTIMIZER)
+
+    def _load_record(self, record: StateRecord, export: Export) -> None:
+        self.carried.load(export, self._checks)
+        self.are_replicas_equal = record.are_replicas_equal
+        self.own_state = record.own_state
+        if self.optimizers is not None:
+            self.optimizers.capture()
 
     # Checkpoints
 
@@ -176,12 +225,47 @@ class CheckedState:
         checksums = checksum_entries(record.export.values)
         first = json.loads(group.broadcast_bytes(json.dumps(checksums).encode()))
         shared = [key for key in checksums if not group.is_rank_zero and checksums[key] == first.get(key)]
-        return lambda directory: _write_record(directory, group.rank, record, shared)
+        is_plain = not group.all_reduce_max([not self._is_plain])[0]
 
-    def write_all_ranks(self, directory: Path) -> None:
-        """Write the records that `roll_back` has taken."""
-        for rank, record in enumerate(self._records):
-            _write_record(directory, rank, record, record.export.list_shared(self._records[0].export) if rank else [])
+        def write(directory: Path) -> None:
+            _write_record(directory, group.rank, record, shared)
+            if self.has_own_tensors or (self.is_sharded and not is_plain):
+                self._write_tensors(directory, group.rank, at_sync_point=at_sync_point)
+            elif group.is_rank_zero and not is_plain:
+                self._write_tensors(directory, "all", at_sync_point=at_sync_point)
+
+        return write
+
+    @property
+    def has_own_tensors(self) -> bool:
+        """Whether the replicas have different weights or optimizers, so that the files of one cannot restore all."""
+        return self.is_testable and not (self.are_replicas_equal and self.are_optimizers_equal)
+
+    @property
+    def _is_plain(self) -> bool:
+        return self.optimizers is None or not self.is_testable or self.optimizers.is_plain
+
+    def _write_tensors(self, directory: Path, owner: int | str, *, at_sync_point: bool = False) -> None:
+        assert self.optimizers is not None
+        weights = {} if self.are_replicas_equal else self._roots.list_weights()
+        packed = PackedShard({
+            "optimizers": self.optimizers.state_dict(at_sync_point=at_sync_point),
+            "weights": {name: list_dense_parts(tensor) for name, tensor in weights.items()},
+        })  # fmt: skip
+        label = Label(0, tensor_bytes=packed.tensor_bytes, total_bytes=packed.total_bytes)
+        ShardBuffer(directory / TENSORS_FILE.format(owner), os.O_WRONLY | os.O_CREAT).write(packed, label, lambda: None)
+
+    def write_all_ranks(self, directory: Path, states: Sequence[RankState], rank: int, revision: int) -> None:
+        """Write the records of all ranks after `roll_back`. Raises RecoveryError if only a lost rank had some value."""
+        assert self._left is not None
+        updated = self.carried.list_updated(states[rank].row, at_sync_point=True)
+        records = [self._derive_record(self._left, states[rank], updated, revision, state) for state in states]
+        for owner, record in enumerate(records):
+            if record.export.missing:
+                raise RecoveryError(f"only rank {owner} had its value of {summarize_names(record.export.missing)}")
+            _write_record(directory, owner, record, record.export.list_shared(records[0].export) if owner else [])
+        if not self._is_plain:
+            self._write_tensors(directory, "all")
 
     def confirm_checkpoint(self, directory: Path, rank: int, *, is_resized: bool, allows_changes: bool) -> None:
         """Restore the tracked state from a checkpoint, and check what the client has loaded from it.
@@ -203,8 +287,9 @@ class CheckedState:
         export = record.export
         if is_resized or record.layout != self._layout or (allows_changes and record.job_uid != self._job_uid):
             export = replace(export, checksums={}, constants={})
-        self.carried.load(export, self._checks)
-        self.are_replicas_equal = record.are_replicas_equal
+        if (path := find_tensors_file(directory, rank, is_resized=is_resized)) is not None:
+            self._load_tensors(ShardBuffer(path, os.O_RDONLY).read())
+        self._load_record(record, export)
         if record.layout != self._layout:
             self._checks.add_unchecked("the weights and the optimizer state, which were saved in another layout")
             return
@@ -215,6 +300,19 @@ class CheckedState:
             self._checks.add_unchecked("the sharded optimizer state")
         else:
             self._checks.add_passed(Check.OPTIMIZER)
+
+    def _load_tensors(self, saved: Mapping[str, Any]) -> None:
+        assert self.optimizers is not None
+        weights = self._roots.list_weights()
+        try:
+            self.optimizers.load_state_dict(saved["optimizers"])
+            for name, parts in saved["weights"].items():
+                for target, part in zip(list_dense_parts(weights[name]), parts, strict=True):
+                    target.data.copy_(part)
+        except (RecoveryError, KeyError, ValueError) as error:
+            raise StateMismatchError(
+                f"the optimizers in the checkpoint do not fit those of the script ({error})"
+            ) from error
 
     def _check_weights(self, record: StateRecord, first: StateRecord) -> None:
         live = _checksum_values(self._roots.list_weights())
@@ -230,11 +328,14 @@ class CheckedState:
             self._checks.add_passed(Check.WEIGHTS)
 
 
-def _checksum_values(values: Mapping[str, Any]) -> dict[str, str]:
-    leaves = [[value] if isinstance(value, Tensor) else tree_leaves(value) for value in values.values()]
-    groups = [[part for leaf in row if isinstance(leaf, Tensor) for part in list_dense_parts(leaf)] for row in leaves]
-    numbers = ["".join(f" {leaf}" for leaf in row if isinstance(leaf, int | float)) for row in leaves]
-    return {name: a + b for name, a, b in zip(values, compute_checksums(groups), numbers, strict=True)}
+def find_tensors_file(directory: Path, rank: int, *, is_resized: bool) -> Path | None:
+    """Return the file of a checkpoint from which `CheckedState` loads this rank's optimizers, if there is one."""
+    paths = (directory / TENSORS_FILE.format(owner) for owner in (["all"] if is_resized else [rank, "all"]))
+    return next((path for path in paths if path.is_file()), None)
+
+
+def _checksum_values(values: Mapping[str, Tensor]) -> dict[str, str]:
+    return dict(zip(values, compute_checksums([list_dense_parts(value) for value in values.values()]), strict=True))
 
 
 def _write_record(directory: Path, rank: int, record: StateRecord, shared: list[str]) -> None:

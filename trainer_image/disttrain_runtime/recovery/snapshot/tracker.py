@@ -508,6 +508,21 @@ class StateTracker:
         ]
         return {key: value for key, value in encoded.items() if key not in withheld}, failures
 
+    def find_undecodable(self, entries: Mapping[str, Encoded]) -> list[str]:
+        """Describe the entries that `load` would refuse. Nothing is changed, and large ones are not tried."""
+        decoder = Decoder(self._graph, self._device)
+        failures = []
+        for key, encoded in sorted(entries.items()):
+            if key in self._graph.objects and isinstance(self._graph.objects[key], Tensor):
+                continue
+            if encoded.is_abridged or encoded.nbytes > SMALL_BYTES:
+                break  # Later entries may refer to objects in this one.
+            try:
+                decoder.decode(key, encoded)
+            except (LookupError, TypeError, ValueError, AttributeError):
+                failures.append(f"{self.describe(key)} (it cannot be built in another process)")
+        return failures
+
     def load(self, entries: Mapping[str, Encoded], constants: Mapping[str, Encoded]) -> list[str]:
         """Put the entries and constants of another process in place, and return the names of those that do not fit."""
         self.constants.accept(self.list_paths(self.roots.list_weights().values()))  # The client has loaded them.
