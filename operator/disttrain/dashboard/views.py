@@ -36,6 +36,8 @@ _PROBLEMS = (
     ("Checkpointed", "False"),
     ("RemoteCopied", "False"),
 )
+_WARNING_REASONS = frozenset({"ClaimTooSmall", "GracePeriodTooShort", "ForkServerUnavailable"})
+"""Problems that leave their condition True."""
 _ROUTINE_REASONS = frozenset(
     {"Stopped", "WaitingForWorkers", "WaitingForVolume", "Preparing", "ContainerCreating", "PodInitializing"}
 )
@@ -144,7 +146,7 @@ def _list_notices(entry: JobEntry) -> list[Json]:
         wanted = (("Failed", "True"), ("Suspended", "True"), ("Learning", "False"))
     found = [c for c in job.status.conditions or () if (c.type, c.status) in wanted]
     if not job.finished:
-        found += [c for c in job.status.conditions or () if c.reason in ("ClaimTooSmall", "GracePeriodTooShort")]
+        found += [c for c in job.status.conditions or () if c.reason in _WARNING_REASONS]
     if job.succeeded and (outcome := job.condition("Succeeded")) is not None and outcome.reason != "WorkersFinished":
         found = [outcome]
     found += [c for c in job.status.conditions or () if c.type == "RecoveryExact" and c.reason != "ChecksPending"]

@@ -28,8 +28,6 @@ class ConditionType(StrEnum):
     """Present only with `spec.preflight`."""
     RUNNING = "Running"
     RESTARTING = "Restarting"
-    FAST_RESTART = "FastRestart"
-    """Present only after a fork server has failed, and only while the job has pods."""
     CHECKPOINTED = "Checkpointed"
     REMOTE_COPIED = "RemoteCopied"
     """Present only if checkpoints are copied to remote storage."""

@@ -74,9 +74,7 @@ def fail(snapshot: JobSnapshot, status: Status, now: datetime, reason: str, mess
 
 
 def _complete(snapshot: JobSnapshot, status: Status, now: datetime, message: str) -> Plan:
-    status = replace(
-        status, conditions=remove_condition(status.conditions, ConditionType.FAST_RESTART, ConditionType.NODES_HEALTHY)
-    )
+    status = replace(status, conditions=remove_condition(status.conditions, ConditionType.NODES_HEALTHY))
     for kind in (ConditionType.RUNNING, ConditionType.RESTARTING, ConditionType.STANDBY_READY):
         is_kept = kind is ConditionType.RESTARTING and has_started_over(status)
         if find(status.conditions, kind) is not None and not is_kept:
@@ -227,7 +225,7 @@ def record_stop(snapshot: JobSnapshot, status: Status, stopping: str, stopped: s
         kinds += (ConditionType.WORKERS_READY, ConditionType.STANDBY_READY)
         status = replace(
             status,
-            conditions=remove_condition(status.conditions, ConditionType.FAST_RESTART, ConditionType.NODES_HEALTHY),
+            conditions=remove_condition(status.conditions, ConditionType.NODES_HEALTHY),
             replacing=(),
             lost_steps=_count_lost_steps(snapshot.job.spec, status),
         )

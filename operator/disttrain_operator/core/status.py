@@ -46,11 +46,19 @@ PREFLIGHT_RUNNING = "PreflightRunning"
 STATUS_STALE = "StatusStale"
 STARTED_OVER = "StartedOver"
 NON_FINITE_WEIGHTS = "NonFiniteWeights"
+FORK_SERVER_UNAVAILABLE = "ForkServerUnavailable"
 MAX_STACK_LENGTH = 2500
 """The number of characters at the end of a stack that the Stalled condition shows."""
 
 _WARNING_REASONS = frozenset(
-    {STARTED_OVER, NON_FINITE_WEIGHTS, "SkippedCorrupt", "GracePeriodTooShort", "PreflightInconclusive"}
+    {
+        STARTED_OVER,
+        NON_FINITE_WEIGHTS,
+        FORK_SERVER_UNAVAILABLE,
+        "SkippedCorrupt",
+        "GracePeriodTooShort",
+        "PreflightInconclusive",
+    }
 )
 """Reasons that cause a warning although the status of their condition is the normal one."""
 _WARNING_TRANSITIONS = frozenset(
@@ -62,7 +70,6 @@ _WARNING_TRANSITIONS = frozenset(
         (ConditionType.SAME_IMAGE, "False"),
         (ConditionType.PREFLIGHT_PASSED, "False"),
         (ConditionType.RESTARTING, "True"),
-        (ConditionType.FAST_RESTART, "False"),
         (ConditionType.CHECKPOINTED, "False"),
         (ConditionType.REMOTE_COPIED, "False"),
         (ConditionType.RESTORE_SOURCE_VALID, "False"),
@@ -118,7 +125,6 @@ def update_conditions(snapshot: JobSnapshot, status: Status, now: datetime) -> S
     status = _update_same_image(snapshot, status, now)
     status = _update_running(snapshot, status, now)
     status = _update_restart_outcome(snapshot, status, now)
-    status = _update_fast_restart(snapshot, status, now)
     status = _update_checkpointed(snapshot, status, now)
     status = _update_remote_copied(snapshot, status, now)
     status = _update_restore_source(snapshot, status, now)
@@ -206,9 +212,12 @@ def _update_workers_ready(snapshot: JobSnapshot, status: Status, now: datetime) 
     connected = status.workers.ready + status.workers.succeeded
     mismatch = group.describe_process_mismatch(snapshot)
     if connected >= len(members) and mismatch is None:
+        slow_restart = _describe_fork_server_errors(snapshot)
         if group.count_vacancies(snapshot.job):
-            message = _describe_shrunk_group(snapshot, status, now)
+            message = "; ".join(filter(None, (_describe_shrunk_group(snapshot, status, now), slow_restart)))
             return set_job_condition(snapshot, status, kind, False, "Shrunk", message, now)
+        if slow_restart:
+            return set_job_condition(snapshot, status, kind, True, FORK_SERVER_UNAVAILABLE, slow_restart, now)
         message = f"all {len(members)} workers are connected" if len(members) > 1 else "the worker is connected"
         return set_job_condition(snapshot, status, kind, True, "WorkersReady", message, now)
     reason, message = (
@@ -273,6 +282,17 @@ def _update_same_image(snapshot: JobSnapshot, status: Status, now: datetime) -> 
         "have run different code. Name the image by digest, or use a new tag for each build"
     )
     return set_job_condition(snapshot, status, kind, False, "ImagesDiffer", message, now)
+
+
+def _describe_fork_server_errors(snapshot: JobSnapshot) -> str | None:
+    """Name the pods, standbys included, whose fork server is unavailable."""
+    pods = (p for p in snapshot.pods if not p.foreign and not p.deleting and p.exit is None and p.lost is None)
+    errors = sorted((p.index, p.name, e) for p in pods if p.report is not None and (e := p.report.fork_server_error))
+    if not errors:
+        return None
+    _, name, error = errors[0]
+    others = f" and {len(errors) - 1} more" if len(errors) > 1 else ""
+    return f"ranks in pod {name}{others} restart slowly until the agent has a working fork server again: {error}"
 
 
 def _describe_shrunk_group(snapshot: JobSnapshot, status: Status, now: datetime) -> str:
@@ -474,7 +494,7 @@ def _list_unconnected_pods(snapshot: JobSnapshot, members: frozenset[int]) -> It
             yield pod.name, pod.agent.silent_seconds
 
 
-# Running and FastRestart
+# Running
 
 
 def _update_running(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
@@ -541,24 +561,6 @@ def _describe_start_over(snapshot: JobSnapshot, status: Status, lost: int, resto
         f"{subject} started over from step 0 in incarnation {status.incarnation}, which loses "
         f"{format_count(lost, 'step')}. {fix}"
     )
-
-
-def _update_fast_restart(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
-    """Report pods, standbys included, whose fork server is unavailable."""
-    kind = ConditionType.FAST_RESTART
-    pods = [p for p in snapshot.pods if not p.foreign and not p.deleting and p.exit is None and p.lost is None]
-    errors = sorted((p.index, p.name, e) for p in pods if p.report is not None and (e := p.report.fork_server_error))
-    if errors:
-        _, name, error = errors[0]
-        others = f" and {len(errors) - 1} more" if len(errors) > 1 else ""
-        message = f"ranks in pod {name}{others} restart slowly until the agent has a working fork server again: {error}"
-        return set_job_condition(snapshot, status, kind, False, "ForkServerUnavailable", message, now)
-    # An agent that has not reconnected yet, for example after an operator restart, may still have the problem.
-    unknown = not pods or any(p.ip is not None and not group.is_ready(p) for p in pods)
-    if unknown or find(status.conditions, kind) is None:
-        return status
-    message = "no pod reports a problem with its fork server"
-    return set_job_condition(snapshot, status, kind, True, "ForkServerRecovered", message, now)
 
 
 # Checkpoints

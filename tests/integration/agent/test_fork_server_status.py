@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from disttrain_operator.core.conditions import ConditionType, find, is_true
+from disttrain_operator.core.conditions import ConditionType, find
+from disttrain_operator.core.model import Status
 from support.harness.planner_loop import PlannerLoop
 from tests.support.fakes.rank import BLOCK
 from tests.support.fakes.task_agent import (
@@ -20,6 +21,11 @@ from tests.support.fakes.task_agent import (
     find_fork_servers,
 )
 from tests.support.harness.agent_server import Rig
+
+
+def get_warning(status: Status) -> str:
+    ready = find(status.conditions, ConditionType.WORKERS_READY)
+    return ready.message if ready is not None and ready.reason == "ForkServerUnavailable" else ""
 
 
 async def test_condition_and_spare_follow_fork_server(
@@ -37,20 +43,15 @@ async def test_condition_and_spare_follow_fork_server(
             + SHORT_SPARE_DELAY
             + "from disttrain_runtime.agent.forkserver import client; client.READY_SECONDS = 0.05\n"
         )
-        status = await loop.run_until(
-            lambda s: find(s.conditions, ConditionType.FAST_RESTART) and agent.output.count("] up") == 2
-        )
-        condition = find(status.conditions, ConditionType.FAST_RESTART)
-        assert condition and condition.status == "False" and "not ready within" in condition.message
+        status = await loop.run_until(lambda s: get_warning(s) and agent.output.count("] up") == 2)
+        assert "not ready within" in get_warning(status)
 
         gate.unlink()
-        await loop.run_until(
-            lambda s: is_true(s.conditions, ConditionType.FAST_RESTART) and "[spare] up" in agent.output
-        )
+        await loop.run_until(lambda s: not get_warning(s) and "[spare] up" in agent.output)
 
         gate.touch()
         os.kill(find_fork_servers(agent)[0], signal.SIGKILL)
-        status = await loop.run_until(lambda s: not is_true(s.conditions, ConditionType.FAST_RESTART))
+        status = await loop.run_until(get_warning)
         assert status.recoveries == 0
 
 
@@ -70,6 +71,6 @@ async def test_recovery_with_spare_does_not_wait_for_fork_server(
         await loop.run_until(lambda _: agent.output.count("] up ") == 3)
         gate.touch()
         os.kill(find_fork_servers(agent)[0], signal.SIGKILL)
-        await loop.run_until(lambda s: find(s.conditions, ConditionType.FAST_RESTART))
+        await loop.run_until(get_warning)
         os.kill(int(agent.output.split("[rank 1] up ")[1].split()[0]), signal.SIGKILL)
         await loop.run_until(lambda _: "incarnation 2: started 1" in agent.output, seconds=20)

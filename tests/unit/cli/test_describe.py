@@ -111,8 +111,8 @@ def test_standbys_and_group_ranks(api: FakeApi, cli: Cli) -> None:
 
 def test_fast_restart_condition_is_shown(api: FakeApi, cli: Cli) -> None:
     api.put(JOBS, job())
-    api.status("mnist", conditions=[condition("FastRestart", "False", "ForkServerUnavailable", "pod mnist-1")])
-    assert re.search(r"^FastRestart +False +ForkServerUnavailable .*pod mnist-1", cli("describe", "mnist").out, re.M)
+    api.status("mnist", conditions=[condition("WorkersReady", "True", "ForkServerUnavailable", "pod mnist-1")])
+    assert re.search(r"^WorkersReady +True +ForkServerUnavailable .*pod mnist-1", cli("describe", "mnist").out, re.M)
 
 
 def test_hang_shows_stack_and_cause(recovered: FakeApi, cli: Cli) -> None:

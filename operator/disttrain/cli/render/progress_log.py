@@ -23,7 +23,6 @@ ORDER = (
     "RecoveryExact",
     "Checkpointed",
     "RemoteCopied",
-    "FastRestart",
     "NodesHealthy",
     "SameImage",
     "Stalled",
@@ -45,7 +44,6 @@ BAD = frozenset(
         ("RemoteCopied", "False"),
         ("RestoreSourceValid", "False"),
         ("RecoveryExact", "False"),
-        ("FastRestart", "False"),
         ("NodesHealthy", "False"),
         ("SameImage", "False"),
         ("PreflightPassed", "False"),
@@ -54,7 +52,16 @@ BAD = frozenset(
         ("Learning", "False"),
     }
 )
-BAD_REASONS = frozenset({"StartedOver", "NonFiniteWeights", "SkippedCorrupt", "PreflightInconclusive", "StatusStale"})
+BAD_REASONS = frozenset(
+    {
+        "StartedOver",
+        "NonFiniteWeights",
+        "SkippedCorrupt",
+        "PreflightInconclusive",
+        "StatusStale",
+        "ForkServerUnavailable",
+    }
+)
 """Reasons that are bad news whatever the status of their condition."""
 GOOD = frozenset({("Succeeded", "True"), ("Running", "True"), ("RecoveryExact", "True")})
 REPEATED_EVENTS = frozenset({"FailedScheduling"})

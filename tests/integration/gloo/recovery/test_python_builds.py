@@ -10,7 +10,6 @@ import pytest
 
 from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.strategy import Parallelism, StrategyConfig
-from disttrain_operator.core.conditions import ConditionType, find
 from support.harness.planner_loop import PlannerLoop
 from tests.support.harness.agent_server import Rig
 
@@ -54,6 +53,7 @@ async def test_recovery_without_memfd_and_pidfd(rig: Rig, tmp_path: Path) -> Non
         status = await loop.signal_rank(1, signal.SIGKILL)
     assert status.last_recovery and status.last_recovery.source == "volume"
     assert status.recoveries == 1 and status.last_recovery and (status.last_recovery.restored_step or 0) >= 10
-    assert find(status.conditions, ConditionType.FAST_RESTART) is None and "executed" not in loop.agents[0].output
+    assert "ForkServerUnavailable" not in [c.reason for c in status.conditions]
+    assert "executed" not in loop.agents[0].output
     programs = (site / "programs").read_text()
     assert "disttrain_runtime.agent.forkserver.server" in programs
