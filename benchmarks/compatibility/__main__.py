@@ -30,6 +30,8 @@ def measure_recipe(recipe: Recipe, commit: str) -> Result:
     for cell in report["faults"]:
         if (cell["verdict"], cell["recoveryExact"]) != ("Identical", "True"):
             lines.append("  {fault}: {verdict} {detail} ({method}; {recoveryExact}: {recoveryMessage})".format(**cell))
+    losses = (cell["recoverableMessage"] for cell in report["faults"] if cell["recoverable"] == "False")
+    lines += [f"  not recoverable: {message}" for message in dict.fromkeys(losses)]
     print("\n".join(lines), flush=True)
     faults = json.loads(json.dumps(report["faults"]).replace(report["directory"], "."))
     return {"commit": commit, "versions": read_versions(recipe), "faults": faults}

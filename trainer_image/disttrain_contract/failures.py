@@ -41,7 +41,7 @@ class FailureClass(StrEnum):
     RECOVERY = "RecoveryFailed"
     """A method of recovery could not be completed. All ranks restart, and it does not count as another failure."""
     INEXACT = "InexactRecovery"
-    """A recovery could not restore state without which the job must not continue. Never retried."""
+    """A recovery could not or would not restore state without which the job must not continue. Never retried."""
     NODE = "Node"
     """The node was lost, or the pod was evicted or preempted."""
     POD = "PodLost"

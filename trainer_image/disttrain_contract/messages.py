@@ -12,7 +12,7 @@ Receivers ignore unknown keys, so that the operator and the trainer image can ha
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import asdict, dataclass, field, fields, replace
 from typing import Any
 
@@ -41,6 +41,10 @@ MAX_FINDINGS = 16
 """Limit on each list of a `RecoveryReport`."""
 MAX_FINDING = 300
 """Length limit for an entry of such a list."""
+MAX_LOSSES = 8
+"""Limit on the entries of `Instrumentation.not_recoverable`. All of them fit into the message of a condition."""
+MAX_LOSS = 500
+"""Length limit for such an entry, which ends with a fix."""
 
 HEARTBEAT_SECONDS = 2.0
 LEASE_SECONDS = 6.0
@@ -269,6 +273,12 @@ class Instrumentation:
     def outlives_group(self) -> bool:
         """Whether a survivor has the whole state, and waits until the next group is ready to start."""
         return self.recovery is RecoveryMode.IN_PROCESS or (self.recovery is RecoveryMode.MEMORY and self.can_resize)
+
+
+def merge_not_recoverable(reported: Iterable[Instrumentation]) -> tuple[str, ...] | None:
+    """Join what the ranks would lose, without duplicates and within the limits. Return None if none has tested it."""
+    tested = [attached.not_recoverable for attached in reported if attached.not_recoverable is not None]
+    return tuple(dict.fromkeys(text[:MAX_LOSS] for texts in tested for text in texts))[:MAX_LOSSES] if tested else None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -629,8 +639,13 @@ def truncate_report(report: Report) -> Report:
 def _truncate_agent_errors(report: Report) -> Report:
     error = report.fork_server_error
     if (attached := report.instrumentation) is not None:
-        texts = {"integration": attached.integration[:MAX_METRIC_NAME], "message": attached.message[:MAX_TEXT]}
-        report = replace(report, instrumentation=replace(attached, **texts))  # type: ignore[arg-type]
+        attached = replace(
+            attached,
+            integration=attached.integration[:MAX_METRIC_NAME],
+            message=attached.message[:MAX_TEXT],
+            not_recoverable=merge_not_recoverable([attached]),
+        )
+        report = replace(report, instrumentation=attached)
     if (preparation := report.preparation) is not None:
         report = replace(report, preparation=replace(preparation, activity=preparation.activity[:MAX_TEXT]))
     if (source := report.source) is not None:
@@ -677,6 +692,10 @@ def encode_within(report: Report, limit: int) -> str:
 def _shrink_report(report: Report) -> Iterator[Report]:
     """Yield the report, followed by progressively smaller versions of it."""
     yield report
+    if (attached := report.instrumentation) is not None and attached.not_recoverable:
+        # The operator keeps what it has heard before, whereas a part of the list would replace that.
+        report = replace(report, instrumentation=replace(attached, not_recoverable=None))
+        yield report
     reduced = report
     for keep in (1500, 500, 0):
         if report.failure is not None:

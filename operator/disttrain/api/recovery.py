@@ -102,8 +102,9 @@ class Recovery(ApiModel):
     require_exact: bool | None = Field(
         None,
         description="If true, the job fails with the reason InexactRecovery when a recovery or a resume does not "
-        "restore some state. By default it continues, and the RecoveryExact condition is False. State that could not "
-        "be checked, for which the condition is Unknown, never fails the job. Existing pods keep their value.",
+        "restore some state, or as soon as a test shows that it would not. By default it continues, and the condition "
+        "RecoveryExact or Recoverable is False. State that could not be checked, for which RecoveryExact is Unknown, "
+        "never fails the job. Existing pods keep their value.",
     )
     spares: bool | None = Field(
         None,

@@ -18,7 +18,7 @@ class Condition(ApiModel):
 
     type: Annotated[str, Field(max_length=316)] = Field(
         description="Admitted, WorkersReady, StandbyReady, NodesHealthy, SameImage, PreflightPassed, Running, "
-        "Restarting, Checkpointed, RemoteCopied, RestoreSourceValid, RecoveryExact, Stalled, Straggler, "
+        "Restarting, Checkpointed, RemoteCopied, Recoverable, RestoreSourceValid, RecoveryExact, Stalled, Straggler, "
         "Learning, Suspended, Succeeded or Failed."
     )
     status: Literal["True", "False", "Unknown"] = Field(description="True, False or Unknown.")

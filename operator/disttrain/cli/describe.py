@@ -177,6 +177,7 @@ def _build_overview(job: Job, now: datetime, claim: Mapping[str, Any] | None) ->
         "checkpoint": _format_checkpoint(job, now),
         "volume": _format_volume(job, claim),
         "storage": f"{job.storage_url}; pods do not share their directory" if job.storage_url else "",
+        "recoverable": formatting.format_recoverable(job),
         "recoveries": formatting.format_recoveries(job) + _format_budget(job),
         "exact": formatting.format_exactness(job),
         "goodput": formatting.format_goodput(job, now),

@@ -183,6 +183,8 @@ def summary(
     console.print(Text.assemble((f"{job.name} {job.state}", f"bold {style}"), detail), soft_wrap=True)
     if pace := formatting.format_progress(job):
         console.print(Text(f"  step {formatting.format_steps(job)}  {pace}"))
+    if job.is_recoverable is False:
+        console.print(Text(f"  recoverable: {formatting.format_recoverable(job)}", style=TONES["bad"]), soft_wrap=True)
     if exactness := formatting.format_exactness(job):
         console.print(Text(f"  recoveries {formatting.format_recoveries(job)}"), soft_wrap=True)
         style = TONES["bad"] if job.is_recovery_exact is False else ""

@@ -94,7 +94,7 @@ RequireExact = Annotated[
     bool | None,
     _option(
         "--require-exact/--no-require-exact",
-        help="Fail instead of continuing if a recovery does not restore some state.",
+        help="Fail instead of continuing if a recovery loses some state, or would lose it.",
     ),
 ]
 Format = Annotated[

@@ -239,6 +239,8 @@ def _summarize(report: Verification) -> Iterator[str]:
         yield "The end of the program was not tested. To include it, let it finish within --steps."
     if report.ranks == 1:
         yield "The job has one rank, so recovery from a survivor was not tested."
+    for message in dict.fromkeys(r.recoverable_message for r in report.faults if r.recoverable == "False"):
+        yield f"Recoverable is False, because {message}"
     for result in report.faults:
         if result.recovery_exact == "False":
             yield f"After {result.fault}, the status says: {result.recovery_message}"

@@ -149,6 +149,7 @@ def _list_notices(entry: JobEntry) -> list[Json]:
         found += [c for c in job.status.conditions or () if c.reason in _WARNING_REASONS]
     if job.succeeded and (outcome := job.condition("Succeeded")) is not None and outcome.reason != "WorkersFinished":
         found = [outcome]
+    found += [c for c in job.status.conditions or () if (c.type, c.status) == ("Recoverable", "False")]
     found += [c for c in job.status.conditions or () if c.type == "RecoveryExact" and c.reason != "ChecksPending"]
     return [{"level": _get_level(c.type, c.reason), "reason": c.reason, "message": c.message} for c in found]
 

@@ -136,6 +136,15 @@ class Job:
         return learning is not None and learning.reason == "NonFiniteWeights"
 
     @property
+    def is_recoverable(self) -> bool | None:
+        """Whether a test has shown that a recovery would restore all state, or None if there was no test.
+
+        If not, the message of the Recoverable condition names what would be lost, and the fix.
+        """
+        tested = self.condition("Recoverable")
+        return None if tested is None else tested.status == "True"
+
+    @property
     def is_recovery_exact(self) -> bool | None:
         """Whether all recoveries and resumes have passed their checks, or None if that is unknown or there were none.
 

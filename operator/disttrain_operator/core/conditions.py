@@ -31,6 +31,8 @@ class ConditionType(StrEnum):
     CHECKPOINTED = "Checkpointed"
     REMOTE_COPIED = "RemoteCopied"
     """Present only if checkpoints are copied to remote storage."""
+    RECOVERABLE = "Recoverable"
+    """Present only once the ranks have tested whether a recovery would restore their state."""
     RESTORE_SOURCE_VALID = "RestoreSourceValid"
     """About the files or ranks from which the state was taken. It says nothing about what was loaded from them."""
     RECOVERY_EXACT = "RecoveryExact"

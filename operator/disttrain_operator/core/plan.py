@@ -44,6 +44,7 @@ from disttrain_operator.core import (
     program,
     progress,
     queueing,
+    recoverable,
     refusal,
     restart,
     runtime,
@@ -315,6 +316,7 @@ def _update_derived_fields(snapshot: JobSnapshot, status: Status, now: datetime)
     if is_untouched:
         return status
     status = exactness.update_exactness(snapshot, status, now)
+    status = recoverable.update_recoverable(snapshot, status, now)
     # `kubectl wait` ignores a condition whose observedGeneration is older than the spec.
     status = replace(
         status, conditions=tuple(replace(c, observed_generation=job.generation) for c in status.conditions)

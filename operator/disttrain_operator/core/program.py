@@ -32,7 +32,8 @@ def merge_instrumentation(spec: Spec, status: Status, reports: Iterable[Report])
     if not reported:
         return known
     sizes = (attached.fixed_workers for attached in (*reported, known) if attached is not None)
-    return replace(_select_mode(known, reported), fixed_workers=next(filter(None, sizes), None))
+    # The Recoverable condition keeps the result of the test.
+    return replace(_select_mode(known, reported), fixed_workers=next(filter(None, sizes), None), not_recoverable=None)
 
 
 def _select_mode(known: Instrumentation | None, reported: Iterable[Instrumentation]) -> Instrumentation:
@@ -53,6 +54,12 @@ def is_managed(spec: Spec, status: Status) -> bool:
     """Return whether the runtime saves and restores the program's state."""
     attached = status.instrumentation
     return spec.runs_task or (attached is not None and attached.recovery is not RecoveryMode.RESTART)
+
+
+def has_state_source(spec: Spec, status: Status) -> bool:
+    """Return whether the runtime has a place from which to restore the state, which is storage or a pod's memory."""
+    is_in_memory = (status.instrumentation or TASK).recovery in (RecoveryMode.IN_PROCESS, RecoveryMode.MEMORY)
+    return is_managed(spec, status) and (spec.has_storage or is_in_memory)
 
 
 def has_own_loop(spec: Spec, status: Status) -> bool:

@@ -72,6 +72,7 @@ _WARNING_TRANSITIONS = frozenset(
         (ConditionType.RESTARTING, "True"),
         (ConditionType.CHECKPOINTED, "False"),
         (ConditionType.REMOTE_COPIED, "False"),
+        (ConditionType.RECOVERABLE, "False"),
         (ConditionType.RESTORE_SOURCE_VALID, "False"),
         (ConditionType.RECOVERY_EXACT, "False"),
         (ConditionType.STALLED, "True"),
@@ -198,7 +199,7 @@ def _needs_event(old: Condition | None, new: Condition) -> bool:
         return False
     if old is None or (old.status, old.reason) != (new.status, new.reason):
         return True
-    if new.type is ConditionType.RECOVERY_EXACT and new.status == "False":
+    if new.type in (ConditionType.RECOVERABLE, ConditionType.RECOVERY_EXACT) and new.status == "False":
         return old.message != new.message
     return new.type is ConditionType.RESTARTING and old.message != new.message  # Another failure of the same class.
 

@@ -12,7 +12,7 @@ from datetime import datetime
 from types import MappingProxyType
 from typing import Any
 
-from disttrain_contract.messages import MAX_METRICS, Checkpoint, EarlyTermination, Progress
+from disttrain_contract.messages import MAX_METRICS, Checkpoint, EarlyTermination, Instrumentation, Progress
 from disttrain_operator.core.conditions import Condition, Conditions, ConditionType
 from disttrain_operator.core.model import (
     GangStatus,
@@ -141,6 +141,7 @@ _LAYOUTS: Layouts = {
         "metrics": Field(read=_read_metrics, write=_write_metrics),
         **dict.fromkeys(("straggler", "unchanged_since", "parameters_changed", "evaluated"), None),
     },
+    Instrumentation: {"not_recoverable": None},
     EarlyTermination: {"message": _MAY_BE_EMPTY},
     Checkpoint: {
         "path": _MAY_BE_EMPTY,

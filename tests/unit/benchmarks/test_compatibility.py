@@ -24,6 +24,12 @@ def test_difference_is_silent_unless_condition_is_false():
     assert count_cells({RECIPES[0]: MIXED}) == CellCounts(total=4, identical=1, silent=1)
 
 
+def test_unrecoverable_cell_fails():
+    results = {RECIPES[0]: EXACT | {"faults": [cell | {"recoverable": "False"} for cell in EXACT["faults"]]}}
+    assert count_cells(results) == CellCounts(total=4, identical=0, silent=0)
+    assert format_page(results).count("**Failed** (InProcess, Recoverable is False)") == 4
+
+
 def test_held_out_recipe_keeps_first_result():
     recipe = Recipe("vit", (), is_held_out=True)
     stored = None

@@ -109,7 +109,7 @@ def test_standbys_and_group_ranks(api: FakeApi, cli: Cli) -> None:
     assert "1 mnist-1 standby" in output and "3 mnist-3 1 Running" in output
 
 
-def test_fast_restart_condition_is_shown(api: FakeApi, cli: Cli) -> None:
+def test_fork_server_warning_is_shown(api: FakeApi, cli: Cli) -> None:
     api.put(JOBS, job())
     api.status("mnist", conditions=[condition("WorkersReady", "True", "ForkServerUnavailable", "pod mnist-1")])
     assert re.search(r"^WorkersReady +True +ForkServerUnavailable .*pod mnist-1", cli("describe", "mnist").out, re.M)

@@ -123,7 +123,12 @@ def test_nondeterministic_program_still_shows_wrong_restore():
 
 @pytest.mark.parametrize(
     ("conditions", "verdict"),
-    [({"Failed": "True"}, "Failed"), ({}, "Failed"), ({"Succeeded": "True", "RecoveryExact": "False"}, "Inconclusive")],
+    [
+        ({"Failed": "True"}, "Failed"),
+        ({}, "Failed"),
+        ({"Succeeded": "True", "RecoveryExact": "False"}, "Inconclusive"),
+        ({"Succeeded": "True", "Recoverable": "False"}, "Inconclusive"),
+    ],
 )
 def test_status_prevents_pass(conditions, verdict):
     assert verify(job=make_job(**conditions)).verdict == verdict

@@ -25,6 +25,7 @@ from disttrain_contract.messages import (
     Report,
     Restore,
     merge_findings,
+    merge_not_recoverable,
 )
 from disttrain_contract.stall import Stall
 from disttrain_runtime.agent.state_machine import AgentSnapshot, StopReason
@@ -72,6 +73,9 @@ class RankReports:
             case RecoveryReport():
                 return replace(self, recovery=_keep_findings(self.recovery, body))
             case Instrumentation():
+                # Reports to the operator are coalesced, so a result must outlast the training call that found it.
+                if body.not_recoverable is None and (known := self.instrumentation.get(local_rank)) is not None:
+                    body = replace(body, not_recoverable=known.not_recoverable)
                 return replace(self, instrumentation={**self.instrumentation, local_rank: body})
             case NonFinite():
                 findings = {**self.non_finite, local_rank: body}
@@ -160,7 +164,9 @@ def build_report(
         failure = None
     if failure is not None:
         failure = replace(failure, seconds_ago=max(0.0, now - agent.failed_at))
-    attached = rank_reports.instrumentation
+    attached = [body for _, body in sorted(rank_reports.instrumentation.items())]
+    # With `requireExact`, any rank may report what would be lost and fail before the first one has said so.
+    not_recoverable = merge_not_recoverable(attached)
     return Report(
         incarnation=agent.incarnation,
         state=state,
@@ -175,7 +181,7 @@ def build_report(
         non_finite=min(rank_reports.non_finite.values(), key=lambda found: found.step, default=None),
         stall=stall if state is AgentState.RUNNING else None,
         waiting=waiting if state is AgentState.RUNNING else None,
-        instrumentation=attached[min(attached)] if attached else None,
+        instrumentation=replace(attached[0], not_recoverable=not_recoverable) if attached else None,
         in_process_ranks=len(agent.survivors),
         ranks_with_state=len(agent.ranks_with_state),
         kept_ranks=len(agent.kept),

@@ -32,6 +32,7 @@ from disttrain_contract.messages import (
     RemoteCopy,
     Restore,
     encode_rank_message,
+    merge_not_recoverable,
 )  # fmt: skip
 
 logger = logging.getLogger(__name__)
@@ -72,7 +73,8 @@ class Reporter:
 
     def report_instrumentation(self, instrumentation: Instrumentation) -> None:
         """Report what is attached to the program, and whether this rank can now outlive its process group."""
-        self._send(RankEvent.INSTRUMENTATION, instrumentation)
+        not_recoverable = merge_not_recoverable([instrumentation])  # The agent drops a line that is too long.
+        self._send(RankEvent.INSTRUMENTATION, replace(instrumentation, not_recoverable=not_recoverable))
 
     def report_observation(self, body: Progress | Restore | NonFinite) -> None:
         """Report what the optimizer hooks have observed, without adding to the script's output."""

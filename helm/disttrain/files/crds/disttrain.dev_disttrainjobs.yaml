@@ -1636,8 +1636,9 @@ spec:
                   requireExact:
                     type: boolean
                     description: If true, the job fails with the reason InexactRecovery when a recovery or a resume does not
-                      restore some state. By default it continues, and the RecoveryExact condition is False. State that could
-                      not be checked, for which the condition is Unknown, never fails the job. Existing pods keep their value.
+                      restore some state, or as soon as a test shows that it would not. By default it continues, and the condition
+                      RecoveryExact or Recoverable is False. State that could not be checked, for which RecoveryExact is Unknown,
+                      never fails the job. Existing pods keep their value.
                   spares:
                     type: boolean
                     description: Whether each pod starts its next ranks in advance, if there is memory for them. This applies
@@ -1879,7 +1880,7 @@ spec:
                   properties:
                     type:
                       description: Admitted, WorkersReady, StandbyReady, NodesHealthy, SameImage, PreflightPassed, Running,
-                        Restarting, FastRestart, Checkpointed, RemoteCopied, RestoreSourceValid, RecoveryExact, Stalled, Straggler,
+                        Restarting, Checkpointed, RemoteCopied, Recoverable, RestoreSourceValid, RecoveryExact, Stalled, Straggler,
                         Learning, Suspended, Succeeded or Failed.
                       maxLength: 316
                       type: string

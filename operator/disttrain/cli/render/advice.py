@@ -59,11 +59,16 @@ def _script_advice(job: Job) -> Iterator[str]:
             "{onReason: NonFinite, action: Fail} to spec.recovery.rules"
         )
     if (failed := job.condition("Failed")) is not None and failed.reason == FailureClass.INEXACT:
-        yield f"the job stopped instead of training on with other state than it had before; see {EXACTNESS_GUIDE}"
+        yield f"the job stopped because a recovery has lost state or would lose it; see {EXACTNESS_GUIDE}"
     elif job.is_recovery_exact is False:
         yield (
             "a recovery did not restore all state, so the result may differ from an undisturbed run; to fail such a "
             f"job, use --require-exact or spec.recovery.requireExact ({EXACTNESS_GUIDE})"
+        )
+    elif job.is_recoverable is False:
+        yield (
+            "a recovery would lose state; to fail such a job as soon as that is known, use --require-exact or "
+            f"spec.recovery.requireExact ({EXACTNESS_GUIDE})"
         )
     if job.is_condition_true("Stalled"):
         yield (

@@ -114,6 +114,13 @@ def format_recoveries(job: Job) -> str:
     return f"{recovery.count} (last: {last.failure_class or 'failure'}{where}{took}{again}{lost})"
 
 
+def format_recoverable(job: Job) -> str:
+    """Format the Recoverable condition as `yes` or `no (...)`, or return nothing if the job lacks it."""
+    if (tested := job.condition("Recoverable")) is None:
+        return ""
+    return "yes" if job.is_recoverable else f"no ({tested.message})"
+
+
 def format_exactness(job: Job) -> str:
     """Format the RecoveryExact condition as `no (not restored: ...)`, or return nothing if the job lacks it."""
     if (exact := job.condition("RecoveryExact")) is None:

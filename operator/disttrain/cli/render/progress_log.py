@@ -19,6 +19,7 @@ ORDER = (
     "Restarting",
     "Admitted",
     "Suspended",
+    "Recoverable",
     "RestoreSourceValid",
     "RecoveryExact",
     "Checkpointed",
@@ -42,6 +43,7 @@ BAD = frozenset(
         ("Admitted", "False"),
         ("Checkpointed", "False"),
         ("RemoteCopied", "False"),
+        ("Recoverable", "False"),
         ("RestoreSourceValid", "False"),
         ("RecoveryExact", "False"),
         ("NodesHealthy", "False"),
@@ -63,7 +65,7 @@ BAD_REASONS = frozenset(
     }
 )
 """Reasons that are bad news whatever the status of their condition."""
-GOOD = frozenset({("Succeeded", "True"), ("Running", "True"), ("RecoveryExact", "True")})
+GOOD = frozenset({("Succeeded", "True"), ("Running", "True"), ("Recoverable", "True"), ("RecoveryExact", "True")})
 REPEATED_EVENTS = frozenset({"FailedScheduling"})
 """Events that repeat for each pod what a condition of the job says."""
 SHORT_MESSAGES: dict[str, str] = {

@@ -68,7 +68,7 @@ class JobOptions:
         keep: The number of checkpoints to keep.
         resume_job: An earlier job whose name, folder and checkpoints this run takes over.
         resume: The value of `spec.checkpoint.resume`.
-        require_exact: Whether the job fails if a recovery does not restore some state.
+        require_exact: Whether the job fails if a recovery loses some state, or would lose it.
         preflight: Whether the devices and the network are checked before training and after a hardware fault.
     """
 

@@ -65,6 +65,8 @@ class FaultResult:
         lost_steps: The steps that were repeated, according to the records.
         recovery_exact: The status of the RecoveryExact condition.
         recovery_message: Its message.
+        recoverable: The status of the Recoverable condition.
+        recoverable_message: Its message.
     """
 
     fault: PlannedFault
@@ -76,6 +78,8 @@ class FaultResult:
     lost_steps: int | None
     recovery_exact: str | None
     recovery_message: str | None
+    recoverable: str | None
+    recoverable_message: str | None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -100,7 +104,7 @@ class Verification:
     def verdict(self) -> Verdict:
         """The worst result. State that was not restored may change the weights after the compared steps."""
         verdicts = {result.verdict for result in self.faults}
-        if any(result.recovery_exact == "False" for result in self.faults):
+        if any("False" in (result.recovery_exact, result.recoverable) for result in self.faults):
             verdicts.add(Verdict.INCONCLUSIVE)
         order = (Verdict.DIFFERENT, Verdict.FAILED, Verdict.INCONCLUSIVE)
         return next((verdict for verdict in order if verdict in verdicts), Verdict.IDENTICAL)
@@ -191,6 +195,7 @@ def judge_fault(plan: VerificationPlan, run: RecordedRun, expected: Traces, comp
     verdict, detail = _decide_verdict(plan.fault, run, expected, compared)
     last = run.job.status.recovery.last if run.job.status.recovery else None
     exact = run.job.condition("RecoveryExact")
+    tested = run.job.condition("Recoverable")
     return FaultResult(
         fault=plan.fault,
         after_step=plan.after_step,
@@ -201,6 +206,8 @@ def judge_fault(plan: VerificationPlan, run: RecordedRun, expected: Traces, comp
         lost_steps=max(trace.lost_steps for trace in run.traces.values()) if _has_recovered(run) else None,
         recovery_exact=exact.status if exact else None,
         recovery_message=exact.message if exact else None,
+        recoverable=tested.status if tested else None,
+        recoverable_message=tested.message if tested else None,
     )
 
 
