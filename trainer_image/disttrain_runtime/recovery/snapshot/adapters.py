@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Callable, Mapping, Sequence
+from itertools import compress, count
 from typing import Any
 
 from torch import Tensor, nn
@@ -14,6 +16,8 @@ from disttrain_runtime.recovery.snapshot.kinds import Adapter, Kind, classify
 
 _registered: dict[str, object] = {}
 _ignored: list[object] = []
+_get_mode = operator.attrgetter("training")
+_get_requires_grad = operator.attrgetter("requires_grad")
 
 
 def register_state(**objects: object) -> None:
@@ -98,16 +102,27 @@ class Modes(Adapter):
 
     def __init__(self, modules: Sequence[nn.Module], parameters: Sequence[Tensor]) -> None:
         self._modules = modules
-        self._parameters = [(parameter, parameter.requires_grad) for parameter in parameters]
+        self._parameters = parameters
+        self._initial = list(map(_get_requires_grad, parameters))
         self._changed: set[int] = set()
+        self._modes: list[bool] = []
+        self._text = ""
+
+    def list_switched(self) -> list[Tensor]:
+        """Return the parameters that had been frozen or unfrozen at some `read`."""
+        return [self._parameters[index] for index in self._changed]
 
     @override
     def read(self) -> Any:
-        self._changed.update(i for i, (p, initial) in enumerate(self._parameters) if p.requires_grad != initial)
+        if (modes := list(map(_get_mode, self._modules))) != self._modes:
+            self._modes = modes
+            self._text = "".join(["1" if mode else "0" for mode in modes])
+        if (flags := list(map(_get_requires_grad, self._parameters))) != self._initial:
+            self._changed.update(compress(count(), map(operator.ne, flags, self._initial)))
         return {
-            "training": "".join(["1" if module.training else "0" for module in self._modules]),
-            "frozen": [i for i in sorted(self._changed) if not self._parameters[i][0].requires_grad],
-            "unfrozen": [i for i in sorted(self._changed) if self._parameters[i][0].requires_grad],
+            "training": self._text,
+            "frozen": [index for index in sorted(self._changed) if not flags[index]],
+            "unfrozen": [index for index in sorted(self._changed) if flags[index]],
         }
 
     @override
@@ -116,7 +131,7 @@ class Modes(Adapter):
             module.training = flag == "1"
         flags = dict.fromkeys(state["frozen"], False) | dict.fromkeys(state["unfrozen"], True)
         self._changed = set(flags)
-        for index, (parameter, initial) in enumerate(self._parameters):
+        for index, (parameter, initial) in enumerate(zip(self._parameters, self._initial, strict=True)):
             if parameter.requires_grad != flags.get(index, initial):
                 parameter.requires_grad_(flags.get(index, initial))
 

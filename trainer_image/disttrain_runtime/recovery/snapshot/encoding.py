@@ -84,7 +84,7 @@ class Encoder:
     Args:
         graph: The objects that the other process has too.
         read: Returns the contents of a mutable object, either now or at the last sync point.
-        weight_views: The path of each parameter by `identify_view`, to recognize `parameter.data`.
+        get_weight_views: Returns the path of each parameter by `identify_view`, to recognize `parameter.data`.
         abridge: Whether to shorten long containers.
     """
 
@@ -92,13 +92,13 @@ class Encoder:
         self,
         graph: ObjectGraph,
         read: Callable[[Any], Any],
-        weight_views: Mapping[Hashable, str],
+        get_weight_views: Callable[[], Mapping[Hashable, str]],
         *,
         abridge: bool = False,
     ) -> None:
         self._graph = graph
         self._read = read
-        self._weight_views = weight_views
+        self._get_weight_views = get_weight_views
         self._abridge = abridge
         self._labels: dict[int, tuple[str, object]] = {}
         """The label of each new object. The reference keeps its ID from being used again."""
@@ -153,7 +153,7 @@ class Encoder:
         local = get_local_tensor(value)
         if type(local) not in (Tensor, nn.Parameter) or local.layout != torch.strided:
             raise EncodingError(value)
-        if (path := self._weight_views.get(identify_view(local))) is not None:
+        if (path := self._get_weight_views().get(identify_view(local))) is not None:
             return ["weight" if local is value else "sharded weight", path]
         index = self._add_tensors(self._read(value))
         if index is None and local.numel() and not local.is_meta:  # FSDP has freed its memory.

@@ -38,7 +38,9 @@ from disttrain_runtime.torch_compat.modules import (
 MISSING: Any = object()
 """The value of a variable that does not exist."""
 _MEMBER_TABLES = (PARAMETER_TABLE, BUFFER_TABLE, MODULE_TABLE)
-_MODULE_INTERNALS = frozenset({*vars(nn.Module()), "forward", "_original_forward", COMPILED_CALL})
+BASE_ATTRIBUTES = frozenset(vars(nn.Module()))
+"""What every module has: its mode, and its tables of members and hooks."""
+_MODULE_INTERNALS = frozenset({*BASE_ATTRIBUTES, "forward", "_original_forward", COMPILED_CALL})
 _MAX_ITEMS = 256
 _MAX_TENSOR_ITEMS = 16_384
 _MAX_TOTAL_ITEMS = 50_000

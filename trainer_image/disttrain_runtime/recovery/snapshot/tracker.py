@@ -39,6 +39,7 @@ from disttrain_runtime.recovery.snapshot.encoding import (
     write_attributes,
 )
 from disttrain_runtime.recovery.snapshot.graph import (
+    BASE_ATTRIBUTES,
     MISSING,
     ObjectGraph,
     Scope,
@@ -50,6 +51,7 @@ from disttrain_runtime.recovery.snapshot.kinds import SCALAR_TYPES, Kind, classi
 from disttrain_runtime.recovery.snapshot.watchers import (
     ConstantWatcher,
     ItemWatcher,
+    VariableWatcher,
     WeightWatcher,
     have_same_items,
     list_addresses,
@@ -68,6 +70,8 @@ _MAX_FIXED_LIST = 32
 """A longer list whose items come and go is a log or a queue. Its items are not expected to change in place."""
 _MAX_FIXED_DICT = 4096
 """Likewise, a larger dict has an item for each sample rather than for each parameter."""
+_MAX_RECHECKED_LAYERS = 500
+"""If a model has more modules of libraries, their attributes are not read again after the optimizer step."""
 _SEPARATOR = "="
 """Joins a scope and a variable in the key of an entry."""
 _MUTABLE = frozenset({Kind.CONTAINER, Kind.OBJECT, Kind.TENSOR, Kind.ARRAY, Kind.GENERATOR, Kind.ADAPTER})
@@ -113,6 +117,15 @@ class StateRoots:
                     if buffer is not None and key not in get_non_persistent_names(module):
                         weights[f"{prefix}.{key}"] = buffer
         return weights
+
+
+@dataclass(frozen=True, slots=True)
+class _WeightMemory:
+    """Where the parameters are, which changes when the script assigns to `.data`."""
+
+    addresses: list[int] | None = None
+    views: dict[Hashable, str] = field(default_factory=dict)
+    storages: set[int] = field(default_factory=set)
 
 
 def is_full_check_step(steps: int) -> bool:
@@ -179,6 +192,10 @@ class StateTracker:
         self._lost: list[str] = []
         """The entries whose first change was found too late to be undone."""
         self._is_capture_full = True
+        self._has_captured_layers = True
+        self._undated: list[str] = []
+        """The variables of layers that have first changed either just before the last step ended, or after that."""
+        self._is_step_checked = False
 
         self._watch_tensors()
         self._watch_containers()
@@ -191,8 +208,9 @@ class StateTracker:
         weights = {graph.paths[id(parameter)]: parameter for parameter in parameters}
         self._weights = WeightWatcher({} if roots.copies_weights else weights)
         self._parameters = weights
-        self._addresses: list[int] | None = None
-        self._locate_weights()
+        self._memory = _WeightMemory()
+        self._locate_saved = functools.cache(self._locate_weights)
+        """Locates the weights once for each sync point, and only if a tensor has to be told apart from them."""
         restored = _list_parameters(value for value in roots.excluded.values() if isinstance(value, nn.Module))
         known = {*map(id, parameters), *map(id, restored)}
         groups = [] if roots.is_opaque else [g for o in roots.get_optimizers() for g in o.param_groups]
@@ -206,8 +224,9 @@ class StateTracker:
         if auxiliary := [p for o in own for group in o.param_groups for p in group["params"] if id(p) not in known]:
             graph.add({"the gradients outside the model": ExternalParameters(auxiliary, tuple)})
         modules = list(graph.list_modules().values())
+        self._modes = Modes(modules, parameters)
         if roots.has_modes:
-            graph.add({MODES: Modes(modules, parameters)})
+            graph.add({MODES: self._modes})
         self._entries |= dict.fromkeys([*graph.by_kind[Kind.ADAPTER], *graph.by_kind[Kind.GENERATOR]])
         members = {
             id(t)
@@ -225,18 +244,17 @@ class StateTracker:
         self.constants = ConstantWatcher(values, sampled={path for path in large if values[path].shape not in shapes})
         self._initial = {path: _copy_contents(v) for path, v in values.items() if _count_bytes(v) <= SMALL_BYTES}
 
-    def _locate_weights(self) -> None:
-        """Record the memory of the parameters, which changes when the script assigns to `.data`."""
+    def _locate_weights(self) -> _WeightMemory:
         addresses = list_addresses(self._parameters.values())
-        if addresses != self._addresses:
-            self._addresses = addresses
+        if addresses != self._memory.addresses:
             parts = [(part, path) for path, p in self._parameters.items() for part in list_dense_parts(p)]
-            self._weight_views: dict[Hashable, str] = {identify_view(part): path for part, path in parts}
-            self._weight_storages = {part.untyped_storage().data_ptr() for part, _ in parts}
+            views: dict[Hashable, str] = {identify_view(part): path for part, path in parts}
+            self._memory = _WeightMemory(addresses, views, {part.untyped_storage().data_ptr() for part, _ in parts})
+        return self._memory
 
     def _has_own_values(self, value: Any) -> bool:
         if isinstance(value, Tensor):
-            return self._weight_storages.isdisjoint(_list_storages(value))
+            return self._locate_saved().storages.isdisjoint(_list_storages(value))
         return bool(value.dtype.kind not in "OT")
 
     def _watch_containers(self) -> None:
@@ -246,10 +264,13 @@ class StateTracker:
         self._initial |= {path: kinds.copy_items(container) for path, container in containers.items()}
         self._polled = {path for path, scope in graph.scopes.items() if scope.names is not None}
         """The scopes that are compared one by one, because they are no dicts or change in most steps."""
-        self._items = ItemWatcher(
-            {path: scope.owner for path, scope in graph.scopes.items() if scope.names is None}
-            | {path: container for path, container in containers.items() if path not in graph.data}
-        )
+        tables = {path: scope.owner for path, scope in graph.scopes.items() if scope.names is None}
+        skipped = dict.fromkeys(graph.list_modules(), BASE_ATTRIBUTES)
+        layers = {path for path in skipped if not graph.scopes[path].is_script}
+        deferred = [p for p in tables if p.rsplit(":", 1)[0] in layers] if len(layers) > _MAX_RECHECKED_LAYERS else []
+        self._layers = VariableWatcher({path: tables.pop(path) for path in deferred}, skipped)
+        self._variables = VariableWatcher(tables, skipped)
+        self._items = ItemWatcher({path: value for path, value in containers.items() if path not in graph.data})
         self._foreign = {path: _summarize_object(value) for path, value in graph.by_kind[Kind.FOREIGN].items()}
         self._num_hooks = {path: len(list_script_hooks(module)) for path, module in graph.list_modules().items()}
 
@@ -275,6 +296,7 @@ class StateTracker:
             for path in list_weights():
                 self._add_object(path)
             self._num_steps += 1
+            self._is_step_checked = True
 
         return finish
 
@@ -282,18 +304,18 @@ class StateTracker:
         """Add an entry for everything but the weights that has changed for the first time."""
         self.start_search(is_full=is_full)()
 
-    def start_search(self, *, is_full: bool) -> Callable[[], None]:
+    def start_search(self, *, is_full: bool, with_layers: bool = True) -> Callable[[], None]:
         """Start `find_changes`. The returned function adds the tensors and arrays."""
         graph = self._graph
-        changed = self._items.find_changed()
-        busy = [path for path in changed if path not in graph.scopes]
-        for path in busy:
+        for path in self._items.find_changed():
             self._add_object(path)
+        for path in self._layers.find_changed() if with_layers else ():
+            self._polled.add(path)
+            keys = self._compare_scope(path)
+            self._undated += [] if self._has_captured_layers else map(self.describe, keys)
+        self._polled.update(self._variables.find_changed())
         for path in self._polled:
             self._compare_scope(path)
-        scopes = [path for path in changed if path in graph.scopes and self._compare_scope(path)]
-        self._polled.update(scopes)
-        self._items.remove([*busy, *scopes])
         data = [path for path in graph.data if path in self._initial]
         for path in data:
             if len(graph.objects[path]) != len(self._initial[path]):
@@ -310,21 +332,23 @@ class StateTracker:
 
         return finish
 
-    def _compare_scope(self, path: str) -> bool:
-        """Add entries for a scope's new values, and return whether more than a module's mode has changed."""
+    def _compare_scope(self, path: str) -> list[str]:
+        """Add entries for a scope's new values, and return their keys."""
         scope = self._graph.scopes[path]
         before = self._seen[path]
         now = scope.read()
         if have_same_items(before, now):
-            return False
+            return []
         self._seen[path] = now
         names = [name for name in before | now if before.get(name, MISSING) is not now.get(name, MISSING)]
+        added = []
         for name in names:
             key = f"{path}{_SEPARATOR}{name}"
             if key not in self._entries and self._is_state(scope, name, now.get(name, MISSING)):
                 self._entries[key] = (scope, name)
                 self._saved_variables[key] = before.get(name, MISSING)
-        return names != ["training"]
+                added.append(key)
+        return added
 
     def _is_state(self, scope: Scope, name: str, value: Any) -> bool:
         if name in scope.ignored:
@@ -368,17 +392,21 @@ class StateTracker:
     def capture(self) -> None:
         """Make the current state the one to which `restore` returns."""
         is_full = self.is_full_check_due
-        self.find_changes(is_full=is_full)
+        with_layers = is_full or not self._is_step_checked
+        self.start_search(is_full=is_full, with_layers=with_layers)()
+        self._has_captured_layers = with_layers
+        if self._is_step_checked or not self._num_steps:  # Until then, the other ranks have not seen these entries.
+            self._undated = []
+        self._is_step_checked = False
         if is_full and self._num_steps:
             self.forget_unreachable()
-        self._weights.record(is_full=is_full)
         self._is_capture_full = is_full
         self._lost = []
         self._saved_keys = list(self._entries)
         self._saved_variables = {key: entry[0].get(entry[1]) for key, entry in self._entries.items() if entry}
         previous = self._saved
         self._saved = {}
-        self._locate_weights()
+        self._locate_saved.cache_clear()
         pending = list(self._saved_variables.values())
         for key in self._entries.keys() - self._saved_variables.keys():
             pending += self._save(self._graph.objects[key], previous)
@@ -390,6 +418,9 @@ class StateTracker:
             elif kind in _MUTABLE and id(value) not in self._graph.paths and id(value) not in self._saved:
                 pending += self._save(value, previous) if kind is not Kind.TENSOR or self._has_own_values(value) else ()
         self.copies.finish()
+        if not self.roots.has_modes:  # It is no entry then, so nothing else has read it.
+            self._modes.read()
+        self._weights.record(is_full=is_full, trained=self.list_paths(self._modes.list_switched()))
 
     def _save(self, value: Any, previous: Mapping[int, tuple[Any, Any]]) -> Iterable[Any]:
         """Copy the contents of one object, and return the objects in it that need a copy too."""
@@ -437,7 +468,8 @@ class StateTracker:
             # The tables in which FSDP swaps parameters are not watched, so a replaced one is found only here.
             current = set(map(id, _list_parameters(self.roots.models.values())))
             outdated += [parameter for parameter in sharded if id(parameter) not in current]
-        return self._lost + [self._graph.paths.get(id(t), f"a tensor of shape {list(t.shape)}") for t in outdated]
+        names = [self._graph.paths.get(id(t), f"a tensor of shape {list(t.shape)}") for t in outdated]
+        return self._lost + self._undated + names
 
     def restore(self) -> None:
         """Return to the last sync point, in place.
@@ -474,11 +506,10 @@ class StateTracker:
     ) -> tuple[dict[str, Encoded], list[str]]:
         """Return the entries without copying their tensors, and a description of each that cannot be encoded."""
         read = self._read_saved if at_sync_point else _read_contents
-        if not at_sync_point:
-            self._locate_weights()
+        locate = self._locate_saved if at_sync_point else functools.cache(self._locate_weights)
         incomplete = {scope for scope, _ in self._opened_resources}
         flags: dict[str, Scope] = {}
-        encoder = Encoder(self._graph, read, self._weight_views, abridge=abridge)
+        encoder = Encoder(self._graph, read, lambda: locate().views, abridge=abridge)
         encoded = {}
         failures = []
         for key in sorted(keys if keys is not None else self._saved_keys if at_sync_point else self._entries):
@@ -553,6 +584,7 @@ class StateTracker:
     def restart_checks(self) -> None:
         """Capture the state after a restore, and compare values in the next steps as a new process does."""
         self._num_steps = 0
+        self._weights.restart()
         self.capture()
 
     def _load_entry(self, key: str, encoded: Encoded, decoder: Decoder, *, is_constant: bool) -> None:

@@ -3,13 +3,16 @@
 A quick check compares the identity of attributes and the version counters of tensors. A write through `.data` or NumPy
 advances no counter, so a full check also compares the values. It runs in the first steps, then at growing intervals,
 and always before the state is saved or rolled back.
+
+A model may have thousands of modules, so a quick check that finds nothing runs no Python code for each of them. It
+passes over flat lists with `map` and functions that are written in C.
 """
 
 from __future__ import annotations
 
 import operator
-from collections.abc import Callable, Collection, Mapping, Sequence
-from itertools import chain, compress
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from itertools import chain, compress, repeat
 from typing import Any
 
 import torch
@@ -24,7 +27,8 @@ from disttrain_runtime.torch_compat.tensors import get_version
 
 _SAMPLES_PER_WEIGHT = 16
 _SAMPLED_BYTES = 4096
-_PLAIN_TENSORS = (Tensor, torch.nn.Parameter)
+_PLAIN_TENSORS = frozenset({Tensor, torch.nn.Parameter})
+_ABSENT = object()
 
 
 def list_parts(value: Any) -> list[Tensor]:
@@ -105,7 +109,7 @@ class ItemWatcher:
         self._items = list(chain.from_iterable(self._views.values()))
 
     def find_changed(self) -> list[str]:
-        """Return the containers that have changed since the last call."""
+        """Return the containers that have changed, and stop watching them."""
         items = chain.from_iterable(self._views.values())
         if list(map(len, self._views.values())) == self._lengths and all(map(operator.is_, items, self._items)):
             return []
@@ -115,19 +119,58 @@ class ItemWatcher:
             if not have_same_items(view, self._items[offset : offset + length]):
                 changed.append(path)
             offset += length
+        for path in changed:
+            del self._views[path]
         self._record()
         return changed
 
-    def remove(self, paths: Collection[str]) -> None:
-        """Stop watching containers. Call this right after `find_changed`."""
-        if paths:
-            for path in paths:
-                self._views.pop(path, None)
-            self._record()
+
+class VariableWatcher:
+    """Finds the dicts in which a variable was replaced, added or removed, without reading the `skipped` ones.
+
+    A module has a dozen tables that are never replaced, and reading them would take most of the time.
+    """
+
+    def __init__(self, tables: Mapping[str, dict[str, Any]], skipped: Mapping[str, Collection[str]]) -> None:
+        self._tables = dict(tables)
+        self._skipped = skipped
+        self._record()
+
+    def _record(self) -> None:
+        self._paths: list[str] = []
+        self._names: list[str] = []
+        for path, table in self._tables.items():
+            skipped = self._skipped.get(path, ())
+            names = [name for name in table if name not in skipped]
+            self._paths += [path] * len(names)
+            self._names += names
+        self._owners = list(map(self._tables.__getitem__, self._paths))
+        self._values = list(self._read())
+        self._lengths = list(map(len, self._tables.values()))
+        self._empty = [table for table in self._tables.values() if not table]
+        self._filled = list(filter(None, self._tables.values()))
+        self._total = sum(self._lengths)
+
+    def _read(self) -> Iterator[Any]:
+        return map(dict.get, self._owners, self._names, repeat(_ABSENT))
+
+    def find_changed(self) -> list[str]:
+        """Return the dicts that have changed, and stop watching them."""
+        is_same = all(map(operator.is_, self._read(), self._values))  # No dict has shrunk then, so a sum is enough.
+        if is_same and sum(map(len, self._filled)) == self._total and not any(self._empty):
+            return []
+        replaced = compress(self._paths, map(operator.is_not, self._read(), self._values))
+        resized = compress(self._tables, map(operator.ne, map(len, self._tables.values()), self._lengths))
+        changed = list(dict.fromkeys(chain(replaced, resized)))
+        for path in changed:
+            del self._tables[path]
+        self._record()
+        return changed
 
 
-def _read_versions(values: Collection[Any]) -> list[int]:
-    return list(map(_read_version, values))
+def _select_version_reader(values: Iterable[Any]) -> Callable[[Any], int]:
+    is_plain = all(type(value) in _PLAIN_TENSORS and not value.is_inference() for value in values)
+    return get_version if is_plain else _read_version
 
 
 def _read_version(value: Any) -> int:
@@ -140,6 +183,8 @@ def _read_version(value: Any) -> int:
 
 def list_addresses(weights: Collection[Tensor]) -> list[int]:
     """Return the address of each weight or of this rank's shard of it, and zero for other subclasses."""
+    if _PLAIN_TENSORS.issuperset(map(type, weights)):
+        return list(map(Tensor.data_ptr, weights))
     tensors = [weight if type(weight) in _PLAIN_TENSORS else get_local_tensor(weight) for weight in weights]
     return [tensor.data_ptr() if type(tensor) in _PLAIN_TENSORS else 0 for tensor in tensors]
 
@@ -155,11 +200,15 @@ class ConstantWatcher:
         """Start watching. The `sampled` tensors are too large to be read, so any write counts as a change."""
         self._values = dict(values)
         self._sampled = sampled
-        self._versions = dict(zip(values, _read_versions(values.values()), strict=True))
+        self._read_version = _select_version_reader(values.values())
+        self._versions = self._read_versions()
         self.checksums: dict[str, str] = {}
         self._expected: dict[str, tuple[str, Any]] = {}
         """The checksum of each one and the device on which it was computed, because the method depends on that."""
         self.accept(values)
+
+    def _read_versions(self) -> dict[str, int]:
+        return dict(zip(self._values, map(self._read_version, self._values.values()), strict=True))
 
     def _list_parts(self, path: str) -> list[Tensor]:
         return [view_samples(self._values[path])] if path in self._sampled else list_parts(self._values[path])
@@ -172,7 +221,7 @@ class ConstantWatcher:
 
     def start_check(self, *, is_full: bool) -> Callable[[], dict[str, bool]]:
         """Return a function that stops watching the changed ones, and says of each whether its version has changed."""
-        versions = dict(zip(self._values, _read_versions(self._values.values()), strict=True))
+        versions = self._read_versions()
         written = set(compress(versions, map(operator.ne, versions.values(), self._versions.values())))
         read = self._start_checksums(list(versions) if is_full else sorted(written))
 
@@ -208,40 +257,86 @@ class WeightWatcher:
     """Finds the parameters that change between one optimizer step and the next, as those of a momentum encoder do.
 
     The others need no copy, because they keep their value until the next step completes.
+
+    A weight is idle until it is trained or is seen to change, and only a full `record` takes new samples of it. A
+    hidden write to it therefore counts as a change in every step up to then, which can only refuse a rollback.
     """
 
     def __init__(self, weights: Mapping[str, Tensor]) -> None:
         self._weights = weights
-        self._addresses: list[int] = []
-        self._views: list[Tensor] = []
-        self.record(is_full=True)
+        self._read_checksums: Callable[[], list[str]] | None = None
+        self.restart()
 
-    def record(self, *, is_full: bool) -> None:
-        """Remember the weights after an optimizer step. This does not wait for the device."""
-        self._versions = _read_versions(self._weights.values())
+    def restart(self) -> None:
+        """Forget which weights have changed, because loading a state changes all of them."""
+        self._active_paths = {path for path, weight in self._weights.items() if weight.requires_grad}
+        self._checksums: list[str] = []
+        self._divide()
+
+    def _divide(self) -> None:
+        self._active = _WeightRecord({p: w for p, w in self._weights.items() if p in self._active_paths})
+        self._idle = _WeightRecord({p: w for p, w in self._weights.items() if p not in self._active_paths})
+
+    def record(self, *, is_full: bool, trained: Collection[str] = ()) -> None:
+        """Remember the weights after an optimizer step, which may have changed `trained`. This does not wait."""
+        self._active_paths.update(self._idle.list_changed(is_full=False), self._weights.keys() & trained)
+        if len(self._active_paths) > len(self._active.weights):
+            self._divide()
+        else:
+            self._active.update()
+            if is_full:
+                self._idle.update()
         self._read_checksums = self._start_checksums() if is_full else None
-        self._samples = self._read_samples()
 
     def start_check(self, *, is_full: bool) -> Callable[[], list[str]]:
         """Return a function that lists the weights that have changed since `record`."""
-        if (read_recorded := self._read_checksums) is not None:
-            read = self._start_checksums()
-            return lambda: list(compress(self._weights, map(operator.ne, read_recorded(), read())))
-        flags = list(map(operator.ne, self._versions, _read_versions(self._weights.values())))
-        if is_full and self._views:
-            differs = (self._read_samples().nan_to_num() != self._samples.nan_to_num()).cpu()
-            rows = torch.split(differs, [len(view) for view in self._views])
-            flags = [flag or bool(row.any()) for flag, row in zip(flags, rows, strict=True)]
-        return lambda: list(compress(self._weights, flags))
+        if (read_recorded := self._read_checksums) is None:
+            changed = self._active.list_changed(is_full=is_full) + self._idle.list_changed(is_full=is_full)
+            return lambda: changed
+        read = self._start_checksums()
+
+        def finish() -> list[str]:
+            recorded = read_recorded()
+            self._active_paths.update(compress(self._weights, map(operator.ne, self._checksums, recorded)))
+            self._checksums = recorded
+            return list(compress(self._weights, map(operator.ne, recorded, read())))
+
+        return finish
 
     def _start_checksums(self) -> Callable[[], list[str]]:
         return start_checksums([list_dense_parts(weight) for weight in self._weights.values()])
 
+
+class _WeightRecord:
+    """The version counters and a few values of some weights."""
+
+    def __init__(self, weights: Mapping[str, Tensor]) -> None:
+        self.weights = weights
+        self._read_version = _select_version_reader(weights.values())
+        self._addresses: list[int] = []
+        self._views: list[Tensor] = []
+        self.update()
+
+    def update(self) -> None:
+        self._versions = list(map(self._read_version, self.weights.values()))
+        self._samples = self._read_samples()
+
+    def list_changed(self, *, is_full: bool) -> list[str]:
+        versions = list(map(self._read_version, self.weights.values()))
+        if versions == self._versions and not is_full:
+            return []
+        flags = list(map(operator.ne, self._versions, versions))
+        if is_full and self._views:
+            differs = (self._read_samples().nan_to_num() != self._samples.nan_to_num()).cpu()
+            rows = torch.split(differs, [len(view) for view in self._views])
+            flags = [flag or bool(row.any()) for flag, row in zip(flags, rows, strict=True)]
+        return list(compress(self.weights, flags))
+
     def _read_samples(self) -> Tensor:
-        addresses = list_addresses(self._weights.values())
+        addresses = list_addresses(self.weights.values())
         if addresses != self._addresses:  # An assignment to `.data` leaves the old views behind.
             self._addresses = addresses
-            self._views = [view_samples(weight) for weight in self._weights.values()]
+            self._views = [view_samples(weight) for weight in self.weights.values()]
             self._has_one_device = len({view.device for view in self._views}) == 1
         if not self._views:
             return torch.empty(0)
