@@ -33,6 +33,7 @@ BENCHMARKS = {
     "script-throughput": Benchmark("scripts.throughput", "Speed of a Trainer without faults, against torchrun"),
     "fsdp-throughput": Benchmark("scripts.throughput fsdp", "The same with FSDP2"),
     "task-throughput": Benchmark("recovery.throughput", "The same for a Task"),
+    "step-cost": Benchmark("scripts.step_cost", "Traffic and CPU time per step, against an older commit (needs root)"),
     "steps-under-faults": Benchmark("scripts.faults", "Steps of a Trainer with a fault every 30 s"),
     "storm": Benchmark("recovery.storm", "Identical weights after random faults", needs_cluster=True),
     "partition": Benchmark("recovery.partition", "Fencing of a partitioned node", needs_cluster=True),
@@ -58,6 +59,7 @@ def main(arguments: Sequence[str]) -> None:
             print(f"  {name:20} {benchmark.summary}")
         return
     name, *options = arguments
+    name = name.replace("_", "-")  # As in the IDs of the targets.
     if name not in BENCHMARKS:
         raise SystemExit(f"There is no benchmark named {name!r}. `make bench` lists the names.")
     benchmark = BENCHMARKS[name]
