@@ -12,7 +12,8 @@ pytestmark = [pytest.mark.torch, pytest.mark.more]
 @pytest.mark.parametrize("ranks", [2, 1], ids=["survivor", "checkpoint"])
 def test_killed_rank_ends_with_weights_of_torchrun(tmp_path, ranks):
     command = with_fault("kill", ranks - 1, 13, "toy_integration.py")
-    with LocalRun(tmp_path, command, workers=1, processesPerWorker=ranks, checkpoint={"everySteps": 5}) as run:
+    spec = {"workers": 1, "processesPerWorker": ranks, "checkpoint": {"everySteps": 5}}
+    with LocalRun(tmp_path, command, env={"STEP_SECONDS": "0.1"}, **spec) as run:  # Commits run in the background.
         job = run.wait()
 
     assert job["status"]["state"] == "Succeeded"
