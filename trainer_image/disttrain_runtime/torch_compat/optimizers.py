@@ -14,6 +14,7 @@ _BOOKKEEPING = (
     "_warned_capturable_if_run_uncaptured",
     "grad_scale",
     "found_inf",
+    "differentiable",
 )
 INIT_OPTIMIZER_STATE = "_init_optim_state"
 """The function of `torch.distributed.checkpoint` that steps an optimizer only to create its state."""
@@ -38,7 +39,7 @@ def has_state_dict_hooks(optimizer: Optimizer) -> bool:
     return any(vars(optimizer)[key] for key in list_hook_tables(optimizer) if "state_dict" in key)
 
 
-def is_bookkeeping(name: str) -> bool:
-    """Return whether an attribute is one that torch keeps in an optimizer for the present process or step."""
-    is_hook_table = name.startswith("_optimizer_") and name.endswith("_hooks")
+def is_bookkeeping(name: object) -> bool:
+    """Return whether an optimizer has an attribute or a default only for the present process or step."""
+    is_hook_table = isinstance(name, str) and name.startswith("_optimizer_") and name.endswith("_hooks")
     return is_hook_table or name in _BOOKKEEPING

@@ -44,6 +44,7 @@ from disttrain_runtime.system.buffers import view_bytes
 from disttrain_runtime.torch_compat.tensors import (
     DisableTorchFunctionSubclass,
     get_sparse_parts,
+    is_view,
     make_subclass,
     wrap_shard,
 )
@@ -253,7 +254,12 @@ class ExactEncoder(Encoder):
             kind = Kind.OBJECT if is_plain_object(value) else Kind.RESOURCE
         if kind is Kind.CONTAINER and getattr(value, "__dict__", None):
             raise EncodingError(value)
-        return super()._encode_new(value, kind)
+        try:
+            return super()._encode_new(value, kind)
+        except (EncodingError, RecursionError):
+            raise
+        except Exception as error:  # A library's class can raise anything, and the other values are still needed.
+            raise EncodingError(value) from error
 
     @override
     def _encode_tensor(self, value: Any) -> list[Any]:
@@ -280,7 +286,11 @@ class ExactEncoder(Encoder):
             else:
                 memory = self._encode(storage)
             layout = [offset, str(value.dtype), list(value.shape), list(value.stride()), value.is_conj()]
-            is_trained = value.is_leaf and value.requires_grad
+            # `is_leaf` raises for a view of a weight that was made without gradients.
+            is_trained = value.requires_grad and not is_view(value) and value.is_leaf
+        if value.is_cpu and vars(value) and not storage.resizable():
+            # A library has marked memory of its own, such as CUDA's managed memory. A copy is ordinary device memory.
+            return ["managed", ["view", memory, layout, self._encode(cls), is_trained, []]]
         return ["view", memory, layout, self._encode(cls), is_trained, self._encode_items(vars(value))]
 
     def _encode_dtensor(self, value: Any) -> list[Any]:
@@ -480,6 +490,7 @@ class ExactDecoder(Decoder):
             ),
             "storage of": lambda path, index: list_dense_parts(graph.objects[path])[index],
             "view": self._decode_view,
+            "managed": lambda view: self._decode(view).to(device),
             "wrapper": lambda cls, arguments: self._decode(cls).__tensor_unflatten__(*self._decode(arguments)),
             "sparse": lambda parts, is_coalesced: torch.sparse_coo_tensor(
                 *self._decode(parts), is_coalesced=is_coalesced, check_invariants=False

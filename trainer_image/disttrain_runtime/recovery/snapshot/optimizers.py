@@ -41,7 +41,17 @@ from disttrain_runtime.recovery.snapshot.watchers import compute_checksums, have
 from disttrain_runtime.serialization.digests import list_dense_parts, summarize_names
 from disttrain_runtime.torch_compat.optimizers import has_state_dict_hooks, is_bookkeeping
 
-_STATE, _GROUP, _ATTRIBUTE, _CONTENTS, _TENSOR = "state", "group", "attribute", "contents", "tensor"
+_STATE, _GROUP, _DEFAULT, _ATTRIBUTE, _CONTENTS, _TENSOR = (
+    "state",
+    "group",
+    "default",
+    "attribute",
+    "contents",
+    "tensor",
+)
+_MUTABLE = (Kind.CONTAINER, Kind.TENSOR, Kind.ARRAY, Kind.GENERATOR)
+_PROCESS_LOCAL = (Kind.FUNCTION, Kind.RESOURCE)
+_TABLES = {"state": dict, "param_groups": list, "defaults": dict}
 _WRAPPER_PACKAGES = ("accelerate", "lightning", "lightning_fabric", "pytorch_lightning", "transformers")
 _MAX_HYPERPARAMETER_SIZE = 64
 """A larger tensor in a group is a buffer of the optimizer's step, which is never rolled back."""
@@ -73,10 +83,8 @@ class OptimizerState:
         self._problems: dict[str, None] = {}
         self._tested: set[str] = set()
         self._build(list(roots.get_optimizers()), is_late=False)
-        known = set(map(id, roots.list_weights().values()))
-        known |= {
-            id(p) for value in roots.excluded.values() if isinstance(value, nn.Module) for p in value.parameters()
-        }
+        modules = [value for value in roots.excluded.values() if isinstance(value, nn.Module)]
+        known = self._weight_ids | {id(parameter) for module in modules for parameter in module.parameters()}
         parameters = [] if roots.is_opaque else _list_parameters(self._outer)
         self._external = {id(parameter): parameter for parameter in parameters if id(parameter) not in known}
         """The parameters whose state the tracker carries for each rank."""
@@ -93,14 +101,15 @@ class OptimizerState:
         """The objects whose attributes are compared with the initial ones."""
         self._mutable: dict[str, Any] = {}
         """The containers, tensors, arrays and generators whose contents are compared with the initial ones."""
-        self._replaced: list[object] = []
-        """Keeps the IDs of objects that have lost their path to another from being used again."""
-        self._initial: dict[str, str] = {}
+        self._tables: dict[str, Any] = {}
+        self._initial: dict[str, str | None] = {}
+        """The checksum that each attribute had before training."""
         self._initial_values: dict[str, tuple[_Piece, Encoded]] = {}
         try:
+            self._name_roots()
             self._walk(is_late=is_late)
             pieces = [] if is_late else self._list_attributes()
-            self._initial = self._checksum({piece.name: piece.value for piece in pieces})
+            self._initial |= self._checksum({piece.name: piece.value for piece in pieces})
             encoder = ExactEncoder(self._graph, self._modules)
             for piece in pieces:
                 encoder.forget_shared()
@@ -114,77 +123,64 @@ class OptimizerState:
             self._problems[f"the attributes of the optimizer (reading them raised {error!r})"] = None
         self.capture()
 
-    def _walk(self, *, is_late: bool) -> None:
+    def _name_roots(self) -> None:
+        """Name the optimizers, and the objects that are restored by other means."""
         roots = self._roots
-        queue: deque[tuple[str, Any, bool]] = deque()
-        for index, optimizer in enumerate(self._outer):
-            if id(optimizer) not in self._graph.paths:
-                queue.append((self._name(f"optimizers[{index}]", optimizer), optimizer, True))
         self._name_weights()
-        others = {**roots.models, **roots.objects, **roots.excluded, "default_generator": torch.default_generator}
-        others |= {f"wrappers[{index}]": optimizer for index, optimizer in enumerate(self._given)}
-        for path, value in others.items():
-            is_module = isinstance(value, nn.Module)
-            members = [*value.named_modules(prefix=path), *value.named_parameters(path)] if is_module else []  # type: ignore[attr-defined]
-            for name, member in [(path, value), *members]:
-                if type(member) not in SCALAR_TYPES and id(member) not in self._graph.paths:
-                    self._name(name, member)
-        for index, parameter in enumerate(_list_parameters(self._outer)):
-            if id(parameter) not in self._graph.paths:
-                self._name(f"parameters outside the model[{index}]", parameter)
-        weights = {
-            id(part.untyped_storage()): part for part in _list_plain_parts(self._graph.by_kind[Kind.TENSOR].values())
-        }
+        named: list[tuple[str, object]] = [(f"optimizers[{i}]", optimizer) for i, optimizer in enumerate(self._outer)]
+        named += [(f"wrappers[{index}]", optimizer) for index, optimizer in enumerate(self._given)]
+        for path, value in {**roots.models, **roots.objects, **roots.excluded, "rng": torch.default_generator}.items():
+            named.append((path, value))
+            if isinstance(value, nn.Module):
+                named += [*value.named_modules(prefix=path), *value.named_parameters(path), *value.named_buffers(path)]
+        named += [(f"parameters outside the model[{i}]", p) for i, p in enumerate(_list_parameters(self._outer))]
+        for path, value in named:
+            if type(value) not in SCALAR_TYPES and id(value) not in self._graph.paths:
+                self._name(path, value)
+
+    def _walk(self, *, is_late: bool) -> None:
+        paths = self._graph.paths
+        weights = _index_storages(self._graph.by_kind[Kind.TENSOR].values())
+        queue = deque({paths[id(o)]: (paths[id(o)], o, True) for o in self._outer}.values())
+        visited: set[int] = set()
         while queue:
             path, value, is_ours = queue.popleft()
-            kind = classify_type(type(value))
-            children: list[tuple[str, Any]] = []
-            if is_optimizer := isinstance(value, Optimizer) or any(value is o for o in self._outer):
-                self._optimizers[path] = value
-                self._name_tables()
+            if isinstance(value, Optimizer) or any(value is optimizer for optimizer in self._outer):
                 is_ours = not kinds.is_script_module(type(value).__module__)  # Otherwise the tracker has them.
-                for index, group in enumerate(_get_groups(value)):
-                    prefix = f"{path}.param_groups[{index}]"
-                    for name, item in _list_items(prefix, group):
-                        if classify_type(type(item)) in (Kind.FUNCTION, Kind.RESOURCE):
-                            children.append((name, item))
-                    for name, item in _list_items(f"{prefix}['params']", group.get("params", ())):
-                        if id(item) not in self._graph.paths:  # It is a master weight.
-                            queue.append((self._name(name, item), item, True))
-            if kind in (Kind.CONTAINER, Kind.TUPLE):
-                children += _list_items(path, value)
-            elif is_optimizer or is_plain_object(value):
-                children += [(f"{path}.{name}", item) for name, item in _read_variables(value).items()]
-                if is_ours and (is_optimizer or id(value) in self._graph.paths):
+                queue += self._add_optimizer(path, value)
+            kind = classify_type(type(value))
+            has_attributes = path in self._optimizers or is_plain_object(value)
+            if is_ours and id(value) in paths:
+                if has_attributes:
                     self._owners[path] = value
-            if kind in (Kind.CONTAINER, Kind.TENSOR, Kind.ARRAY, Kind.GENERATOR) and is_ours:
-                is_weight = kind is Kind.TENSOR and any(
-                    id(p.untyped_storage()) in weights for p in _list_plain_parts([value])
-                )
-                if id(value) in self._graph.paths and not is_weight:
+                elif kind in _MUTABLE and weights.keys().isdisjoint(_index_storages([value])):
                     self._mutable[path] = value
-            for name, child in children:
-                child_kind = classify_type(type(child))
-                if (
-                    child_kind is Kind.VALUE
-                    or id(child) in self._graph.paths
-                    or any(child is o for o in self._replaced)
-                ):
-                    continue
-                is_fixed = isinstance(child, Optimizer) or child_kind in (Kind.FUNCTION, Kind.RESOURCE)
-                if child_kind is Kind.TUPLE:
-                    queue.append((name, child, is_ours))
-                elif is_late and not is_fixed:  # Another process may not have it, so it is copied as a whole.
-                    self._replaced.append(child)
-                    queue.append((name, child, is_ours))
-                else:
-                    queue.append((self._name(name, child), child, is_ours))
+            variables = _read_variables(value) if has_attributes else {}
+            for name, child in (*_list_items(path, value), *((f"{path}.{k}", v) for k, v in variables.items())):
+                kind = classify_type(type(child))
+                if kind is not Kind.VALUE and id(child) not in paths and id(child) not in visited:
+                    visited.add(id(child))
+                    # What a step may have created does not exist in another process, so it is copied as a whole.
+                    is_fixed = isinstance(child, Optimizer) or kind in _PROCESS_LOCAL
+                    is_named = is_fixed or not (is_late or kind is Kind.TUPLE)
+                    queue.append((self._name(name, child) if is_named else name, child, is_ours))
+
+    def _add_optimizer(self, path: str, optimizer: Any) -> Iterator[tuple[str, Any, bool]]:
+        """Name an optimizer's tables, and yield the master weights and the functions in its groups."""
+        self._optimizers[path] = optimizer
+        self._name_tables({path: optimizer})
+        for index, group in enumerate(_get_groups(optimizer)):
+            prefix = f"{path}.param_groups[{index}]"
+            fixed = [item for item in _list_items(prefix, group) if classify_type(type(item[1])) in _PROCESS_LOCAL]
+            for name, item in (*fixed, *_list_items(f"{prefix}['params']", group.get("params"))):
+                if id(item) not in self._graph.paths:
+                    yield self._name(name, item), item, True
 
     def _name(self, path: str, value: object) -> str:
         """Give an object a path, which it takes over from any other."""
         graph = self._graph
-        if (previous := graph.objects.get(path, value)) is not value:
-            self._replaced.append(previous)
+        if graph.paths.get(previous := id(graph.objects.get(path))) == path:
+            del graph.paths[previous]
         graph.objects[path] = value
         graph.paths[id(value)] = path
         if isinstance(value, Tensor):
@@ -192,19 +188,18 @@ class OptimizerState:
         return path
 
     def _name_weights(self) -> None:
-        self._weights = self._roots.list_weights()
-        for path, weight in reversed(self._weights.items()):
-            # A buffer may be replaced in every step, and must not be kept alive.
-            if isinstance(weight, nn.Parameter) or weight.requires_grad:
-                self._name(path, weight)
+        weights = self._roots.list_weights()
+        self._weight_ids = set(map(id, weights.values()))
+        for path, weight in reversed(weights.items()):
+            self._name(path, weight)
 
-    def _name_tables(self) -> None:
+    def _name_tables(self, optimizers: Mapping[str, Any]) -> None:
         """Name the dicts and lists that a framework's `load_state_dict` replaces. A shared one has its first name."""
-        self._tables: dict[str, Any] = {}
-        for path, optimizer in self._optimizers.items():
-            self._tables[f"{path}.state"] = _get_state(optimizer)
-            self._tables[f"{path}.param_groups"] = groups = _get_groups(optimizer)
+        for path, optimizer in optimizers.items():
+            groups = _get_groups(optimizer)
+            self._tables |= {f"{path}.state": _get_state(optimizer), f"{path}.param_groups": groups}
             self._tables |= {f"{path}.param_groups[{index}]": group for index, group in enumerate(groups)}
+            self._tables[f"{path}.defaults"] = _get_table(optimizer, "defaults", dict)
         for path, table in reversed(self._tables.items()):
             self._name(path, table)
 
@@ -217,7 +212,8 @@ class OptimizerState:
     def _refresh(self) -> None:
         self._follow_replacement()
         self._name_weights()
-        self._name_tables()
+        self._tables = {}
+        self._name_tables(self._optimizers)
 
     # Steps
 
@@ -283,6 +279,13 @@ class OptimizerState:
         for path, owner in self._owners.items():
             variables = _read_variables(owner)
             pieces += [_Piece(_ATTRIBUTE, path, name, {name: value}) for name, value in variables.items()]
+            if path in self._optimizers:
+                defaults = self._tables[f"{path}.defaults"].items()
+                pieces += [
+                    _Piece(_DEFAULT, f"{path}.defaults", str(key), {key: value})
+                    for key, value in defaults
+                    if _is_simple(value) and not is_bookkeeping(key)
+                ]
         names = {piece.name for piece in pieces if piece.section == _ATTRIBUTE}
         for name, (piece, _) in self._initial_values.items():
             if piece.section == _ATTRIBUTE and name not in names:
@@ -328,11 +331,10 @@ class OptimizerState:
         }
 
     def _encode_checked(self, encoder: ExactEncoder, name: str, piece: _Piece) -> Encoded:
-        if piece.section == _GROUP and any(
-            piece.path.startswith(f"{self._graph.paths[id(o)]}.param_groups") for o in self._outer
-        ):
+        paths = self._graph.paths
+        if piece.section == _GROUP and piece.path.rpartition(".")[0] in [paths[id(o)] for o in self._outer]:
             for parameter in piece.value.get("params", ()):
-                if id(parameter) not in self._graph.paths:  # A copy would not be the tensor that gets the gradients.
+                if id(parameter) not in paths:  # A copy would not be the tensor that gets the gradients.
                     raise EncodingError(parameter)
         return _encode(encoder, name, piece)
 
@@ -376,9 +378,9 @@ class OptimizerState:
         for path, optimizer in self._optimizers.items():
             # A framework's `load_state_dict` separates an outer optimizer from the tables of the one inside it.
             for name in ("state", "param_groups"):
-                if (table := self._tables.get(shared.get(f"{path}.{name}", ""))) is not None:
-                    if getattr(optimizer, name) is not table:
-                        setattr(optimizer, name, table)
+                table = self._tables.get(shared.get(f"{path}.{name}", ""))
+                if table is not None and getattr(optimizer, name) is not table:
+                    setattr(optimizer, name, table)
             groups = _get_groups(optimizer)
             count = sum(name.startswith(f"{path}.param_groups[") for name in keys)
             groups[:] = [*groups[:count], *({} for _ in range(count - len(groups)))]
@@ -387,7 +389,7 @@ class OptimizerState:
                 groups[index] = self._tables[name] = self._tables.get(shared.get(name, ""), group)
                 for key in [key for key in group if str(key) not in keys[name]]:
                     del group[key]
-        self._name_tables()
+        self._refresh()
         for piece in self._list_state():
             del self._tables[piece.path][next(iter(piece.value))]
 
@@ -430,18 +432,17 @@ class OptimizerState:
     def compute_checksums(self) -> dict[str, str]:
         """Return a checksum of each part of the live state other than the groups, by a name for messages."""
         self._refresh()
-        weights = set(map(id, self._weights.values()))
         outer = {f"{self._graph.paths[id(optimizer)]}.state" for optimizer in self._outer}
-        values = {piece.name: piece.value for piece in self._list_changed()}
+        values = {piece.name: piece.value for piece in self._list_attributes()}
         for piece in self._list_state():
             ((key, state),) = piece.value.items()
-            if piece.path in outer and isinstance(key, nn.Parameter) and id(key) not in weights:
+            if piece.path in outer and isinstance(key, nn.Parameter) and id(key) not in self._weight_ids:
                 continue
             suffix = "" if piece.path == "optimizers[0].state" else f" of {piece.path.removesuffix('.state')}"
             for index, (name, value) in enumerate(state.items() if isinstance(state, dict) else [("state", state)]):
                 label = name if type(name) is str else self._label_key(name, index)
                 values[f"{piece.label} ({label}{suffix})"] = value
-        return self._checksum(values)
+        return {name: value for name, value in self._checksum(values).items() if value != self._initial.get(name)}
 
     def _checksum(self, values: Mapping[str, Any], *, with_strides: bool = False) -> dict[str, str]:
         groups: list[list[Tensor]] = [[] for _ in values]
@@ -506,9 +507,8 @@ class OptimizerState:
             return False
         states = (state for optimizer in self._outer for state in optimizer.state.values())
         tensors = [value for state in states for value in state.values() if isinstance(value, Tensor)]
-        storages = [part.untyped_storage() for part in _list_plain_parts(tensors)]
-        weights = [part.untyped_storage() for part in _list_plain_parts(_list_parameters(self._outer))]
-        is_separate = len(set(map(id, storages)) - set(map(id, weights))) == len(storages)
+        storages = _index_storages(tensors).keys() - _index_storages(_list_parameters(self._outer)).keys()
+        is_separate = len(storages) == sum(len(list_dense_parts(tensor)) for tensor in tensors)
         return is_separate and not self._list_changed()
 
 
@@ -516,36 +516,42 @@ def _unwrap(optimizer: Any) -> Any:
     """Return the optimizer inside a framework's wrappers, whose own attributes belong to the process."""
     if type(optimizer).__module__.partition(".")[0] in _WRAPPER_PACKAGES:
         for inner in vars(optimizer).values():
-            if hasattr(inner, "param_groups") and inner.param_groups is _get_groups(optimizer):
+            if _get_groups(inner) is _get_groups(optimizer):
                 return _unwrap(inner)
     return optimizer
 
 
+def _get_table(optimizer: Any, name: str, cls: type) -> Any:
+    """Return an optimizer's dict or list, or an empty one. A wrapper may lack it, or raise while it is not set up."""
+    with suppress(Exception):
+        if isinstance(table := getattr(optimizer, name), cls):
+            return table
+    return cls()
+
+
 def _get_state(optimizer: Any) -> dict[Any, Any]:
-    state = getattr(optimizer, "state", None)
-    return state if isinstance(state, dict) else _NO_STATE
+    state: dict[Any, Any] = _get_table(optimizer, "state", dict)
+    return state
 
 
 def _get_groups(optimizer: Any) -> list[dict[Any, Any]]:
-    groups = getattr(optimizer, "param_groups", None)
-    return groups if isinstance(groups, list) else _NO_GROUPS
-
-
-_NO_STATE: dict[Any, Any] = {}
-_NO_GROUPS: list[dict[Any, Any]] = []
+    groups: list[Any] = _get_table(optimizer, "param_groups", list)
+    return groups if not groups or isinstance(groups[0], dict) else []
 
 
 def _list_parameters(optimizers: Iterable[Any]) -> list[Tensor]:
     return [p for optimizer in optimizers for group in _get_groups(optimizer) for p in group.get("params", ())]
 
 
-def _list_plain_parts(tensors: Iterable[Tensor]) -> list[Tensor]:
-    return [part for tensor in tensors for part in list_dense_parts(tensor) if type(part) is Tensor]
+def _index_storages(values: Iterable[Any]) -> dict[int, object]:
+    """Return the memory of those values that are tensors, by its ID."""
+    parts = (part for value in values if isinstance(value, Tensor) for part in list_dense_parts(value))
+    return {id(storage): storage for storage in (part.untyped_storage() for part in parts if type(part) is Tensor)}
 
 
 def _list_items(path: str, container: Any) -> Iterator[tuple[str, Any]]:
     """Yield the items of a container with paths that are the same in every process. A set has no such order."""
-    if not isinstance(container, set | frozenset):
+    if isinstance(container, dict | list | tuple | deque):
         for index, (key, item) in enumerate(container.items() if isinstance(container, dict) else enumerate(container)):
             yield f"{path}[{key!r}]" if type(key) is str else f"{path}[{index}]", item
 
@@ -558,7 +564,7 @@ def _read_variables(owner: Any) -> dict[str, Any]:
     return {
         name: value
         for name, value in attributes.items()
-        if name not in ("state", "param_groups", "defaults") and not is_bookkeeping(name)
+        if not isinstance(value, _TABLES.get(name, ())) and not is_bookkeeping(name)
         if not (callable(value) and callable(getattr(type(owner), name, None)))  # A scheduler wraps `step`.
     }
 
@@ -596,31 +602,35 @@ def _describe(root: Any, graph: ObjectGraph, tensors: list[Tensor], *, with_stri
             return path
         kind = classify_type(cls)
         if kind is Kind.VALUE:
-            return value.type if cls is torch.device else repr(value)
+            return str(value.type) if cls is torch.device else repr(value)
         if kind in (Kind.TENSOR, Kind.ARRAY):
-            tensors.extend(list_parts(value))
-            text = f"{cls.__name__} {value.dtype} {tuple(value.shape)}"
-            if kind is Kind.TENSOR and with_strides:
-                parts = list_dense_parts(value) if value.layout is torch.strided else []
-                text += f" {value.layout} {[(part.stride(), part.is_cpu) for part in parts]}"
-            return text
+            tensors.extend(parts := _list_readable_parts(value))
+            is_strided = with_strides and getattr(value, "layout", None) is torch.strided
+            strides = [part.stride() for part in parts if is_strided]
+            return f"{cls.__name__} {value.dtype} {tuple(value.shape)} {strides}"
+        if kind is not Kind.TUPLE and id(value) in seen:
+            return f"#{seen[id(value)][0]}"
         if kind is not Kind.TUPLE:
-            if id(value) in seen:
-                return f"#{seen[id(value)][0]}"
             seen[id(value)] = (len(seen), value)
-        if isinstance(value, dict):
-            items = [f"{describe(key)}: {describe(item)}" for key, item in value.items()]
-        elif isinstance(value, set | frozenset):
-            items = sorted(map(describe, value))
-        elif kind in (Kind.CONTAINER, Kind.TUPLE):
-            items = [*map(describe, value), str(getattr(value, "maxlen", ""))]
-        elif kind is Kind.GENERATOR:
-            items = [describe(kinds.read_generator(value))]
-        else:
-            items = [describe(read_attributes(value))] if kind in (Kind.OBJECT, Kind.FOREIGN) else []
-        return f"{cls.__name__}({', '.join(items)})"
+        items = list(map(describe, _list_children(value, kind)))
+        return f"{cls.__name__}({', '.join(sorted(items) if isinstance(value, set | frozenset) else items)})"
 
     return describe(root)
+
+
+def _list_readable_parts(value: Any) -> list[Tensor]:
+    """Return the memory of a tensor or an array, unless its class hides it. The encoder reports such a class."""
+    with suppress(Exception):
+        return [part for part in list_parts(value) if type(part).__torch_dispatch__ is Tensor.__torch_dispatch__]
+    return []
+
+
+def _list_children(value: Any, kind: Kind) -> list[Any]:
+    if kind is Kind.GENERATOR:
+        return [kinds.read_generator(value)]
+    if kind in (Kind.CONTAINER, Kind.TUPLE):
+        return [*(value.items() if isinstance(value, dict) else value), getattr(value, "maxlen", None)]
+    return list(read_attributes(value).items()) if kind in (Kind.OBJECT, Kind.FOREIGN) else []
 
 
 def _find_subject(encoder: ExactEncoder, piece: _Piece) -> str:
@@ -663,12 +673,11 @@ def _has_plain_tables(optimizer: Any) -> bool:
                 is_kept = (value.dtype, value.device) == (parameter.dtype, parameter.device)
             if not is_kept or type(key) is not str:
                 return False
-    return all(_is_simple(v) for group in optimizer.param_groups for key, v in group.items() if key != "params")
+    values = [value for group in optimizer.param_groups for key, value in group.items() if key != "params"]
+    return _is_simple(values, allows_tensors=True)
 
 
-def _is_simple(value: Any) -> bool:
+def _is_simple(value: Any, *, allows_tensors: bool = False) -> bool:
     if type(value) in (list, tuple):
-        return all(map(_is_simple, value))
-    return (
-        type(value) in SCALAR_TYPES or isinstance(value, torch.dtype) or (type(value) is Tensor and value.numel() == 1)
-    )
+        return all(_is_simple(item, allows_tensors=allows_tensors) for item in value)
+    return type(value) in SCALAR_TYPES or type(value) is torch.dtype or (allows_tensors and type(value) is Tensor)
