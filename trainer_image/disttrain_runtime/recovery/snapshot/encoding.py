@@ -12,6 +12,7 @@ import enum
 import json
 import marshal
 import sys
+from bisect import bisect_left
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection, Hashable, Mapping
 from dataclasses import dataclass, field
@@ -53,6 +54,8 @@ _MAX_SCALARS = 2048
 _MAX_ITEMS = 256
 _ABRIDGED_ITEMS = 32
 """Where the time per step matters, a longer list of objects is represented by its length and its last items."""
+_MIN_ADDRESS = 1 << 40
+"""A smaller number may be a counter or a 32-bit seed."""
 _PLACEMENTS = ("Shard", "Replicate", "Partial")
 
 
@@ -201,6 +204,30 @@ class Encoder:
         return items if is_flat else [self._encode(item) for item in items]
 
 
+class Addresses:
+    """Recognizes the result of `data_ptr`. As a key, it could stand for another tensor in another process."""
+
+    def __init__(self, graph: ObjectGraph) -> None:
+        self._graph = graph
+
+    @cached_property
+    def _ranges(self) -> list[tuple[int, int, str, int]]:
+        return sorted(
+            (part.data_ptr(), part.nbytes, path, index)
+            for path, tensor in self._graph.by_kind[Kind.TENSOR].items()
+            if self._graph.paths.get(id(tensor)) == path
+            for index, part in enumerate(list_dense_parts(tensor))
+            if type(part) is Tensor
+        )
+
+    def locate(self, value: object) -> tuple[str, int, int] | None:
+        """Return the path of the tensor into which a value points, the index of its dense part, and the offset."""
+        if type(value) is not int or value < _MIN_ADDRESS or not (after := bisect_left(self._ranges, (value + 1,))):
+            return None
+        start, size, path, index = self._ranges[after - 1]
+        return (path, index, value - start) if value < start + size else None
+
+
 class ExactEncoder(Encoder):
     """Encodes live values with everything that `torch.save` keeps, for `ExactDecoder`.
 
@@ -214,6 +241,7 @@ class ExactEncoder(Encoder):
     def __init__(self, graph: ObjectGraph, modules: Collection[str]) -> None:
         super().__init__(graph, read_live, {})
         self._modules = modules
+        self._addresses = Addresses(graph)
         self._anchors: dict[Hashable, tuple[str, int, Tensor]] = {}
         """The path and the dense part of a tensor in the graph, by its view and by the ID of its storage."""
         self._meshes: dict[Hashable, str] = {}
@@ -243,7 +271,11 @@ class ExactEncoder(Encoder):
             cls = value if isinstance(value, type) else type(value)
             if cls.__module__ not in self._modules or "<locals>" in cls.__qualname__:
                 raise EncodingError(value)
-        return super()._encode(value)
+        return ["address", *place] if (place := self._addresses.locate(value)) else super()._encode(value)
+
+    @override
+    def _encode_list(self, items: list[Any], *, are_keys: bool = False) -> list[Any]:
+        return super()._encode_list(items, are_keys=True)  # Any number may be an ID or an address.
 
     @override
     def _encode_new(self, value: Any, kind: Kind) -> list[Any]:
@@ -489,6 +521,7 @@ class ExactDecoder(Decoder):
                 device if is_on_device else "cpu", copy=True
             ),
             "storage of": lambda path, index: list_dense_parts(graph.objects[path])[index],
+            "address": lambda path, index, offset: list_dense_parts(graph.objects[path])[index].data_ptr() + offset,
             "view": self._decode_view,
             "managed": lambda view: self._decode(view).to(device),
             "wrapper": lambda cls, arguments: self._decode(cls).__tensor_unflatten__(*self._decode(arguments)),

@@ -26,6 +26,7 @@ from disttrain_runtime.recovery.dtensors import get_local_tensor
 from disttrain_runtime.recovery.shard_buffer import PackedShard, ShardBuffer
 from disttrain_runtime.recovery.snapshot import kinds
 from disttrain_runtime.recovery.snapshot.encoding import (
+    Addresses,
     Encoded,
     EncodingError,
     ExactDecoder,
@@ -56,7 +57,7 @@ _WRAPPER_PACKAGES = ("accelerate", "lightning", "lightning_fabric", "pytorch_lig
 _MAX_HYPERPARAMETER_SIZE = 64
 """A larger tensor in a group is a buffer of the optimizer's step, which is never rolled back."""
 _MAX_INITIAL_BYTES = 64 * 1024
-_DETAILS = re.compile(r'\["(path|id|label|storage of)", "[^"]*"|-?\b\d[\d.e+-]*(, )?')
+_DETAILS = re.compile(r'\["(path|id|label|address|storage of)", "[^"]*"|-?\b\d[\d.e+-]*(, )?')
 """What two encoded pieces of the same kind may differ in."""
 
 
@@ -252,15 +253,12 @@ class OptimizerState:
         paths = self._graph.paths
         outer = {id(_get_state(optimizer)) for optimizer in self._outer}
         return [
-            _Piece(_STATE, path, paths.get(id(key)) or self._label_key(key, index), {key: value})
+            _Piece(_STATE, path, paths.get(id(key)) or _label_key(key, index), {key: value})
             for path, table in self._tables.items()
             if path.endswith(".state") and paths[id(table)] == path
             for index, (key, value) in enumerate(table.items())
             if id(key) not in self._external or id(table) not in outer
         ]
-
-    def _label_key(self, key: Any, index: int) -> str:
-        return self._graph.paths.get(key) or repr(key) if type(key) in SCALAR_TYPES else f"#{index}"
 
     def _list_groups(self, *, at_sync_point: bool) -> list[_Piece]:
         copies = {key: copy for key, (_, copy) in self._captured_tensors.items()} if at_sync_point else {}
@@ -305,7 +303,8 @@ class OptimizerState:
         """Return dense tensors whose size is about that of `state_dict`."""
         self._refresh()
         tensors: list[Tensor] = []
-        _describe([piece.value for piece in (*self._list_state(), *self._list_attributes())], self._graph, tensors)
+        values = [piece.value for piece in (*self._list_state(), *self._list_attributes())]
+        _describe(values, self._graph, Addresses(self._graph), tensors)
         return tensors
 
     # Other processes
@@ -349,7 +348,10 @@ class OptimizerState:
         if classes != state["classes"]:
             saved, live = (", ".join(names.values()) or "none" for names in (state["classes"], classes))
             raise RecoveryError(f"the saved state is that of other optimizers ({saved}) than this process has ({live})")
-        rows = [(_Piece(*row[:3], None), *row[3:]) for row in json.loads(state["pieces"])]
+        rows = [
+            (_Piece(section, path, label, None), text, initial)
+            for section, path, label, text, initial in json.loads(state["pieces"])
+        ]
         decoder = ExactDecoder(self._graph, self._device)
         name = "the groups"
         try:
@@ -440,14 +442,14 @@ class OptimizerState:
                 continue
             suffix = "" if piece.path == "optimizers[0].state" else f" of {piece.path.removesuffix('.state')}"
             for index, (name, value) in enumerate(state.items() if isinstance(state, dict) else [("state", state)]):
-                label = name if type(name) is str else self._label_key(name, index)
-                values[f"{piece.label} ({label}{suffix})"] = value
+                values[f"{piece.label} ({_label_key(name, index)}{suffix})"] = value
         return {name: value for name, value in self._checksum(values).items() if value != self._initial.get(name)}
 
     def _checksum(self, values: Mapping[str, Any], *, with_strides: bool = False) -> dict[str, str]:
         groups: list[list[Tensor]] = [[] for _ in values]
+        addresses = Addresses(self._graph)
         texts = [
-            _describe(value, self._graph, group, with_strides=with_strides)
+            _describe(value, self._graph, addresses, group, with_strides=with_strides)
             for value, group in zip(values.values(), groups, strict=True)
         ]
         checksums = zip(values, texts, compute_checksums(groups), strict=True)
@@ -556,6 +558,11 @@ def _list_items(path: str, container: Any) -> Iterator[tuple[str, Any]]:
             yield f"{path}[{key!r}]" if type(key) is str else f"{path}[{index}]", item
 
 
+def _label_key(key: object, index: int) -> str:
+    """Return a name for a key that is the same in every process, which a number may not be."""
+    return key if type(key) is str else f"#{index}"
+
+
 def _read_variables(owner: Any) -> dict[str, Any]:
     """Return the attributes of an object, without an optimizer's tables and without what belongs to the process."""
     attributes = read_attributes(owner)
@@ -589,7 +596,9 @@ def _write_contents(target: Any, contents: Any) -> None:
         (target.data,) = contents
 
 
-def _describe(root: Any, graph: ObjectGraph, tensors: list[Tensor], *, with_strides: bool = False) -> str:
+def _describe(
+    root: Any, graph: ObjectGraph, addresses: Addresses, tensors: list[Tensor], *, with_strides: bool = False
+) -> str:
     """Return the types, shapes and scalars in a value, and add its dense tensors to a list.
 
     This shares no code with the encoder, so that it reveals what the encoder loses.
@@ -602,7 +611,7 @@ def _describe(root: Any, graph: ObjectGraph, tensors: list[Tensor], *, with_stri
             return path
         kind = classify_type(cls)
         if kind is Kind.VALUE:
-            return str(value.type) if cls is torch.device else repr(value)
+            return str(value.type) if cls is torch.device else repr(addresses.locate(value) or value)
         if kind in (Kind.TENSOR, Kind.ARRAY):
             tensors.extend(parts := _list_readable_parts(value))
             is_strided = with_strides and getattr(value, "layout", None) is torch.strided
