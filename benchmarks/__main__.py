@@ -43,6 +43,7 @@ BENCHMARKS = {
     "local-start": Benchmark("startup.local_start", "Time to the first step of a local run, against torchrun"),
     "checkpoint-run-time": Benchmark("checkpoint.run_time", "A run with 20 checkpoints, against DCP"),
     "corruption": Benchmark("checkpoint.corruption", "Rejection of 100,000 damaged checkpoints"),
+    "optimizers": Benchmark("optimizers", "Exact copies of several hundred optimizers"),
     "device-waits": Benchmark("scripts.device_waits", "Added waits for the simulated GPU"),
     "strategies": Benchmark("strategies", "Traffic, time, memory and accuracy of each strategy (needs root)"),
     "shard-memory": Benchmark("strategies.shard_memory", "Memory of a sharded rank, against FSDP2 (needs 17 GB)"),

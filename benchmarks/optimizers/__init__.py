@@ -1,0 +1,1 @@
+"""Counts the optimizers whose copy trains differently without a report."""
