@@ -192,8 +192,8 @@ class Protection:
         for lost, fix in self._state.find_problems():
             self.add_problem(lost, fix)
         own_state = self._state.own_state or (self._find_own_state() if self._steps.keeps_snapshots else "")
-        has_news = self._steps.num_steps == 1 or len(self._problems) > self._num_reported
-        requests = [has_news, bool(own_state), self._runtime.checks.has_news]
+        is_untold = self._steps.num_steps == 1 or len(self._problems) > self._num_reported
+        requests = [is_untold, bool(own_state), self._runtime.checks.has_news]
         (has_news, has_own_state, has_checks), differing = self.compare_replicas(requests)
         if _OPTIMIZER in differing:
             self._state.are_optimizers_equal = False

@@ -127,6 +127,6 @@ def test_termination_message_prefers_traceback() -> None:
     failure = Failure(
         failure_class=FailureClass.CODE, message="bad", rank=0, local_rank=0, exit_code=1, traceback="x" * 2000
     )
-    sent = make_report(instrumentation=attach(tuple(letter * MAX_LOSS for letter in "abcdef")), failure=failure)
+    sent = make_report(instrumentation=attach(tuple(character * MAX_LOSS for character in "abcdef")), failure=failure)
     received = decode_report(encode_within(sent, 4096))
     assert (received.failure, received.instrumentation) == (failure, attach(None))

@@ -239,7 +239,7 @@ class ExactEncoder(Encoder):
     """
 
     def __init__(self, graph: ObjectGraph, modules: Collection[str]) -> None:
-        super().__init__(graph, read_live, {})
+        super().__init__(graph, read_live, dict)
         self._modules = modules
         self._addresses = Addresses(graph)
         self._anchors: dict[Hashable, tuple[str, int, Tensor]] = {}
