@@ -31,7 +31,7 @@ from disttrain_runtime.checkpoint.memory_file import Label
 from disttrain_runtime.distributed.background import BackgroundTransfer
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.state_transfer import NO_STATE, TransferPlan, recv_state, send_state
-from disttrain_runtime.errors import RecoveryError, TaskError
+from disttrain_runtime.errors import RecoveryError, is_device_failure, is_peer_failure
 from disttrain_runtime.recovery.memory_budget import (
     KEEP_FRACTION,
     START_FRACTION,
@@ -375,7 +375,9 @@ class BuddyCopies:
         """Record the size of the shard, and return it together with why it cannot be copied, if that is so."""
         try:
             packed = PackedShard(get_shard())
-        except (TaskError, TypeError, KeyError) as error:
+        except Exception as error:  # A client may run hooks of the script that would never run without a save.
+            if is_peer_failure(error) or is_device_failure(error):
+                raise
             return PackedShard({}), f"the state cannot be copied ({error})"
         self._shard_bytes = packed.total_bytes
         if self._memory is None:  # A survivor keeps its live shard until it has built the next one.

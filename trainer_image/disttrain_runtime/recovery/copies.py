@@ -46,7 +46,7 @@ class MemoryCopies:
     Attributes:
         buddies: Makes the copies during training, and knows whether they fit. None if the call uses no memory.
         has_other_call: Whether the memory holds the state of another call of the script.
-        is_loaded: Whether training continues from memory.
+        is_from_replica: Whether training continues from a state in which one replica has stood in for all.
     """
 
     def __init__(
@@ -63,7 +63,7 @@ class MemoryCopies:
         self._state = state
         self._memory = memory
         self.buddies: BuddyCopies | None = None
-        self.is_loaded = False
+        self.is_from_replica = False
         self._confirm: Callable[[], None] | None = None
         self._version = memory.start_fetch(group) if memory is not None else None
         self._group_id = memory.group_id if memory is not None else int(group.broadcast_bytes(_create_group_id()))
@@ -139,7 +139,7 @@ class MemoryCopies:
         is_resized = shard["world_size"] != group.world_size
         can_refuse = self._checkpoints.is_enabled
         self._confirm = lambda: self._state.load(checked, state, is_resized=is_resized, can_refuse=can_refuse)
-        self.is_loaded = True
+        self.is_from_replica = state is not None
         if changed := self._checkpoints.describe_changed_settings(shard["settings"]):
             self._runtime.checks.add_unchecked(f"the effect of settings that have changed ({changed})")
         if self._version is not None and not stored_copy:

@@ -49,7 +49,7 @@ class BuddyExchange:
         self.states: dict[int, dict[int, bytes]] = {}
 
     def send(self, step: int, state: bytes) -> None:
-        """Send this rank's state of `step`. This does not wait for the buddies, and does not fail if one has died."""
+        """Send this rank's state of `step` without waiting for the buddies. Only the first call fails if one has died."""
         group = self._group
         delta = encode_delta(self._latest[group.rank], state)
         self._latest[group.rank] = state
@@ -58,6 +58,7 @@ class BuddyExchange:
         if len(self.states) > _KEPT_STEPS:
             del self.states[next(iter(self.states))]
         for buddy in self._buddies:
+            group.links.connect(buddy, group.channel_id)  # If this fails, a living buddy would wait forever.
             with suppress(PeerGoneError):
                 group.links.post(delta, buddy, group.channel_id)
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
+DIVERGENCE = "a difference between the replicas"
+"""The name of a mark in the step after which training has returned to a checkpoint for that reason."""
 _MAX_STEPS = 256
 
 
@@ -28,17 +30,22 @@ class StepHistory:
         return name in self._steps.get(step, ())
 
     def compare(self) -> list[str]:
-        """Read the new values, and name those that differ from an earlier attempt. They replace the earlier ones."""
+        """Read the new values, and name those that differ from an earlier attempt. That attempt is then forgotten."""
         differing = []
         for step, name, read in self._unread:
             values = self._steps.setdefault(step, {})
             value = str(read())
             if values.get(name, value) != value:
                 differing.append(f"{name} in step {step}")
+                self._forget_after(step)
             values[name] = value
             self._steps.pop(step - _MAX_STEPS, None)
         self._unread.clear()
         return differing
+
+    def _forget_after(self, step: int) -> None:
+        for later in [later for later in self._steps if later > step]:
+            self._steps[later] = {name: value for name, value in self._steps[later].items() if name == DIVERGENCE}
 
     def export(self) -> dict[int, dict[str, str]]:
         """Return all values by step."""

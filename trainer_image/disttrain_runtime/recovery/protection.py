@@ -25,15 +25,15 @@ from disttrain_runtime.recovery.buddy import COPIES_OFF, BuddyCopies
 from disttrain_runtime.recovery.client import SessionClient, TrainingCall
 from disttrain_runtime.recovery.consistency import MAX_TIME_FRACTION, digest_tensors
 from disttrain_runtime.recovery.copies import MemoryCopies
+from disttrain_runtime.recovery.history import DIVERGENCE
 from disttrain_runtime.recovery.snapshot.records import CheckedState
 from disttrain_runtime.recovery.status import CallStatus
-from disttrain_runtime.recovery.steps import StepPhase, StepProtocol
+from disttrain_runtime.recovery.steps import ROWS_PER_RANK, StepPhase, StepProtocol
 from disttrain_runtime.serialization.digests import digest_state
 
 FIRST_REVIEWS = (1, 2, 4, 8)
 """The steps of a process after which it always reviews its state."""
 _WEIGHTS, _RATES, _OPTIMIZER = "weights", "learning rates", "optimizer state"
-_DIVERGENCE = "a difference between the replicas"
 _MAX_PROBLEMS = 5
 
 
@@ -83,7 +83,12 @@ class Protection:
             return RecoveryMode.MEMORY
         if not self._checkpoints.is_enabled:
             return RecoveryMode.RESTART
-        return RecoveryMode.SURVIVOR_CHECKPOINT if has_state and not self._is_sharded else RecoveryMode.CHECKPOINT
+        group = self._group
+        # Without a shared volume, one pod must hold the states of all ranks.
+        pods = group.world_size // group.local_world_size
+        can_collect = not self._runtime.config.run.checkpoint.is_remote_only or pods <= ROWS_PER_RANK
+        can_save = has_state and can_collect and not self._is_sharded
+        return RecoveryMode.SURVIVOR_CHECKPOINT if can_save else RecoveryMode.CHECKPOINT
 
     @property
     def waits_for_restart(self) -> bool:
@@ -171,8 +176,13 @@ class Protection:
             or (self._steps.keeps_snapshots and bool(self._find_own_state()))
             or len(self._problems) > self._num_reported
             or self._runtime.checks.has_news
-            or self._steps.history.has_in(step, _DIVERGENCE)
+            or self._steps.history.has_in(step, DIVERGENCE)
         )
+
+    def review_before_save(self) -> None:
+        """Keep replicas that have diverged out of a checkpoint, and find each rank's own state for it. Collective."""
+        if self._steps.num_steps and self._steps.phase is not StepPhase.FINISHED:
+            self.review()
 
     def _find_own_state(self) -> str:
         """Return which state of this rank the exchange in each step cannot carry, or an empty string."""
@@ -195,7 +205,9 @@ class Protection:
         is_untold = self._steps.num_steps == 1 or len(self._problems) > self._num_reported
         requests = [is_untold, bool(own_state), self._runtime.checks.has_news]
         (has_news, has_own_state, has_checks), differing = self.compare_replicas(requests)
-        if _OPTIMIZER in differing:
+        if _OPTIMIZER in differing and self._state.are_optimizers_equal:
+            if self._runtime.checks.is_pending and self._copies.is_from_replica:
+                self._runtime.checks.add_not_restored("each rank's own optimizer state, which no review had found yet")
             self._state.are_optimizers_equal = False
         if (differing or has_own_state) and (self._steps.keeps_snapshots or not self._state.own_state):
             if differing:
@@ -209,7 +221,9 @@ class Protection:
         now = self._runtime.clock()
         self._next_review = now + (now - began) / MAX_TIME_FRACTION
 
-    def compare_replicas(self, requests: Sequence[int] = ()) -> tuple[list[int], frozenset[str]]:
+    def compare_replicas(
+        self, requests: Sequence[int] = (), *, is_final: bool = False
+    ) -> tuple[list[int], frozenset[str]]:
         """Return the maximum of `requests`, and what differs between the replicas. Collective. See `review`."""
         state = self._state
         steps = self._steps
@@ -221,29 +235,30 @@ class Protection:
             checksums[_OPTIMIZER] = _hash(state.optimizers.compute_checksums())
         if weights:
             checksums[_WEIGHTS] = digest_tensors(weights)[0]
-        numbers = [steps.history.has(steps.step, _DIVERGENCE), *requests]
+        numbers = [steps.history.has(steps.step, DIVERGENCE), *requests]
         agreed = start_agreement(self._group, numbers, checksums, self._num_shards)()
         has_returned, *answers = agreed.numbers
         if names := " and ".join(sorted(agreed.differing - {_OPTIMIZER})):
             checks.remove_passed(Check.REPLICAS)
             if state.are_replicas_equal:
-                self._handle_divergence(f"the {names} differ between the ranks after step {steps.step}", has_returned)
+                problem = f"the {names} differ between the ranks after step {steps.step}"
+                self._handle_divergence(problem, is_final=is_final, has_returned=bool(has_returned))
             state.are_replicas_equal = False
         elif weights:
             checks.add_passed(Check.REPLICAS)
         return answers, agreed.differing
 
-    def _handle_divergence(self, problem: str, has_returned: int) -> None:
+    def _handle_divergence(self, problem: str, *, is_final: bool, has_returned: bool) -> None:
         """Return to an earlier state once. If the replicas then differ again, that is what the program does."""
         steps = self._steps
         checks = self._runtime.checks
         is_first_step = steps.num_steps <= 1
-        if is_first_step and checks.is_pending and self._copies.is_loaded:
+        if is_first_step and not is_final and checks.is_pending and self._copies.is_from_replica:
             self._copies.forget_step(steps, is_source_kept=True)
             raise RecoveryError(problem)
         can_return = self._checkpoints.is_enabled and self._copies.buddies is not None and not has_returned
-        if can_return and not is_first_step and steps.phase is not StepPhase.FINISHED:
-            steps.history.add(steps.step, _DIVERGENCE, bool)
+        if can_return and not is_first_step and not is_final:  # A final hook may change the weights of one rank.
+            steps.history.add(steps.step, DIVERGENCE, bool)
             self._copies.forget_step(steps, is_source_kept=False)
             raise RecoveryError(f"{problem}, so training returns to the last checkpoint")
         if checks.has_restored and not has_returned:

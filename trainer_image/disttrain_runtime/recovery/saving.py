@@ -46,8 +46,10 @@ class CheckpointSaver:
         checkpoints: FrameworkCheckpoints,
         state: CheckedState,
         list_replicated: Callable[[], Sequence[Tensor]],
+        review: Callable[[], None],
     ) -> None:
-        """Prepare the saves. `list_replicated` returns the weights that must be finite for a commit."""
+        """Prepare the saves. `review` precedes each, and `list_replicated` returns the weights that must be finite."""
+        self._review = review
         self._config = runtime.config
         self._heartbeat = runtime.heartbeat
         self._group = group
@@ -66,7 +68,7 @@ class CheckpointSaver:
 
     @property
     def has_own_optimizers(self) -> bool:
-        """Whether each rank's optimizers are saved apart, because the framework's file of one rank would be wrong."""
+        """Whether each rank's optimizers are saved apart, because the framework saves those of one rank."""
         return self._state.has_own_tensors and not self._state.are_optimizers_equal and not self._state.is_sharded
 
     def share_directory(self, path: Path) -> Path:
@@ -111,6 +113,8 @@ class CheckpointSaver:
             yield None
             return
         self._heartbeat.enter(Phase.SAVING)
+        if not is_finished:
+            self._review()
         name = str(checkpoints.create_draft(step) or "").encode() if group.is_rank_zero else None
         draft = Path(name.decode()) if (name := group.broadcast_bytes(name)) else None
         self._write_error = None

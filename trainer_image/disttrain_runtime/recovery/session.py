@@ -139,7 +139,9 @@ class TrainingSession:
         self.status = CallStatus(connection, group, call.identity.framework)
         self.steps = StepProtocol(runtime, group, state, self._copies.load_history(), self._request_flags)
         self.protection = Protection(runtime, group, call, checkpoints, state, self._copies, self.steps, self.status)
-        self.saver = CheckpointSaver(runtime, group, checkpoints, state, self._list_replicated)
+        self.saver = CheckpointSaver(
+            runtime, group, checkpoints, state, self._list_replicated, self.protection.review_before_save
+        )
         self.restorer = StateRestorer(runtime, group, checkpoints, state, self._copies, self.saver)
 
     def run(
@@ -282,7 +284,7 @@ class TrainingSession:
         protection = self.protection
         is_first_step = steps.num_steps == 1
         steps.compare_tracked_state()
-        if steps.num_steps in FIRST_REVIEWS or steps.flags.check or steps.flags.save:
+        if steps.num_steps in FIRST_REVIEWS or steps.flags.check:
             protection.review()
         if is_first_step:
             protection.announce()
@@ -366,7 +368,7 @@ class TrainingSession:
         if self.restorer.start.checkpoint is None:
             self._copies.detach()
         self.status.report(self.steps.step, is_final=True)
-        self.protection.compare_replicas()
+        self.protection.compare_replicas(is_final=True)
         self._publish_checks()
         if self._copies.buddies is not None:
             self._copies.buddies.wait()

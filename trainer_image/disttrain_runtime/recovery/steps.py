@@ -30,7 +30,7 @@ from disttrain_runtime.recovery.snapshot.records import CheckedState
 
 MAX_OVERLAP_SECONDS = 1.0
 """After a longer step, a rank makes its requests only before the update, so that a stop need not wait for another."""
-_ROWS_PER_RANK = 3
+ROWS_PER_RANK = 3
 """A rank holds its own row and those of two others."""
 
 
@@ -86,6 +86,7 @@ class StepProtocol:
         """The checksums of the tracked state in the last step, which the next agreement compares."""
         self._must_compare = True
         self._constants = self._rng = b""
+        self._rates = 0
         self._step_began = 0.0
         self._is_step_short = False
         self.history = history
@@ -147,6 +148,7 @@ class StepProtocol:
         """
         if self.keeps_snapshots or self._captures_state:
             self._state.carried.check_step(self._group.confirm_collectives)
+        self._rates = self._read_rates()
         self.phase = StepPhase.UPDATING
         self.has_early_updates = True
 
@@ -167,13 +169,13 @@ class StepProtocol:
         is_updated = self.phase is StepPhase.UPDATING
         row = b""
         if self.keeps_snapshots:
-            row = carried.check_step(group.wait_for_device, _ROWS_PER_RANK, is_updated=is_updated)
+            row = carried.check_step(group.wait_for_device, ROWS_PER_RANK, is_updated=is_updated)
         elif self._captures_state and not is_updated:
             carried.check_step(group.wait_for_device)
         else:
             group.wait_for_device()
         local = read_local()
-        self._compare_with_history()
+        self._compare_with_history(self._rates if is_updated else self._read_rates())
         exchange = self._exchange if self.keeps_snapshots else None
         if exchange is not None:
             self._constants = self._constants or carried.pack_constants()
@@ -192,11 +194,14 @@ class StepProtocol:
         self._heartbeat.enter(Phase.UPDATING)
         return local
 
-    def _compare_with_history(self) -> None:
-        checks = self._runtime.checks
+    def _read_rates(self) -> int:
+        """Return a digest of the learning rates that can be read without a wait for the device."""
         rates = self._state.optimizers.list_learning_rates() if self._state.optimizers is not None else []
-        numbers = [float(rate) for rate in rates if not (isinstance(rate, Tensor) and rate.is_cuda)]
-        self.history.add(self.step + 1, "the learning rate", lambda: hash(tuple(numbers)))
+        return hash(tuple(float(rate) for rate in rates if not (isinstance(rate, Tensor) and rate.is_cuda)))
+
+    def _compare_with_history(self, rates: int) -> None:
+        checks = self._runtime.checks
+        self.history.add(self.step + 1, "the learning rate", lambda: rates)
         if (names := self.history.compare()) and checks.is_exact:
             problem = f"{names[0]}, which differs when that step is repeated"
             if self.can_return and checks.is_pending and checks.is_verified:

@@ -620,7 +620,9 @@ class FitCall:
         path = files.to_local_path(filepath)
         is_new = session.checkpoints.is_enabled and not weights_only and session.steps.step != self._saved_step
         is_plain = type(self._trainer.strategy.checkpoint_io) is self._package.plugins.io.TorchCheckpointIO
-        can_adopt = is_new and self._adopts_saves and self._is_after_step and not session.find_lost_state()
+        # Beside buddy copies, a checkpoint is saved together with a copy, so that it is never the newer one.
+        is_at_step = self._adopts_saves and self._is_after_step and not session.copies_shards
+        can_adopt = is_new and is_at_step and not session.find_lost_state()
         last_step = self._try_capture(self._get_last_step) if can_adopt else None
         if is_new and is_plain and path is not None and not session.group.all_reduce_max([last_step is None])[0]:
             self._saved_step = session.steps.step

@@ -17,6 +17,7 @@ import shutil
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, suppress
+from copy import deepcopy
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -295,6 +296,9 @@ class TrainerCall:
         )
         if checkpoint and (self._session.restorer.loads_optimizers or has_no_optimizer):
             self._trainer.lr_scheduler.load_state_dict(torch.load(Path(checkpoint, SCHEDULER_NAME), weights_only=True))
+            rates = getattr(self._trainer.lr_scheduler, "get_last_lr", list)() if has_no_optimizer else []
+            for group, rate in zip(self._trainer.optimizer.param_groups, rates, strict=False):
+                group["lr"] = deepcopy(rate)
             return
         restore = torch.serialization.default_restore_location
 
@@ -609,7 +613,7 @@ class TrainerCall:
             patches.enter_context(patch_attribute(trainer, "_get_output_dir", lambda *_, **__: str(draft)))
             for name, value in _OWN_SAVE_ARGUMENTS.items():
                 patches.enter_context(patch_attribute(trainer.args, name, value))
-            if self._session.saver.has_own_optimizers:
+            if self._session.saver.has_own_optimizers and not _has_state_dict(trainer.optimizer):
                 patches.enter_context(patch_attribute(trainer, "_save_optimizer_and_scheduler", self._save_scheduler))
             type(trainer)._save_checkpoint(trainer, trainer.model_wrapped, None)
         self._write_omitted_weights(draft)
@@ -665,6 +669,13 @@ class TrainerCall:
             with act_as_rank(rank):
                 trainer._save_rng_state(str(directory))
         write_saved_loop(directory, snapshot, locals_, self._layout)
+
+
+def _has_state_dict(optimizer: Any) -> bool:
+    """Return whether the optimizer can be saved as it is. One that shards its state may need a collective first."""
+    with suppress(RuntimeError):
+        return optimizer.state_dict() is not None
+    return False
 
 
 def _read_step(checkpoint: Path) -> int:

@@ -48,7 +48,8 @@ class StateRecord:
         optimizer: The checksums of the optimizers' state, by parameter.
         layout: What the checksums depend on: the type of device and, for a sharded model, the number of ranks.
         are_replicas_equal: Whether all ranks had the same parameters.
-        own_state: See `CheckedState`.
+        are_optimizers_equal: See `CheckedState`.
+        own_state: Likewise.
     """
 
     export: Export
@@ -57,6 +58,7 @@ class StateRecord:
     layout: str
     job_uid: str
     are_replicas_equal: bool
+    are_optimizers_equal: bool = True
     own_state: str = ""
 
     def state_dict(self, shared: Collection[str] = ()) -> dict[str, Any]:
@@ -146,6 +148,7 @@ class CheckedState:
             layout=self._layout,
             job_uid=self._job_uid,
             are_replicas_equal=self.are_replicas_equal,
+            are_optimizers_equal=self.are_optimizers_equal,
             own_state=self.own_state,
         )
 
@@ -213,6 +216,7 @@ class CheckedState:
     def _load_record(self, record: StateRecord, export: Export) -> None:
         self.carried.load(export, self._checks)
         self.are_replicas_equal = record.are_replicas_equal
+        self.are_optimizers_equal = record.are_optimizers_equal
         self.own_state = record.own_state
         if self.optimizers is not None:
             self.optimizers.capture()
