@@ -49,7 +49,7 @@ class BuddyExchange:
         self.states: dict[int, dict[int, bytes]] = {}
 
     def send(self, step: int, state: bytes) -> None:
-        """Send this rank's state of `step` without waiting for the buddies. Only the first call fails if one has died."""
+        """Send this rank's state of `step` without waiting. Only the first call fails if a buddy has died."""
         group = self._group
         delta = encode_delta(self._latest[group.rank], state)
         self._latest[group.rank] = state

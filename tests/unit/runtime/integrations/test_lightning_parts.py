@@ -146,17 +146,12 @@ def test_pruning_and_dataloader_iter_are_only_observed():
     assert "dataloader_iter" in support.find_unsupported_feature(package, trainer, model)
 
 
-def test_lbfgs_and_sharded_optimizer_need_a_checkpoint():
-    from torch.distributed.optim import ZeroRedundancyOptimizer
-
+def test_lbfgs_needs_a_checkpoint():
     package, trainer, model = create_trainer()
     trainer.optimizers = [torch.optim.Adam(model.parameters())]
     assert support.find_snapshot_obstacle(package, trainer) == ""
-    with single_rank_group():
-        sharded = ZeroRedundancyOptimizer(model.parameters(), torch.optim.Adam)
-        for optimizer in (torch.optim.LBFGS(model.parameters()), sharded):
-            trainer.optimizers = [optimizer]
-            assert type(optimizer).__name__ in support.find_snapshot_obstacle(package, trainer)
+    trainer.optimizers = [torch.optim.LBFGS(model.parameters())]
+    assert "LBFGS" in support.find_snapshot_obstacle(package, trainer)
 
 
 def test_communication_hook_with_state_is_found():

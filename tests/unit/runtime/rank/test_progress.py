@@ -12,6 +12,7 @@ pytest.importorskip("torch")
 
 import torch
 
+from disttrain_runtime.distributed.group import SoloGroup
 from disttrain_runtime.rank.heartbeat import Heartbeat
 from disttrain_runtime.rank.progress import ProgressTracker
 
@@ -19,8 +20,7 @@ pytestmark = pytest.mark.torch
 
 
 def make_tracker(clock: Callable[[], float] = lambda: 0.0) -> ProgressTracker:
-    group = SimpleNamespace(device=torch.device("cpu"), all_gather_floats=lambda values: torch.tensor([values]))
-    return ProgressTracker(cast(Any, group), Heartbeat(), clock)
+    return ProgressTracker(SoloGroup(0, 1, torch.device("cpu")), Heartbeat(), clock)
 
 
 def test_paused_time_does_not_lower_throughput() -> None:

@@ -8,6 +8,7 @@ CHECKPOINTS: Requirements = {
     "_save_checkpoint": "model trial",
     "_get_output_dir": "trial",
     "_load_from_checkpoint": "resume_from_checkpoint",
+    "_save_optimizer_and_scheduler": "output_dir",
     "_load_optimizer_and_scheduler": "checkpoint",
     "_load_rng_state": "checkpoint",
     "_save_rng_state": "output_dir",
