@@ -14,8 +14,9 @@ pytest.importorskip("torch")
 from hypothesis import given
 from hypothesis import strategies as st
 
-from disttrain_runtime.checkpoint.memory_file import MAX_ATTEMPTS, Label
+from disttrain_runtime.checkpoint.memory_file import MAX_ATTEMPTS, Label, StateKey
 from disttrain_runtime.distributed.group import SoloGroup
+from disttrain_runtime.recovery.exchange import list_held_ranks
 from disttrain_runtime.recovery.pod_memory import FetchPlan, PodMemory, plan_fetch
 from disttrain_runtime.recovery.shard_buffer import ShardBuffer
 from support.scenarios.pod_memory import Pod, create_pod, keep
@@ -77,6 +78,32 @@ def test_shards_of_different_states_are_not_mixed(field: str) -> None:
 def test_later_step_wins_over_later_revision() -> None:
     labels = [[Label(6, revision=5, group=3)], [Label(7, group=2)], [Label(7, revision=1, group=1)]]
     assert plan_fetch(labels, 1) == FetchPlan(labels[2][0], {0: 2, 1: 2})
+
+
+def test_step_without_a_rank_state_is_passed_over() -> None:
+    labels = [[Label(8, num_ranks=2)], [Label(7, num_ranks=2)]]
+    states = [{StateKey(0, 7, 0): 1, StateKey(0, 8, 0): 1}, {StateKey(0, 7, 1): 1, StateKey(9, 8, 1): 1}]
+    transfers = ((1, 0, StateKey(0, 7, 1)), (0, 1, StateKey(0, 7, 0)))
+    assert plan_fetch(labels, 1, states) == FetchPlan(labels[1][0], {0: 1}, transfers)
+    assert plan_fetch(labels, 1, [states[0], {}]) is None
+
+
+@given(st.integers(1, 3), st.integers(1, 5), st.integers(1, 12), st.data())
+def test_each_rank_gets_the_states_that_it_holds(processes: int, pods: int, old_size: int, data: st.DataObject) -> None:
+    """The group may have another size than the one that has left the state."""
+    size = processes * pods
+    states: list[dict[StateKey, int]] = [{} for _ in range(size)]
+    for owner in range(min(size, old_size)):
+        for holder in data.draw(st.sets(st.integers(0, size - 1), min_size=1, max_size=3)):
+            states[holder][StateKey(0, 7, owner)] = data.draw(st.integers(1, 2))
+    plan = plan_fetch([[Label(7, num_ranks=old_size)]] + [[]] * (size - 1), processes, states)
+    assert plan is not None
+    for src_rank, _, key in plan.state_transfers:
+        assert states[src_rank][key] == max(own.get(key, 0) for own in states)
+    for rank in range(size):
+        needed = {StateKey(0, 7, held % old_size) for held in list_held_ranks(rank, size, processes)}
+        received = [key for _, dst_rank, key in plan.state_transfers if dst_rank == rank]
+        assert sorted(received) == sorted(needed - states[rank].keys())
 
 
 def list_values(pod: Pod) -> list[float]:
