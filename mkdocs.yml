@@ -142,6 +142,7 @@ nav:
   - Project:
       - architecture.md
       - benchmarks/README.md
+      - benchmarks/large-jobs.md
       - Design records: design/README.md
       - Security: repository/SECURITY.md
       - Contributing: repository/CONTRIBUTING.md

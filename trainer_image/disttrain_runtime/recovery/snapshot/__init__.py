@@ -5,6 +5,7 @@ the weights, a teacher, a queue of negatives, a counter. Read from the top down:
 
 - `records`: `CheckedState`, with which the session saves that state and checks what a framework has loaded.
 - `modules`: `ModuleSnapshot`, with which the engine does the same for a `Task` and a `TrainingContext`.
+- `optimizers`: `OptimizerState`, which copies optimizers exactly and without their `state_dict` methods.
 - `carried`: `CarriedState`, which knows which values differ between ranks.
 - `tracker`: finds the entries that change, copies them at each sync point and rolls them back.
 - `watchers`, `copies`: notice changes cheaply, without copying what stays the same.
