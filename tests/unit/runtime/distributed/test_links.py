@@ -131,13 +131,13 @@ def test_listener_with_wrong_secret_is_sent_nothing() -> None:
 
 
 def test_caller_with_wrong_secret_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    with open_links(0, 2) as rank, open_links(1, 2, "guess") as stranger, open_links(1, 2) as peer:
-        stranger.addresses[0] = peer.addresses[0] = rank.address
-        monkeypatch.setattr(stranger, "_is_proof", lambda *_: True)
+    with open_links(0, 2) as rank, open_links(1, 2, "guess") as attacker, open_links(1, 2) as peer:
+        attacker.addresses[0] = peer.addresses[0] = rank.address
+        monkeypatch.setattr(attacker, "_is_proof", lambda *_: True)
         wait = rank.listen(1, 1)
-        connection = stranger.connect(0, 1)
+        connection = attacker.connect(0, 1)
         with suppress(PeerGoneError):
-            stranger.post(b"forged", 0, 1)
+            attacker.post(b"forged", 0, 1)
         with pytest.raises(PeerGoneError):
             module.receive_into(connection, memoryview(bytearray(1)))
         peer.post(b"genuine", 0, 1)
