@@ -7,7 +7,7 @@ Read from the top down:
 - `loop`: what the engine does after an error. `script_group` creates the script's process group again.
 - `session`: the work for a framework that owns its loop, which implements `client`. Its parts are `steps`, `copies`,
   `protection`, `restore`, `saving` and `status`.
-- `exchange`, `agreement`, `history`: what `steps` sends to the buddies, agrees on with all ranks, and remembers.
+- `exchange`, `comparison`, `history`: what `steps` sends to the buddies, agrees on with all ranks, and remembers.
 - `pod_memory`, `shard_buffer`, `memory_budget`: the state that outlives a rank in the memory of its agent.
 - `snapshot`: rolls back and carries the state that is reachable from the model, the loss and the callbacks.
 - `data`: restores and verifies the position of a data loader.

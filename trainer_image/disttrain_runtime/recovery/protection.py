@@ -20,9 +20,9 @@ from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import InexactRecoveryError, RecoveryError
 from disttrain_runtime.rank.checks import Check
 from disttrain_runtime.rank.runtime import RankRuntime
-from disttrain_runtime.recovery.agreement import start_agreement
 from disttrain_runtime.recovery.buddy import COPIES_OFF, BuddyCopies
 from disttrain_runtime.recovery.client import SessionClient, TrainingCall
+from disttrain_runtime.recovery.comparison import start_comparison
 from disttrain_runtime.recovery.consistency import MAX_TIME_FRACTION, digest_tensors
 from disttrain_runtime.recovery.copies import MemoryCopies
 from disttrain_runtime.recovery.history import DIVERGENCE
@@ -202,8 +202,8 @@ class Protection:
         for lost, fix in self._state.find_problems():
             self.add_problem(lost, fix)
         own_state = self._state.own_state or (self._find_own_state() if self._steps.keeps_snapshots else "")
-        is_untold = self._steps.num_steps == 1 or len(self._problems) > self._num_reported
-        requests = [is_untold, bool(own_state), self._runtime.checks.has_news]
+        has_unreported = self._steps.num_steps == 1 or len(self._problems) > self._num_reported
+        requests = [has_unreported, bool(own_state), self._runtime.checks.has_news]
         (has_news, has_own_state, has_checks), differing = self.compare_replicas(requests)
         if _OPTIMIZER in differing and self._state.are_optimizers_equal:
             if self._runtime.checks.is_pending and self._copies.is_from_replica:
@@ -236,7 +236,7 @@ class Protection:
         if weights:
             checksums[_WEIGHTS] = digest_tensors(weights)[0]
         numbers = [steps.history.has(steps.step, DIVERGENCE), *requests]
-        agreed = start_agreement(self._group, numbers, checksums, self._num_shards)()
+        agreed = start_comparison(self._group, numbers, checksums, self._num_shards)()
         has_returned, *answers = agreed.numbers
         if names := " and ".join(sorted(agreed.differing - {_OPTIMIZER})):
             checks.remove_passed(Check.REPLICAS)

@@ -20,8 +20,8 @@ from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.linked_group import LinkedGroup
 from disttrain_runtime.errors import PeerGoneError, RecoveryError
 from disttrain_runtime.rank.runtime import RankRuntime
-from disttrain_runtime.recovery.agreement import Agreement, start_agreement
 from disttrain_runtime.recovery.client import SyncPoint
+from disttrain_runtime.recovery.comparison import Comparison, start_comparison
 from disttrain_runtime.recovery.coordinator import ControlFlags, update_together
 from disttrain_runtime.recovery.exchange import BuddyExchange
 from disttrain_runtime.recovery.history import StepHistory
@@ -81,7 +81,7 @@ class StepProtocol:
         self._captures_state = False
         self._channel = group.open_channel()
         self._exchange: BuddyExchange | None = None
-        self._agreement: Callable[[], Agreement] | None = None
+        self._agreement: Callable[[], Comparison] | None = None
         self._compared: Mapping[str, str] = {}
         """The checksums of the tracked state in the last step, which the next agreement compares."""
         self._must_compare = True
@@ -117,15 +117,15 @@ class StepProtocol:
         """
         self.raise_if_superseded()
         if self._agreement is None and self._is_step_short and not self.has_early_updates:
-            self._agreement = self._start_agreement()
+            self._agreement = self._start_comparison()
         self._heartbeat.enter(Phase.LOADING, self.step)
         self._heartbeat.enter(Phase.SYNCHRONIZING)  # Frameworks communicate while they load data.
 
-    def _start_agreement(self) -> Callable[[], Agreement]:
+    def _start_comparison(self) -> Callable[[], Comparison]:
         local = self._state.carried.rank_local_keys
         shared = "".join([key + checksum for key, checksum in self._compared.items() if key not in local])
         checksums = {"": xxhash.xxh3_64_hexdigest(shared.encode())} if self.keeps_snapshots else {}
-        return start_agreement(self._channel, self._request(self.step + 1).to_ints(), checksums, self.num_shards)
+        return start_comparison(self._channel, self._request(self.step + 1).to_ints(), checksums, self.num_shards)
 
     def record_batch(self, name: str, read_digest: Callable[[], object]) -> None:
         """Record a batch of the current step, so that a repetition of the step is compared with it."""
@@ -181,7 +181,7 @@ class StepProtocol:
             self._constants = self._constants or carried.pack_constants()
             self._rng = capture_rng()
             exchange.send(self.step + 1, RankState(local, row, self._constants).encode())
-        wait, self._agreement = self._agreement or self._start_agreement(), None
+        wait, self._agreement = self._agreement or self._start_comparison(), None
         if exchange is not None:
             exchange.receive(self.step + 1)
         with update_together(group, is_needed=self._state.is_sharded and self.keeps_snapshots):
@@ -211,7 +211,7 @@ class StepProtocol:
     def compare_tracked_state(self) -> None:
         """Find out which of the tracked entries differ between the ranks, if any new one does. Collective."""
         if self._must_compare and self.keeps_snapshots:
-            agreed = start_agreement(self._group, (), self._compared, self.num_shards)()
+            agreed = start_comparison(self._group, (), self._compared, self.num_shards)()
             self._state.carried.add_comparison(self._compared, agreed.differing)
         self._must_compare = False
 

@@ -15,7 +15,7 @@ import torch
 from disttrain_runtime.distributed import links as module
 from disttrain_runtime.distributed.linked_group import LinkedGroup
 from disttrain_runtime.errors import PeerGoneError, UnknownPeerError
-from disttrain_runtime.recovery.agreement import Agreement, start_agreement
+from disttrain_runtime.recovery.comparison import Comparison, start_comparison
 from disttrain_runtime.recovery.exchange import BuddyExchange
 from support.harness.linked_ranks import link_threads, open_links, run_ranks
 
@@ -74,14 +74,14 @@ def test_tensor_reaches_its_receiver() -> None:
 
 @pytest.mark.parametrize("num_shards", [1, 2, 6])
 def test_agreement_compares_only_replicas(num_shards: int) -> None:
-    def run(group: LinkedGroup) -> Agreement:
+    def run(group: LinkedGroup) -> Comparison:
         rank = group.rank
         checksums = {"equal": "a", "shard": rank % 2, "last": rank == 5} | ({"missing": 1} if rank != 3 else {})
-        return start_agreement(group, [rank, rank == 4], checksums, num_shards)()
+        return start_comparison(group, [rank, rank == 4], checksums, num_shards)()
 
     differing = {1: {"shard", "last", "missing"}, 2: {"last", "missing"}, 6: set()}[num_shards]
     with link_threads(6) as groups:
-        assert run_ranks(groups, run) == [Agreement([5, 1], frozenset(differing))] * 6
+        assert run_ranks(groups, run) == [Comparison([5, 1], frozenset(differing))] * 6
 
 
 @pytest.mark.parametrize("dead", [0, 1, 21], ids=["root", "inner", "leaf"])
@@ -154,7 +154,7 @@ def measure_step(size: int, monkeypatch: pytest.MonkeyPatch) -> tuple[int, int]:
         send_all(connection, data)
 
     def run_step(group: LinkedGroup, step: int) -> None:
-        wait = start_agreement(group, [0] * 9, {"": "0123456789abcdef"})
+        wait = start_comparison(group, [0] * 9, {"": "0123456789abcdef"})
         exchanges[group.rank].send(step, bytes([group.rank, step]) + bytes(range(256)) * 40)
         exchanges[group.rank].receive(step)
         wait()

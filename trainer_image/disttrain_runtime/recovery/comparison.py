@@ -10,17 +10,17 @@ from disttrain_runtime.distributed.group import Group
 
 
 @dataclass(frozen=True, slots=True)
-class Agreement:
+class Comparison:
     """The maximum of each number, and the names whose checksum differs between replicas or is missing on some."""
 
     numbers: list[int]
     differing: frozenset[str]
 
 
-def start_agreement(
+def start_comparison(
     group: Group, numbers: Sequence[int], checksums: Mapping[str, object], num_shards: int = 1
-) -> Callable[[], Agreement]:
-    """Start an agreement, and return a function that waits for it. Collective.
+) -> Callable[[], Comparison]:
+    """Start comparing, and return a function that waits for it. Collective.
 
     Args:
         group: The ranks.
@@ -31,9 +31,9 @@ def start_agreement(
     tables = {group.rank % num_shards: checksums} if num_shards < group.world_size else {}
     wait = group.reduce_bytes_async(_encode([list(map(int, numbers)), tables, []]), _merge)
 
-    def finish() -> Agreement:
+    def finish() -> Comparison:
         agreed, _, differing = json.loads(wait())
-        return Agreement(agreed, frozenset(differing))
+        return Comparison(agreed, frozenset(differing))
 
     return finish
 
