@@ -158,7 +158,12 @@ def grow_scale(c):
     return c.value.get_scale()
 
 
+def fit_scaler(c):
+    return c.value["loss"].partial_fit([[c.rank + c.model.bias[0].item()]]).mean_[0]
+
+
 KINDS = {
+    "foreign object created in training": (lambda _: defaultdict(StandardScaler), fit_scaler),
     "idle copy": (lambda _: 0, keep_best),
     "counter beside a scratch object": (lambda _: 0, count_beside_distribution),
     "gradients of another optimizer": (lambda _: torch.optim.SGD([nn.Parameter(torch.ones(()))]), accumulate_gradients),
@@ -243,12 +248,21 @@ def open_once(c):
     [
         (lambda _: itertools.count(), lambda c: next(c.value)),
         (lambda _: StandardScaler(), lambda c: c.value.partial_fit([[1.0]]).n_samples_seen_),
+        (lambda _: None, lambda c: assign(c, "value", StandardScaler(copy=[io.StringIO()])).with_mean),
         (lambda _: None, lambda c: assign(c, "value", lambda: 1)()),
         (lambda _: False, open_once),
         (lambda _: [], lambda c: c.value.append({"file": io.StringIO()}) or 0),
         (lambda _: torch.full((5_000_000,), random.random()), lambda c: 0),
     ],
-    ids=["iterator", "foreign object", "function", "flag of a file", "list with a file", "large random constant"],
+    ids=[
+        "iterator",
+        "foreign object",
+        "new foreign object with a file",
+        "function",
+        "flag of a file",
+        "list with a file",
+        "large random constant",
+    ],
 )
 def test_state_that_cannot_be_carried_is_named(create, advance, tmp_path):
     rank = restart(create, advance, tmp_path)

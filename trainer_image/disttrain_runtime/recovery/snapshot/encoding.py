@@ -149,7 +149,7 @@ class Encoder:
             option = self._encode(value.maxlen if isinstance(value, deque) else option)
             items = self._encode_items(self._read(value), is_set=isinstance(value, set))
             return ["container", _name_class(type(value)), option, items]
-        if kind is Kind.OBJECT and not hasattr(type(value), "__del__"):
+        if (kind is Kind.OBJECT and not hasattr(type(value), "__del__")) or is_plain_data(value):
             return ["object", _name_class(type(value)), self._encode_items(self._read(value))]
         raise EncodingError(value)
 
@@ -344,6 +344,26 @@ def is_plain_object(value: object) -> bool:
     cls = type(value)
     is_python = cls.__new__ is object.__new__ or cls.__name__ == "SimpleNamespace"
     return is_python and not hasattr(cls, "__del__") and classify_type(cls) in (Kind.OBJECT, Kind.FOREIGN)
+
+
+def is_plain_data(value: object) -> bool:
+    """Return whether an object of an unknown library holds only data at any depth, and no file, lock or function."""
+    if classify(value) is not Kind.FOREIGN:
+        return False
+    pending: list[Any] = [value]
+    seen = set()
+    while pending:
+        item = pending.pop()
+        if (kind := classify(item)) in (Kind.VALUE, Kind.TENSOR, Kind.ARRAY, Kind.GENERATOR) or id(item) in seen:
+            continue
+        seen.add(id(item))
+        if kind in (Kind.CONTAINER, Kind.TUPLE):
+            pending += item.values() if isinstance(item, dict) else item
+        elif is_plain_object(item):
+            pending += read_attributes(item).values()
+        else:
+            return False
+    return True
 
 
 def read_live(value: Any) -> Any:

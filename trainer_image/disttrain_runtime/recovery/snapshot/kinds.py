@@ -67,7 +67,7 @@ class Kind(enum.Enum):
     RESOURCE = enum.auto()
     """It belongs to its process, as a file does, or is restored by other means, as a data loader is."""
     FOREIGN = enum.auto()
-    """An object of an unknown library. A change to it is reported, but not undone."""
+    """An object of an unknown library. A change to it is reported, unless training has created it from plain data."""
 
 
 class Adapter(ABC):

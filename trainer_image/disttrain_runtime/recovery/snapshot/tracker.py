@@ -35,6 +35,7 @@ from disttrain_runtime.recovery.snapshot.encoding import (
     Encoded,
     Encoder,
     EncodingError,
+    is_plain_data,
     read_attributes,
     write_attributes,
 )
@@ -415,7 +416,9 @@ class StateTracker:
             kind = classify(value)
             if kind is Kind.TUPLE:
                 pending += value
-            elif kind in _MUTABLE and id(value) not in self._graph.paths and id(value) not in self._saved:
+            elif id(value) in self._graph.paths or id(value) in self._saved:
+                continue
+            elif kind in _MUTABLE or (kind is Kind.FOREIGN and is_plain_data(value)):
                 pending += self._save(value, previous) if kind is not Kind.TENSOR or self._has_own_values(value) else ()
         self.copies.finish()
         if not self.roots.has_modes:  # It is no entry then, so nothing else has read it.
@@ -431,7 +434,7 @@ class StateTracker:
             return ()
         contents = _copy_contents(value)
         self._saved[id(value)] = (value, contents)
-        if classify(value) not in (Kind.CONTAINER, Kind.OBJECT):
+        if classify(value) not in (Kind.CONTAINER, Kind.OBJECT, Kind.FOREIGN):
             return ()
         if isinstance(value, dict) and len(value) > _MAX_FIXED_DICT:
             return ()
