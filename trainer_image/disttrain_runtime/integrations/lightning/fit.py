@@ -156,6 +156,7 @@ class FitCall:
             # Lightning's handler communicates at whatever point the signal arrives, which can hang.
             _hook(patches, trainer._signal_connector, "register_signal_handlers", _skip)
             if has_point:
+                _load_on_cpu(patches, trainer.strategy.checkpoint_io)
                 _hook(patches, trainer._checkpoint_connector, "_restore_modules_and_callbacks", self._restore_modules)
                 _hook(patches, trainer._checkpoint_connector, "restore_loops", _skip)
                 if self._session.restorer.loads_optimizers:
@@ -655,6 +656,15 @@ def _reject_on_error() -> Iterator[None]:
 def _hook(patches: ExitStack, owner: Any, name: str, hook: Callable[..., Any]) -> None:
     """Replace a method of an object with `hook`, which gets the original as its first argument."""
     patches.enter_context(patch_attribute(owner, name, partial(hook, getattr(owner, name))))
+
+
+def _load_on_cpu(patches: ExitStack, plugin: Any) -> None:
+    """Replace Lightning's default `map_location`, a function, with which torch cannot load a tensor subclass."""
+    plugin = getattr(plugin, "checkpoint_io", None) or plugin  # `AsyncCheckpointIO` wraps another plugin.
+    if getattr(plugin.load_checkpoint, "__qualname__", "") == "TorchCheckpointIO.load_checkpoint":
+        patches.enter_context(
+            patch_attribute(plugin, "load_checkpoint", partial(plugin.load_checkpoint, map_location="cpu"))
+        )
 
 
 def _run_closure(optimizer: Any, closure: Callable[[], Any], *_: Any, **__: Any) -> Any:
