@@ -1,0 +1,152 @@
+"""State that is hard to carry gives the weights of torchrun after each kind of loss, or the status says why not."""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+
+from dev.overlays import ensure_overlay
+from tests.support.harness.local_run import (
+    OUT,
+    SCRIPTS,
+    LocalRun,
+    build_environment,
+    find_condition,
+    reference_digests,
+)
+
+pytestmark = pytest.mark.torch
+TRAINER, LIGHTNING, TOY = "hf_optimizers.py", "lightning_optimizers.py", "toy_states.py"
+REPLICATED = ("1@7 0,1@18", ["survivor", "volume"])
+SHARDED = ("1@7 pod@18", ["buddy", "volume"])
+"""The faults, and the source of each recovery. Buddy copies outlive all ranks, so only the pod's loss removes them."""
+
+
+def run_job(folder, script, case, faults="", *, ranks=2, env=None, **spec):
+    """Return the final job and the digests of a run in one pod. `planned_faults.py` describes `faults`."""
+    command = ["python", SCRIPTS / script, "--output-dir", OUT, case]
+    spec = {"workers": 1, "processesPerWorker": ranks, "checkpoint": {"everySteps": 5}, **spec}
+    with LocalRun(folder, command, env={**(env or {}), "FAULTS": faults}, **spec) as run:
+        if "pod@" in faults:
+            run.wait_for_log("waiting for the loss of the pod", timeout=240)
+            run.kill_worker(0)
+        return run.wait(timeout=300), run.digests
+
+
+def run_exactly(folder, script, case, faults="", *, ranks=2, env=None, **spec):
+    """Return the final job, after checking that it has the result of torchrun and does not claim otherwise."""
+    job, digests = run_job(folder, script, case, faults, ranks=ranks, env=env, **spec)
+    assert job["status"]["state"] == "Succeeded"
+    assert digests == reference_digests(script, case, ranks=ranks, env=env)
+    assert find_condition(job, "Recoverable")["status"] == "True"
+    # The toy integration does not check its data position.
+    assert find_condition(job, "RecoveryExact")["status"] == ("Unknown" if script == TOY else "True")
+    return job
+
+
+def list_recoveries(job, field="source"):
+    recovery = job["status"]["recovery"]
+    return [event.get(field) for event in (*recovery.get("history", ()), recovery["last"])]
+
+
+@pytest.mark.more
+@pytest.mark.parametrize(
+    ("script", "case", "plan"),
+    [
+        pytest.param(TRAINER, "galore", REPLICATED, id="trainer-galore"),
+        pytest.param(TRAINER, "galore_attention", REPLICATED, id="trainer-galore-attention"),
+        pytest.param(TRAINER, "muon", SHARDED, id="trainer-muon"),
+        pytest.param(TRAINER, "8bit", REPLICATED, id="trainer-8bit"),
+        pytest.param(LIGHTNING, "8bit", REPLICATED, id="lightning-8bit"),
+        pytest.param(LIGHTNING, "came_bf16", REPLICATED, id="lightning-came"),
+    ],
+)
+def test_optimizer_of_a_library_is_exact(tmp_path, overlay, script, case, plan):
+    faults, sources = plan
+    assert list_recoveries(run_exactly(tmp_path, script, case, faults, env=overlay, checkpoint={})) == sources
+
+
+@pytest.fixture
+def overlay():
+    path = f"{ensure_overlay('optimizers')}{os.pathsep}{build_environment()['PYTHONPATH']}"
+    return {"PYTHONPATH": path, "TORCHDYNAMO_DISABLE": "1"}  # torchao would compile its step.
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("script", [TRAINER, LIGHTNING], ids=["trainer", "lightning"])
+def test_schedule_free_is_exact_around_evaluations(tmp_path, overlay, script):
+    job = run_exactly(tmp_path, script, "schedule_free", "1@7 1@eval12 0,1@19", env=overlay, checkpoint={})
+    first, _, last = list_recoveries(job)
+    assert (first, last) == ("survivor", "volume")
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize("script", [LIGHTNING, TRAINER], ids=["lightning", "trainer"])
+def test_zero_redundancy_is_exact(tmp_path, script):
+    faults, sources = SHARDED
+    checkpoint = {"everySteps": 5} if script == TRAINER else {}
+    assert list_recoveries(run_exactly(tmp_path, script, "zero", faults, checkpoint=checkpoint)) == sources
+
+
+def test_lost_state_is_named_before_any_fault(tmp_path):
+    job, digests = run_job(tmp_path, TOY, "iterator")
+    assert (job["status"]["state"], job["status"]["incarnation"]) == ("Succeeded", 1)
+    assert digests == reference_digests(TOY, "iterator")
+    condition = find_condition(job, "Recoverable")
+    assert condition["status"] == "False"
+    assert "decay" in condition["message"]
+    assert "Keep only tensors" in condition["message"]
+
+
+def test_lost_state_fails_at_once_with_require_exact(tmp_path):
+    job, digests = run_job(tmp_path, TOY, "iterator", recovery={"requireExact": True})
+    assert (job["status"]["state"], job["status"]["incarnation"]) == ("Failed", 1)
+    assert find_condition(job, "Succeeded")["reason"] == "InexactRecovery"
+    assert find_condition(job, "Recoverable")["status"] == "False"
+    assert not digests
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("case", ["random_update", "large_local", "own_weights"])
+def test_own_state_of_each_rank_is_exact(tmp_path, case):
+    faults, sources = SHARDED
+    assert list_recoveries(run_exactly(tmp_path, TOY, case, faults)) == sources
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("case", ["corruption", "drift"])
+def test_diverged_replicas_go_back_once(tmp_path, case):
+    job = run_exactly(tmp_path, TOY, case, "none@never")  # A plan slows the steps down for the commits.
+    assert list_recoveries(job) == ["volume"]
+    assert "the weights differ between the ranks" in job["status"]["recovery"]["last"]["cause"]
+
+
+@pytest.mark.more
+@pytest.mark.parametrize(
+    ("case", "ranks", "faults", "name"),
+    [("other_batch", 2, "1@13", "the batch"), ("other_rate", 4, "1,2,3@13", "the learning rate")],
+    ids=["batch", "learning-rate"],
+)
+def test_step_that_is_repeated_differently_is_named(tmp_path, case, ranks, faults, name):
+    job, digests = run_job(tmp_path, TOY, case, faults, ranks=ranks)
+    assert job["status"]["state"] == "Succeeded"
+    assert digests != reference_digests(TOY, case, ranks=ranks)
+    condition = find_condition(job, "RecoveryExact")
+    assert condition["status"] == "False"
+    assert f"{name} in step" in condition["message"]
+
+
+@pytest.mark.more
+def test_rank_lost_with_its_buddies_returns_to_a_checkpoint(tmp_path):
+    job = run_exactly(tmp_path, TOY, "plain", "1,2,3@13", ranks=4)
+    assert list_recoveries(job, "method") == ["Checkpoint"]
+    assert "rank 1 was lost with its buddies" in job["status"]["instrumentation"]["message"]
+
+
+@pytest.mark.more
+def test_survivors_save_together_when_none_holds_all_ranks(tmp_path):
+    """Each of four ranks holds the generators of three."""
+    job = run_exactly(tmp_path, TOY, "no_memory", "1@13", ranks=4)
+    assert list_recoveries(job, "method") == ["SurvivorCheckpoint"]
+    assert list_recoveries(job, "restoredStep") == [13]

@@ -1,0 +1,32 @@
+"""Gives a script one fault in each incarnation, at points that the script names. Without FAULTS it does nothing.
+
+FAULTS="1@7 0,1@eval12 pod@17" kills rank 1 at point 7 in the first incarnation, and two ranks at point eval12 in the
+second. In the third, the ranks wait at point 17 for the test to kill their pod.
+"""
+
+import os
+import signal
+import time
+
+import torch.distributed as dist
+
+
+def count_restarts():
+    return int(os.environ.get("TORCHELASTIC_RESTART_COUNT", "0"))
+
+
+def reach(point):
+    faults = os.environ.get("FAULTS", "").split()
+    time.sleep(0.1 if faults else 0)  # Checkpoints are committed in the background.
+    ranks, _, planned = "".join(faults[count_restarts() :][:1]).partition("@")
+    if planned != str(point):
+        return
+    if ranks == "pod":
+        print("fault: waiting for the loss of the pod", flush=True)
+        time.sleep(3600)
+    try:
+        if "," in ranks:  # Otherwise the slower ones would be survivors.
+            dist.barrier()
+    finally:
+        if str(dist.get_rank()) in ranks.split(","):
+            os.kill(os.getpid(), signal.SIGKILL)
