@@ -102,6 +102,7 @@ from disttrain_runtime.agent.state_machine import ABANDON_SECONDS
 from disttrain_runtime.checkpoint.framework import CallIdentity, checkpoints
 from disttrain_runtime.rank.connection import connect
 from disttrain_runtime.recovery.client import TrainingCall
+from disttrain_runtime.recovery.protection import Protection
 from disttrain_runtime.recovery.session import TrainingSession
 
 def delay_commit():
@@ -109,8 +110,7 @@ def delay_commit():
         time.sleep(0.01)
     time.sleep(2 * ABANDON_SECONDS)
 
-class Session(TrainingSession):
-    recovery_mode = RecoveryMode.MEMORY
+Protection.mode = RecoveryMode.MEMORY
 
 class Client:
     def train(self, start):
@@ -123,7 +123,7 @@ class Client:
         torch.futures.Future().wait()  # Like a lost collective, this ignores both the abort and SIGTERM.
 
 identity = CallIdentity(framework="Trainer", model="", settings={}, output_dir="")
-session = Session(TrainingCall(identity=identity, device=torch.device("cpu"), is_sharded=True))
+session = TrainingSession(TrainingCall(identity=identity, device=torch.device("cpu"), is_sharded=True))
 session.run(Client())
 """
 
