@@ -268,6 +268,7 @@ class Protection:
         self._num_reported = len(self._problems)
         merged = self._group.reduce_bytes_async(json.dumps(list(self._problems)).encode(), _merge_problems)()
         problems = tuple(json.loads(merged))
+        self.announce()
         if problems or self._state.is_testable:
             self._status.set_not_recoverable(problems)
         if problems and self._runtime.config.run.require_exact:

@@ -116,7 +116,10 @@ class CheckedState:
         if self.optimizers is None:
             return []
         for_optimizer = "Keep only tensors, numbers and plain objects in the optimizer"
-        for_others = "Wrap it for register_state(), or pass it to ignore_state() if it cannot affect the result"
+        for_others = (
+            "Keep it in an object with state_dict() and load_state_dict() and pass that to "
+            "disttrain_runtime.register_state(), or to ignore_state() if it cannot affect the result"
+        )
         in_optimizers = self.optimizers.find_problems() if self.is_testable else []
         return [(lost, for_optimizer) for lost in in_optimizers] + [
             (x, for_others) for x in self.carried.find_problems()
