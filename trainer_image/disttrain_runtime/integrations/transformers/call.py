@@ -296,7 +296,7 @@ class TrainerCall:
         )
         if checkpoint and (self._session.restorer.loads_optimizers or has_no_optimizer):
             self._trainer.lr_scheduler.load_state_dict(torch.load(Path(checkpoint, SCHEDULER_NAME), weights_only=True))
-            rates = getattr(self._trainer.lr_scheduler, "get_last_lr", list)() if has_no_optimizer else []
+            rates: list[Any] = getattr(self._trainer.lr_scheduler, "get_last_lr", list)() if has_no_optimizer else []
             for group, rate in zip(self._trainer.optimizer.param_groups, rates, strict=False):
                 group["lr"] = deepcopy(rate)
             return
