@@ -14,18 +14,30 @@ from typing import TYPE_CHECKING, Any
 from disttrain_runtime.bundle.packages import add_fallback_packages
 
 if TYPE_CHECKING:
+    from disttrain_runtime.instrumentation.loops.marks import log_metrics, resumable
     from disttrain_runtime.recovery.context import TrainingContext, init_process_group
     from disttrain_runtime.recovery.snapshot.adapters import ignore_state, register_state
     from disttrain_runtime.strategies.extra_state import load_extra_state
     from disttrain_runtime.task import Task
 
-__all__ = ["Task", "TrainingContext", "ignore_state", "init_process_group", "load_extra_state", "register_state"]
+__all__ = [
+    "Task",
+    "TrainingContext",
+    "ignore_state",
+    "init_process_group",
+    "load_extra_state",
+    "log_metrics",
+    "register_state",
+    "resumable",
+]
 _MODULES = {
     "Task": "task",
     "TrainingContext": "recovery.context",
     "ignore_state": "recovery.snapshot.adapters",
     "init_process_group": "recovery.context",
     "load_extra_state": "strategies.extra_state",
+    "log_metrics": "instrumentation.loops.marks",
+    "resumable": "instrumentation.loops.marks",
     "register_state": "recovery.snapshot.adapters",
 }
 

@@ -124,7 +124,8 @@ class Client:
 
 identity = CallIdentity(framework="Trainer", model="", settings={}, output_dir="")
 session = TrainingSession(TrainingCall(identity=identity, device=torch.device("cpu"), is_sharded=True))
-session.run(Client())
+with session.protect(Client()) as start:
+    Client().train(start)
 """
 
 

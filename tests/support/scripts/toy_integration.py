@@ -110,7 +110,9 @@ def install():
         identity = CallIdentity(framework="Toy", model=hash_description(shapes), settings=settings, output_dir="")
         session = TrainingSession(TrainingCall(identity=identity, device=torch.device("cpu")))
         session.status.set_position(total_steps=trainer.steps)
-        return session.run(ToyClient(trainer, session))
+        client = ToyClient(trainer, session)
+        with session.protect(client) as start:
+            return client.train(start)
 
     ToyTrainer.fit = fit
     script_group.install()

@@ -30,7 +30,7 @@ MAX_ATTEMPTS = 3
 """How many groups may load the same copy without making a newer one."""
 STORED_PREFIX = "memory-"
 _CHUNK_BYTES = 16 * 1024 * 1024
-_LABEL = struct.Struct("=12q")
+_LABEL = struct.Struct("=13q")
 _STATE_PREFIX = "rank-state-"
 _DIGEST_BYTES = 32
 
@@ -40,7 +40,8 @@ class Label:
     """What a buffer holds. A newer state has the greater label.
 
     Attributes:
-        revision: That of the sync point.
+        stage: That of the sync point.
+        revision: Likewise.
         group: The ID of the process group that computed the step.
         owner: Identifies the training call.
         call: The number of its directory on the volume, or 0.
@@ -50,6 +51,7 @@ class Label:
     """
 
     step: int
+    stage: int = 0
     revision: int = 0
     group: int = 0
     num_shards: int = 1
@@ -67,6 +69,10 @@ class Label:
         """What the labels of all shards of one state have in common."""
         return replace(self, shard=0, attempts=0, tensor_bytes=0, total_bytes=0)
 
+    def get_state_key(self, rank: int) -> StateKey:
+        """Return what identifies a rank's own state that belongs to this copy."""
+        return StateKey(self.group, self.step, rank, self.stage)
+
     @property
     def source(self) -> str:
         """The name for `Restore.source`."""
@@ -79,11 +85,12 @@ class StateKey(NamedTuple):
     group: int
     step: int
     rank: int
+    stage: int = 0
 
     @property
     def file_name(self) -> str:
         """The name of its file on the volume."""
-        return f"{_STATE_PREFIX}{self.group}-{self.step}-{self.rank}"
+        return f"{_STATE_PREFIX}{self.group}-{self.step}-{self.stage}-{self.rank}"
 
 
 @dataclass(slots=True, kw_only=True)
@@ -141,7 +148,7 @@ def store_copy(fd: int, job_dir: Path) -> int | None:
     if label is None or label.world_size or not label.call:
         return None
     volume = _open_call(job_dir, label.call)
-    name = f"{STORED_PREFIX}{label.step:08d}"
+    name = f"{STORED_PREFIX}{label.step:08d}-{label.stage}"
     draft = volume.checkpoints / name
     if max(volume.steps(), default=0) >= label.step or any(volume.checkpoints.glob(f"{name}*")):
         return None
@@ -206,7 +213,7 @@ def take_stored_copy(volume: Volume, after_step: int, world_size: int) -> tuple[
             label = read_label(file.fileno())
             if label is None or label.step <= after_step or label.attempts >= MAX_ATTEMPTS - 1:
                 continue
-            keys = (StateKey(label.group, label.step, rank) for rank in range(min(label.num_ranks, world_size)))
+            keys = (label.get_state_key(rank) for rank in range(min(label.num_ranks, world_size)))
             is_complete = all(read_stored_state(volume.checkpoints, key) is not None for key in keys)
             if is_complete and path.suffix == f".{_digest_file(file.fileno(), label)}":
                 write_label(file.fileno(), replace(label, attempts=label.attempts + 1))

@@ -5,6 +5,7 @@ runs the script. Nothing else happens until the program imports one of the modul
 
 - `launch`: launchers hand their ranks to the agent, and processes report their process group.
 - `observer`, `steps`, `weights`, `resume`, `activity`: step count, NaN weights, the resumed step and signs of life.
+- `loops`: training loops report their iterations, if the job or the program asks for that.
 - `zero`: a job with DeepSpeed ZeRO keeps its size.
 - `atomic_save`, `file_sets`, `folders`: saves that a kill cannot tear.
 - `trackers`: a restarted rank continues its runs in MLflow, Weights & Biases and TensorBoard.
@@ -21,6 +22,7 @@ from functools import partial
 from typing import NamedTuple
 
 from disttrain_runtime.instrumentation import launch
+from disttrain_runtime.instrumentation.loops import loading
 from disttrain_runtime.rank.features import guard, switch_off
 from disttrain_runtime.rank.import_hooks import when_imported
 
@@ -70,11 +72,17 @@ ATTACHMENTS = (
     Attachment("the Lightning integration", "pytorch_lightning", _LIGHTNING, True),
 )
 
+_LOOPS = Attachment(loading.FEATURE, "torch", "disttrain_runtime.integrations.loops", True)
+
 _is_installed = False
 
 
-def install() -> None:
-    """Attach each feature as soon as its trigger is imported, or at once if it already is. Only the first call acts."""
+def install(*, takes_over_script: bool = False) -> None:
+    """Attach each feature as soon as its trigger is imported, or at once if it already is. Only the first call acts.
+
+    Args:
+        takes_over_script: Whether the interpreter is starting, and would run its script without rewritten loops.
+    """
     global _is_installed
     level = os.environ.get(LEVEL_VARIABLE)
     if _is_installed or not level:
@@ -88,11 +96,19 @@ def install() -> None:
     for attachment in ATTACHMENTS:
         if not (attachment.is_integration and level == OBSERVE_LEVEL):
             when_imported(attachment.trigger, partial(_attach, attachment))
+    if level != OBSERVE_LEVEL:
+        loading.install()
+        loading.on_rewrite = partial(when_imported, _LOOPS.trigger, partial(_attach, _LOOPS))
+        if loading.is_searching() or loading.source_ids:
+            loading.on_rewrite()
+        if takes_over_script:
+            loading.take_over_script()
 
 
 def list_modules() -> list[str]:
     """Return the modules that `install` would import now, so that the fork server can import them in advance."""
-    return [attachment.module for attachment in ATTACHMENTS if attachment.trigger in sys.modules]
+    attachments = (*ATTACHMENTS, _LOOPS) if loading.is_searching() else ATTACHMENTS
+    return [attachment.module for attachment in attachments if attachment.trigger in sys.modules]
 
 
 def _attach(attachment: Attachment, _trigger: object) -> None:

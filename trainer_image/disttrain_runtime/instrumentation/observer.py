@@ -242,7 +242,7 @@ class ScriptObserver:
         steps = self._records.read()
         evidence = ResumeEvidence(
             recorded_step=steps.get(fingerprint),
-            optimizer_step=_read_optimizer_step(optimizer),
+            optimizer_step=read_optimizer_step(optimizer),
             has_loaded_weights=_has_loaded_weights,
             is_first_run=records.get_incarnation() == 1 or (env.JOB_DIR in os.environ and not steps),
         )
@@ -380,7 +380,7 @@ def _is_initializing_state(optimizer: Optimizer) -> bool:
     return frame is not None
 
 
-def _read_optimizer_step(optimizer: Optimizer) -> int | None:
+def read_optimizer_step(optimizer: Optimizer) -> int | None:
     """Return the step count in the optimizer's state: 0 if there is no state, and None if it has no count."""
     states = [state for state in optimizer.state.values() if state]
     counts = [

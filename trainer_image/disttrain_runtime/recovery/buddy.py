@@ -32,6 +32,7 @@ from disttrain_runtime.distributed.background import BackgroundTransfer
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.state_transfer import NO_STATE, TransferPlan, recv_state, send_state
 from disttrain_runtime.errors import RecoveryError, is_device_failure, is_peer_failure
+from disttrain_runtime.recovery.client import SyncPoint
 from disttrain_runtime.recovery.memory_budget import (
     KEEP_FRACTION,
     START_FRACTION,
@@ -422,16 +423,13 @@ class BuddyCopies:
         fraction = KEEP_FRACTION if self._num_checks else START_FRACTION
         return next((row[1] for row in rows if row[1]), "") or describe_shortage(ranks, fraction), max(sizes)
 
-    def keep(
-        self, step: int, shard: Shard, on_chunk: Callable[[], None], revision: int = 0, *, is_whole: bool = False
-    ) -> None:
+    def keep(self, point: SyncPoint, shard: Shard, on_chunk: Callable[[], None], *, is_whole: bool = False) -> None:
         """Leave the live shard to the next process, after the group has failed. This does not communicate.
 
         Args:
-            step: The number of completed steps.
+            point: The sync point.
             shard: The state.
             on_chunk: Called after each chunk that is written.
-            revision: The value for `Label.revision`.
             is_whole: Whether a group of any size can load it.
 
         Raises:
@@ -439,10 +437,8 @@ class BuddyCopies:
         """
         assert self._memory is not None
         packed = PackedShard(shard)
-        label = self._build_label(step, packed)
-        label = replace(
-            label, revision=revision, num_ranks=label.world_size, world_size=0 if is_whole else label.world_size
-        )
+        label = replace(self._build_label(point.step, packed), stage=point.stage, revision=point.revision)
+        label = replace(label, num_ranks=label.world_size, world_size=0 if is_whole else label.world_size)
         if obstacle := self.obstacle or self._memory.keep(packed, label, self._group.rank, on_chunk):
             raise RecoveryError(obstacle)
 

@@ -5,14 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
 
 from disttrain_runtime.checkpoint.framework import CallIdentity, StartingPoint
-
-T_co = TypeVar("T_co", covariant=True)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -27,6 +25,7 @@ class TrainingCall:
         checks_data_position: Whether the client adds the outcome of that check to `TrainingSession.checks`.
         kept_checkpoints: How many checkpoints the script itself keeps, if it has a limit.
         adapts_interval: Whether to choose the interval of checkpoints from their cost, unless the job has one.
+        saves_optimizers: Whether the client's checkpoints have the optimizers' state dicts.
     """
 
     identity: CallIdentity
@@ -36,6 +35,7 @@ class TrainingCall:
     checks_data_position: bool = False
     kept_checkpoints: int | None = None
     adapts_interval: bool = False
+    saves_optimizers: bool = True
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -59,12 +59,14 @@ class SyncPoint:
         snapshot: What the client has passed to `end_step` or `set_snapshot`.
         locals: What the ranks have passed to `before_update`, by rank. Only `write_checkpoint` gets that of all.
         revision: How often the snapshot has been replaced by a later one.
+        stage: How often `advance_sync_point` has been called since the step.
     """
 
     step: int
     snapshot: Mapping[str, Any]
     locals: Mapping[int, bytes]
     revision: int = 0
+    stage: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -84,11 +86,8 @@ class MemoryState:
     world_size: int
 
 
-class SessionClient(Protocol[T_co]):
-    """A framework's training call. Only `train` communicates."""
-
-    def train(self, start: Start) -> T_co:
-        """Run the framework's loop from `start`. This is called once."""
+class SessionClient(Protocol):
+    """A training call. None of these methods communicates."""
 
     def list_weights(self) -> Sequence[Tensor]:
         """Return the parameters, or this rank's parts of those of a sharded model, or nothing if that is unknown."""

@@ -28,7 +28,7 @@ from disttrain_runtime.recovery.history import StepHistory
 from disttrain_runtime.recovery.pod_memory import GROUP_ID_BITS, PodMemory
 from disttrain_runtime.recovery.rank_state import RankState, to_bytes
 from disttrain_runtime.recovery.shard_buffer import ShardBuffer
-from disttrain_runtime.recovery.snapshot.records import CheckedState
+from disttrain_runtime.recovery.snapshot.records import CheckedState, StateRecord
 
 if TYPE_CHECKING:
     from disttrain_runtime.recovery.steps import StepProtocol
@@ -64,7 +64,7 @@ class MemoryCopies:
         self._memory = memory
         self.buddies: BuddyCopies | None = None
         self.is_from_replica = False
-        self._confirm: Callable[[], None] | None = None
+        self._loaded: tuple[Mapping[str, Any], RankState | None, bool] | None = None
         self._version = memory.start_fetch(group) if memory is not None else None
         self._group_id = memory.group_id if memory is not None else int(group.broadcast_bytes(_create_group_id()))
         if memory is not None and memory.is_available:
@@ -132,13 +132,11 @@ class MemoryCopies:
         assert label is not None
         state = None
         if label.num_ranks:
-            key = StateKey(label.group, label.step, group.rank % label.num_ranks)
+            key = label.get_state_key(group.rank % label.num_ranks)
             data = read_stored_state(Path(stored_copy).parent, key) if stored else self._memory.rank_file.states[key]
             state = RankState.decode(data or b"")
         checked = shard["checked"]
-        is_resized = shard["world_size"] != group.world_size
-        can_refuse = self._checkpoints.is_enabled
-        self._confirm = lambda: self._state.load(checked, state, is_resized=is_resized, can_refuse=can_refuse)
+        self._loaded = checked, state, shard["world_size"] != group.world_size
         self.is_from_replica = state is not None
         if changed := self._checkpoints.describe_changed_settings(shard["settings"]):
             self._runtime.checks.add_unchecked(f"the effect of settings that have changed ({changed})")
@@ -155,9 +153,14 @@ class MemoryCopies:
 
     def confirm(self) -> None:
         """Load the optimizers and the tracked state after the client has used the result of `load`, and check all."""
-        confirm, self._confirm = self._confirm, None
-        assert confirm is not None, "the client has not called load_state"
-        confirm()
+        assert self._loaded is not None, "the client has not called load_state"
+        (checked, state, is_resized), self._loaded = self._loaded, None
+        self._state.load(checked, state, is_resized=is_resized, can_refuse=self._checkpoints.is_enabled)
+
+    def read_record(self) -> StateRecord:
+        """Return this rank's record, between `load` and `confirm`."""
+        assert self._loaded is not None, "the client has not called load_state"
+        return self._state.unpack_record(*self._loaded[:2])
 
     def detach(self) -> None:
         """Stop depending on what was fetched. All ranks must do so before the collective that precedes a sync point."""
@@ -165,7 +168,7 @@ class MemoryCopies:
         if self._memory is not None:
             self._memory.detach()
 
-    def replicate(self, client: SessionClient[Any], take_point: Callable[[], SyncPoint], step: int) -> None:
+    def replicate(self, client: SessionClient, take_point: Callable[[], SyncPoint], step: int) -> None:
         """Copy the present state to the buddies, if the ranks make such copies. Collective."""
         if self.buddies is None or not self.buddies.is_active or self.has_other_call:
             return
@@ -201,7 +204,11 @@ class MemoryCopies:
 
     def _list_states(self, steps: StepProtocol) -> dict[StateKey, bytes]:
         by_step = steps.rank_states.items()
-        return {StateKey(self._group_id, step, rank): state for step, own in by_step for rank, state in own.items()}
+        return {
+            StateKey(self._group_id, step, rank, stage): state
+            for (step, stage), own in by_step
+            for rank, state in own.items()
+        }
 
     def leave_rank_file(self, steps: StepProtocol, *, with_states: bool = True) -> None:
         """Leave the recent steps, and the state of this rank and of those whose buddy it is."""
@@ -213,29 +220,31 @@ class MemoryCopies:
             file.history = steps.history.export()
             self._memory.write_rank_file()
 
-    def leave(self, client: SessionClient[Any], point: SyncPoint, steps: StepProtocol) -> bool:
+    def leave(self, client: SessionClient, point: SyncPoint, steps: StepProtocol) -> bool:
         """Leave the state to which this rank has rolled back, and return whether the pod has it now."""
         if self.buddies is None or not self.can_leave:
             return False
         try:
             if not digest_tensors(client.list_weights())[1]:
                 raise RecoveryError("the weights are NaN or infinite")
-            shard = self._pack(client, point, RankState.decode(steps.rank_states[point.step][self._group.rank]))
-            self.buddies.keep(point.step, shard, self._signal_save, point.revision, is_whole=not self._state.is_sharded)
+            shard = self._pack(
+                client, point, RankState.decode(steps.rank_states[point.step, point.stage][self._group.rank])
+            )
+            self.buddies.keep(point, shard, self._signal_save, is_whole=not self._state.is_sharded)
         except Exception as error:  # A checkpoint may still succeed.
             logger.warning("step %d cannot be left in memory: %s", point.step, error)
             return False
         return True
 
-    def collect_states(self, steps: StepProtocol, step: int) -> list[RankState]:
-        """Give the other survivors this rank's states through the volume, and return those of all ranks at `step`.
+    def collect_states(self, steps: StepProtocol, point: SyncPoint) -> list[RankState]:
+        """Give the other survivors this rank's states through the volume, and return those of all ranks at `point`.
 
         Raises:
             RecoveryError: The state of a rank is not there in time.
             OSError: The volume cannot be used.
         """
         states: dict[StateKey, bytes | None] = dict(own := self._list_states(steps))
-        keys = [StateKey(self._group_id, step, rank) for rank in range(self._group.world_size)]
+        keys = [StateKey(self._group_id, point.step, rank, point.stage) for rank in range(self._group.world_size)]
         if not all(map(own.get, keys)):
             volume = self._checkpoints.open_call()
             store_states(volume, own)
@@ -248,7 +257,7 @@ class MemoryCopies:
                 states[key] = state
         return [RankState.decode(states[key] or b"") for key in keys]
 
-    def _pack(self, client: SessionClient[Any], point: SyncPoint, own: RankState) -> Mapping[str, Any]:
+    def _pack(self, client: SessionClient, point: SyncPoint, own: RankState) -> Mapping[str, Any]:
         assert self.buddies is not None
         self.buddies.call = paths.parse_call_number(self._checkpoints.call_name)
         return {

@@ -14,8 +14,10 @@ from disttrain_runtime.distributed.linked_group import LinkedGroup
 from disttrain_runtime.errors import PeerGoneError
 from disttrain_runtime.serialization.delta import apply_delta, encode_delta
 
-_KEPT_STEPS = 3
-"""The step in progress, the last one, and the one at which a slower rank may still be."""
+Point = tuple[int, int]
+"""The step and the stage of a sync point."""
+_KEPT_POINTS = 4
+"""The one in progress, the last one, and those at which a slower rank may still be."""
 
 
 def list_buddy_distances(world_size: int, local_world_size: int) -> list[int]:
@@ -36,7 +38,7 @@ class BuddyExchange:
     """One rank's side of the exchange. Only the bytes that have changed since the previous step are sent.
 
     Attributes:
-        states: The state of this rank and of those whose buddy it is, by step and by rank.
+        states: The state of this rank and of those whose buddy it is, by sync point and by rank.
     """
 
     def __init__(self, group: LinkedGroup) -> None:
@@ -46,23 +48,23 @@ class BuddyExchange:
         held = list_held_ranks(group.rank, group.world_size, group.local_world_size)
         self._receivers = {rank: group.links.listen(rank, group.channel_id) for rank in held[1:]}
         self._latest = dict.fromkeys(held, b"")
-        self.states: dict[int, dict[int, bytes]] = {}
+        self.states: dict[Point, dict[int, bytes]] = {}
 
-    def send(self, step: int, state: bytes) -> None:
-        """Send this rank's state of `step` without waiting. Only the first call fails if a buddy has died."""
+    def send(self, point: Point, state: bytes) -> None:
+        """Send this rank's state at `point` without waiting. Only the first call fails if a buddy has died."""
         group = self._group
         delta = encode_delta(self._latest[group.rank], state)
         self._latest[group.rank] = state
-        self.states.pop(step, None)
-        self.states[step] = {group.rank: state}
-        if len(self.states) > _KEPT_STEPS:
+        self.states.pop(point, None)
+        self.states[point] = {group.rank: state}
+        if len(self.states) > _KEPT_POINTS:
             del self.states[next(iter(self.states))]
         for buddy in self._buddies:
             group.links.connect(buddy, group.channel_id)  # If this fails, a living buddy would wait forever.
             with suppress(PeerGoneError):
                 group.links.post(delta, buddy, group.channel_id)
 
-    def receive(self, step: int) -> None:
+    def receive(self, point: Point) -> None:
         """Wait for the ranks whose buddy this is. Call this between `send` and the update. Raises PeerGoneError."""
         for rank, wait in self._receivers.items():
-            self.states[step][rank] = self._latest[rank] = apply_delta(self._latest[rank], wait())
+            self.states[point][rank] = self._latest[rank] = apply_delta(self._latest[rank], wait())

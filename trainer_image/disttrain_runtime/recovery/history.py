@@ -19,7 +19,8 @@ class StepHistory:
 
     def add(self, step: int, name: str, read: Callable[[], object]) -> None:
         """Record a value, which is read in `compare`, when the device has computed it."""
-        self._unread.append((step, name, read))
+        if not any((step, name) == known[:2] for known in self._unread):
+            self._unread.append((step, name, read))
 
     def has(self, step: int, name: str) -> bool:
         """Return whether a value was recorded in this step or in a later one."""

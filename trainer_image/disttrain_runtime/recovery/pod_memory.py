@@ -60,7 +60,7 @@ class FetchPlan:
 def find_lost_ranks(version: Label, held: Collection[StateKey], world_size: int) -> list[int]:
     """Return the ranks whose own state a group of `world_size` needs to continue from `version`, and nobody has."""
     ranks = range(min(version.num_ranks, world_size))
-    return [rank for rank in ranks if StateKey(version.group, version.step, rank) not in held]
+    return [rank for rank in ranks if version.get_state_key(rank) not in held]
 
 
 def plan_fetch(
@@ -102,7 +102,7 @@ def plan_fetch(
         (senders_of[key], rank, key)
         for rank in range(len(labels) if version.num_ranks else 0)
         for owner in sorted({held % version.num_ranks for held in list_held_ranks(rank, len(labels), local_world_size)})
-        if (key := StateKey(version.group, version.step, owner)) not in states[rank]
+        if (key := version.get_state_key(owner)) not in states[rank]
     ]
     return FetchPlan(version, sources, tuple(transfers))
 
@@ -270,7 +270,9 @@ class PodMemory:
         with Path(self._paths[label.shard % len(self._paths)]).open("rb") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             others = [(b, x) for b in self._buffers if (x := b.label) and x.shard == label.shard]
-            others = [(b, x) for b, x in others if x.group != label.group or x.step == label.step]
+            others = [
+                (b, x) for b, x in others if x.group != label.group or (x.step, x.stage) == (label.step, label.stage)
+            ]
             if any(other.group == label.group and other.version >= label.version for _, other in others):
                 return ""
             memory = RankMemory(packed.total_bytes, own.allocated_bytes, 0, read_memory_limits(find_memory_cgroup()))

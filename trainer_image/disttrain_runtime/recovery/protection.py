@@ -44,7 +44,7 @@ class Protection:
         client: The training call, once it runs.
     """
 
-    client: SessionClient[Any]
+    client: SessionClient
 
     def __init__(
         self,

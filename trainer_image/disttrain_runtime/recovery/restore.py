@@ -17,7 +17,7 @@ from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.client import MemoryState, Start
 from disttrain_runtime.recovery.copies import MemoryCopies
 from disttrain_runtime.recovery.saving import CheckpointSaver
-from disttrain_runtime.recovery.snapshot.records import CheckedState, find_tensors_file
+from disttrain_runtime.recovery.snapshot.records import CheckedState, StateRecord, find_tensors_file, read_record
 
 
 class StateRestorer:
@@ -48,24 +48,34 @@ class StateRestorer:
         self.start = Start(step=0)
         self.is_confirmed = False
 
-    def find_start(self, named_checkpoint: Path | None, read_step: Callable[[Path], int]) -> Start:
-        """Choose the nearest source: memory, a verified checkpoint, or the one that the script names. Collective."""
-        if (step := self._copies.find_step()) is not None:
+    def find_start(self, named_checkpoint: Path | None, read_step: Callable[[Path], int], own_step: int = 0) -> Start:
+        """Choose the nearest source: memory, a verified checkpoint, or the one that the script names. Collective.
+
+        Args:
+            named_checkpoint: See `TrainingSession.protect`.
+            read_step: Likewise.
+            own_step: Likewise.
+        """
+        own_step = -self._group.all_reduce_max([-own_step])[0]
+        if (step := self._copies.find_step()) is not None and step >= own_step:
             self.start = Start(step=step)
         else:
-            checkpoint = self._find_checkpoint(named_checkpoint, read_step)
+            checkpoint = self._find_checkpoint(named_checkpoint, read_step, own_step)
             self._stored_copy = checkpoint.stored_copy
             self.start = Start(step=checkpoint.step, checkpoint=None if checkpoint.stored_copy else checkpoint)
         self._runtime.checks.set_restored_step(self.start.step)
         return self.start
 
-    def _find_checkpoint(self, named_checkpoint: Path | None, read_step: Callable[[Path], int]) -> StartingPoint:
+    def _find_checkpoint(
+        self, named_checkpoint: Path | None, read_step: Callable[[Path], int], own_step: int
+    ) -> StartingPoint:
         group = self._group
         message = None
         if group.is_rank_zero:
             found = self._checkpoints.restore(
                 named_checkpoint,
                 read_step,
+                own_step=own_step,
                 has_later_call=self._copies.has_other_call,
                 loads_copies=self._copies.buddies is not None and not self._state.is_sharded,
             )
@@ -103,6 +113,20 @@ class StateRestorer:
             self._loaded = self._copies.load(self._stored_copy)
         heartbeat.enter(Phase.STARTING, self.start.step)
         return self._loaded
+
+    def preview(self, row: bytes = b"") -> None:
+        """Restore the tracked state without the optimizers and without checks, for code that precedes the real load.
+
+        Args:
+            row: That of an earlier `RankState`, whose values take precedence.
+        """
+        checkpoint = self.start.checkpoint
+        if checkpoint is None:
+            record: StateRecord | None = self._copies.read_record()
+        else:
+            record = checkpoint.path and read_record(checkpoint.path, self._group.rank)
+        if record is not None:
+            self._state.carried.preview(record.export, row)
 
     def confirm_restore(self) -> None:
         """Restore the tracked state and, if `loads_optimizers`, the optimizers, and compare all with what was live.

@@ -15,12 +15,12 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack, nullcontext, suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import cache
 from pathlib import Path
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import torch
 from torch import Tensor
@@ -47,7 +47,7 @@ from disttrain_runtime.rank.connection import AgentConnection, connect
 from disttrain_runtime.rank.heartbeat import track_compilation
 from disttrain_runtime.rank.reporting import configure_logging
 from disttrain_runtime.rank.spare import wait_for_promotion
-from disttrain_runtime.recovery.client import SessionClient, SyncPoint, TrainingCall
+from disttrain_runtime.recovery.client import SessionClient, Start, SyncPoint, TrainingCall
 from disttrain_runtime.recovery.consistency import digest_tensors
 from disttrain_runtime.recovery.coordinator import ControlFlags
 from disttrain_runtime.recovery.copies import MemoryCopies
@@ -65,7 +65,6 @@ from disttrain_runtime.system.patching import patch_attribute
 from disttrain_runtime.torch_compat.ddp import has_hook_state, skip_equal_broadcast
 
 logger = logging.getLogger(__name__)
-T = TypeVar("T")
 
 COMMIT_SECONDS = 0.5
 """How long a restart waits for a checkpoint that is being committed. The next group saves again if it is given up."""
@@ -97,7 +96,7 @@ def _get_checkpoints(connection: AgentConnection) -> FrameworkCheckpoints:
 class TrainingSession:
     """Recovers, saves, stops and reports one training call. Create it only if `connect_for_training` succeeds.
 
-    The constructor is a collective. In its `train`, the client calls `track_state` when its objects are set up, loads
+    The constructor is a collective. Inside `protect`, the client calls `track_state` when its objects are set up, loads
     the state and calls `restorer.confirm_restore`. It passes each step through `steps`, and then `run_sync_point`.
 
     Attributes:
@@ -112,7 +111,7 @@ class TrainingSession:
         restorer: Provides the state in memory, and checks each load.
     """
 
-    _client: SessionClient[Any]
+    _client: SessionClient
 
     def __init__(self, call: TrainingCall) -> None:
         connection = connect()
@@ -132,7 +131,13 @@ class TrainingSession:
         data = int(group.broadcast_bytes(str(call.identity.data).encode()))  # All ranks must choose the same directory.
         checkpoints.begin_call(replace(call.identity, data=data), call.kept_checkpoints, call.adapts_interval)
         checkpoints.join(config)
-        state = self._state = CheckedState(call.device, config.identity.job_uid, self.checks, call.is_sharded)
+        state = self._state = CheckedState(
+            call.device,
+            config.identity.job_uid,
+            self.checks,
+            call.is_sharded,
+            adds_optimizers=not call.saves_optimizers,
+        )
         # A single rank leaves nothing, but it may be what remains of a larger group.
         memory = get_pod_memory(runtime) if config.run.in_process_recovery and not call.obstacle else None
         self._copies = MemoryCopies(runtime, group, checkpoints, state, memory)
@@ -144,13 +149,16 @@ class TrainingSession:
         )
         self.restorer = StateRestorer(runtime, group, checkpoints, state, self._copies, self.saver)
 
-    def run(
+    @contextmanager
+    def protect(
         self,
-        client: SessionClient[T],
+        client: SessionClient,
         named_checkpoint: Path | None = None,
         read_step: Callable[[Path], int] = lambda _: 0,
-    ) -> T:
-        """Call `client.train` with the newest state of this call, and return its result. Collective.
+        *,
+        own_step: int = 0,
+    ) -> Iterator[Start]:
+        """Yield the newest state of this call, from which the block trains. Collective.
 
         After the failure of a peer, this ends the process when the next group is ready to start.
 
@@ -158,6 +166,7 @@ class TrainingSession:
             client: The training call.
             named_checkpoint: The checkpoint from which the script asks to resume. That of rank zero counts.
             read_step: Returns the step of such a checkpoint.
+            own_step: The step whose state the script has already loaded. Training goes on there if it is the newest.
 
         Raises:
             TrainingStopped: This rank or a peer received SIGTERM, or all ranks restart. The state has been saved if
@@ -172,7 +181,8 @@ class TrainingSession:
             cleanup.enter_context(patch_attribute(runtime, "on_blocked", self._give_up_grace_period))
             cleanup.enter_context(runtime.protect_results())
             try:
-                result: T = self._train(named_checkpoint, read_step)
+                with self._train(named_checkpoint, read_step, own_step) as start:
+                    yield start
             except (TrainingStopped, KeyboardInterrupt):
                 raise
             except BaseException as error:
@@ -180,16 +190,16 @@ class TrainingSession:
                 raise
         if runtime.stop_requested:  # The next start finds the result, and runs the rest of the script.
             raise TrainingStopped
-        return result
 
-    def _train(self, named_checkpoint: Path | None, read_step: Callable[[Path], int]) -> Any:
+    @contextmanager
+    def _train(self, named_checkpoint: Path | None, read_step: Callable[[Path], int], own_step: int) -> Iterator[Start]:
         self._runtime.start_recovering()
         self._runtime.handle_sigterm()
         self.protection.announce()
         self.protection.disable_snapshots()
         if self._copies.loss:
             self.status.add_note(self._copies.loss)
-        start = self.restorer.find_start(named_checkpoint, read_step)
+        start = self.restorer.find_start(named_checkpoint, read_step, own_step)
         self.steps.can_return = start.checkpoint is None and self.checkpoints.is_enabled
         self._connection.is_repeating_call = start.checkpoint is not None and start.checkpoint.is_finished
         self.steps.step = start.step
@@ -198,7 +208,7 @@ class TrainingSession:
         try:
             # Pretrained weights are equal from the start, and comparing them is faster than sending them.
             with skip_equal_broadcast(self._are_equal) if start.checkpoint is None else nullcontext():
-                result = self._client.train(start)
+                yield start
         except StateMismatchError as error:
             if start.checkpoint is not None and self.checks.is_pending:
                 self.checkpoints.reject(start.checkpoint, str(error))
@@ -207,7 +217,6 @@ class TrainingSession:
         self.heartbeat.enter(Phase.SAVING)
         self.checkpoints.finish()
         self._copies.close()
-        return result
 
     def _release(self) -> None:
         self.heartbeat.mark_ended_call()
@@ -453,7 +462,7 @@ class TrainingSession:
 
     def _write_without_group(self, point: SyncPoint) -> None:
         try:
-            states = self._copies.collect_states(self.steps, point.step)
+            states = self._copies.collect_states(self.steps, point)
         except RecoveryError as lost:
             logger.info("this rank does not save step %d, because %s", point.step, lost)
             return

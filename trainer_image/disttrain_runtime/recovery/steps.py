@@ -23,7 +23,7 @@ from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.client import SyncPoint
 from disttrain_runtime.recovery.comparison import Comparison, start_comparison
 from disttrain_runtime.recovery.coordinator import ControlFlags, update_together
-from disttrain_runtime.recovery.exchange import BuddyExchange
+from disttrain_runtime.recovery.exchange import BuddyExchange, Point
 from disttrain_runtime.recovery.history import StepHistory
 from disttrain_runtime.recovery.rank_state import RankState, capture_rng
 from disttrain_runtime.recovery.snapshot.records import CheckedState
@@ -86,7 +86,7 @@ class StepProtocol:
         """The checksums of the tracked state in the last step, which the next agreement compares."""
         self._must_compare = True
         self._constants = self._rng = b""
-        self._rates = 0
+        self._rates = self._stage = 0
         self._step_began = 0.0
         self._is_step_short = False
         self.history = history
@@ -180,10 +180,10 @@ class StepProtocol:
         if exchange is not None:
             self._constants = self._constants or carried.pack_constants()
             self._rng = capture_rng()
-            exchange.send(self.step + 1, RankState(local, row, self._constants).encode())
+            exchange.send((self.step + 1, 0), RankState(local, row, self._constants).encode())
         wait, self._agreement = self._agreement or self._start_comparison(), None
         if exchange is not None:
-            exchange.receive(self.step + 1)
+            exchange.receive((self.step + 1, 0))
         with update_together(group, is_needed=self._state.is_sharded and self.keeps_snapshots):
             agreed = wait()
         self.flags = ControlFlags.from_ints(agreed.numbers)
@@ -216,8 +216,8 @@ class StepProtocol:
         self._must_compare = False
 
     @property
-    def rank_states(self) -> dict[int, dict[int, bytes]]:
-        """The encoded `RankState` of this rank and of those whose buddy it is, by step and by rank."""
+    def rank_states(self) -> dict[Point, dict[int, bytes]]:
+        """The encoded `RankState` of this rank and of those whose buddy it is, by sync point and by rank."""
         return self._exchange.states if self._exchange is not None and self.keeps_snapshots else {}
 
     def end_step(self, step: int, snapshot: Mapping[str, Any]) -> None:
@@ -228,9 +228,10 @@ class StepProtocol:
             snapshot: Copies of the small state that is equal on all ranks: tensors, numbers, strings, lists and dicts.
         """
         self._group.confirm_collectives()  # An optimizer or a hook may have communicated.
-        states = self.rank_states.pop(self.step + 1, {})
+        states = self.rank_states.pop((self.step + 1, 0), {})
         self.step = step
         self.num_steps += 1
+        self._stage = 0
         self.phase = StepPhase.COMPUTING
         now = self._runtime.clock()
         self._is_step_short = self.num_steps > 1 and now - self._step_began < MAX_OVERLAP_SECONDS
@@ -240,7 +241,7 @@ class StepProtocol:
         if self.keeps_snapshots:
             self._compared = self._state.carried.checksums
             self.has_random_updates |= capture_rng() != self._rng
-            self.rank_states[step] = {} if self.has_random_updates else states
+            self.rank_states[step, 0] = {} if self.has_random_updates else states
             self.sync_point = None if self.has_random_updates else SyncPoint(step=step, snapshot=snapshot, locals={})
         self._heartbeat.enter(Phase.COORDINATING, step)
         self._heartbeat.announce_step(step)
@@ -254,6 +255,28 @@ class StepProtocol:
             self._state.capture()
             self.sync_point = replace(point, snapshot=snapshot, revision=point.revision + 1)
 
+    def advance_sync_point(self, read_local: Callable[[], bytes]) -> bytes:
+        """Make the present moment the sync point of the last step, after code that differs between ranks. Collective.
+
+        Returns:
+            This rank's encoded `RankState`, or nothing if no snapshots are kept.
+        """
+        exchange = self._exchange if self.keeps_snapshots else None
+        if exchange is None:
+            self.phase = StepPhase.COMPUTING
+            return b""
+        carried = self._state.carried
+        row = carried.check_step(self._group.wait_for_device, ROWS_PER_RANK, is_updated=True)
+        state = RankState(read_local(), row, self._constants).encode()
+        self._stage += 1
+        exchange.send((self.step, self._stage), state)
+        exchange.receive((self.step, self._stage))
+        self._state.capture()
+        self._compared = carried.checksums
+        self.phase = StepPhase.COMPUTING
+        self.sync_point = self.sync_point and replace(self.sync_point, stage=self._stage)
+        return state
+
     def roll_back(self) -> SyncPoint | None:
         """Undo what the interrupted step has changed, and return the sync point if there is one.
 
@@ -264,7 +287,7 @@ class StepProtocol:
             return None
         if self.phase is StepPhase.UPDATING:
             raise RecoveryError("the group failed while the weights were between two optimizer steps")
-        states = self.rank_states[point.step]
+        states = self.rank_states[point.step, point.stage]
         rank = self._group.rank
         checksums = self._state.roll_back(point.revision)
         states[rank] = RankState.decode(states[rank])._replace(checksums=checksums).encode()

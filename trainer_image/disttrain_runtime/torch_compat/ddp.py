@@ -90,13 +90,13 @@ def release_ddp(ddp: DistributedDataParallel) -> None:
     vars(ddp).update(reducer=None, logger=None, process_group=None)
 
 
-def attach_ddp(ddp: DistributedDataParallel) -> None:
+def attach_ddp(ddp: DistributedDataParallel, group: dist.ProcessGroup | None = None) -> None:
     """Make a wrapper reduce over the current default process group, without communicating.
 
     A released wrapper gets a new reducer for the parameters that now require gradients, and is then in the state of a
     new wrapper. Any other wrapper keeps its reducer and its buckets.
     """
-    group = dist.distributed_c10d._get_default_group()
+    group = group or dist.distributed_c10d._get_default_group()
     if ddp.reducer is not None:
         ddp._update_process_group(group)  # type: ignore[no-untyped-call]
         return
@@ -117,6 +117,14 @@ def attach_ddp(ddp: DistributedDataParallel) -> None:
     ddp._comm_hooks = []
     for hook, state in hooks:
         ddp.register_comm_hook(state, hook)
+
+
+def replace_buckets(ddp: DistributedDataParallel, layout: BucketLayout) -> None:
+    """Give a wrapper a new reducer with the buckets from `read_bucket_layout`, without communicating."""
+    group = ddp.process_group
+    release_ddp(ddp)
+    with impose_bucket_layout(layout):
+        attach_ddp(ddp, group)
 
 
 def has_hook_state(model: nn.Module) -> bool:

@@ -194,10 +194,10 @@ class Job:
         point = steps.roll_back()
         assert point is not None
         memory = self.open_memory(rank)
-        for step, states in steps.rank_states.items():
+        for (step, _), states in steps.rank_states.items():
             memory.rank_file.states |= {StateKey(GROUP_ID, step, owner): state for owner, state in states.items()}
         memory.write_rank_file()
-        checked = replica.state.pack(RankState.decode(steps.rank_states[point.step][rank]), point.revision)
+        checked = replica.state.pack(RankState.decode(steps.rank_states[point.step, 0][rank]), point.revision)
         packed = PackedShard({"weight": replica.model.weight.data, "snapshot": point.snapshot, "checked": checked})
         sizes = {"tensor_bytes": packed.tensor_bytes, "total_bytes": packed.total_bytes}
         label = Label(point.step, group=GROUP_ID, num_ranks=self.size, **sizes)

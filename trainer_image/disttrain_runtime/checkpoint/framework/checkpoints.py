@@ -213,6 +213,7 @@ class FrameworkCheckpoints:
         named: Path | None = None,
         read_step: Callable[[Path], int] = lambda _: 0,
         *,
+        own_step: int = 0,
         has_later_call: bool = False,
         loads_copies: bool = False,
     ) -> StartingPoint:
@@ -223,6 +224,7 @@ class FrameworkCheckpoints:
         Args:
             named: The checkpoint from which the script asks to resume.
             read_step: Returns the step of a checkpoint that the script names, for the report.
+            own_step: The step whose state the script has already loaded. It wins if it is the newer one.
             has_later_call: Whether the state of another call is in memory, so that a finished one is only passed.
             loads_copies: Whether the ranks can load the state that an agent has stored from its memory.
 
@@ -251,6 +253,10 @@ class FrameworkCheckpoints:
             start = StartingPoint(stored_copy=str(stored[0]), step=stored[1])
             message = replace(message, step=start.step, source="volume", digest="")
             self._store.last_save = StepTime(start.step - 1, -math.inf)
+        if own_step > start.step:
+            start = StartingPoint(step=own_step)
+            message = replace(message, step=own_step, source="script", digest="")
+            self._store.last_save = StepTime(own_step, self._clock())
         self._reporter.report_restore(replace(message, is_earlier_call=has_later_call and start.is_finished))
         return start
 

@@ -49,7 +49,7 @@ def _install():  # type: ignore[no-untyped-def]
             sys.path.append(_DIRECTORY.rsplit(os.sep, 3)[0])
         from disttrain_runtime import instrumentation
 
-        instrumentation.install()
+        instrumentation.install(takes_over_script=True)
     except Exception as error:
         sys.stderr.write("disttrain: instrumentation is off: " + repr(error) + "\n")
 

@@ -81,7 +81,8 @@ def run_fit(
         session.status.add_note(f"{named} was skipped, because it is incomplete")
         named = None
     client = FitCall(package, trainer, session, initial, run, ckpt_path, options)
-    return session.run(client, named, files.read_global_step)
+    with session.protect(client, named, files.read_global_step) as start:
+        return client.train(start)
 
 
 class FitCall:

@@ -128,7 +128,8 @@ class TrainerCall:
             for owner, name, hook in self._list_hooks():
                 if hasattr(owner, name):  # `private_api` lists those that must exist.
                     hooks.enter_context(patch_attribute(owner, name, partial(hook, getattr(owner, name))))
-            return self._session.run(self, self._find_named_checkpoint(), _read_step)
+            with self._session.protect(self, self._find_named_checkpoint(), _read_step) as start:
+                return self.train(start)
 
     def _list_hooks(self) -> list[tuple[Any, str, Method]]:
         """Return the methods to intercept. Each hook receives the original method first."""

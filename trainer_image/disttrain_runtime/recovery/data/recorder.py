@@ -10,6 +10,7 @@ with each sync point and checkpoint. After a recovery it calls `load`, `resume` 
 
 from __future__ import annotations
 
+import copy
 import json
 import logging
 from collections import deque
@@ -141,6 +142,12 @@ class DataRecorder:
         """Note the initial state of a loader. Call this if something uses it before `start_epoch` or `resume`."""
         self._loader = loader
         self._attributes.find(loader)
+
+    def fork(self) -> DataRecorder:
+        """Return a recorder for a further pass over the loader, which may overlap with the current one."""
+        other = copy.copy(self)
+        other._attributes = copy.copy(self._attributes)
+        return other
 
     def start_epoch(self, loader: object, batches: int = 0) -> None:
         """Record the state from which an epoch starts. Call this just before `iter(loader)`.

@@ -426,6 +426,12 @@ class CarriedState:
         self._inherited = problems
         self.report(replace(export, not_restored=problems), checks)
 
+    def preview(self, export: Export, row: bytes) -> None:
+        """Put the entries of another process in place without checking them, and then the values of an earlier row."""
+        if (tracker := self.tracker) is not None:
+            with self._guard():
+                tracker.load(export.entries | (_Row.decode(row).values if row else {}), {})
+
     def report(self, export: Export, checks: RecoveryChecks) -> None:
         """Record what a restored or rolled back state lacks."""
         unchecked = export.unchecked if self.tracker is not None else self.export(at_sync_point=False).unchecked

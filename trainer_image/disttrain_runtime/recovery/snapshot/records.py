@@ -85,7 +85,17 @@ class CheckedState:
         optimizers: The state of the optimizers, after `track`.
     """
 
-    def __init__(self, device: torch.device, job_uid: str, checks: RecoveryChecks, is_sharded: bool = False) -> None:
+    def __init__(
+        self,
+        device: torch.device,
+        job_uid: str,
+        checks: RecoveryChecks,
+        is_sharded: bool = False,
+        *,
+        adds_optimizers: bool = False,
+    ) -> None:
+        """Prepare the records. With `adds_optimizers`, each checkpoint gets the optimizers."""
+        self._adds_optimizers = adds_optimizers
         self.is_sharded = is_sharded
         self._device = device
         self._job_uid = job_uid
@@ -186,6 +196,14 @@ class CheckedState:
         own_revision, weights, optimizer = json.loads(state.checksums or b"[null, {}, {}]")
         return replace(record, weights=weights, optimizer=optimizer) if own_revision == revision else record
 
+    def unpack_record(self, packed: Mapping[str, Any], state: RankState | None) -> StateRecord:
+        """Return the record of the rank with `state` from a replica's `pack`, or else the record in it."""
+        base = StateRecord.from_state_dict(packed["record"])
+        if state is None:
+            return base
+        base_state = RankState.decode(to_bytes(packed["own"]))
+        return self._derive_record(base, base_state, packed["updated"], packed["revision"], state)
+
     def load(self, packed: Mapping[str, Any], state: RankState | None, *, is_resized: bool, can_refuse: bool) -> None:
         """Load the result of `pack`, and compare it and the client's weights with what was live.
 
@@ -199,10 +217,7 @@ class CheckedState:
             RecoveryError: The state is incomplete, or the load has not reached the live objects.
         """
         assert self.optimizers is not None
-        record = base = StateRecord.from_state_dict(packed["record"])
-        if state is not None:
-            base_state = RankState.decode(to_bytes(packed["own"]))
-            record = self._derive_record(base, base_state, packed["updated"], packed["revision"], state)
+        record, base = (self.unpack_record(packed, each) for each in (state, None))
         if record.export.missing and can_refuse:
             raise RecoveryError(f"no survivor has this rank's value of {summarize_names(record.export.missing)}")
         self.optimizers.load_state_dict(packed["optimizers"])
@@ -250,7 +265,9 @@ class CheckedState:
 
     @property
     def _is_plain(self) -> bool:
-        return self.optimizers is None or not self.is_testable or self.optimizers.is_plain
+        return (
+            self.optimizers is None or not self.is_testable or (not self._adds_optimizers and self.optimizers.is_plain)
+        )
 
     def _write_tensors(self, directory: Path, owner: int | str, *, at_sync_point: bool = False) -> None:
         assert self.optimizers is not None
@@ -333,6 +350,12 @@ class CheckedState:
             self._checks.add_unchecked("the weights that the framework keeps outside the model")
         else:
             self._checks.add_passed(Check.WEIGHTS)
+
+
+def read_record(directory: Path, rank: int) -> StateRecord | None:
+    """Return a rank's record in a checkpoint, if it has one."""
+    first = _read_record(directory, 0, None)
+    return _read_record(directory, rank, first) if rank else first
 
 
 def find_tensors_file(directory: Path, rank: int, *, is_resized: bool) -> Path | None:

@@ -92,6 +92,7 @@ class StateRoots:
         is_sharded: Whether the ranks hold different parts of the models or of the optimizers.
         has_modes: Whether `module.training` and `requires_grad` are part of the state.
         copies_weights: Whether the client itself copies all parameters at each sync point.
+        is_restored: Returns whether the client restores an iterator.
     """
 
     models: Mapping[str, nn.Module]
@@ -102,6 +103,7 @@ class StateRoots:
     is_sharded: bool = False
     has_modes: bool = True
     copies_weights: bool = False
+    is_restored: Callable[[object], bool] = lambda _: False
 
     @property
     def is_opaque(self) -> bool:
@@ -352,7 +354,7 @@ class StateTracker:
         return added
 
     def _is_state(self, scope: Scope, name: str, value: Any) -> bool:
-        if name in scope.ignored:
+        if name in scope.ignored or self.roots.is_restored(value):
             return False
         if self._is_set_up_by_process(value):
             if self._resource_steps.get((scope, name)) == self._num_steps - 1:
@@ -635,7 +637,8 @@ class StateTracker:
     def list_untracked(self) -> list[str]:
         """Describe the objects that change during training, but whose state cannot be read."""
         graph = self._graph
-        found = [f"the position of the iterator {self.describe(path)}" for path in graph.by_kind[Kind.ITERATOR]]
+        iterators = [path for path, value in graph.by_kind[Kind.ITERATOR].items() if not self.roots.is_restored(value)]
+        found = [f"the position of the iterator {self.describe(path)}" for path in iterators]
         for path, value in graph.by_kind[Kind.FOREIGN].items():
             if _summarize_object(value) != self._foreign[path]:
                 found.append(f"{self.describe(path)} (a {type(value).__name__} has no state_dict)")

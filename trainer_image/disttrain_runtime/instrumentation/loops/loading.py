@@ -1,0 +1,124 @@
+"""Passes the source of the main script and of imported modules through `rewrite`, if it may have a training loop.
+
+With `spec.recovery.resumeLoops` that includes installed packages. Otherwise only the program's own files are read, and
+only those that mention `resumable`. A rewritten module is never cached, so `__pycache__` stays valid outside a job.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable
+from importlib.machinery import SourceFileLoader
+from types import CodeType
+from typing import Any
+
+from disttrain_runtime.rank.features import guard
+
+FEATURE = "resuming loops"
+SEARCH_VARIABLE = "DISTTRAIN_RESUME_LOOPS"
+"""The same as `disttrain_contract.env.RESUME_LOOPS`, which takes too long to import for every Python process."""
+_WORDS = (b"backward(", b"train", b"optim")
+_LIBRARIES = frozenset({
+    "torch", "torchvision", "torchdata", "transformers", "accelerate", "lightning", "pytorch_lightning",
+    "lightning_fabric", "deepspeed", "triton", "numpy", "scipy", "sympy", "pandas", "sklearn", "matplotlib", "datasets",
+    "disttrain", "disttrain_runtime", "disttrain_contract",
+})  # fmt: skip
+"""Large packages whose loops either do not train a program's model or belong to another integration."""
+
+source_ids: list[str] = []
+"""A digest of each of the program's own files that was rewritten."""
+on_rewrite: Callable[[], object] = lambda: None  # noqa: E731 - a rank replaces it, and the fork server does not
+is_installed = False
+
+
+def is_searching() -> bool:
+    """Return whether the job asks for loops without a mark."""
+    return os.environ.get(SEARCH_VARIABLE) == "1"
+
+
+def compile_rewritten(source: bytes, path: str) -> CodeType | None:
+    """Return the code of a module with its loops rewritten, or None if it has none that may train."""
+    has_loop = b"for " in source or b"while " in source
+    if not has_loop or not (b"resumable(" in source or (is_searching() and any(word in source for word in _WORDS))):
+        return None
+    import ast
+    import hashlib
+
+    from disttrain_runtime.instrumentation.loops.rewrite import rewrite_loops
+
+    try:
+        tree = ast.parse(source, path)
+    except (SyntaxError, ValueError):  # Python reports it when it compiles the file.
+        return None
+    source_id = hashlib.sha256(source).hexdigest()[:12]
+    code = None
+    with guard(FEATURE):
+        if rewrite_loops(tree, source_id, searches=is_searching()):
+            code = compile(tree, path, "exec", dont_inherit=True)
+            source_ids.extend([] if _is_installed_file(path) else [source_id])
+            on_rewrite()
+    return code
+
+
+def _is_installed_file(path: str) -> bool:
+    return "-packages/" in path
+
+
+def _compile_file(path: str) -> CodeType | None:
+    try:
+        with open(path, "rb") as file:  # noqa: PTH123 - pathlib is slow to import
+            return compile_rewritten(file.read(), path)
+    except OSError:
+        return None
+
+
+def install() -> None:
+    """Rewrite the modules that are imported or run from now on. Only the first call acts."""
+    global is_installed
+    if is_installed:
+        return
+    is_installed = True
+    get_code = SourceFileLoader.get_code
+
+    def get_rewritten_code(loader: SourceFileLoader, name: str) -> CodeType | None:
+        package = name.partition(".")[0]
+        is_library = package in _LIBRARIES or (package in sys.stdlib_module_names and package != "__main__")
+        is_read = not is_library and (is_searching() or not _is_installed_file(loader.path))
+        return (_compile_file(loader.path) if is_read else None) or get_code(loader, name)
+
+    SourceFileLoader.get_code = get_rewritten_code  # type: ignore[method-assign, assignment]
+    import runpy
+
+    run_code = vars(runpy)["_run_module_code"]
+
+    def run_rewritten(code: CodeType, *args: Any, **kwargs: Any) -> Any:
+        is_file = "script_name" in kwargs and code.co_filename.endswith(".py")
+        return run_code((_compile_file(code.co_filename) if is_file else None) or code, *args, **kwargs)
+
+    vars(runpy)["_run_module_code"] = run_rewritten
+
+
+def take_over_script() -> None:
+    """Run the interpreter's script in its place, if it has such a loop. Call this while the interpreter starts.
+
+    The interpreter compiles its script in C, and the audit event before that is the only way to intervene.
+    """
+    path = os.path.abspath(sys.argv[0]) if getattr(sys, "argv", None) else ""  # noqa: PTH100 - as above
+    if not os.path.isfile(path) or (code := _compile_file(path)) is None:  # noqa: PTH113 - as above
+        return
+
+    def run(event: str, _: object) -> None:
+        if event != "cpython.run_file":
+            return
+        namespace = vars(sys.modules["__main__"])
+        namespace.update(__file__=path, __cached__=None, __loader__=SourceFileLoader("__main__", path))
+        try:
+            exec(code, namespace)  # noqa: S102
+        except Exception as error:
+            error.__traceback__ = error.__traceback__ and error.__traceback__.tb_next
+            raise
+        raise SystemExit
+
+    run.__cantrace__ = True  # type: ignore[attr-defined]  # Otherwise no profiler or debugger would see the script.
+    sys.addaudithook(run)

@@ -1,0 +1,103 @@
+"""What rewritten code calls, and `resumable`, with which a script marks a loop itself."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from types import FrameType, TracebackType
+from typing import Any, Protocol, TypeVar
+
+T = TypeVar("T")
+
+
+def resumable(iterable: T) -> T:
+    """Mark a training loop, so that a job continues it exactly where it has stopped. Outside a job it only iterates.
+
+    Mark the loop over the steps and each loop around it, such as that over the epochs. The model and the optimizer must
+    exist when the outermost one starts. `spec.recovery.resumeLoops` finds these loops without a mark.
+
+    Example:
+        for epoch in resumable(range(epochs)):
+            for batch in resumable(loader):
+                ...
+
+    Args:
+        iterable: What a `for` iterates over, or the condition of a `while`. The call must be in the loop's header.
+
+    Returns:
+        `iterable` itself.
+    """
+    return iterable
+
+
+def log_metrics(**values: Any) -> None:
+    """Add values of the current step to the job's status and curves. Outside a resumable loop this does nothing.
+
+    Only rank zero's values are kept, except that `loss` is also averaged over the ranks. This does not communicate.
+
+    Example:
+        log_metrics(loss=loss, accuracy=accuracy)
+
+    Args:
+        **values: Numbers, or tensors with one element. A tensor on a GPU is read later, without a wait.
+    """
+    record_metrics(values)
+
+
+class LoopDriver(Protocol):
+    """Protects the loops of one training call."""
+
+    def iterate(self, loop: Loop, iterable: Iterable[Any]) -> Iterator[Any]:
+        """Yield the items of a `for`."""
+
+    def begin_iteration(self, loop: Loop) -> bool:
+        """Handle the top of a `while`, and return whether to go on to its condition."""
+
+    def leave(self, loop: Loop, error: BaseException | None) -> None:
+        """Handle the end of a loop."""
+
+
+find_driver: Callable[[Loop], LoopDriver | None] = lambda _: None  # noqa: E731 - the integration replaces it
+record_metrics: Callable[[dict[str, Any]], None] = lambda _: None  # noqa: E731 - likewise
+advance: Callable[..., Any] = lambda next_, _, *arguments: next_(*arguments)  # noqa: E731 - likewise
+"""Takes the place of `next(name)`, and gets `next`, the text of the name and the arguments."""
+
+
+class Loop:
+    """One execution of a loop that may train.
+
+    Attributes:
+        key: Identifies the statement in every process that runs the same source.
+        assigned: The variables that the loop assigns to.
+        can_skip: Whether the code after the loop always follows it, so that a finished loop need not run again.
+        frame: The frame that runs the loop.
+        is_reentered: Whether a `while` continues an iteration, so that its condition does not count.
+    """
+
+    def __init__(self, key: str, assigned: tuple[str, ...], can_skip: bool) -> None:
+        self.key = key
+        self.assigned = assigned
+        self.can_skip = can_skip
+        self.frame: FrameType = sys._getframe(1)
+        self.is_reentered = False
+        self._driver: LoopDriver | None = None
+
+    def __enter__(self) -> Loop:
+        self._driver = find_driver(self)
+        return self
+
+    def __exit__(self, _: object, error: BaseException | None, __: TracebackType | None) -> None:
+        driver, self._driver = self._driver, None
+        try:
+            if driver is not None:
+                driver.leave(self, error)
+        finally:
+            del self.frame  # The frame refers to this object, and its variables must be freed when it returns.
+
+    def iterate(self, iterable: Iterable[T]) -> Iterable[T]:
+        """Return what the `for` iterates over."""
+        return iterable if self._driver is None else self._driver.iterate(self, iterable)
+
+    def begin_iteration(self) -> bool:
+        """Return whether the `while` goes on."""
+        return self._driver is None or self._driver.begin_iteration(self)

@@ -1,0 +1,119 @@
+"""The client of `TrainingSession` for a program's own loops. See docs/design/0066-resumable-loops.md.
+
+The outermost loop that may train is one training call. Its sync point is the top of the step loop's iteration, its
+position is that of the open loops, and its state is what the variables of their frames refer to.
+
+- `call`: steps, sync points and checkpoints, and the way back to a position.
+- `roots`: finds the models, the optimizers and the other objects when the outermost loop starts.
+- `variables`, `liveness`: reads and writes the variables that are still needed, in the frames of the open loops.
+- `cursor`: the position of an iterator, and of the data loaders behind it.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import threading
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+
+from disttrain_runtime.instrumentation.loops import loading, marks
+from disttrain_runtime.instrumentation.loops.loading import FEATURE
+from disttrain_runtime.integrations.loops import cursor
+from disttrain_runtime.integrations.loops.call import LoopCall
+from disttrain_runtime.integrations.loops.roots import find_objects
+from disttrain_runtime.rank.connection import get_connection
+from disttrain_runtime.rank.features import guard, switch_off
+from disttrain_runtime.recovery import script_group
+from disttrain_runtime.recovery.session import connect_for_training
+from disttrain_runtime.torch_compat.compiler import disable_dynamo
+
+_STEPS_WITHOUT_LOOP = 3
+"""After this many optimizer calls outside a protected loop, they are no longer taken for a warm-up."""
+
+_call: LoopCall | None = None
+_pid = 0
+_unprotected_steps = 0
+_refused: set[str] = set()
+
+
+def install() -> None:
+    """Attach to the rewritten loops, the optimizers and the data loaders. Only the first call acts."""
+    if marks.find_driver is _find_driver:
+        return
+    marks.find_driver = _find_driver
+    marks.record_metrics = disable_dynamo(_record_metrics)
+    marks.advance = disable_dynamo(cursor.advance_named)
+    cursor.install()
+    script_group.install()
+    register_optimizer_step_pre_hook(disable_dynamo(_before_step))
+    register_optimizer_step_post_hook(disable_dynamo(_after_step))
+    backward = torch.autograd.backward
+
+    @functools.wraps(backward)
+    def count_backward(*args: Any, **kwargs: Any) -> None:
+        if (call := _get_call()) is not None:
+            call.begin_backward()
+        backward(*args, **kwargs)
+
+    torch.autograd.backward = count_backward
+
+
+def _record_metrics(values: Mapping[str, Any]) -> None:
+    if (call := _get_call()) is not None:
+        call.log_metrics(values)
+
+
+def _get_call() -> LoopCall | None:
+    is_own = _pid == os.getpid() and threading.current_thread() is threading.main_thread()
+    return _call if is_own and _call is not None and _call.is_open else None
+
+
+def _find_driver(loop: marks.Loop) -> LoopCall | None:
+    global _call, _pid
+    if (call := _get_call()) is not None:
+        call.enter(loop)
+        return call
+    objects = None
+    with guard(FEATURE):
+        is_free = loop.key not in _refused and not torch.compiler.is_compiling() and not (_call and _call.is_open)
+        objects = find_objects(loop.frame) if is_free else None
+    if objects is None or not objects.optimizers:
+        return None
+    connection = get_connection()
+    if connection is not None and connection.is_taken_over:
+        return None
+    obstacle = objects.obstacle
+    if not obstacle and connect_for_training(dist.get_world_size() if dist.is_initialized() else 1) is None:
+        obstacle = "the loop does not run in the main thread of a rank that is in the job's process group"
+    if obstacle:
+        _refused.add(loop.key)
+        switch_off(FEATURE, f"{obstacle}, so a failure restarts the script")
+        return None
+    _pid = os.getpid()
+    _call = LoopCall(loop, objects, loading.source_ids)
+    _call.open()
+    return _call
+
+
+def _before_step(optimizer: torch.optim.Optimizer, *_: object) -> None:
+    global _unprotected_steps
+    if (call := _get_call()) is not None:
+        call.begin_update(optimizer)
+    elif (connection := get_connection()) is not None and not connection.is_taken_over and not _refused:
+        _unprotected_steps += 1
+        if _unprotected_steps == _STEPS_WITHOUT_LOOP:
+            switch_off(
+                FEATURE,
+                "an optimizer steps outside the loops that were found, so a failure restarts the script. Mark its loop "
+                "with disttrain_runtime.resumable(), and create the optimizer before that loop",
+            )
+
+
+def _after_step(*_: object) -> None:
+    if (call := _get_call()) is not None:
+        call.end_update()

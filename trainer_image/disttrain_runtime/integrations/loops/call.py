@@ -1,0 +1,604 @@
+"""`LoopCall`: one execution of an outermost training loop, as the client of a `TrainingSession`.
+
+A step has two sync points. The usual one is the top of the step loop's next iteration, where a new process simply goes
+on. The other is right after the update, for a rank that dies before it gets to the top, as during an evaluation. Its
+state at the top has never existed, and the weights before the update are gone. So a new process repeats that iteration
+up to the update, without using what it computes, puts the state in place, and runs the rest of the iteration.
+"""
+
+from __future__ import annotations
+
+import io
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, redirect_stdout, suppress
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from pathlib import Path
+from types import FrameType
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from disttrain_contract.stall import Phase
+from disttrain_runtime.checkpoint.framework import CallIdentity, hash_description
+from disttrain_runtime.errors import RecoveryError
+from disttrain_runtime.instrumentation.loops.marks import Loop
+from disttrain_runtime.instrumentation.observer import read_optimizer_step
+from disttrain_runtime.integrations.loops import cursor, files
+from disttrain_runtime.integrations.loops.cursor import Cursor
+from disttrain_runtime.integrations.loops.roots import LoopObjects
+from disttrain_runtime.integrations.loops.variables import (
+    FrameVariables,
+    list_frames,
+    read_frame,
+    read_scalars,
+    write_frame,
+)
+from disttrain_runtime.rank.connection import report_fixed_workers
+from disttrain_runtime.recovery import dtensors
+from disttrain_runtime.recovery.client import Start, SyncPoint, TrainingCall
+from disttrain_runtime.recovery.rank_state import RankState, capture_rng, export_weights, restore_rng
+from disttrain_runtime.recovery.restore import convert_to_recovery_error
+from disttrain_runtime.recovery.session import TrainingSession
+from disttrain_runtime.recovery.snapshot.kinds import Kind, classify
+from disttrain_runtime.recovery.steps import StepPhase
+from disttrain_runtime.serialization.digests import summarize_names
+from disttrain_runtime.torch_compat import ddp as ddp_compat
+from disttrain_runtime.torch_compat.fsdp import list_sharded_parameters, reshard
+
+INTEGRATION = "Loop"
+_GRADIENT_CHECK_STEPS = 3
+
+
+class _Stage(Enum):
+    """Where a call is, between two tops of its step loop."""
+
+    SEEKING = auto()
+    """On the way to the restored position. An update here belongs to another loop, and is undone."""
+    REPEATING = auto()
+    """In the iteration whose update is restored."""
+    RESTORED = auto()
+    """In the rest of that iteration."""
+    COMPUTING = auto()
+    UPDATING = auto()
+    """After some of the step's optimizers."""
+    UPDATED = auto()
+
+
+@dataclass(slots=True)
+class _OpenLoop:
+    """A loop that has been entered.
+
+    Attributes:
+        name: Its key, and how often its parent's iteration has entered it.
+        backward_passes: Those of the call when it was entered.
+        top: The numbers in its frame and the generators at the top of its iteration, unless it is the step loop.
+        entered: How often this iteration has entered each inner loop.
+        is_on_path: Whether it is one of the loops of the restored position.
+    """
+
+    loop: Loop
+    name: str
+    backward_passes: int
+    cursor: Cursor | None = None
+    top: Mapping[str, Any] = field(default_factory=dict)
+    entered: Counter[str] = field(default_factory=Counter)
+    is_on_path: bool = False
+
+
+class LoopCall:
+    """Protects a loop and those inside it. The constructor and `open` are collectives.
+
+    Attributes:
+        is_open: Whether the outermost loop is running.
+    """
+
+    def __init__(self, loop: Loop, objects: LoopObjects, source_ids: Sequence[str]) -> None:
+        self._objects = objects
+        self._variables = FrameVariables(loop.assigned)
+        self._loops = [_OpenLoop(loop, loop.key, 0)]
+        self._session = TrainingSession(_describe_call(loop, objects, source_ids))
+        self._exit = ExitStack()
+        self._muted = ExitStack()
+        self._stage = _Stage.COMPUTING
+        self._step_loop: _OpenLoop | None = None
+        self._step_key = ""
+        self._backward_passes = self._synced_passes = 0
+        self._depth = self._calls = 0
+        self._calls_per_step = 1
+        self._origin = b""
+        """The `RankState` at the last top, from which the current iteration could be repeated."""
+        self._layouts: list[ddp_compat.BucketLayout | None] | None = None
+        self._leftover: set[int] = set()
+        """The parameters that had a gradient at the last top, which has not been cleared since."""
+        self._gradient_hooks = ExitStack()
+        self._known_iterators: dict[int, object] = {}
+        self._target: Mapping[str, Any] = {}
+        """The position to go to."""
+        self._update: Mapping[str, Any] = {}
+        """What was recorded after the update that follows `_target`, if that is where training continues."""
+        self._weights: Mapping[str, Tensor] = {}
+        self._is_finished = False
+        self.is_open = False
+
+    # The interface of a `SessionClient`
+
+    def list_weights(self) -> list[Tensor]:
+        """Return this rank's part of each parameter."""
+        return list(map(dtensors.get_local_tensor, self._objects.parameters))
+
+    def count_shards(self, world_size: int) -> int:
+        """Return 1 for a replicated model. The replicas of a shard are not used."""
+        return world_size if self._objects.is_sharded else 1
+
+    def state_dict(self, point: SyncPoint) -> dict[str, Any]:
+        """Return this rank's part of the weights."""
+        if not all(point.locals.values()):
+            raise RecoveryError("the rest of the interrupted iteration cannot be repeated")
+        return {"weights": self._list_local_weights()}
+
+    def write_checkpoint(self, directory: Path, point: SyncPoint) -> None:
+        """Write the files of all ranks."""
+        files.write_weights(directory, None, self.state_dict(point)["weights"])
+        for rank, local in point.locals.items():
+            (directory / files.POSITION_FILE.format(rank)).write_bytes(local)
+
+    def _list_local_weights(self) -> dict[str, Tensor]:
+        """Return the weights by the names of their state dicts, with the name of the model if there are several."""
+        models = self._objects.models
+        weights = {}
+        for path, model in models.items():
+            own = export_weights(model) | (list_sharded_parameters(model) if self._objects.is_sharded else {})
+            prefix = f"{path}." if len(models) > 1 else ""
+            weights |= {
+                prefix + n.replace(":", ".").lstrip("."): dtensors.get_local_tensor(t).detach() for n, t in own.items()
+            }
+        return weights
+
+    # The call
+
+    def open(self) -> None:
+        """Find the state to continue from, and start tracking."""
+        session = self._session
+        loop = self._loops[0].loop
+        own_step = max(read_optimizer_step(optimizer) or 0 for optimizer in self._objects.optimizers)
+        with ExitStack() as stack:
+            start = stack.enter_context(session.protect(self, own_step=own_step))
+            report_fixed_workers(session.group.world_size // session.group.local_world_size)
+            session.track_state(self._objects.build_roots(loop.frame, self._variables.namespace, self._is_positioned))
+            self._read_start(start, own_step)
+            stack.callback(setattr, cursor, "on_batch", cursor.on_batch)
+            stack.callback(self._gradient_hooks.close)
+            stack.callback(self._muted.close)
+            cursor.on_batch = self._record_batch
+            self._exit = stack.pop_all()
+        self.is_open = True
+
+    def _read_start(self, start: Start, own_step: int) -> None:
+        session = self._session
+        checkpoint = start.checkpoint
+        if checkpoint is None:
+            loaded = session.restorer.load_state()
+            self._weights, local = loaded.state["weights"], loaded.local
+        elif checkpoint.is_verified and checkpoint.path is not None:
+            self._weights = files.read_weights(checkpoint.path, self._shard)
+            local = (checkpoint.path / files.POSITION_FILE.format(session.group.rank)).read_bytes()
+            self._is_finished = checkpoint.is_finished
+        else:
+            if checkpoint.is_plain:  # Going to the position has failed, so the script starts as it would anyway.
+                session.steps.step = own_step
+            return
+        self._target = files.decode_position(local)
+        if "origin" in self._target:
+            self._update = self._target
+            self._target = files.decode_position(RankState.decode(self._update["origin"]).local)
+        self._calls_per_step = (self._update or self._target)["calls"]
+        self._stage = _Stage.SEEKING
+
+    @property
+    def _shard(self) -> int | None:
+        return self._session.group.rank if self._objects.is_sharded else None
+
+    def enter(self, loop: Loop) -> None:
+        """Add a loop inside the open ones."""
+        entered = self._loops[-1].entered
+        entered[loop.key] += 1
+        self._loops.append(_OpenLoop(loop, f"{loop.key}/{entered[loop.key]}", self._backward_passes))
+
+    def leave(self, loop: Loop, error: BaseException | None) -> None:
+        """Remove the innermost loop. After the outermost one, save the result or handle the failure."""
+        if len(self._loops) > 1:
+            current = self._loops.pop()
+            current.cursor = None
+            if error is None:
+                self._check_not_passed(current)
+            return
+        self.is_open = False
+        if error is not None:
+            self._exit.__exit__(type(error), error, error.__traceback__)
+            return
+        with self._exit:
+            self._check_not_passed(self._loops[0])
+            self._session.finish_steps()
+            if loop.can_skip and self._session.steps.step and not self._is_finished:
+                self._variables.read([loop.frame])
+                self._save(
+                    files.encode_position({"rng": capture_rng(), "calls": self._calls_per_step}), is_finished=True
+                )
+
+    def log_metrics(self, values: Mapping[str, Any]) -> None:
+        """Report scalars of the current step."""
+        if self._stage in (_Stage.SEEKING, _Stage.REPEATING):
+            return
+        status = self._session.status
+        step = self._session.steps.step + (
+            self._stage is _Stage.COMPUTING and self._backward_passes > self._synced_passes
+        )
+
+        def report(numbers: dict[str, float]) -> None:
+            status.log_metrics(step, numbers)
+            status.update_metrics({name: value for name, value in numbers.items() if name != "loss"})
+
+        if "loss" in values:
+            status.progress.add_loss(values["loss"], 1)
+        status.progress.read_later(values, report)
+
+    # Iterations
+
+    def iterate(self, loop: Loop, iterable: Iterable[Any]) -> Iterator[Any]:
+        """Yield the items of a `for`, from the restored position on."""
+        current = self._loops[-1]
+        if self._is_finished:
+            self._load(self._target["rng"])
+            return
+        items = current.cursor = Cursor(f"the loop in line {loop.key.partition(':')[2]}", iter(iterable))
+        self._known_iterators |= {id(value): value for value in (iterable, items.iterator) if len(self._loops) == 1}
+        if (position := self._find_position(current)) is not None:
+            item = items.seek(position["cursor"], self._session.checks, self._signal_progress)
+            if self._arrive(current, position):
+                yield item
+        while True:
+            self._reach_top(current)
+            try:
+                item = next(items)
+            except StopIteration:
+                self._session.heartbeat.enter(Phase.BETWEEN_STEPS)
+                return
+            self._begin_body(current, is_inside=True)
+            yield item
+
+    def begin_iteration(self, loop: Loop) -> bool:
+        """Handle the top of a `while`."""
+        current = self._loops[-1]
+        loop.is_reentered = False
+        if self._is_finished:
+            self._load(self._target["rng"])
+            return False
+        if (position := self._find_position(current)) is not None and self._arrive(current, position):
+            loop.is_reentered = True
+            return True
+        self._reach_top(current)
+        self._begin_body(current, is_inside=False)
+        return True
+
+    def _reach_top(self, current: _OpenLoop) -> None:
+        self._depth = 0  # The script may have caught an error of an optimizer.
+        self._check_not_passed(current)
+        if current is self._step_loop and self._stage in (_Stage.RESTORED, _Stage.UPDATING, _Stage.UPDATED):
+            self._run_sync_point(is_inside=False)
+        if self._stage is _Stage.COMPUTING and self._step_key in ("", current.loop.key):
+            self._session.steps.begin_step()
+
+    def _begin_body(self, current: _OpenLoop, *, is_inside: bool) -> None:
+        current.entered.clear()
+        if current.loop.key != self._step_key:
+            current.top = {"numbers": read_scalars(current.loop.frame), "rng": capture_rng()}
+        elif current is not self._step_loop and self._stage not in (_Stage.SEEKING, _Stage.REPEATING):
+            self._step_loop = current  # A new epoch begins, and what the last one has ended with is not repeated.
+            if self._backward_passes == self._synced_passes:
+                self._run_sync_point(is_inside=is_inside)
+
+    def _record_batch(self, name: str, read: Any) -> None:
+        if self._stage not in (_Stage.SEEKING, _Stage.REPEATING, _Stage.RESTORED):
+            self._session.steps.record_batch(name, read)
+
+    def _signal_progress(self) -> None:
+        self._session.heartbeat.enter(Phase.STARTING)
+
+    # Updates
+
+    def begin_backward(self) -> None:
+        """Count a backward pass."""
+        self._backward_passes += 1
+        self._session.steps.raise_if_aborted()  # DDP would report a failed peer only after the pass.
+
+    def begin_update(self, optimizer: Optimizer) -> None:
+        """Handle the start of an optimizer's step."""
+        self._depth += 1
+        if self._depth > 1 or self._stage is _Stage.SEEKING:
+            return
+        if self._stage is _Stage.RESTORED:
+            raise RecoveryError("another optimizer follows the restored update, and its gradients are gone")
+        self._calls += 1
+        if self._stage is _Stage.REPEATING:
+            return
+        steps = self._session.steps
+        inner = (each for each in reversed(self._loops) if each.backward_passes < self._backward_passes)
+        self._step_loop = next(inner, self._loops[-1])  # A loop over the optimizers begins after the backward pass.
+        self._step_key = self._step_loop.loop.key
+        self._check_gradients(optimizer)
+        if self._calls == self._calls_per_step and self._stage is not _Stage.UPDATED:
+            self._stage = _Stage.UPDATING
+            self._before_update(can_repeat=True)
+        elif steps.phase is not StepPhase.UPDATING:
+            self._stage = _Stage.UPDATING if self._stage is _Stage.COMPUTING else self._stage
+            steps.begin_early_update()
+
+    def _before_update(self, *, can_repeat: bool) -> None:
+        session = self._session
+        if self._layouts is None:  # With two ranks, a sum does not depend on the order.
+            wrappers = self._objects.ddp_wrappers if session.group.world_size > 2 else ()
+            self._layouts = list(map(ddp_compat.read_bucket_layout, wrappers))
+        # A wrapper that has no hooks may change its state after the optimizer inside it has stepped.
+        can_repeat &= all(getattr(type(each).step, "hooked", False) for each in self._objects.optimizers)
+        if not (can_repeat and self._origin and session.steps.keeps_snapshots and self._step_loop):
+            session.steps.before_update()
+            return
+        loop = self._step_loop.loop
+        self._variables.read_at_update(self._list_frames(), loop.frame, int(loop.key.partition(":")[2]))
+        update = {
+            "origin": self._origin,
+            "counts": self._list_counts(),
+            "calls": self._calls,
+            "recomputed": self._variables.recomputed,
+        }
+        session.steps.before_update(lambda: files.encode_position({"rng": capture_rng(), **update}))
+
+    def end_update(self) -> None:
+        """Handle the end of an optimizer's step."""
+        self._depth -= 1
+        if self._depth:
+            return
+        self._synced_passes = self._backward_passes
+        if self._calls == self._calls_per_step and self._stage is _Stage.REPEATING:
+            self._restore_update()
+        elif self._calls == self._calls_per_step and self._stage is _Stage.UPDATING:
+            self._end_step()
+
+    def _end_step(self) -> None:
+        session = self._session
+        for wrapper in self._objects.ddp_wrappers:
+            session.check_comm_hooks(wrapper)
+        session.steps.end_step(session.steps.step + 1, {})
+        session.heartbeat.enter(Phase.BETWEEN_STEPS)
+        self._stage = _Stage.UPDATED
+
+    def _watch_gradients(self) -> None:
+        """Find out in the first steps whether an update uses gradients from before the sync point."""
+        self._gradient_hooks.close()
+        self._leftover.clear()
+        for optimizer in self._objects.optimizers if self._session.steps.num_steps < _GRADIENT_CHECK_STEPS else ():
+            parameters = (p for group in getattr(optimizer, "param_groups", ()) for p in group["params"])
+            if (first := next((p for p in parameters if type(p.grad) is Tensor and p.requires_grad), None)) is not None:
+
+                def note_clearing(_: Tensor, parameter: Tensor = first) -> None:
+                    if parameter.grad is None or parameter.grad.is_sparse or not parameter.grad.any():
+                        self._leftover.discard(id(parameter))
+
+                self._leftover.add(id(first))
+                self._gradient_hooks.enter_context(first.register_hook(note_clearing))
+
+    def _check_gradients(self, optimizer: Optimizer) -> None:
+        parameters = (p for group in optimizer.param_groups for p in group["params"]) if self._leftover else ()
+        if any(id(p) in self._leftover and p.grad is not None and p.grad.any() for p in parameters):
+            self._report("the gradients that remain from earlier steps", "Call zero_grad() in every step")
+
+    def _report(self, lost: str, fix: str) -> None:
+        self._session.protection.add_problem(lost, fix)
+        if self._session.checks.has_restored:
+            self._session.checks.add_not_restored(lost)
+
+    # Sync points
+
+    def _list_frames(self) -> list[FrameType]:
+        return list_frames(self._loops[0].loop.frame, [each.loop.frame for each in self._loops])
+
+    def _list_counts(self) -> list[Any]:
+        return [[each.name, each.cursor and each.cursor.count] for each in self._loops]
+
+    def _run_sync_point(self, *, is_inside: bool) -> None:
+        session = self._session
+        steps = session.steps
+        if self._stage is _Stage.UPDATING:  # This step has had fewer optimizers than the last one.
+            self._before_update(can_repeat=False)
+            self._end_step()
+        has_step = self._stage is _Stage.UPDATED
+        self._calls_per_step = self._calls or self._calls_per_step
+        self._calls = 0
+        self._stage = _Stage.COMPUTING
+        self._synced_passes = self._backward_passes
+        if not steps.num_steps:  # The source of the restored state stands for this point too.
+            return
+        frames = self._list_frames()
+        self._variables.read(frames)
+        iterators = self._locate_iterators(frames)
+        self._watch_gradients()
+
+        def capture() -> bytes:
+            return self._capture_position(iterators, is_inside=is_inside)
+
+        self._origin = steps.advance_sync_point(capture)
+        if has_step:
+            flags = session.run_sync_point()
+            if flags.copy or flags.save or flags.stop:
+                session.copy_shard(dict, capture)
+            if flags.save or flags.stop:
+                self._save(capture())
+            if flags.stop:
+                session.stop()
+
+    def _locate_iterators(self, frames: Sequence[FrameType]) -> dict[str, Cursor]:
+        """Return the cursors of the iterators that the frames can name, and report any other iterator in them."""
+        for text, each in list(cursor.named.items()):
+            if _evaluate(text, frames) is not each.iterator:
+                del cursor.named[text]
+        for name, iterator in self._variables.iterators.items():
+            if not self._is_positioned(iterator):
+                self._report(f"the position of the iterator {name}", "Advance it with next() in the loop's own file")
+        return dict(cursor.named)
+
+    def _is_positioned(self, value: object) -> bool:
+        cursors = (*cursor.named.values(), *(each.cursor for each in self._loops))
+        return id(value) in self._known_iterators or any(each and each.iterator is value for each in cursors)
+
+    def _capture_position(self, iterators: Mapping[str, Cursor], *, is_inside: bool) -> bytes:
+        loops = [{"name": e.name, "cursor": e.cursor and e.cursor.capture(), "top": e.top} for e in self._loops]
+        return files.encode_position({
+            "rng": capture_rng(),
+            "loops": loops,
+            "is_inside": is_inside,
+            "iterators": {text: each.capture() for text, each in iterators.items()},
+            "calls": self._calls_per_step,
+            "layouts": self._layouts,
+        })  # fmt: skip
+
+    def _save(self, position: bytes, *, is_finished: bool = False) -> None:
+        session = self._session
+        with session.saver.save(session.steps.step, is_finished=is_finished) as directory:
+            if directory is not None:
+                (directory / files.POSITION_FILE.format(session.group.rank)).write_bytes(position)
+                if session.group.is_rank_zero or self._shard is not None:
+                    files.write_weights(directory, self._shard, self._list_local_weights())
+
+    # Resuming
+
+    def _find_position(self, current: _OpenLoop) -> Mapping[str, Any] | None:
+        """Return the position of a loop that has just been entered, if it is the next one on the way."""
+        depth = len(self._loops) - 1
+        if self._stage is not _Stage.SEEKING or current.is_on_path or depth >= len(self._target["loops"]):
+            return None
+        position: Mapping[str, Any] = self._target["loops"][depth]
+        current.is_on_path = position["name"] == current.name and all(each.is_on_path for each in self._loops[:-1])
+        return position if current.is_on_path else None
+
+    def _check_not_passed(self, current: _OpenLoop) -> None:
+        if self._stage is _Stage.SEEKING and current.is_on_path:
+            line = self._target["loops"][len(self._loops)]["name"].partition(":")[2].partition("/")[0]
+            raise RecoveryError(
+                f"the script does not enter the loop in line {line} again, in which training had stopped"
+            )
+        if self._stage is _Stage.REPEATING and current is self._loops[0] and not self.is_open:
+            raise RecoveryError("the script does not repeat the update at which training had stopped")
+
+    def _arrive(self, current: _OpenLoop, position: Mapping[str, Any]) -> bool:
+        """Continue a loop that is at its position, and return whether its current iteration is still to be run."""
+        target = self._target
+        if len(self._loops) < len(target["loops"]):
+            # The code before the inner loop must see this iteration's state. Whatever it changes is loaded again.
+            self._preview(b"", load=len(self._loops) == 1)
+            current.top = position["top"]
+            write_frame(current.loop.frame, current.top["numbers"])
+            restore_rng(current.top["rng"])
+            return True
+        self._step_loop = current
+        self._step_key = current.loop.key
+        self._seek_iterators()
+        self._impose_layouts(target["layouts"])
+        if not self._update:
+            self._load(target["rng"])
+            self._stage = _Stage.COMPUTING
+        else:
+            self._preview(RankState.decode(self._update["origin"]).row, load=True)
+            restore_rng(target["rng"])
+            self._muted.enter_context(redirect_stdout(io.StringIO()))  # Its loss would not be that of any step.
+            self._stage = _Stage.REPEATING
+        self._synced_passes = self._backward_passes
+        return bool(target["is_inside"])
+
+    def _seek_iterators(self) -> None:
+        frames = self._list_frames()
+        for text, position in self._target["iterators"].items():
+            iterator = _evaluate(text, frames)
+            if not isinstance(iterator, Iterator):
+                self._session.checks.add_not_restored(f"the position of {text}, which is first created inside the loop")
+                continue
+            if text not in cursor.named or cursor.named[text].iterator is not iterator:
+                cursor.named[text] = Cursor(text, iterator)
+            # The attributes of the script's own iterator are tracked, so it needs only its loaders.
+            if position["loaders"] or classify(iterator) is not Kind.OBJECT:
+                cursor.named[text].seek(position, self._session.checks, self._signal_progress)
+
+    def _impose_layouts(self, layouts: Sequence[ddp_compat.BucketLayout | None]) -> None:
+        self._layouts = list(layouts)
+        for wrapper, layout in zip(self._objects.ddp_wrappers, layouts, strict=False):
+            if layout is None:
+                continue
+            if obstacle := ddp_compat.find_attach_obstacle(wrapper):
+                self._session.checks.add_unchecked(f"the order of summation in the first step ({obstacle})")
+            else:
+                ddp_compat.replace_buckets(wrapper, layout)
+
+    def _load_weights(self) -> None:
+        with convert_to_recovery_error("the weights cannot be loaded"):
+            for model in self._objects.models.values():
+                reshard(model)  # The next forward pass would use the gathered initial weights.
+            dtensors.load_local_tensors(self._list_local_weights(), self._weights)
+
+    def _preview(self, row: bytes, *, load: bool) -> None:
+        if load:
+            self._load_weights()
+            self._session.restorer.preview(row)
+        self._variables.write(self._list_frames())
+
+    def _load(self, rng: bytes) -> None:
+        self._load_weights()
+        self._weights = {}
+        self._session.restorer.confirm_restore()
+        self._variables.write(self._list_frames())
+        restore_rng(rng)
+        self._stage = _Stage.COMPUTING
+        self._session.heartbeat.enter(Phase.BETWEEN_STEPS)
+
+    def _restore_update(self) -> None:
+        self._muted.close()
+        if self._list_counts() != self._update["counts"]:
+            raise RecoveryError("the repeated iteration has not reached the update at which training had stopped")
+        self._load(self._update["rng"])
+        self._stage = _Stage.RESTORED
+        if names := self._update["recomputed"]:
+            self._session.checks.add_unchecked(
+                f"the values of {summarize_names(names)} in one step, which were computed again"
+            )
+
+
+def _evaluate(text: str, frames: Sequence[FrameType]) -> object:
+    """Return the value of a name with attributes in the innermost frame that has it, or None."""
+    name = text.partition(".")[0].partition("[")[0]
+    for frame in reversed(frames):
+        with suppress(Exception):
+            return eval(text, frame.f_globals, read_frame(frame, [name]))
+    return None
+
+
+def _describe_call(loop: Loop, objects: LoopObjects, source_ids: Sequence[str]) -> TrainingCall:
+    parameters = objects.parameters
+    shapes = [None if torch.nn.parameter.is_lazy(p) else list(p.shape) for p in parameters]
+    world_size = torch.distributed.get_world_size() if torch.distributed.is_initialized() else 1
+    # A position is valid only in the same source and for the same division of the data.
+    identity = CallIdentity(
+        framework=INTEGRATION,
+        model=hash_description([shapes, loop.key, sorted(source_ids), world_size]),
+        settings={},
+        output_dir="",
+    )
+    device = next((p.device for p in parameters if not p.is_cpu), torch.device("cpu"))
+    return TrainingCall(
+        identity=identity,
+        device=device,
+        is_sharded=objects.is_sharded,
+        checks_data_position=True,
+        saves_optimizers=False,
+    )

@@ -1,0 +1,332 @@
+"""`Cursor`: the position of any iterator, to which the same iterator of another process can be advanced.
+
+The iterator is advanced by its own code, so `enumerate`, a progress bar or a framework's wrapper all get to the same
+state. That is fast, because the data loaders behind it do not load anything meanwhile. Each jumps to its recorded batch
+through its `DataRecorder`, which verifies it, and until then yields a placeholder.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+import threading
+import time
+from collections import OrderedDict
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+from torch.utils.data import DataLoader
+
+from disttrain_runtime.distributed.group import SoloGroup
+from disttrain_runtime.errors import RecoveryError
+from disttrain_runtime.rank.checks import Check, RecoveryChecks
+from disttrain_runtime.rank.reporting import Reporter
+from disttrain_runtime.recovery.data.digests import BatchDigests
+from disttrain_runtime.recovery.data.recorder import DataRecorder, ResumeMethod, find_length
+from disttrain_runtime.recovery.rank_state import capture_rng, restore_rng
+from disttrain_runtime.torch_compat.data import can_skip_batches, skip_batch
+
+open_loader: Callable[[Any], Iterator[Any]] = DataLoader.__iter__
+_MAX_LOADERS = 16
+_ALONE = SoloGroup(0, 1, torch.device("cpu"))
+_UNUSED_CHECKS = RecoveryChecks(Reporter(None, time.monotonic), require_exact=False)
+"""A loader may be older than any training call, and only a recorder that resumes has outcomes."""
+
+on_batch: Callable[[str, Callable[[], object]], None] = lambda *_: None  # noqa: E731 - a training call replaces it
+"""Gets a name and a digest of each batch that a cursor takes."""
+named: dict[str, Cursor] = {}
+"""The cursors of the iterators that the program passes to `next`, by the text of that argument."""
+_active: list[Cursor] = []
+"""The cursors that are inside `next`, innermost last."""
+_recorders: OrderedDict[int, tuple[object, DataRecorder]] = OrderedDict()
+"""The latest recorder of each loader, which knows what earlier epochs have changed."""
+_pid = 0
+
+
+def install() -> None:
+    """Record each pass over a `DataLoader` in the main thread."""
+    global _pid
+    _pid = os.getpid()
+    DataLoader.__iter__ = lambda loader: LoaderPass(loader) if _is_main_thread() else open_loader(loader)  # type: ignore[method-assign, assignment, return-value]
+
+
+def _is_main_thread() -> bool:
+    return os.getpid() == _pid and threading.current_thread() is threading.main_thread()
+
+
+def advance_named(next_: Callable[..., Any], text: str, iterator: Any, *default: Any) -> Any:
+    """Do as `next`, and count the item. An iterator that another cursor advances is part of that one."""
+    if next_ is not next or _active or not _is_main_thread() or not isinstance(iterator, Iterator):
+        return next_(iterator, *default)
+    cursor = next((cursor for cursor in named.values() if cursor.iterator is iterator), None)
+    if cursor is None:
+        cursor = named[text] = Cursor(text, iterator)
+    return next(cursor, *default)
+
+
+@dataclass(slots=True)
+class _LoaderUse:
+    """The passes that one cursor has made over one loader, and what remains of them during a seek."""
+
+    current: LoaderPass
+    lengths: list[int] = field(default_factory=list)
+    """The number of batches of each earlier pass."""
+    replay: _Replay | None = None
+
+
+@dataclass(slots=True)
+class _Replay:
+    lengths: list[int]
+    recorder: DataRecorder
+    iterator: Iterator[Any]
+    batches: list[Any]
+    offset: int
+
+
+class LoaderPass:
+    """Stands for the iterator of a `DataLoader`."""
+
+    def __init__(self, loader: Any) -> None:
+        self.loader = loader
+        self.length = find_length(loader)
+        self.count = 0
+        _, earlier = _recorders.get(id(loader), (None, None))
+        self.recorder = earlier.fork() if earlier else _create_recorder(_UNUSED_CHECKS)
+        self.iterator: Iterator[Any] | None = None
+        if not (_active and _active[0].is_replaying(loader)):
+            self.recorder.start_epoch(loader)
+            self.iterator = open_loader(loader)
+            self._remember()
+
+    def _remember(self) -> None:
+        _recorders[id(self.loader)] = (self.loader, self.recorder)
+        _recorders.move_to_end(id(self.loader))
+        if len(_recorders) > _MAX_LOADERS:
+            _recorders.popitem(last=False)
+
+    def __iter__(self) -> LoaderPass:
+        return self
+
+    def __len__(self) -> int:
+        return len(self.loader)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(vars(self).get("iterator"), name)
+
+    def __next__(self) -> Any:
+        use = _active[0].find_use(self) if _active and _is_main_thread() else None
+        if use is not None and use.replay is not None:
+            return self._replay(use, use.replay)
+        assert self.iterator is not None
+        self.recorder.begin_load()
+        batch = next(self.iterator)
+        self.recorder.end_load(batch)
+        self.count += 1
+        return batch
+
+    def _replay(self, use: _LoaderUse, replay: _Replay) -> Any:
+        is_last_pass = len(use.lengths) >= len(replay.lengths)
+        remaining = (
+            replay.recorder.batches - replay.offset if is_last_pass else replay.lengths[len(use.lengths)]
+        ) - self.count
+        if remaining <= 0 and is_last_pass:
+            self.finish_replay(use, replay)
+            return next(self)
+        if remaining <= 0:
+            raise StopIteration
+        self.count += 1
+        return replay.batches[-min(remaining, len(replay.batches))]
+
+    def finish_replay(self, use: _LoaderUse, replay: _Replay) -> None:
+        """Continue with the iterator that is at the recorded batch."""
+        use.replay = None
+        self.iterator = replay.iterator
+        self.recorder = replay.recorder
+        self.length = None if self.length is None else self.length + replay.offset
+        self.recorder.finish_resume()
+        self._remember()
+
+
+def _create_recorder(checks: RecoveryChecks) -> DataRecorder:
+    def record(name: str, read: Callable[[], object]) -> None:
+        if _active and _is_main_thread():
+            _active[0].record_batch(name, read)
+
+    return DataRecorder(checks, on_load=record)
+
+
+class Cursor:
+    """An iterator that counts its items.
+
+    Attributes:
+        iterator: The program's iterator.
+        count: The number of items so far.
+    """
+
+    def __init__(self, name: str, iterator: Iterator[Any]) -> None:
+        self._name = name
+        self.iterator = iterator
+        self.count = 0
+        self._uses: dict[int, _LoaderUse] = {}
+        self._number: int | None = None
+        """The last item, if it is an integer. A program that resumes by itself starts such a loop elsewhere."""
+        self._digests: BatchDigests | None = None
+        self._first_rng = self._last_rng = b""
+        self._unread: list[Mapping[str, Any]] = []
+        """During a seek, the records of the loaders that the iterator has not asked for a batch yet."""
+        self._start_replay: Callable[[LoaderPass, Mapping[str, Any]], _Replay] | None = None
+        self._offset = 0
+        self._put_back: list[Any] = []
+
+    def __iter__(self) -> Cursor:
+        return self
+
+    def __next__(self) -> Any:
+        is_plain = not self._uses and self._number is None
+        rng = capture_rng() if is_plain else b""
+        item = self._take()
+        self._first_rng = self._first_rng if self.count > 1 else rng
+        self._last_rng = rng
+        self._number = item if type(item) is int else None
+        self._digests = BatchDigests(item) if not self._uses and self._number is None else None
+        if self._digests is not None:
+            self.record_batch("an item", self._digests.read)
+        return item
+
+    def _take(self) -> Any:
+        _active.append(self)
+        try:
+            item = self._put_back.pop() if self._put_back else next(self.iterator)
+        finally:
+            _active.pop()
+        self.count += 1
+        return item
+
+    def record_batch(self, name: str, read: Callable[[], object]) -> None:
+        """Let a repetition of the step be compared with this batch."""
+        if self._start_replay is None:
+            on_batch(f"{name} of {self._name} (item {self.count})", read)
+
+    def is_replaying(self, loader: object) -> bool:
+        """Return whether a new pass over a loader only has to yield placeholders."""
+        use = self._uses.get(id(loader))
+        return use is not None and use.replay is not None
+
+    def find_use(self, current: LoaderPass) -> _LoaderUse:
+        """Note that the iterator takes a batch from this pass."""
+        if (use := self._uses.get(id(current.loader))) is None:
+            use = self._uses[id(current.loader)] = _LoaderUse(current)
+            if self._unread and self._start_replay is not None:
+                use.replay = self._start_replay(current, self._unread.pop(0))
+        elif use.current is not current:
+            use.lengths.append(use.current.count)
+            use.current = current
+        return use
+
+    def capture(self) -> dict[str, Any]:
+        """Return the position as numbers, strings and bytes."""
+        loaders = [
+            {"lengths": use.lengths, "length": use.current.length, "record": use.current.recorder.capture()}
+            for use in self._uses.values()
+        ]
+        digests = self._digests.read() if self._digests is not None else {}
+        rng = [] if self._uses else [self._first_rng, self._last_rng]
+        return {"count": self.count, "number": self._number, "digests": digests, "rng": rng, "loaders": loaders}
+
+    def seek(self, position: Mapping[str, Any], checks: RecoveryChecks, on_item: Callable[[], None]) -> Any:
+        """Advance to the result of `capture`, and return the item that was last taken there. This draws random numbers.
+
+        Raises:
+            RecoveryError: The iterator ends before that position.
+        """
+        if position["number"] is not None and not position["loaders"]:
+            item = self._seek_number(position["number"], position["count"])
+            checks.add_passed(Check.DATA_POSITION)
+        else:
+            self._start_replay = lambda current, record: self._resume_loader(current, record, checks, on_item)
+            self._unread = list(position["loaders"])
+            for use in self._uses.values():
+                use.replay = self._start_replay(use.current, self._unread.pop(0)) if self._unread else None
+            item = self._seek_count(position, on_item)
+            self._finish_seek(position, item, checks)
+        self.count = position["count"]
+        self._number = position["number"]
+        return item
+
+    def _seek_number(self, number: int, count: int) -> int:
+        for item in itertools.islice(self.iterator, max(count, number + 1)):
+            if item == number:
+                return number
+            if not self.count and type(item) is int and item > number:  # The program has resumed at a later number.
+                self._put_back = list(range(item, number, -1))
+                return number
+            self.count += 1
+        if self.count:
+            raise RecoveryError(f"{self._name} does not yield {number} again, at which training had stopped")
+        return number
+
+    def _seek_count(self, position: Mapping[str, Any], on_item: Callable[[], None]) -> Any:
+        item = None
+        self._first_rng, self._last_rng = position["rng"] or (b"", b"")
+        while self.count < position["count"] - self._offset:
+            rng = self._last_rng if self.count == position["count"] - 1 else b"" if self.count else self._first_rng
+            if rng:
+                restore_rng(rng)
+            try:
+                item = self._take()
+            except StopIteration:
+                raise RecoveryError(
+                    f"{self._name} ends after {self.count} items, but training had stopped at item "
+                    f"{position['count']}. It must yield the same items each time the script runs"
+                ) from None
+            on_item()
+        if self.count > position["count"] - self._offset and item is not None:  # The program had skipped them all.
+            self._put_back = [item]
+        return item
+
+    def _finish_seek(self, position: Mapping[str, Any], item: Any, checks: RecoveryChecks) -> None:
+        is_exact = not self._unread
+        for use in self._uses.values():
+            if (replay := use.replay) is not None:
+                is_exact &= (use.lengths, use.current.count + replay.offset) == (
+                    replay.lengths,
+                    replay.recorder.batches,
+                )
+                use.current.finish_replay(use, replay)
+        self._start_replay = None
+        if position["digests"] and item is not None:
+            self._digests = BatchDigests(item)
+            is_exact = self._digests.read() == position["digests"]
+            if is_exact:
+                checks.add_passed(Check.DATA_POSITION)
+        if not is_exact:
+            checks.add_not_restored(
+                f"the position of {self._name} (item {position['count']} differs when it is repeated)"
+            )
+
+    def _resume_loader(
+        self, current: LoaderPass, saved: Mapping[str, Any], checks: RecoveryChecks, on_item: Callable[[], None]
+    ) -> _Replay:
+        loader = current.loader
+        current.iterator = None  # This ends its workers.
+        recorder = _create_recorder(checks)
+        recorder.load(saved["record"])
+        # A program that resumes by itself may have made a shorter loader, which leaves out the first batches.
+        offset = self._offset = max(0, (saved["length"] or 0) - (current.length or saved["length"] or 0))
+        skipped = recorder.count_skippable_batches(reads_ahead=True)
+        if offset >= recorder.batches:
+            recorder.move_to(offset)
+
+        def open_at(first: int) -> Iterator[Any]:
+            batches = open_loader(loader)
+            can_skip = can_skip_batches(batches)
+            early = (skip_batch(batches) if can_skip else next(batches) for _ in range(offset, first))
+            return itertools.chain([None] * offset, early, batches)
+
+        methods = [ResumeMethod(0, lambda: open_at(skipped))]
+        if skipped > offset and not loader.num_workers:  # Loading a sample may have changed the dataset.
+            methods.append(ResumeMethod(0, lambda: open_at(0)))
+        resumed = recorder.resume(_ALONE, loader, methods, on_batch=on_item)
+        return _Replay(list(saved["lengths"]), recorder, resumed.iterator, resumed.batches or [None], offset)

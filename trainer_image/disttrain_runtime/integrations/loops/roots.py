@@ -1,0 +1,236 @@
+"""Finds the models, the optimizers and the other training state of a loop, from the variables of its frame.
+
+The tracker stops at the wrappers of frameworks, so this search looks through them, and names what is behind them.
+"""
+
+from __future__ import annotations
+
+import types
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from types import FrameType, SimpleNamespace
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+from torch.utils.data import DataLoader, Dataset, Sampler
+from typing_extensions import override
+
+from disttrain_runtime.integrations.loops.cursor import open_loader
+from disttrain_runtime.integrations.loops.variables import list_live_names, read_frame
+from disttrain_runtime.recovery.dtensors import is_dtensor
+from disttrain_runtime.recovery.snapshot.graph import BASE_ATTRIBUTES
+from disttrain_runtime.recovery.snapshot.kinds import SCALAR_TYPES, Adapter, Kind, classify_type, is_script_module
+from disttrain_runtime.recovery.snapshot.tracker import StateRoots
+from disttrain_runtime.torch_compat.data import LOADER_ITERATOR
+from disttrain_runtime.torch_compat.fsdp import list_sharded_parameters
+
+_WRAPPER_PACKAGES = ("accelerate", "lightning", "lightning_fabric")
+_UNSUPPORTED = {
+    "DeepSpeedEngine": "the model is trained by DeepSpeed",
+    "FullyShardedDataParallel": "the model is sharded by FSDP1. Use fully_shard instead",
+}
+_MAX_OBJECTS = 20_000
+_MAX_ITEMS = 256
+_MAX_DEPTH = 8
+
+
+@dataclass(slots=True)
+class LoopObjects:
+    """What a loop can reach, by paths that are the same in every process.
+
+    Attributes:
+        variables: The variables of its frame that it or later code may read.
+        optimizers: The outermost ones, apart from the wrappers of frameworks.
+        models: The modules that have the optimizers' parameters, without their wrappers.
+        others: Schedulers, loss scalers, generators and further modules.
+        wrappers: The objects of frameworks, DDP wrappers, loaders and samplers. Only their counters are state.
+        obstacle: Why the loop cannot be resumed, or an empty string.
+    """
+
+    variables: dict[str, Any]
+    optimizers: list[Optimizer] = field(default_factory=list)
+    models: dict[str, nn.Module] = field(default_factory=dict)
+    others: dict[str, object] = field(default_factory=dict)
+    wrappers: dict[str, Any] = field(default_factory=dict)
+    obstacle: str = ""
+
+    @property
+    def parameters(self) -> list[Tensor]:
+        """The parameters of the models, under FSDP2 the sharded ones."""
+        return [parameter for model in self.models.values() for parameter in list_sharded_parameters(model).values()]
+
+    @property
+    def is_sharded(self) -> bool:
+        """Whether the ranks hold different parts of a model."""
+        return any(map(is_dtensor, self.parameters))
+
+    @property
+    def ddp_wrappers(self) -> list[DistributedDataParallel]:
+        """The DDP wrappers."""
+        return [value for value in self.wrappers.values() if isinstance(value, DistributedDataParallel)]
+
+    def build_roots(self, frame: FrameType, namespace: object, is_restored: Callable[[object], bool]) -> StateRoots:
+        """Return the roots, given the loop's frame and the object that holds the variables of all frames."""
+        objects: dict[str, object] = {"variables": namespace}
+        if "self" in self.variables:  # A root is entered whichever library it belongs to.
+            objects["self"] = self.variables["self"]
+        objects[frame.f_code.co_name.replace("<module>", "__main__")] = SimpleNamespace(**self.variables)
+        if frame.f_code.co_name != "<module>":
+            objects["the loop's function"] = _as_function(frame)
+        objects |= self.others | {"the counters of the wrappers": _Counters(self.wrappers)}
+        return StateRoots(
+            models=self.models,
+            objects=objects,
+            get_optimizers=lambda: self.optimizers,
+            excluded={path: value for path, value in self.wrappers.items() if not isinstance(value, Sampler)},
+            is_sharded=self.is_sharded,
+            is_restored=is_restored,
+        )
+
+
+def find_objects(frame: FrameType) -> LoopObjects:
+    """Search from a frame that is about to start a loop."""
+    variables = read_frame(frame, list_live_names(frame))
+    found = LoopObjects({name: value for name, value in variables.items() if not isinstance(value, types.ModuleType)})
+    starts = found.variables | ({} if frame.f_code.co_name == "<module>" else dict(_list_children(_as_function(frame))))
+    modules = {}
+    for path, value in _walk(starts):
+        kind = type(value)
+        names = {base.__name__ for base in kind.__mro__}
+        found.obstacle = found.obstacle or next((text for name, text in _UNSUPPORTED.items() if name in names), "")
+        if _is_wrapper(value):
+            found.wrappers[path] = value
+        elif issubclass(kind, Optimizer):
+            found.optimizers.append(value)
+        elif issubclass(kind, nn.Module):
+            modules[path] = value
+        elif issubclass(kind, LRScheduler | torch.amp.GradScaler) or classify_type(kind) is Kind.GENERATOR:
+            found.others[path] = value
+    inner = {id(child) for optimizer in found.optimizers for _, child in _walk(vars(optimizer), max_depth=1)}
+    found.optimizers = [optimizer for optimizer in found.optimizers if id(optimizer) not in inner]
+    _divide_modules(found, modules)
+    return found
+
+
+def _divide_modules(found: LoopObjects, modules: Mapping[str, nn.Module]) -> None:
+    trained = {id(p) for o in found.optimizers for group in getattr(o, "param_groups", ()) for p in group["params"]}
+    members = {path: list(module.modules()) for path, module in modules.items()}
+    plain = {path: own for path, own in members.items() if not any(map(_is_wrapper, own))}
+    children = {id(child) for own in plain.values() for child in own[1:]}
+    for path, (module, *_) in plain.items():
+        if id(module) not in children:
+            is_trained = not trained.isdisjoint(map(id, list_sharded_parameters(module).values()))
+            (found.models if is_trained else found.others)[path] = module
+
+
+def _is_wrapper(value: object) -> bool:
+    kind = type(value)
+    is_compiled = kind.__name__ == "OptimizedModule"
+    is_framework = kind.__module__.partition(".")[0] in _WRAPPER_PACKAGES and kind.__name__ != "LightningModule"
+    return is_compiled or is_framework or issubclass(kind, DistributedDataParallel | DataLoader | Sampler)
+
+
+def _walk(starts: Mapping[str, Any], max_depth: int = _MAX_DEPTH) -> Iterator[tuple[str, Any]]:
+    queue = deque((path, value, 0) for path, value in starts.items())
+    seen = {id(torch.default_generator): None}
+    while queue and len(seen) < _MAX_OBJECTS:
+        path, value, depth = queue.popleft()
+        if (
+            type(value) in SCALAR_TYPES
+            or id(value) in seen
+            or issubclass(type(value), type | types.ModuleType | Tensor)
+        ):
+            continue
+        seen[id(value)] = value
+        if classify_type(type(value)) is Kind.VALUE:
+            continue
+        yield path, value
+        with suppress(Exception):  # The script's objects may fail in any way when they are inspected.
+            is_function = isinstance(value, types.FunctionType)
+            for name, child in _list_children(value) if depth < max_depth else ():
+                queue.append((name if is_function else f"{path}.{name}", child, depth + 1))
+
+
+def _list_children(value: Any) -> Iterator[tuple[str, Any]]:
+    kind = type(value)
+    package = kind.__module__.partition(".")[0]
+    if issubclass(kind, dict | list | tuple):
+        items = value.items() if isinstance(value, dict) else enumerate(value)
+        if len(value) <= _MAX_ITEMS:
+            yield from ((str(key if type(key) is str else index), item) for index, (key, item) in enumerate(items))
+    elif isinstance(value, types.MethodType):
+        yield from (("self", value.__self__), ("function", value.__func__))
+    elif isinstance(value, types.FunctionType):
+        yield from _list_outer_variables(value)
+    elif issubclass(kind, nn.Module):
+        yield from ((name, item) for name, item in vars(value).items() if name not in BASE_ATTRIBUTES)
+        if any(map(_is_wrapper, value.modules())):
+            yield from value.named_children()
+    elif _is_wrapper(value) or package == "types" or classify_type(kind) in (Kind.OBJECT, Kind.FOREIGN):
+        skipped = ("state", "param_groups") if issubclass(kind, Optimizer) else ()
+        yield from ((n, item) for n, item in vars(value).items() if n not in skipped and not isinstance(item, Dataset))
+    if is_script_module(kind.__module__):
+        yield from ((name, item) for name, item in vars(kind).items() if isinstance(item, types.FunctionType))
+
+
+def _list_outer_variables(function: types.FunctionType) -> Iterator[tuple[str, Any]]:
+    yield "__wrapped__", vars(function).get("__wrapped__")
+    if not is_script_module(function.__globals__.get("__name__")):
+        return
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+        with suppress(ValueError):  # The variable is not assigned yet.
+            yield name, cell.cell_contents
+    codes = [function.__code__]
+    for code in codes:
+        codes += [constant for constant in code.co_consts if isinstance(constant, types.CodeType)]
+        yield from ((name, function.__globals__[name]) for name in code.co_names if name in function.__globals__)
+
+
+def _as_function(frame: FrameType) -> types.FunctionType:
+    """Return a function with the frame's code, through which the global variables that it uses are found."""
+    cells = tuple(types.CellType() for _ in frame.f_code.co_freevars)
+    return types.FunctionType(frame.f_code, frame.f_globals, closure=cells)
+
+
+class _Counters(Adapter):
+    """The numbers and public flags that training changes in wrappers, such as the epoch of Accelerate's loader.
+
+    It also knows which loaders have started their persistent workers, because that draws a random number.
+    """
+
+    def __init__(self, wrappers: Mapping[str, Any]) -> None:
+        self._tables = {path: vars(value) for path, value in wrappers.items() if hasattr(value, "__dict__")}
+        self._loaders = {path: value for path, value in wrappers.items() if issubclass(type(value), DataLoader)}
+        self._initial = self._read_all()
+        self._changed: set[tuple[str, str]] = set()
+
+    def _read_all(self) -> dict[tuple[str, str], Any]:
+        return {
+            (path, name): value
+            for path, table in self._tables.items()
+            for name, value in table.items()
+            if type(value) in (int, float) or (type(value) is bool and not name.startswith("_"))
+        }
+
+    @override
+    def read(self) -> Any:
+        values = self._read_all()
+        self._changed.update(key for key, _ in values.items() - self._initial.items())
+        started = [path for path, loader in self._loaders.items() if vars(loader).get(LOADER_ITERATOR) is not None]
+        return [[*key, values[key]] for key in sorted(self._changed & values.keys())], started
+
+    @override
+    def write(self, state: Any) -> None:
+        numbers, started = state
+        values = {key: self._initial[key] for key in self._changed & self._initial.keys()}
+        for (path, name), value in (values | {(path, name): value for path, name, value in numbers}).items():
+            self._tables[path][name] = value
+        for path in started:
+            if vars(self._loaders[path]).get(LOADER_ITERATOR) is None:
+                open_loader(self._loaders[path])

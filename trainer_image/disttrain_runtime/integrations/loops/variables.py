@@ -1,0 +1,144 @@
+"""`FrameVariables`: gives the tracker the variables of the open loops' frames, and writes them back after a load."""
+
+from __future__ import annotations
+
+import ast
+import ctypes
+import functools
+import inspect
+import linecache
+import sys
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from types import FrameType, ModuleType, SimpleNamespace
+from typing import Any
+
+from torch import Tensor
+
+from disttrain_runtime.integrations.loops.liveness import Names, find_live_variables
+from disttrain_runtime.recovery.snapshot.kinds import SCALAR_TYPES, Kind, classify, is_script_module
+from disttrain_runtime.torch_compat.pytree import tree_leaves
+
+_MAX_SMALL_VALUES = 16
+_REBUILT = frozenset({Kind.RESOURCE, Kind.FUNCTION, Kind.ITERATOR})
+"""The kinds of values that a new process gets by running the code before the loop."""
+
+
+@functools.cache
+def _analyze_file(path: str) -> Mapping[int, Names]:
+    return find_live_variables(ast.parse("".join(linecache.getlines(path))))
+
+
+def list_live_names(frame: FrameType, line: int | None = None) -> Names:
+    """Return the variables that a frame may still read, at its current line or at another one."""
+    return _analyze_file(frame.f_code.co_filename).get(line or frame.f_lineno, frozenset())
+
+
+def read_frame(frame: FrameType, names: Collection[str]) -> dict[str, Any]:
+    """Return those of the frame's own variables that are assigned."""
+    variables = frame.f_locals
+    values = {name: variables[name] for name in sorted(names) if name in variables}
+    if _has_copied_locals(frame) and frame.f_trace is None:
+        variables.clear()  # The copy would keep each variable's value alive until the next step.
+    return values
+
+
+def write_frame(frame: FrameType, values: Mapping[str, Any]) -> None:
+    """Assign to a frame's own variables."""
+    variables = frame.f_locals
+    for name, value in values.items():
+        variables[name] = value
+    if _has_copied_locals(frame):
+        ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
+        variables.clear()
+
+
+def _has_copied_locals(frame: FrameType) -> bool:
+    """Return whether `f_locals` is a copy, as it is for a function before PEP 667."""
+    return sys.version_info < (3, 13) and bool(frame.f_code.co_flags & inspect.CO_OPTIMIZED)
+
+
+def list_frames(outermost: FrameType, loop_frames: Collection[FrameType]) -> list[FrameType]:
+    """Return the program's frames from `outermost` down to the caller, without those of libraries that have no loop."""
+    files = {frame.f_code.co_filename for frame in loop_frames}
+    frames = []
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None:
+        code = frame.f_code
+        is_own = code.co_filename in files or is_script_module(frame.f_globals.get("__name__"))
+        if frame is outermost or (is_own and not code.co_name.startswith("<")):
+            frames.append(frame)
+        frame = frame.f_back if frame is not outermost else None
+    return frames[::-1]
+
+
+class FrameVariables:
+    """The variables of one training call.
+
+    Attributes:
+        namespace: The values by "function.variable", as a root for the tracker.
+        iterators: The iterators in the variables that were last read, which are not in `namespace`.
+        recomputed: The variables that `read_at_update` has left out although they depend on the weights.
+    """
+
+    def __init__(self, assigned: Collection[str]) -> None:
+        """Prepare for a call whose outermost loop assigns to these variables. Its frame's others never change."""
+        self._assigned = frozenset(assigned)
+        self.namespace = SimpleNamespace()
+        self.iterators: dict[str, object] = {}
+        self.recomputed: list[str] = []
+
+    def _list_values(self, frames: Sequence[FrameType], lines: Mapping[FrameType, int]) -> Iterator[tuple[str, Any]]:
+        for index, (prefix, frame) in enumerate(_name_frames(frames)):
+            names = list_live_names(frame, lines.get(frame))
+            for name, value in read_frame(frame, names).items():
+                if (kind := classify(value)) is Kind.ITERATOR:
+                    self.iterators[prefix + name] = value
+                elif kind not in _REBUILT and not isinstance(value, ModuleType) and (index or name in self._assigned):
+                    yield prefix + name, value
+
+    def read(self, frames: Sequence[FrameType]) -> None:
+        """Put the variables that the frames may still read into `namespace`."""
+        self.iterators = {}
+        self._replace(dict(self._list_values(frames, {})))
+
+    def read_at_update(self, frames: Sequence[FrameType], loop_frame: FrameType, loop_line: int) -> None:
+        """Do so in the middle of an iteration. Large values of that iteration are left to its repetition."""
+        values = dict(self._list_values(frames[: frames.index(loop_frame) + 1], {loop_frame: loop_line}))
+        carried = set(map(id, values.values()))
+        self.recomputed = []
+        for key, value in self._list_values(frames, {}):
+            leaves = [] if key in values else tree_leaves(value)
+            if id(value) in carried or _is_small(leaves):
+                values[key] = value
+            elif any(isinstance(leaf, Tensor) and leaf.grad_fn is not None for leaf in leaves):
+                self.recomputed.append(key)
+        self._replace(values)
+
+    def _replace(self, values: Mapping[str, Any]) -> None:
+        vars(self.namespace).clear()
+        vars(self.namespace).update(values)
+
+    def write(self, frames: Sequence[FrameType]) -> None:
+        """Assign what has been loaded into `namespace` to the variables of these frames."""
+        items = vars(self.namespace).items()
+        for prefix, frame in _name_frames(frames):
+            write_frame(frame, {key.removeprefix(prefix): value for key, value in items if key.startswith(prefix)})
+
+
+def read_scalars(frame: FrameType) -> dict[str, Any]:
+    """Return the numbers in the variables that a frame may still read."""
+    return {n: v for n, v in read_frame(frame, list_live_names(frame)).items() if type(v) in (bool, int, float)}
+
+
+def _name_frames(frames: Sequence[FrameType]) -> Iterator[tuple[str, FrameType]]:
+    names = [frame.f_code.co_name.replace("<module>", "__main__") for frame in frames]
+    for index, (name, frame) in enumerate(zip(names, frames, strict=True)):
+        yield name + "'" * names[:index].count(name) + ".", frame
+
+
+def _is_small(leaves: Sequence[Any]) -> bool:
+    sizes = [leaf.numel() if type(leaf) is Tensor else 1 for leaf in leaves]
+    is_plain = all(
+        type(leaf) is Tensor or type(leaf) in SCALAR_TYPES or classify(leaf) is Kind.VALUE for leaf in leaves
+    )
+    return is_plain and sum(sizes) <= _MAX_SMALL_VALUES
