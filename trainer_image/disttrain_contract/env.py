@@ -24,6 +24,8 @@ REPORT_PIPE = PREFIX + "REPORT_PIPE"
 """Path of a pipe to the agent, for a descendant of the command that has not inherited the socket."""
 INSTRUMENTATION = PREFIX + "INSTRUMENTATION"
 """The `InstrumentationLevel` of a command. Unset if nothing is attached."""
+RESUME_LOOPS = PREFIX + "RESUME_LOOPS"
+"""Set to 1 if `RunConfig.resume_loops`. Every Python process reads it as it starts, when parsing RUN is too slow."""
 HEARTBEAT_FILE = PREFIX + "HEARTBEAT_FILE"
 """Path of the agent's in-memory file to which a rank writes its heartbeats and, on request, its stacks."""
 SHARD_FILES = PREFIX + "SHARD_FILES"
@@ -206,6 +208,8 @@ class RunConfig:
     """Whether surviving ranks may keep their process. Each rank reports whether it is able to."""
     require_exact: bool = False
     """Whether the job fails if a recovery leaves state unrestored."""
+    resume_loops: bool = False
+    """Whether the runtime finds the training loops of a command, and resumes them where they stopped."""
     preflight: bool = False
     """Whether a preflight check may need GPU memory while the ranks wait for their next group."""
     spares: bool = True

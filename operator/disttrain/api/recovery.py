@@ -99,6 +99,14 @@ class Recovery(ApiModel):
         "and still compute get more time. The default is 120 s plus twice the time that the "
         "program took to reach its first step. Can be changed at any time.",
     )
+    resume_loops: bool | None = Field(
+        None,
+        description="If true, the runtime finds the training loops of an unchanged script, saves their state, and "
+        "continues them at the step where they stopped. The script needs no checkpoint code. The default is false, "
+        "with which such a script is restarted and must resume by itself. Hugging Face Trainer and Lightning do not "
+        "need this. Requires a command and the instrumentation Full.",
+        json_schema_extra=immutable(),
+    )
     require_exact: bool | None = Field(
         None,
         description="If true, the job fails with the reason InexactRecovery when a recovery or a resume does not "

@@ -400,6 +400,17 @@ SPEC_RULES = (
         "runtime's own loop. Remove the field.",
     ),
     Rule(
+        "!has(self.entrypoint) || !has(self.recovery) || !has(self.recovery.resumeLoops) || !self.recovery.resumeLoops",
+        "spec.recovery.resumeLoops (--resume-loops) applies only to a command, because a job with an entrypoint "
+        "always resumes in the runtime's own loop. Remove it.",
+    ),
+    Rule(
+        "!has(self.recovery) || !has(self.recovery.resumeLoops) || !self.recovery.resumeLoops || "
+        "!has(self.instrumentation) || self.instrumentation == 'Full'",
+        "spec.recovery.resumeLoops (--resume-loops) needs the instrumentation Full, because Observe and None leave "
+        "the script's loops as they are. Remove it, or remove spec.instrumentation.",
+    ),
+    Rule(
         "!has(self.evaluation) || has(self.entrypoint)",
         "spec.evaluation applies only to jobs with an entrypoint, because a command runs its own "
         "evaluation. Remove the field.",

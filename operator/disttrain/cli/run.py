@@ -90,6 +90,13 @@ ResumeOption = Annotated[
     ),
 ]
 Fresh = Annotated[bool, _option("--fresh", help="The same as --checkpoint-resume Never.")]
+ResumeLoops = Annotated[
+    bool | None,
+    _option(
+        "--resume-loops/--no-resume-loops",
+        help="After a failure or a stop, continue the script's own training loops at the step where they were.",
+    ),
+]
 RequireExact = Annotated[
     bool | None,
     _option(
@@ -228,6 +235,7 @@ def run(
     remote: Remote = None,
     resume: ResumeOption = None,
     fresh: Fresh = False,
+    resume_loops: ResumeLoops = None,
     require_exact: RequireExact = None,
     preflight: Preflight = None,
     namespace: options.Namespace = None,
@@ -284,6 +292,7 @@ def run(
         keep=keep,
         resume_job=resume_job,
         resume=Resume.NEVER.value if fresh else resume and resume.value,
+        resume_loops=resume_loops,
         require_exact=require_exact,
         preflight=preflight,
     )

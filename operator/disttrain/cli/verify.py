@@ -81,6 +81,7 @@ def verify(
     filename: run.File = None,
     entrypoint: run.Entrypoint = None,
     seed: run.Seed = None,
+    resume_loops: run.ResumeLoops = None,
     namespace: options.Namespace = None,
     context: options.Context = None,
     kubeconfig: options.Kubeconfig = None,
@@ -130,6 +131,7 @@ def verify(
         access_mode=access_mode and access_mode.value,
         claim=claim,
         seed=seed,
+        resume_loops=resume_loops,
     )
     job = _apply_default_workers(job, is_local=local)
     with session.interrupt_on_signals(), tempfile.TemporaryDirectory(prefix="disttrain-") as temporary:

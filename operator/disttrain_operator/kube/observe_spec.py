@@ -167,6 +167,7 @@ def build_run_config(spec: DistTrainJobSpec, raw_spec: Raw, job: Job) -> env.Run
         grace_seconds=float(job.spec.grace_seconds),
         in_process_recovery=spec.recovery.in_process is not False,
         require_exact=bool(spec.recovery.require_exact),
+        resume_loops=bool(spec.recovery.resume_loops),
         preflight=spec.preflight is not None,
         spares=spec.recovery.spares is not False,
         instrumentation=spec.instrumentation or env.InstrumentationLevel.FULL,

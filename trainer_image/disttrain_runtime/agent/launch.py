@@ -110,7 +110,8 @@ def _instrumentation_env(run: RunConfig, base: Mapping[str, str]) -> dict[str, s
     if run.entrypoint is not None or run.instrumentation == env.InstrumentationLevel.NONE:
         return {}
     path = ":".join(filter(None, [SITE_DIRECTORY, base.get("PYTHONPATH")]))
-    return {"PYTHONPATH": path, env.INSTRUMENTATION: str(run.instrumentation)}
+    loops = {env.RESUME_LOOPS: "1"} if run.resume_loops else {}
+    return {"PYTHONPATH": path, env.INSTRUMENTATION: str(run.instrumentation), **loops}
 
 
 def _launcher_defaults(run: RunConfig) -> dict[str, str]:

@@ -214,6 +214,13 @@ spec:
             - message: spec.instrumentation applies only to a command, because a job with an entrypoint always runs in the
                 runtime's own loop. Remove the field.
               rule: '!has(self.entrypoint) || !has(self.instrumentation) || self.instrumentation == ''Full'''
+            - message: spec.recovery.resumeLoops (--resume-loops) applies only to a command, because a job with an entrypoint
+                always resumes in the runtime's own loop. Remove it.
+              rule: '!has(self.entrypoint) || !has(self.recovery) || !has(self.recovery.resumeLoops) || !self.recovery.resumeLoops'
+            - message: spec.recovery.resumeLoops (--resume-loops) needs the instrumentation Full, because Observe and None
+                leave the script's loops as they are. Remove it, or remove spec.instrumentation.
+              rule: '!has(self.recovery) || !has(self.recovery.resumeLoops) || !self.recovery.resumeLoops || !has(self.instrumentation)
+                || self.instrumentation == ''Full'''
             - message: spec.evaluation applies only to jobs with an entrypoint, because a command runs its own evaluation.
                 Remove the field.
               rule: '!has(self.evaluation) || has(self.entrypoint)'
@@ -356,6 +363,11 @@ spec:
                 (has(oldSelf.recovery) && has(oldSelf.recovery.inProcess))
               message: spec.recovery.inProcess cannot be changed after creation. Delete the job and apply it again; its checkpoints
                 are kept (see spec.checkpoint.resume).
+              fieldPath: .recovery
+            - rule: has(self.recovery) == has(oldSelf.recovery) || (has(self.recovery) && has(self.recovery.resumeLoops))
+                == (has(oldSelf.recovery) && has(oldSelf.recovery.resumeLoops))
+              message: spec.recovery.resumeLoops cannot be changed after creation. Delete the job and apply it again; its
+                checkpoints are kept (see spec.checkpoint.resume).
               fieldPath: .recovery
             - rule: has(self.evaluation) == has(oldSelf.evaluation) && (!has(self.evaluation) || self.evaluation == oldSelf.evaluation)
               message: spec.evaluation cannot be changed after creation. Delete the job and apply it again; its checkpoints
@@ -1633,6 +1645,12 @@ spec:
                       process or after a restart from memory. After that, the next method of recovery is tried. Ranks that
                       have the state and still compute get more time. The default is 120 s plus twice the time that the program
                       took to reach its first step. Can be changed at any time.
+                  resumeLoops:
+                    type: boolean
+                    description: If true, the runtime finds the training loops of an unchanged script, saves their state,
+                      and continues them at the step where they stopped. The script needs no checkpoint code. The default
+                      is false, with which such a script is restarted and must resume by itself. Hugging Face Trainer and
+                      Lightning do not need this. Requires a command and the instrumentation Full.
                   requireExact:
                     type: boolean
                     description: If true, the job fails with the reason InexactRecovery when a recovery or a resume does not
@@ -1752,6 +1770,11 @@ spec:
                   message: spec.recovery.inProcess cannot be changed after creation. Delete the job and apply it again; its
                     checkpoints are kept (see spec.checkpoint.resume).
                   fieldPath: .inProcess
+                - rule: has(self.resumeLoops) == has(oldSelf.resumeLoops) && (!has(self.resumeLoops) || self.resumeLoops ==
+                    oldSelf.resumeLoops)
+                  message: spec.recovery.resumeLoops cannot be changed after creation. Delete the job and apply it again;
+                    its checkpoints are kept (see spec.checkpoint.resume).
+                  fieldPath: .resumeLoops
               evaluation:
                 description: Evaluation during training (entrypoint jobs).
                 type: object

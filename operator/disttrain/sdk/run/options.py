@@ -68,6 +68,7 @@ class JobOptions:
         keep: The number of checkpoints to keep.
         resume_job: An earlier job whose name, folder and checkpoints this run takes over.
         resume: The value of `spec.checkpoint.resume`.
+        resume_loops: Whether the training loops of an unchanged script continue where they stopped.
         require_exact: Whether the job fails if a recovery loses some state, or would lose it.
         preflight: Whether the devices and the network are checked before training and after a hardware fault.
     """
@@ -107,6 +108,7 @@ class JobOptions:
     keep: int | None = None
     resume_job: str | None = None
     resume: str | None = None
+    resume_loops: bool | None = None
     require_exact: bool | None = None
     preflight: bool | None = None
 
@@ -142,8 +144,9 @@ def apply_options(job: Manifest, options: JobOptions) -> Manifest:
         image=options.image, workers=options.workers, processesPerWorker=options.processes_per_worker, seed=options.seed
     )
     spec |= _without_none(runtimeRef={"name": options.runtime} if options.runtime else None, queueName=options.queue)
-    if options.require_exact is not None and isinstance(recovery := spec.get("recovery") or {}, Mapping):
-        spec["recovery"] = {**recovery, "requireExact": options.require_exact}
+    settings = _without_none(resumeLoops=options.resume_loops, requireExact=options.require_exact)
+    if settings and isinstance(recovery := spec.get("recovery") or {}, Mapping):
+        spec["recovery"] = {**recovery, **settings}
     if options.preflight is not None:
         limits = spec.pop("preflight", None) or {}
         spec |= {"preflight": limits} if options.preflight else {}
