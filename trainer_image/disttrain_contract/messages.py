@@ -258,7 +258,7 @@ class Instrumentation:
     """How the runtime is attached to a rank's program. A rank sends it again whenever it changes."""
 
     integration: str
-    """Task, TrainingContext, Trainer, Lightning, or Script for a program that is only observed."""
+    """Task, Trainer, Lightning, Loop, or Script for a program that is only observed."""
     recovery: RecoveryMode
     message: str = ""
     """Which features are off and why, such as an old torch version or FSDP. Empty if there is nothing to say."""

@@ -85,7 +85,7 @@ class Recovery(ApiModel):
     in_process: bool | None = Field(
         None,
         description="Whether training continues from the memory of the survivors when a rank fails. The default is "
-        "true: a Task or TrainingContext recovers in process, and Hugging Face Trainer and Lightning restart from "
+        "true: a Task recovers in process, and Hugging Face Trainer, Lightning and resumable loops restart from "
         "memory. If false, all ranks of a command restart from the newest verified checkpoint, and no survivor writes "
         "one. See status.instrumentation for what applies to the job.",
         json_schema_extra=immutable(),
@@ -143,7 +143,7 @@ class Recovery(ApiModel):
         None,
         ge=1,
         description="Seconds without progress after which a rank counts as hung. Its stack is saved, it is killed and "
-        "the job recovers. For a Task or TrainingContext, the default is the larger of 1.8 s and five times the 99th "
+        "the job recovers. For a Task, the default is the larger of 1.8 s and five times the 99th "
         "percentile of the step time, and 60 s while loading data. Startup, the first steps, saving and evaluation "
         "get more time. If unset, a hang of an unchanged script only sets the Stalled condition, unless a rule has "
         "onReason Hang. A command that reports no steps counts as hung when none of its processes has used CPU or "

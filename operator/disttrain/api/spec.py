@@ -110,8 +110,8 @@ class CheckpointVolume(ApiModel):
 class CheckpointSpec(ApiModel):
     """Where and how often checkpoints are saved, and how many are kept.
 
-    The settings apply to a Task, TrainingContext, Hugging Face Trainer and Lightning. Any other program only gets the
-    volume, and saves with its own code.
+    The settings apply to a Task, Hugging Face Trainer, Lightning and resumable loops (spec.recovery.resumeLoops). Any
+    other program only gets the volume, and saves with its own code.
     """
 
     model_config = ConfigDict(
@@ -512,8 +512,9 @@ class DistTrainJobSpec(ApiModel):
         None,
         description="What is attached to a command that does not import the runtime. Full, the default, observes any "
         "PyTorch program, and adds a restart from memory and verified checkpoints to Hugging Face Trainer and "
-        "Lightning. Observe only counts steps, detects hangs and NaN weights, and makes torch.save atomic. None "
-        "attaches nothing. TrainingContext and explicitly imported integrations work with every value.",
+        "Lightning, and with spec.recovery.resumeLoops to other training loops. Observe only counts steps, detects "
+        "hangs and NaN weights, and makes torch.save atomic. None attaches nothing. Explicitly imported integrations "
+        "work with every value.",
         json_schema_extra=immutable(),
     )
     working_dir: Annotated[str, Field(min_length=1, max_length=1024)] | None = Field(

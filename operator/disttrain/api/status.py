@@ -118,7 +118,8 @@ class InstrumentationStatus(ApiModel):
     """What the runtime has attached to the program, as its ranks report it."""
 
     integration: Annotated[str, Field(max_length=64)] = Field(
-        description="Task, TrainingContext, Trainer, Lightning, or Script for a program that is only observed."
+        description="Task, Trainer, Lightning, Loop for a script with resumable loops, or Script for a program that is "
+        "only observed."
     )
     recovery: Annotated[str, Field(max_length=64)] = Field(
         description="What surviving ranks do after a failure during training. InProcess: they keep their process and "

@@ -157,7 +157,8 @@ def export(
 
     For a Task under any strategy, the folder has the weights or the peft adapter, the configuration, and the files of
     Task.processor. Other models become one model.safetensors. For a Trainer script, it has the newest checkpoint
-    without the training state. For Lightning and other scripts, use cp.
+    without the training state, and for a resumable loop only its model.safetensors. For Lightning and other scripts,
+    use cp.
     """
     from disttrain.sdk import errors
     from disttrain.sdk.export import FolderSource, VolumeSource, export_model

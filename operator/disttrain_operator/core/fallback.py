@@ -34,8 +34,8 @@ _METHOD_ERRORS = frozenset({
 """The failures that state from a survivor can cause."""
 _EXTERNAL_SIGNAL_CODES = (137, 143)
 """The exit codes of SIGKILL and SIGTERM. Other signals are crashes, as when ranks call different collectives."""
-_FRAMEWORKS = ("Trainer", "Lightning")
-"""The integrations whose framework can resume from a verified checkpoint by itself."""
+_FRAMEWORKS = ("Trainer", "Lightning", "Loop")
+"""The integrations whose program can also resume by itself, without the state that the runtime adds."""
 _OUTAGES = ("RemoteUnreachable", "RemoteSlow")
 _SURVIVOR_METHODS = (RecoveryMode.IN_PROCESS, RecoveryMode.SURVIVOR_CHECKPOINT, RecoveryMode.MEMORY)
 

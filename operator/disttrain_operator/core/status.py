@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from datetime import datetime, timedelta
 
+from disttrain_contract.env import InstrumentationLevel
 from disttrain_contract.messages import AgentState, Restore
 from disttrain_operator.core import (
     admission,
@@ -560,8 +561,17 @@ def _describe_start_over(snapshot: JobSnapshot, status: Status, lost: int, resto
         fix = "To resume, it must save to $DISTTRAIN_JOB_DIR and load from there when it starts"
     return (
         f"{subject} started over from step 0 in incarnation {status.incarnation}, which loses "
-        f"{format_count(lost, 'step')}. {fix}"
+        f"{format_count(lost, 'step')}. {fix}{_suggest_resume_loops(snapshot, status, 'To resume without a change')}"
     )
+
+
+def _suggest_resume_loops(snapshot: JobSnapshot, status: Status, purpose: str) -> str:
+    """Return a sentence to append that names `spec.recovery.resumeLoops`, or nothing if that would not help."""
+    run = snapshot.job.run
+    is_script = status.instrumentation is not None and status.instrumentation.integration == "Script"
+    if not is_script or run.resume_loops or run.instrumentation != InstrumentationLevel.FULL:
+        return ""
+    return f". {purpose}, use --resume-loops or spec.recovery.resumeLoops"
 
 
 # Checkpoints
@@ -573,10 +583,8 @@ def _update_checkpointed(snapshot: JobSnapshot, status: Status, now: datetime) -
     has_trained = status.progress is not None or bool(status.finished)  # Before that, an integration may still attach.
     if spec.checkpoint_settings and has_trained and not program.is_managed(spec, status):
         fields = ", ".join(f"spec.checkpoint.{name}" for name in spec.checkpoint_settings)
-        message = (
-            f"the program saves and loads its own checkpoints, so {fields} "
-            "cannot be applied. That requires Hugging Face Trainer, Lightning, TrainingContext or a Task"
-        )
+        message = f"the program saves and loads its own checkpoints, so {fields} cannot be applied"
+        message += _suggest_resume_loops(snapshot, status, "To have them applied")
         return set_job_condition(snapshot, status, ConditionType.CHECKPOINTED, False, "NotManaged", message, now)
     if not snapshot.job.spec.has_storage or problem is None:
         return update_committed(snapshot, status, now)

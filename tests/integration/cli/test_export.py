@@ -157,6 +157,14 @@ def test_trainer_lightning_and_other_scripts(cli: Cli, job_dir: Path) -> None:
     assert not Path("other").exists()
 
 
+def test_loop_exports_only_its_model(cli: Cli, job_dir: Path) -> None:
+    write_checkpoint(job_dir, 10, {"model.safetensors": b"weights", "position.json": b"{}"}, "Loop")
+    assert cli("export", "mnist", "out").code == 0
+    assert read_files(Path("out")) == {"model.safetensors": b"weights"}
+    write_checkpoint(job_dir, 20, {"position.json": b"{}"}, "Loop")
+    assert "not sharded" in cli("export", str(job_dir), "other").err
+
+
 def write_sharded_checkpoint(job_dir: Path, shard: str = "pytorch_model_fsdp_0/.metadata") -> Path:
     """Write a checkpoint whose shard is a pickled list. A converter that has read it complains about that type."""
     plan = ExportPlan(weights={"model.safetensors": {}})

@@ -29,6 +29,7 @@ NOT_REASONS = {
     "All", "Always", "Fail", "Ignore", "None", "RestartGroup", "ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod",
     # Values of other status fields.
     "Failed", "Resizing", "Stalled", "Succeeded", "SucceededWithNaN", "Task", "TrainingContext", "Trainer", "Lightning",
+    "Loop", "Script",
     # Words in the status of claims and pods.
     "Bound", "Mi", "StorageClass", "ContainerCannotRun", "OOMKilled", "StartError",
     # Reasons in the status of Kueue's Workloads.

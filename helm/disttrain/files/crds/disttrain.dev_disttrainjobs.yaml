@@ -543,9 +543,10 @@ spec:
                 - None
                 type: string
                 description: What is attached to a command that does not import the runtime. Full, the default, observes any
-                  PyTorch program, and adds a restart from memory and verified checkpoints to Hugging Face Trainer and Lightning.
-                  Observe only counts steps, detects hangs and NaN weights, and makes torch.save atomic. None attaches nothing.
-                  TrainingContext and explicitly imported integrations work with every value.
+                  PyTorch program, and adds a restart from memory and verified checkpoints to Hugging Face Trainer and Lightning,
+                  and with spec.recovery.resumeLoops to other training loops. Observe only counts steps, detects hangs and
+                  NaN weights, and makes torch.save atomic. None attaches nothing. Explicitly imported integrations work with
+                  every value.
               workingDir:
                 maxLength: 1024
                 minLength: 1
@@ -1634,7 +1635,7 @@ spec:
                   inProcess:
                     type: boolean
                     description: 'Whether training continues from the memory of the survivors when a rank fails. The default
-                      is true: a Task or TrainingContext recovers in process, and Hugging Face Trainer and Lightning restart
+                      is true: a Task recovers in process, and Hugging Face Trainer, Lightning and resumable loops restart
                       from memory. If false, all ranks of a command restart from the newest verified checkpoint, and no survivor
                       writes one. See status.instrumentation for what applies to the job.'
                   inProcessTimeoutSeconds:
@@ -1751,12 +1752,11 @@ spec:
                     minimum: 1
                     type: integer
                     description: Seconds without progress after which a rank counts as hung. Its stack is saved, it is killed
-                      and the job recovers. For a Task or TrainingContext, the default is the larger of 1.8 s and five times
-                      the 99th percentile of the step time, and 60 s while loading data. Startup, the first steps, saving
-                      and evaluation get more time. If unset, a hang of an unchanged script only sets the Stalled condition,
-                      unless a rule has onReason Hang. A command that reports no steps counts as hung when none of its processes
-                      has used CPU or written output for this long. Existing pods keep their value, so suspend and resume
-                      the job to apply a change.
+                      and the job recovers. For a Task, the default is the larger of 1.8 s and five times the 99th percentile
+                      of the step time, and 60 s while loading data. Startup, the first steps, saving and evaluation get more
+                      time. If unset, a hang of an unchanged script only sets the Stalled condition, unless a rule has onReason
+                      Hang. A command that reports no steps counts as hung when none of its processes has used CPU or written
+                      output for this long. Existing pods keep their value, so suspend and resume the job to apply a change.
                   buddyEverySteps:
                     minimum: 0
                     type: integer
@@ -2164,7 +2164,8 @@ spec:
                 type: object
                 properties:
                   integration:
-                    description: Task, TrainingContext, Trainer, Lightning, or Script for a program that is only observed.
+                    description: Task, Trainer, Lightning, Loop for a script with resumable loops, or Script for a program
+                      that is only observed.
                     maxLength: 64
                     type: string
                   recovery:

@@ -9,7 +9,7 @@ from pathlib import Path
 from disttrain.cli import session
 from disttrain.sdk import pending
 from disttrain.sdk.job import Job
-from disttrain_contract.env import ResumePolicy
+from disttrain_contract.env import InstrumentationLevel, ResumePolicy
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.paths import step_dir_name
 from disttrain_operator.core.refusal import INVALID_POD, POD_NOT_ALLOWED
@@ -51,6 +51,18 @@ def _failed_run_suggestions(job: Job, command: Callable[[str], str]) -> Iterator
         yield f"to continue from its checkpoint, add {resume}, and --checkpoint-resume Always if you changed anything"
 
 
+def _would_gain_from_resume_loops(job: Job) -> bool:
+    """Return whether an observed script has lost steps, and the job permits `resumeLoops` but has not set it."""
+    attached = job.status.instrumentation
+    is_full = job.spec.get("instrumentation") in (None, InstrumentationLevel.FULL)
+    is_set = (job.spec.get("recovery") or {}).get("resumeLoops")
+    if attached is None or attached.integration != "Script" or not is_full or is_set:
+        return False
+    last = job.status.recovery.last if job.status.recovery is not None else None
+    restarting = job.condition("Restarting")
+    return bool(last is not None and last.lost_steps) or (restarting is not None and restarting.reason == "StartedOver")
+
+
 def _script_advice(job: Job) -> Iterator[str]:
     """Yield what to do about the findings that do not stop an unchanged script."""
     if job.has_non_finite_weights and not job.failed:
@@ -69,6 +81,11 @@ def _script_advice(job: Job) -> Iterator[str]:
         yield (
             "a recovery would lose state; to fail such a job as soon as that is known, use --require-exact or "
             f"spec.recovery.requireExact ({EXACTNESS_GUIDE})"
+        )
+    if _would_gain_from_resume_loops(job):
+        yield (
+            "the script has lost steps; to continue its loops where they stopped, without changing it, use "
+            "--resume-loops or spec.recovery.resumeLoops"
         )
     if job.is_condition_true("Stalled"):
         yield (

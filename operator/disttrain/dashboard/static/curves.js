@@ -112,8 +112,7 @@ export class CurvePanel {
     return [
       {
         level: "info",
-        message:
-          "This script is only observed, so its loss is unknown. Trainer, Lightning and TrainingContext report it.",
+        message: "This script is only observed, so its loss is unknown.",
       },
     ];
   }

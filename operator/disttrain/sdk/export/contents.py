@@ -68,6 +68,8 @@ def list_contents(folder: Path, *, with_base: bool) -> Contents:
             return _list_converted(checkpoint, with_base=with_base)
         case "Trainer":
             return _list_copied(folder, checkpoint, with_base=with_base)
+        case "Loop":
+            return _list_loop_model(folder, checkpoint, with_base=with_base)
         case framework:
             raise NoModelError(f"it is in the format of {framework}, which only your own class can load")
 
@@ -126,6 +128,20 @@ def _list_copied(folder: Path, checkpoint: StoredCheckpoint, *, with_base: bool)
     return Contents(
         files=files, needed=frozenset({*needed, *copied.values()}), warnings=warnings, conversion=conversion
     )
+
+
+def _list_loop_model(folder: Path, checkpoint: StoredCheckpoint, *, with_base: bool) -> Contents:
+    """Copy the weights of a resumable loop. Its other files are the state of the training."""
+    if MODEL_WEIGHTS not in checkpoint.files:
+        raise NoModelError(f"it has no {MODEL_WEIGHTS}, which a loop saves only for a model that is not sharded")
+    files: dict[str, Chunks] = {
+        MODEL_WEIGHTS: partial(_read_verified, folder, MODEL_WEIGHTS, checkpoint.files[MODEL_WEIGHTS].sha256)
+    }
+    warning = (
+        "this is a checkpoint of the script's loop. A model that the script saves itself may differ from it, as an "
+        "average of the weights does. Use disttrain cp for that one"
+    )
+    return Contents(files=files, needed=frozenset(files), warnings=[warning, *_check_base(files, with_base)])
 
 
 def _read_trainer_plan(folder: Path, checkpoint: StoredCheckpoint) -> ExportPlan:

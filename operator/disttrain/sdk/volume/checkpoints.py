@@ -30,7 +30,7 @@ class CheckpointInfo:
     Attributes:
         path: Its path, as `download` takes it.
         step: The number of completed steps, or None if the name of a script's checkpoint does not contain it.
-        format: `disttrain`, `Trainer` or `Lightning`, or None if its manifest is damaged.
+        format: `disttrain`, `Trainer`, `Lightning` or `Loop`, or None if its manifest is damaged.
         call: The number of the `train()` or `fit()` call that wrote it, if that is known.
         size: Its size in bytes.
         created: When it was written.

@@ -36,7 +36,7 @@ def list_flags(job: CommandJob, seconds: int) -> list[bool | None]:
     return [a.membership and a.membership.uses_plain_resume for a in get_assignments(job.plan(seconds, *pods)).values()]
 
 
-@pytest.mark.parametrize("integration", ["Trainer", "Lightning"])
+@pytest.mark.parametrize("integration", ["Trainer", "Lightning", "Loop"])
 def test_new_error_after_restore_falls_back(integration: str) -> None:
     job = fail_twice(integration=integration)
     assert (job.status.incarnation, job.status.attempts, job.recovery.cause) == (3, 1, "first")
