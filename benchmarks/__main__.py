@@ -29,6 +29,7 @@ BENCHMARKS = {
     "own-loop": Benchmark("recovery.own_loop", "Recovery of a TrainingContext, against torchrun and torchft"),
     "restart-recovery": Benchmark("scripts.real_size", "Recovery of DistilGPT2, against an older commit"),
     "old-version-recovery": Benchmark("scripts.real_size --overlay=transformers-5.6", "The same for transformers 5.6"),
+    "loop-recovery": Benchmark("scripts.loop_recovery", "Recovery of an unchanged DDP loop, against torchrun"),
     "pods": Benchmark("recovery.pods", "Recovery from a deleted pod, against JobSet and an Indexed Job"),
     "script-throughput": Benchmark("scripts.throughput", "Speed of a Trainer without faults, against torchrun"),
     "fsdp-throughput": Benchmark("scripts.throughput fsdp", "The same with FSDP2"),

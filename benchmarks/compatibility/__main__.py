@@ -16,6 +16,7 @@ from benchmarks.targets import record_target
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 RESULTS = REPOSITORY / "benchmarks/results/compatibility.json"
+PROGRAMS = REPOSITORY / "benchmarks/results/loop_programs.json"
 PAGE = REPOSITORY / "docs/compatibility.md"
 LOGS = REPOSITORY / "build/compatibility"
 
@@ -41,7 +42,7 @@ def write_results(stored: dict[str, Result]) -> None:
     """Write the results and the page, and the targets if every recipe has a result."""
     results = {recipe: stored[recipe.name] for recipe in RECIPES if recipe.name in stored}
     RESULTS.write_text(json.dumps({recipe.name: result for recipe, result in results.items()}, indent=1) + "\n")
-    PAGE.write_text(format_page(results))
+    PAGE.write_text(format_page(results, json.loads(PROGRAMS.read_text()) if PROGRAMS.exists() else {}))
     if len(results) < len(RECIPES):
         return
     counts = count_cells(results)

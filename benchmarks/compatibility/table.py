@@ -67,7 +67,7 @@ class CellCounts:
     silent: int
 
 
-def count_cells(results: Mapping[Recipe, Result]) -> CellCounts:
+def count_cells(results: Mapping[Any, Result]) -> CellCounts:
     """Count the cells of the table."""
     cells = [cell for result in results.values() for cell in result["faults"]]
     return CellCounts(len(cells), sum(map(_is_identical, cells)), sum(map(_is_silent, cells)))
@@ -80,8 +80,8 @@ def update_result(recipe: Recipe, previous: Result | None, result: Result) -> Re
     return {**result, "firstTry": (previous or {}).get("firstTry", result)}
 
 
-def format_page(results: Mapping[Recipe, Result]) -> str:
-    """Return the page as Markdown."""
+def format_page(results: Mapping[Recipe, Result], programs: Mapping[str, Result] | None = None) -> str:
+    """Return the page as Markdown, given the results of the recipes and those of public programs."""
     counts = count_cells(results)
     lines = [
         _INTRODUCTION,
@@ -97,7 +97,27 @@ def format_page(results: Mapping[Recipe, Result]) -> str:
             f"{passed} of {len(first)} passed at the first try.\n",
             *_format_table(first),
         ]
+    lines += _format_programs(programs) if programs else []
     return "\n".join(lines) + "\n" + _TOOLS + _SHARDED
+
+
+def _format_programs(programs: Mapping[str, Result]) -> list[str]:
+    counts = count_cells(programs)
+    held_out = [result["first_try"] for result in programs.values() if result["is_held_out"]]
+    lines = [
+        "\n## Public programs with their own loop\n",
+        "These programs were verified in the same way with [`--resume-loops`](guides/own-loops.md), at tiny sizes. "
+        f"{counts.identical} of {counts.total} cells are identical, and {counts.silent} differ without the job's status "
+        f"saying so. Those marked † were chosen after the mechanism was finished, and {sum(held_out)} of these "
+        f"{len(held_out)} passed at the first try.\n",
+        f"| Program | Version | Changed for a CPU | {' | '.join(_FAULTS.values())} | Commit |",
+        "|---" * (len(_FAULTS) + 4) + "|",
+    ]
+    for name, result in programs.items():
+        by_fault = {cell["fault"]: _format_cell(cell) for cell in result["faults"]}
+        about = [name + " †" * result["is_held_out"], result["version"], result["changes"]]
+        lines.append(f"| {' | '.join([*about, *(by_fault[fault] for fault in _FAULTS), result['commit']])} |")
+    return lines
 
 
 def _format_table(rows: Mapping[Recipe, Result]) -> list[str]:
