@@ -114,11 +114,11 @@ class StateRestorer:
         heartbeat.enter(Phase.STARTING, self.start.step)
         return self._loaded
 
-    def preview(self, row: bytes = b"") -> None:
-        """Restore the tracked state without the optimizers and without checks, for code that precedes the real load.
+    def preview(self, row: bytes) -> None:
+        """Approximate the tracked state of an earlier moment, for code that runs before the real load.
 
         Args:
-            row: That of an earlier `RankState`, whose values take precedence.
+            row: That of a `RankState`, or the result of `TrainingSession.pack_counters`.
         """
         checkpoint = self.start.checkpoint
         if checkpoint is None:

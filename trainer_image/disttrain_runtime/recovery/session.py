@@ -257,6 +257,10 @@ class TrainingSession:
         if not self._runtime.config.run.independent_workers:
             raise LaunchError(f"{problem}, or set spec.independentWorkers if that is intended")
 
+    def pack_counters(self) -> bytes:
+        """Return the smallest of the tracked values as they are now, for `restorer.preview`."""
+        return self._state.carried.pack_counters()
+
     def find_lost_state(self) -> list[str]:
         """Return what has changed since the last sync point and cannot be undone, which rules out saving that point."""
         return self._state.carried.find_lost()

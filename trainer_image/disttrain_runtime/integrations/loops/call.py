@@ -75,7 +75,7 @@ class _OpenLoop:
     Attributes:
         name: Its key, and how often its parent's iteration has entered it.
         backward_passes: Those of the call when it was entered.
-        top: The numbers in its frame and the generators at the top of its iteration, unless it is the step loop.
+        top: The small state and the generators at the top of its iteration, if it is around the step loop.
         entered: How often this iteration has entered each inner loop.
         is_on_path: Whether it is one of the loops of the restored position.
     """
@@ -294,9 +294,11 @@ class LoopCall:
 
     def _begin_body(self, current: _OpenLoop, *, is_inside: bool) -> None:
         current.entered.clear()
-        if current.loop.key != self._step_key:
-            current.top = {"numbers": read_scalars(current.loop.frame), "rng": capture_rng()}
-        elif current is not self._step_loop and self._stage not in (_Stage.SEEKING, _Stage.REPEATING):
+        is_resuming = self._stage in (_Stage.SEEKING, _Stage.REPEATING)
+        if all(each.loop.key != self._step_key for each in self._loops):
+            numbers = read_scalars(current.loop.frame)
+            current.top = {"numbers": numbers, "row": self._session.pack_counters(), "rng": capture_rng()}
+        elif current.loop.key == self._step_key and current is not self._step_loop and not is_resuming:
             self._step_loop = current  # A new epoch begins, and what the last one has ended with is not repeated.
             if self._backward_passes == self._synced_passes:
                 self._run_sync_point(is_inside=is_inside)
@@ -329,6 +331,7 @@ class LoopCall:
         inner = (each for each in reversed(self._loops) if each.backward_passes < self._backward_passes)
         self._step_loop = next(inner, self._loops[-1])  # A loop over the optimizers begins after the backward pass.
         self._step_key = self._step_loop.loop.key
+        self._step_loop.top = {}
         self._check_gradients(optimizer)
         if self._calls == self._calls_per_step and self._stage is not _Stage.UPDATED:
             self._stage = _Stage.UPDATING
@@ -498,8 +501,8 @@ class LoopCall:
         target = self._target
         if len(self._loops) < len(target["loops"]):
             # The code before the inner loop must see this iteration's state. Whatever it changes is loaded again.
-            self._preview(b"", load=len(self._loops) == 1)
             current.top = position["top"]
+            self._preview(current.top["row"])
             write_frame(current.loop.frame, current.top["numbers"])
             restore_rng(current.top["rng"])
             return True
@@ -511,7 +514,7 @@ class LoopCall:
             self._load(target["rng"])
             self._stage = _Stage.COMPUTING
         else:
-            self._preview(RankState.decode(self._update["origin"]).row, load=True)
+            self._preview(RankState.decode(self._update["origin"]).row)
             restore_rng(target["rng"])
             self._muted.enter_context(redirect_stdout(io.StringIO()))  # Its loss would not be that of any step.
             self._stage = _Stage.REPEATING
@@ -547,10 +550,9 @@ class LoopCall:
                 reshard(model)  # The next forward pass would use the gathered initial weights.
             dtensors.load_local_tensors(self._list_local_weights(), self._weights)
 
-    def _preview(self, row: bytes, *, load: bool) -> None:
-        if load:
-            self._load_weights()
-            self._session.restorer.preview(row)
+    def _preview(self, row: bytes) -> None:
+        self._load_weights()
+        self._session.restorer.preview(row)
         self._variables.write(self._list_frames())
 
     def _load(self, rng: bytes) -> None:

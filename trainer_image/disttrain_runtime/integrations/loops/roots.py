@@ -77,10 +77,13 @@ class LoopObjects:
 
     def build_roots(self, frame: FrameType, namespace: object, is_restored: Callable[[object], bool]) -> StateRoots:
         """Return the roots, given the loop's frame and the object that holds the variables of all frames."""
+        # An iterator has a cursor instead, and its workers must end when the program replaces it.
+        variables = {name: value for name, value in self.variables.items() if not isinstance(value, Iterator)}
+        self.variables = variables
         objects: dict[str, object] = {"variables": namespace}
         if "self" in self.variables:  # A root is entered whichever library it belongs to.
             objects["self"] = self.variables["self"]
-        objects[frame.f_code.co_name.replace("<module>", "__main__")] = SimpleNamespace(**self.variables)
+        objects[frame.f_code.co_name.replace("<module>", "__main__")] = SimpleNamespace(**variables)
         if frame.f_code.co_name != "<module>":
             objects["the loop's function"] = _as_function(frame)
         objects |= self.others | {"the counters of the wrappers": _Counters(self.wrappers)}

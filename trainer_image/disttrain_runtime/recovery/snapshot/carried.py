@@ -35,7 +35,8 @@ MAX_TABLE_BYTES = 8 * 1024 * 1024
 """The most that the rows which a rank holds take together, unless that leaves each less than `_MIN_ROW_BYTES`."""
 _MIN_ROW_BYTES = 512 * 1024
 _TINY_BYTES = 256
-"""An entry of this size is always sent, because it may begin to differ in any step."""
+_TINY_TEXT = 4096
+"""An entry whose tensors and text are this small is always sent, because it may begin to differ in any step."""
 _MAX_CONSTANT_BYTES = 16 * 1024 * 1024
 """The total size of the constants that are carried in case the script computes others when it runs again."""
 
@@ -230,8 +231,8 @@ class CarriedState:
     def _select_values(self, entries: Mapping[str, Encoded], room: int) -> dict[str, Encoded]:
         values = {}
         for size, key in sorted((entry.nbytes, key) for key, entry in entries.items() if not entry.is_abridged):
-            limit = _TINY_BYTES if key in self._compared_keys else SMALL_BYTES
-            if size <= room and (size <= limit or key in self.rank_local_keys) and key not in self._updated_keys:
+            is_small = _is_tiny(entries[key]) or (key not in self._compared_keys and size <= SMALL_BYTES)
+            if size <= room and (is_small or key in self.rank_local_keys) and key not in self._updated_keys:
                 values[key] = entries[key]
                 room -= size
         return values
@@ -426,11 +427,24 @@ class CarriedState:
         self._inherited = problems
         self.report(replace(export, not_restored=problems), checks)
 
-    def preview(self, export: Export, row: bytes) -> None:
-        """Put the entries of another process in place without checking them, and then the values of an earlier row."""
+    def pack_counters(self) -> bytes:
+        """Return a row with only the tiny entries as they are now, for `preview`. This may wait for the device."""
         if (tracker := self.tracker) is not None:
             with self._guard():
-                tracker.load(export.entries | (_Row.decode(row).values if row else {}), {})
+                tracker.find_changes(is_full=False)
+                entries, _ = tracker.encode(at_sync_point=False, abridge=True)
+                values = {key: entry for key, entry in entries.items() if _is_tiny(entry)}
+                tensors = [tensor.cpu().contiguous() for entry in values.values() for tensor in entry.tensors]
+                return _Row(dict.fromkeys(entries, ""), values, []).encode(tensors)
+        return b""
+
+    def preview(self, export: Export, row: bytes) -> None:
+        """Approximate the state at an earlier `row`, with the export's values where it has none. Nothing is checked."""
+        if (tracker := self.tracker) is not None and row:
+            with self._guard():
+                earlier = _Row.decode(row)
+                later = {key: entry for key, entry in export.entries.items() if key in earlier.checksums}
+                tracker.load(later | earlier.values, {})
 
     def report(self, export: Export, checks: RecoveryChecks) -> None:
         """Record what a restored or rolled back state lacks."""
@@ -454,6 +468,10 @@ class CarriedState:
             key for key, entry in live.items() if key != MODES and not _has_same_tensors(entry, export.entries[key])
         ]
         return [*names, *map(tracker.describe, [*differing, *list_other_constants()])]
+
+
+def _is_tiny(entry: Encoded) -> bool:
+    return not entry.is_abridged and len(entry.text) <= _TINY_TEXT and entry.nbytes - len(entry.text) <= _TINY_BYTES
 
 
 def _has_same_tensors(first: Encoded, second: Encoded) -> bool:
