@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from tests.support.harness.local_run import OUT, SCRIPTS, LocalRun, find_condition, reference_digests
+from tests.support.harness.local_run import ONE_POD, OUT, SCRIPTS, LocalRun, find_condition, reference_digests
 
 pytestmark = pytest.mark.torch
 more = pytest.mark.more
@@ -48,3 +48,78 @@ def test_loop_continues_exactly(tmp_path, kind, ranks, faults, restores):
     assert restores in (None, list_restores(run))
     assert find_condition(job, "Recoverable")["status"] == "True"
     assert find_condition(job, "RecoveryExact")["status"] == "True"
+
+
+MARKED = """
+import os, signal, sys, time
+import torch, torch.distributed as dist
+from disttrain_runtime import log_metrics, resumable
+
+dist.init_process_group("gloo")
+rank = dist.get_rank()
+torch.manual_seed(0)
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))
+torch.manual_seed(rank)
+optimizer = torch.optim.Adam(model.parameters(), 0.1)
+total = step = 0
+for epoch in resumable(range(4)):
+    for index, batch in enumerate(resumable(torch.utils.data.DataLoader(torch.arange(24.0).view(6, 4), shuffle=True))):
+        loss = model(batch).square().mean()
+        optimizer.zero_grad()
+        loss.backward()
+        optimizer.step()
+        step += 1
+        total += index * loss.item()
+        log_metrics(loss=loss, total=total)
+        time.sleep(float(os.environ.get("STEP_SECONDS", "0")))
+if rank == 1 and os.environ.get("DISTTRAIN_INCARNATION") == os.environ.get("DIES_AFTER_LOOP", "never"):
+    os.kill(os.getpid(), signal.SIGKILL)
+dist.barrier()
+digest = hash((total, *model.module.weight[0].tolist())) % 2**32
+print(f"final rank={rank} world=2 step={step} digest={digest}\\n", end="")
+"""
+
+
+def write_script(folder, text):
+    (folder / "train.py").write_text(text)
+    return folder / "train.py"
+
+
+def test_marked_loop_saves_on_sigterm_and_is_not_repeated(tmp_path):
+    """`-B` rules out the fork server, so the interpreter itself would run the script."""
+    script = write_script(tmp_path, MARKED)
+    with LocalRun(tmp_path, ["python", "-B", script], env={"STEP_SECONDS": "0.3"}, **ONE_POD) as run:
+        run.wait_for_step(2)
+        run.terminate()
+        stopped = run.wait()["status"]
+    assert 2 <= (saved := stopped["checkpoint"]["lastCommitted"]["step"]) == stopped["progress"]["step"] < 24
+    with LocalRun(tmp_path, ["python", "-B", script], env={"DIES_AFTER_LOOP": "1"}, **ONE_POD) as run:
+        job = run.wait()
+    assert list_restores(run) == [f"checkpoint {saved}", "checkpoint 24"]
+    assert run.digests == reference_digests(script)
+    assert find_condition(job, "RecoveryExact")["status"] == "True"
+    assert [step for step, _ in run.curves.logged["total"]][-1] == 24
+
+
+@more
+def test_changed_source_starts_over_and_says_so(tmp_path):
+    script = write_script(tmp_path, MARKED)
+    with LocalRun(tmp_path, ["python", script], env={"STEP_SECONDS": "0.3"}, **ONE_POD) as run:
+        run.wait_for_step(2)
+        run.terminate()
+        run.wait()
+    write_script(tmp_path, MARKED.replace("range(4)", "range(1, 4)"))
+    with LocalRun(tmp_path, ["python", script], checkpoint={"resume": "Always"}, **ONE_POD) as run:
+        run.wait()
+    assert run.digests == reference_digests(script)
+    assert not list_restores(run)
+    assert "another training call" in run.log
+
+
+@more
+def test_loop_that_is_not_found_is_named_early(tmp_path):
+    text = "import torch\np = torch.ones(1, requires_grad=True)\no = torch.optim.SGD([p])\n[o.step() for _ in range(9)]"
+    with LocalRun(tmp_path, ["python", write_script(tmp_path, text)], workers=1, recovery={"resumeLoops": True}) as run:
+        status = run.wait()["status"]
+    assert status["state"] == "Succeeded"
+    assert "an optimizer steps outside the loops that were found" in status["instrumentation"]["message"]

@@ -9,7 +9,7 @@ from __future__ import annotations
 import dis
 import functools
 import types
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -164,6 +164,8 @@ class ObjectGraph:
         return self._enter_container(path, value) if kind in (Kind.CONTAINER, Kind.TUPLE) else ()
 
     def _enter_container(self, path: str, container: Any) -> Iterator[tuple[str, Any]]:
+        if isinstance(container, defaultdict):  # Its successor is likely to have the same factory.
+            yield f"{path}.default_factory", container.default_factory
         first = next(iter(container.values() if isinstance(container, dict) else container), None)
         limit = _MAX_TENSOR_ITEMS if _holds_tensors(first, is_named=isinstance(container, dict)) else _MAX_ITEMS
         if len(container) > limit or (limit == _MAX_ITEMS and self._num_items > _MAX_TOTAL_ITEMS):

@@ -1,0 +1,82 @@
+"""Tests which loops are rewritten, that they behave as before, and which of their variables are state."""
+
+from __future__ import annotations
+
+import ast
+import textwrap
+import traceback
+
+import pytest
+
+from disttrain_runtime.instrumentation.loops import marks
+from disttrain_runtime.instrumentation.loops.rewrite import rewrite_loops
+
+
+def rewrite(source: str, *, searches: bool = True) -> ast.Module:
+    tree = ast.parse(textwrap.dedent(source))
+    rewrite_loops(tree, "id", searches=searches)
+    return tree
+
+
+@pytest.mark.parametrize(
+    ("source", "lines"),
+    [
+        ("for x in data:\n loss.backward()", [1]),
+        ("while go:\n scaler.step(optimizer)", [1]),
+        ("for e in r:\n one(e)\ndef one(e):\n for x in d:\n  self.opt.step()", [1, 4]),
+        ("for e in r:\n train_one_epoch(model)", [1]),
+        ("for x in d:\n scale(loss, optimizer)", [1]),
+        ("for e in r:\n scheduler.step()\n model.train()\n save_checkpoint(loss, optimizer)", []),
+        ("@torch.compile\ndef f():\n for x in d:\n  x.backward()", []),
+        ("def f():\n for x in d:\n  yield x.backward()", []),
+    ],
+)
+def test_training_loops_are_found(source: str, lines: list[int]) -> None:
+    assert sorted(node.lineno for node in ast.walk(rewrite(source)) if isinstance(node, ast.With)) == lines
+
+
+def test_only_marked_loops_count_without_the_option() -> None:
+    tree = rewrite("for x in d:\n x.backward()\nfor i, x in enumerate(resumable(d)):\n pass", searches=False)
+    assert [node.lineno for node in ast.walk(tree) if isinstance(node, ast.With)] == [3]
+
+
+def test_rewritten_loop_keeps_its_behavior_and_its_lines() -> None:
+    source = """
+        seen, items = [], iter("ab")
+        while (item := resumable(next(items, None))) is not None:
+            for number in resumable(range(4)):
+                if number == 1:
+                    continue
+                if number == 3 and item == "a":
+                    break
+                seen.append(f"{item}{number}")
+            else:
+                raise KeyError
+    """
+    variables = {"resumable": marks.resumable}
+    with pytest.raises(KeyError) as raised:
+        exec(compile(rewrite(source), "train.py", "exec"), variables)
+    assert variables["seen"] == ["a0", "a2", "b0", "b2", "b3"]
+    assert traceback.extract_tb(raised.tb)[-1][:2] == ("train.py", 11)
+
+
+@pytest.mark.torch
+@pytest.mark.parametrize(
+    ("body", "live"),
+    [
+        ("out = f(x); total += out", {"total"}),
+        ("g(last); last = x", {"last"}),
+        ("if x: best = x\n    g(best)", {"best"}),
+        ("g([out for out in x]); out = x", set()),
+        ("def h(): return scale\n    scale = h()", {"scale"}),
+        ("try:\n        y = f(x)\n    except E:\n        g(y)", {"y", "E"}),
+        ("with f() as y: g(y)", set()),
+        ("result = x", {"result"}),
+        ("kept = x\n    if x: break\n    kept = 0", set()),
+    ],
+)
+def test_variables_that_are_read_again_are_live(body: str, live: set[str]) -> None:
+    from disttrain_runtime.integrations.loops.liveness import find_live_variables
+
+    after = "g(result)" if "result" in body else "pass"
+    assert find_live_variables(ast.parse(f"for x in data:\n    {body}\n{after}"))[1] - {"data", "f", "g"} == live
