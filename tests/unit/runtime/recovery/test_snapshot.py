@@ -337,6 +337,22 @@ def test_large_state_of_a_lost_rank_is_missing(tmp_path):
         ranks[1].state.load(ranks[0].state.pack(ranks[0].sent, 0), ranks[1].sent, is_resized=False, can_refuse=True)
 
 
+def test_small_state_that_begins_to_differ_is_carried():
+    def advance(c):
+        c.value += 1 + c.rank * (c.value[0] >= 2)
+        return 0
+
+    ranks = [Rank(lambda _: torch.zeros(1000), advance, rank) for rank in range(2)]
+    for _ in range(4):
+        train(ranks, 1)
+        assert not ranks[1].state.carried.describe_omitted()
+    ranks[0].state.roll_back(0)
+    new = Rank(lambda _: torch.zeros(1000), advance, 1)
+    new.load_weights(ranks[0])
+    new.state.load(ranks[0].state.pack(ranks[0].sent, 0), ranks[1].sent, is_resized=False, can_refuse=True)
+    assert new.callback.value[0] == 6
+
+
 def test_registered_state_is_carried(tmp_path, monkeypatch):
     monkeypatch.setattr(adapters, "_registered", {})
     averages = []

@@ -158,7 +158,7 @@ class CarriedState:
         """The entries that change between the exchange and the sync point, so that a row has an outdated value."""
         self._sent: dict[str, str] = {}
         self._omitted_keys: set[str] = set()
-        """The entries whose values the last row lacks."""
+        """The entries whose values the last row lacks, and the next one would too."""
         self._num_examined = 0
         self._inherited: list[str] = []
         """What earlier restores have left out. It stays wrong, also if another failure prevents the report."""
@@ -219,7 +219,9 @@ class CarriedState:
         entries, failures = tracker.encode(at_sync_point=False, abridge=True)
         read_checksums = _start_entry_checksums(entries, tracker.copies.hash_part)
         values = self._select_values(entries, max(MAX_TABLE_BYTES // world_size, _MIN_ROW_BYTES))
-        self._omitted_keys = entries.keys() - values.keys()
+        # A small entry that begins to differ is in the rows from then on, so it is no reason to give them up.
+        small = {key for key, entry in entries.items() if entry.nbytes <= SMALL_BYTES and not entry.is_abridged}
+        self._omitted_keys = entries.keys() - values.keys() - (small - self.rank_local_keys)
         tensors = HostCopy([tensor for entry in values.values() for tensor in entry.tensors])
 
         def read() -> bytes:
