@@ -28,6 +28,7 @@ def list_restores(run):
         ),
         ("iterator", 2, "1:forward:4 0:evaluation:8 1:update:11 0+1:forward:18", None),
         pytest.param("workers", 2, "1:forward:7 0:update:11 0+1:forward:18", None, marks=more),
+        pytest.param("prefetcher", 2, "1:forward:3 0:update:6 1:forward:9 0+1:forward:18", None, marks=more),
         pytest.param("sharded", 2, "1:forward:9 0:update:16", None, marks=more),
         pytest.param("accelerate", 2, "1:forward:3 0:update:6 1:evaluation:8 0+1:forward:18", None, marks=more),
         pytest.param("fabric", 2, "1:forward:3 0:update:6 1:evaluation:8 0+1:forward:18", None, marks=more),

@@ -100,7 +100,22 @@ def train_epoch(model, average, loader, optimizer, step):
     return step, mean.total / mean.count
 
 
-def run_epochs(workers=0):
+class Prefetcher:
+    """Reads one batch ahead, and adds noise to it."""
+
+    def __init__(self, loader):
+        self.loader = loader
+
+    def __iter__(self):
+        batches = []
+        for inputs, targets in self.loader:
+            batches.append((inputs + 0.1 * torch.randn(8), targets))
+            if len(batches) > 1:
+                yield batches.pop(0)
+        yield from batches
+
+
+def run_epochs(wrap=lambda loader: loader, **loader_options):
     """Epochs and steps in two functions, with accumulation, an average, and a schedule that follows the losses."""
     model = build_model()
     average = copy.deepcopy(model)
@@ -108,15 +123,25 @@ def run_epochs(workers=0):
     optimizer = torch.optim.AdamW(model.parameters(), 0.02)
     scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, patience=0, threshold=0.3)
     data = Noisy(32 * dist.get_world_size())
-    loader = DataLoader(data, batch_size=4, sampler=DistributedSampler(data), num_workers=workers)
+    loader = DataLoader(data, batch_size=4, sampler=DistributedSampler(data), **loader_options)
     step = 0
     history = []
     for epoch in range(5):
         loader.sampler.set_epoch(epoch)
-        step, mean = train_epoch(wrapper, average, loader, optimizer, step)
+        step, mean = train_epoch(wrapper, average, wrap(loader), optimizer, step)
         scheduler.step(evaluate(wrapper, step))
         history.append(mean)
     return step, [*model.state_dict().values(), *average.parameters(), torch.tensor(history)]
+
+
+def run_workers():
+    """Workers that start in each epoch."""
+    return run_epochs(num_workers=2)
+
+
+def run_prefetcher():
+    """Persistent workers, behind an iterator that reads ahead and draws random numbers."""
+    return run_epochs(Prefetcher, num_workers=2, persistent_workers=True)
 
 
 def run_iterator():
@@ -238,7 +263,7 @@ def run_fabric():
 
 if options.kind not in ("accelerate", "fabric"):
     dist.init_process_group("gloo")
-steps, tensors = run_epochs(workers=2) if options.kind == "workers" else globals()[f"run_{options.kind}"]()
+steps, tensors = globals()[f"run_{options.kind}"]()
 digest = hashlib.sha256(b"".join(tensor.detach().numpy().tobytes() for tensor in tensors)).hexdigest()[:16]
 print(f"final rank={RANK} world={dist.get_world_size()} step={steps} digest={digest}\n", end="", flush=True)
 dist.destroy_process_group()

@@ -21,6 +21,7 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
+from torch.utils.data import DataLoader
 
 from disttrain_contract.stall import Phase
 from disttrain_runtime.checkpoint.framework import CallIdentity, hash_description
@@ -40,6 +41,7 @@ from disttrain_runtime.integrations.loops.variables import (
 from disttrain_runtime.rank.connection import report_fixed_workers
 from disttrain_runtime.recovery import dtensors
 from disttrain_runtime.recovery.client import Start, SyncPoint, TrainingCall
+from disttrain_runtime.recovery.data.recorder import has_random_workers
 from disttrain_runtime.recovery.rank_state import RankState, capture_rng, export_weights, restore_rng
 from disttrain_runtime.recovery.restore import convert_to_recovery_error
 from disttrain_runtime.recovery.session import TrainingSession
@@ -47,6 +49,7 @@ from disttrain_runtime.recovery.snapshot.kinds import Kind, classify
 from disttrain_runtime.recovery.steps import StepPhase
 from disttrain_runtime.serialization.digests import summarize_names
 from disttrain_runtime.torch_compat import ddp as ddp_compat
+from disttrain_runtime.torch_compat.data import LOADER_ITERATOR
 from disttrain_runtime.torch_compat.fsdp import list_sharded_parameters, reshard
 
 INTEGRATION = "Loop"
@@ -560,9 +563,18 @@ class LoopCall:
         self._weights = {}
         self._session.restorer.confirm_restore()
         self._variables.write(self._list_frames())
+        self._check_other_loaders()
         restore_rng(rng)
         self._stage = _Stage.COMPUTING
         self._session.heartbeat.enter(Phase.BETWEEN_STEPS)
+
+    def _check_other_loaders(self) -> None:
+        """Report the persistent workers that no position covers, such as those of an evaluation."""
+        cursors = (*cursor.named.values(), *(each.cursor for each in self._loops))
+        for path, loader in self._objects.wrappers.items() if not self._is_finished else ():
+            is_started = isinstance(loader, DataLoader) and vars(loader).get(LOADER_ITERATOR) is not None
+            if is_started and not any(each and each.uses(loader) for each in cursors) and has_random_workers(loader):
+                self._session.checks.add_unchecked(f"the random state of the persistent workers of {path}")
 
     def _restore_update(self) -> None:
         self._muted.close()

@@ -11,13 +11,13 @@ import itertools
 import os
 import threading
 import time
-from collections import OrderedDict
-from collections.abc import Callable, Iterator, Mapping
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 import torch
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, IterableDataset
 
 from disttrain_runtime.distributed.group import SoloGroup
 from disttrain_runtime.errors import RecoveryError
@@ -26,7 +26,13 @@ from disttrain_runtime.rank.reporting import Reporter
 from disttrain_runtime.recovery.data.digests import BatchDigests
 from disttrain_runtime.recovery.data.recorder import DataRecorder, ResumeMethod, find_length
 from disttrain_runtime.recovery.rank_state import capture_rng, restore_rng
-from disttrain_runtime.torch_compat.data import can_skip_batches, skip_batch
+from disttrain_runtime.torch_compat.data import (
+    LOADER_ITERATOR,
+    call_in_workers,
+    can_skip_batches,
+    has_persistent_workers,
+    skip_batch,
+)
 
 open_loader: Callable[[Any], Iterator[Any]] = DataLoader.__iter__
 _MAX_LOADERS = 16
@@ -82,11 +88,18 @@ class _Replay:
     recorder: DataRecorder
     iterator: Iterator[Any]
     batches: list[Any]
+    rngs: list[bytes]
+    """The global generators after the load of each of `batches`."""
+    workers: list[bytes]
     offset: int
 
 
 class LoaderPass:
-    """Stands for the iterator of a `DataLoader`."""
+    """Stands for the iterator of a `DataLoader`.
+
+    Attributes:
+        workers: The generators with which each persistent worker has begun this pass, unless it is their first.
+    """
 
     def __init__(self, loader: Any) -> None:
         self.loader = loader
@@ -95,7 +108,10 @@ class LoaderPass:
         _, earlier = _recorders.get(id(loader), (None, None))
         self.recorder = earlier.fork() if earlier else _create_recorder(_UNUSED_CHECKS)
         self.iterator: Iterator[Any] | None = None
+        self.workers: list[bytes] = []
         if not (_active and _active[0].is_replaying(loader)):
+            if has_persistent_workers(loader):
+                self.workers = call_in_workers(loader, capture_rng, [()] * loader.num_workers)
             self.recorder.start_epoch(loader)
             self.iterator = open_loader(loader)
             self._remember()
@@ -137,6 +153,8 @@ class LoaderPass:
         if remaining <= 0:
             raise StopIteration
         self.count += 1
+        if remaining <= len(replay.rngs):  # An iterator that reads ahead may augment the batch that it holds back.
+            restore_rng(replay.rngs[-remaining])
         return replay.batches[-min(remaining, len(replay.batches))]
 
     def finish_replay(self, use: _LoaderUse, replay: _Replay) -> None:
@@ -144,6 +162,7 @@ class LoaderPass:
         use.replay = None
         self.iterator = replay.iterator
         self.recorder = replay.recorder
+        self.workers = replay.workers
         self.length = None if self.length is None else self.length + replay.offset
         self.recorder.finish_resume()
         self._remember()
@@ -209,6 +228,10 @@ class Cursor:
         if self._start_replay is None:
             on_batch(f"{name} of {self._name} (item {self.count})", read)
 
+    def uses(self, loader: object) -> bool:
+        """Return whether the iterator has taken a batch from a loader."""
+        return id(loader) in self._uses
+
     def is_replaying(self, loader: object) -> bool:
         """Return whether a new pass over a loader only has to yield placeholders."""
         use = self._uses.get(id(loader))
@@ -228,7 +251,12 @@ class Cursor:
     def capture(self) -> dict[str, Any]:
         """Return the position as numbers, strings and bytes."""
         loaders = [
-            {"lengths": use.lengths, "length": use.current.length, "record": use.current.recorder.capture()}
+            {
+                "lengths": use.lengths,
+                "length": use.current.length,
+                "record": use.current.recorder.capture(),
+                "workers": use.current.workers,
+            }
             for use in self._uses.values()
         ]
         digests = self._digests.read() if self._digests is not None else {}
@@ -310,7 +338,8 @@ class Cursor:
         self, current: LoaderPass, saved: Mapping[str, Any], checks: RecoveryChecks, on_item: Callable[[], None]
     ) -> _Replay:
         loader = current.loader
-        current.iterator = None  # This ends its workers.
+        current.iterator = None  # This ends its workers, unless they are persistent.
+        has_worker_states = _restore_workers(loader, saved["workers"])
         recorder = _create_recorder(checks)
         recorder.load(saved["record"])
         # A program that resumes by itself may have made a shorter loader, which leaves out the first batches.
@@ -328,5 +357,25 @@ class Cursor:
         methods = [ResumeMethod(0, lambda: open_at(skipped))]
         if skipped > offset and not loader.num_workers:  # Loading a sample may have changed the dataset.
             methods.append(ResumeMethod(0, lambda: open_at(0)))
-        resumed = recorder.resume(_ALONE, loader, methods, on_batch=on_item)
-        return _Replay(list(saved["lengths"]), recorder, resumed.iterator, resumed.batches or [None], offset)
+        rngs: deque[bytes] = deque(maxlen=2)
+
+        def end_batch() -> None:
+            rngs.append(capture_rng())
+            on_item()
+
+        resumed = recorder.resume(_ALONE, loader, methods, on_batch=end_batch, has_worker_states=has_worker_states)
+        batches = resumed.batches or [None]
+        return _Replay(list(saved["lengths"]), recorder, resumed.iterator, batches, [*rngs], saved["workers"], offset)
+
+
+def _restore_workers(loader: Any, states: Sequence[bytes]) -> bool:
+    """Prepare persistent workers to repeat the pass that they began with `states`, and return whether they will."""
+    if not loader.persistent_workers or isinstance(loader.dataset, IterableDataset):
+        return False
+    if len(states) != loader.num_workers:  # In their first pass they are seeded when they start.
+        vars(loader)[LOADER_ITERATOR] = None
+        return not states
+    if not has_persistent_workers(loader):
+        open_loader(loader)
+    call_in_workers(loader, restore_rng, [(state,) for state in states])
+    return True

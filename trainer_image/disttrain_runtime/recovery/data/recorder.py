@@ -258,6 +258,7 @@ class DataRecorder:
         *,
         on_batch: Callable[[], None] = lambda: None,
         is_dispatched: bool = False,
+        has_worker_states: bool = False,
     ) -> Resumed:
         """Return the loader to the recorded position, and verify it. This changes the global generators. Collective.
 
@@ -267,6 +268,7 @@ class DataRecorder:
             methods: The method to try first, and optionally another one for the case that its batches differ.
             on_batch: Runs after each batch, to show that the rank is not hung.
             is_dispatched: Whether rank zero loads the batches of all ranks.
+            has_worker_states: Whether the caller has restored the generators of the loader's workers.
 
         Raises:
             RecoveryError: The position is wrong only in processes that have used their loader, so a restart may help.
@@ -293,7 +295,7 @@ class DataRecorder:
                 "ranks restart with new loaders"
             )
         self._report_position(matches[group.rank], self._digest_last_load(resumed))
-        if self._records_rng and matches[group.rank] is Match.EQUAL:
+        if self._records_rng and matches[group.rank] is Match.EQUAL and not has_worker_states:
             # One batch may be equal by chance, although the workers have not drawn the same numbers as before.
             for part in loader if isinstance(loader, list) else [loader]:
                 if (resumed.first or getattr(part, "persistent_workers", False)) and has_random_workers(part):
