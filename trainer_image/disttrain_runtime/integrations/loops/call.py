@@ -45,7 +45,7 @@ from disttrain_runtime.recovery.data.recorder import has_random_workers
 from disttrain_runtime.recovery.rank_state import RankState, capture_rng, export_weights, restore_rng
 from disttrain_runtime.recovery.restore import convert_to_recovery_error
 from disttrain_runtime.recovery.session import TrainingSession
-from disttrain_runtime.recovery.snapshot.kinds import Kind, classify
+from disttrain_runtime.recovery.snapshot.kinds import Kind, add_trainer_package, classify
 from disttrain_runtime.recovery.steps import StepPhase
 from disttrain_runtime.serialization.digests import summarize_names
 from disttrain_runtime.torch_compat import ddp as ddp_compat
@@ -168,6 +168,7 @@ class LoopCall:
         session = self._session
         loop = self._loops[0].loop
         own_step = max(read_optimizer_step(optimizer) or 0 for optimizer in self._objects.optimizers)
+        add_trainer_package(loop.frame.f_globals.get("__name__", "__main__"))
         with ExitStack() as stack:
             start = stack.enter_context(session.protect(self, own_step=own_step))
             report_fixed_workers(session.group.world_size // session.group.local_world_size)

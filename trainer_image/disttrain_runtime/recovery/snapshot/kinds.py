@@ -108,6 +108,14 @@ def get_first_item(value: Any) -> Any:
 
 
 _kinds: dict[type, Kind] = {}
+_trainer_packages: set[str] = set()
+
+
+def add_trainer_package(module: str) -> None:
+    """Treat the objects of the package that runs the training loop, such as its hooks and meters, as state."""
+    if not is_script_module(module) and (package := module.partition(".")[0]) not in _trainer_packages:
+        _trainer_packages.add(package)
+        _kinds.clear()
 
 
 def classify_type(cls: type) -> Kind:
@@ -142,11 +150,12 @@ def _classify_by_base(cls: type) -> Kind | None:
 
 def _classify_by_origin(cls: type) -> Kind:
     package = _get_package(cls)
-    if is_script_module(cls.__module__):
-        is_service = any(_get_package(base) in ("threading", "logging", "multiprocessing") for base in cls.__mro__)
-        return Kind.RESOURCE if is_service else Kind.OBJECT
-    if issubclass(cls, Iterator):
+    is_script = is_script_module(cls.__module__)
+    if not is_script and issubclass(cls, Iterator):
         return Kind.ITERATOR
+    packages = set(map(_get_package, cls.__mro__))
+    if is_script or packages & _trainer_packages:
+        return Kind.RESOURCE if packages & {"threading", "logging", "multiprocessing"} else Kind.OBJECT
     if package in _FRAMEWORKS:
         is_state = cls.__name__.endswith("Config") or (package == "torch" and hasattr(cls, "state_dict"))
         return Kind.OBJECT if is_state else Kind.RESOURCE
