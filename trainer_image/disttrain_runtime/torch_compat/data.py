@@ -6,10 +6,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from torch.utils.data import IterableDataset
+from torch.utils.data import DataLoader, IterableDataset
 from torch.utils.data._utils.pin_memory import pin_memory as pin_memory
 from torch.utils.data._utils.worker import _ResumeIteration
-from torch.utils.data.dataloader import _MultiProcessingDataLoaderIter, _SingleProcessDataLoaderIter
+from torch.utils.data.dataloader import _BaseDataLoaderIter, _MultiProcessingDataLoaderIter
 
 LOADER_ITERATOR = "_iterator"
 """The attribute in which a loader keeps the iterator of its persistent workers."""
@@ -20,14 +20,28 @@ def get_index_sampler(loader: Any) -> Any:
     return loader._index_sampler
 
 
+def has_own_iterators(cls: type[DataLoader[Any]]) -> bool:
+    """Return whether a subclass iterates without `DataLoader.__iter__`, as a stateful loader does."""
+    return {"__iter__", "_get_iterator"} <= vars(cls).keys()
+
+
+def count_yielded(iterator: object) -> int:
+    """Return the index of an iterator's next batch. A loader that has resumed by itself does not start at 0."""
+    return iterator._num_yielded if isinstance(iterator, _BaseDataLoaderIter) else 0
+
+
 def can_skip_batches(iterator: object) -> bool:
-    """Return whether an iterator reads a map-style dataset without workers."""
-    return type(iterator) is _SingleProcessDataLoaderIter and not isinstance(iterator._dataset, IterableDataset)
+    """Return whether an iterator reads a map-style dataset that has no state, without workers."""
+    is_local = isinstance(iterator, _BaseDataLoaderIter) and hasattr(iterator, "_dataset_fetcher")
+    dataset = getattr(iterator, "_dataset", None)
+    return is_local and not isinstance(dataset, IterableDataset) and not hasattr(dataset, "state_dict")
 
 
 def skip_batch(iterator: Any) -> Any:
     """Return the indices of the next batch without loading it."""
-    return iterator._next_index()
+    indices = iterator._next_index()
+    iterator._num_yielded += 1  # A program may save this number as its position.
+    return indices
 
 
 def has_persistent_workers(loader: Any) -> bool:

@@ -125,6 +125,7 @@ class LoopCall:
         """What was recorded after the update that follows `_target`, if that is where training continues."""
         self._weights: Mapping[str, Tensor] = {}
         self._is_finished = False
+        self._has_resumed_itself = False
         self.is_open = False
 
     # The interface of a `SessionClient`
@@ -167,7 +168,9 @@ class LoopCall:
         """Find the state to continue from, and start tracking."""
         session = self._session
         loop = self._loops[0].loop
-        own_step = max(read_optimizer_step(optimizer) or 0 for optimizer in self._objects.optimizers)
+        own_steps = [read_optimizer_step(optimizer) for optimizer in self._objects.optimizers]
+        own_step = max(step or 0 for step in own_steps)
+        self._has_resumed_itself = any(step != 0 for step in own_steps)
         add_trainer_package(loop.frame.f_globals.get("__name__", "__main__"))
         with ExitStack() as stack:
             start = stack.enter_context(session.protect(self, own_step=own_step))
@@ -261,7 +264,7 @@ class LoopCall:
         items = current.cursor = Cursor(f"the loop in line {loop.key.partition(':')[2]}", iter(iterable))
         self._known_iterators |= {id(value): value for value in (iterable, items.iterator) if len(self._loops) == 1}
         if (position := self._find_position(current)) is not None:
-            item = items.seek(position["cursor"], self._session.checks, self._signal_progress)
+            item = self._seek(items, position["cursor"])
             if self._arrive(current, position):
                 yield item
         while True:
@@ -525,6 +528,9 @@ class LoopCall:
         self._synced_passes = self._backward_passes
         return bool(target["is_inside"])
 
+    def _seek(self, items: Cursor, position: Mapping[str, Any]) -> Any:
+        return items.seek(position, self._session.checks, self._signal_progress, must_match=self._has_resumed_itself)
+
     def _seek_iterators(self) -> None:
         frames = self._list_frames()
         for text, position in self._target["iterators"].items():
@@ -536,7 +542,7 @@ class LoopCall:
                 cursor.named[text] = Cursor(text, iterator)
             # The attributes of the script's own iterator are tracked, so it needs only its loaders.
             if position["loaders"] or classify(iterator) is not Kind.OBJECT:
-                cursor.named[text].seek(position, self._session.checks, self._signal_progress)
+                self._seek(cursor.named[text], position)
 
     def _impose_layouts(self, layouts: Sequence[ddp_compat.BucketLayout | None]) -> None:
         self._layouts = list(layouts)

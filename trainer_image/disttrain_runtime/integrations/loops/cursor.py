@@ -7,6 +7,7 @@ through its `DataRecorder`, which verifies it, and until then yields a placehold
 
 from __future__ import annotations
 
+import functools
 import itertools
 import os
 import threading
@@ -14,6 +15,7 @@ import time
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from types import GeneratorType
 from typing import Any
 
 import torch
@@ -24,17 +26,18 @@ from disttrain_runtime.errors import RecoveryError
 from disttrain_runtime.rank.checks import Check, RecoveryChecks
 from disttrain_runtime.rank.reporting import Reporter
 from disttrain_runtime.recovery.data.digests import BatchDigests
-from disttrain_runtime.recovery.data.recorder import DataRecorder, ResumeMethod, find_length
+from disttrain_runtime.recovery.data.recorder import DataRecorder, Match, Resumed, ResumeMethod, find_length
 from disttrain_runtime.recovery.rank_state import capture_rng, restore_rng
 from disttrain_runtime.torch_compat.data import (
     LOADER_ITERATOR,
     call_in_workers,
     can_skip_batches,
+    count_yielded,
+    has_own_iterators,
     has_persistent_workers,
     skip_batch,
 )
 
-open_loader: Callable[[Any], Iterator[Any]] = DataLoader.__iter__
 _MAX_LOADERS = 16
 _ALONE = SoloGroup(0, 1, torch.device("cpu"))
 _UNUSED_CHECKS = RecoveryChecks(Reporter(None, time.monotonic), require_exact=False)
@@ -49,13 +52,46 @@ _active: list[Cursor] = []
 _recorders: OrderedDict[int, tuple[object, DataRecorder]] = OrderedDict()
 """The latest recorder of each loader, which knows what earlier epochs have changed."""
 _pid = 0
+_opening: set[int] = set()
+"""The loaders that are asked for their real iterator."""
 
 
 def install() -> None:
     """Record each pass over a `DataLoader` in the main thread."""
     global _pid
     _pid = os.getpid()
-    DataLoader.__iter__ = lambda loader: LoaderPass(loader) if _is_main_thread() else open_loader(loader)  # type: ignore[method-assign, assignment, return-value]
+    classes: list[type[DataLoader[Any]]] = [DataLoader]
+    for cls in classes:
+        classes += [each for each in cls.__subclasses__() if each not in classes]
+        _record_passes(cls)
+
+    def init_subclass(cls: type[DataLoader[Any]], **options: Any) -> None:
+        super(DataLoader, cls).__init_subclass__(**options)
+        _record_passes(cls)
+
+    DataLoader.__init_subclass__ = classmethod(init_subclass)  # type: ignore[method-assign, assignment]
+
+
+def _record_passes(cls: type[DataLoader[Any]]) -> None:
+    if not has_own_iterators(cls):
+        return
+    iterate = cls.__iter__
+
+    @functools.wraps(iterate)
+    def begin_pass(loader: Any) -> Iterator[Any]:
+        is_recorded = _is_main_thread() and id(loader) not in _opening
+        return LoaderPass(loader) if is_recorded else iterate(loader)
+
+    cls.__iter__ = begin_pass  # type: ignore[method-assign, assignment]
+
+
+def open_loader(loader: Any) -> Iterator[Any]:
+    """Return the real iterator of a loader, without what a subclass puts around it."""
+    _opening.add(id(loader))
+    try:
+        return next(filter(has_own_iterators, type(loader).__mro__)).__iter__(loader)
+    finally:
+        _opening.discard(id(loader))
 
 
 def _is_main_thread() -> bool:
@@ -92,6 +128,7 @@ class _Replay:
     """The global generators after the load of each of `batches`."""
     workers: list[bytes]
     offset: int
+    start: int
 
 
 class LoaderPass:
@@ -105,6 +142,8 @@ class LoaderPass:
         self.loader = loader
         self.length = find_length(loader)
         self.count = 0
+        self.start = 0
+        """How many batches the loader has left out by itself, because the program has loaded its state."""
         _, earlier = _recorders.get(id(loader), (None, None))
         self.recorder = earlier.fork() if earlier else _create_recorder(_UNUSED_CHECKS)
         self.iterator: Iterator[Any] | None = None
@@ -114,6 +153,7 @@ class LoaderPass:
                 self.workers = call_in_workers(loader, capture_rng, [()] * loader.num_workers)
             self.recorder.start_epoch(loader)
             self.iterator = open_loader(loader)
+            self.start = count_yielded(self.iterator)
             self._remember()
 
     def _remember(self) -> None:
@@ -163,6 +203,7 @@ class LoaderPass:
         self.iterator = replay.iterator
         self.recorder = replay.recorder
         self.workers = replay.workers
+        self.start = replay.start
         self.length = None if self.length is None else self.length + replay.offset
         self.recorder.finish_resume()
         self._remember()
@@ -191,12 +232,15 @@ class Cursor:
         self._uses: dict[int, _LoaderUse] = {}
         self._number: int | None = None
         """The last item, if it is an integer. A program that resumes by itself starts such a loop elsewhere."""
+        self._counters = _read_counters(iterator)
+        """The initial attributes of an iterator that only counts. Those that change are its position."""
         self._digests: BatchDigests | None = None
         self._first_rng = self._last_rng = b""
         self._unread: list[Mapping[str, Any]] = []
         """During a seek, the records of the loaders that the iterator has not asked for a batch yet."""
         self._start_replay: Callable[[LoaderPass, Mapping[str, Any]], _Replay] | None = None
         self._offset = 0
+        self._must_match = False
         self._put_back: list[Any] = []
 
     def __iter__(self) -> Cursor:
@@ -256,23 +300,45 @@ class Cursor:
                 "length": use.current.length,
                 "record": use.current.recorder.capture(),
                 "workers": use.current.workers,
+                "start": use.current.start,
             }
             for use in self._uses.values()
         ]
         digests = self._digests.read() if self._digests is not None else {}
         rng = [] if self._uses else [self._first_rng, self._last_rng]
-        return {"count": self.count, "number": self._number, "digests": digests, "rng": rng, "loaders": loaders}
+        return {
+            "count": self.count,
+            "number": self._number,
+            "counters": {n: v for n, v in _read_counters(self.iterator).items() if v != self._counters.get(n)},
+            "digests": digests,
+            "rng": rng,
+            "loaders": loaders,
+        }
 
-    def seek(self, position: Mapping[str, Any], checks: RecoveryChecks, on_item: Callable[[], None]) -> Any:
+    def seek(
+        self, position: Mapping[str, Any], checks: RecoveryChecks, on_item: Callable[[], None], *, must_match: bool
+    ) -> Any:
         """Advance to the result of `capture`, and return the item that was last taken there. This draws random numbers.
 
+        Args:
+            position: The result of `capture`.
+            checks: Receives the outcome.
+            on_item: Runs after each item, to show that the rank is not hung.
+            must_match: Whether the program has resumed by itself. Its iterator may then start anywhere, and its own
+                state is better than a position that no item proves.
+
         Raises:
-            RecoveryError: The iterator ends before that position.
+            RecoveryError: The iterator ends before that position, or `must_match` and its item there differs.
         """
         if position["number"] is not None and not position["loaders"]:
             item = self._seek_number(position["number"], position["count"])
+            if counters := position["counters"]:  # The program may read them, and its own resume may be ahead.
+                vars(self.iterator).update(counters)
+                self._counters = {name: value for name, value in self._counters.items() if name not in counters}
+                self._put_back = []
             checks.add_passed(Check.DATA_POSITION)
         else:
+            self._must_match = must_match
             self._start_replay = lambda current, record: self._resume_loader(current, record, checks, on_item)
             self._unread = list(position["loaders"])
             for use in self._uses.values():
@@ -329,19 +395,44 @@ class Cursor:
             is_exact = self._digests.read() == position["digests"]
             if is_exact:
                 checks.add_passed(Check.DATA_POSITION)
+        elif position["count"] and not position["loaders"]:
+            self._require_match(is_proven=False)
+        self._require_match(is_proven=is_exact)
         if not is_exact:
             checks.add_not_restored(
                 f"the position of {self._name} (item {position['count']} differs when it is repeated)"
+            )
+
+    def _require_match(self, *, is_proven: bool) -> None:
+        if self._must_match and not is_proven:
+            raise RecoveryError(
+                f"the script has resumed by itself, and {self._name} does not yield the item again at which training "
+                "had stopped. Remove the script's own resume, so that its data starts at the beginning"
             )
 
     def _resume_loader(
         self, current: LoaderPass, saved: Mapping[str, Any], checks: RecoveryChecks, on_item: Callable[[], None]
     ) -> _Replay:
         loader = current.loader
-        current.iterator = None  # This ends its workers, unless they are persistent.
-        has_worker_states = _restore_workers(loader, saved["workers"])
         recorder = _create_recorder(checks)
         recorder.load(saved["record"])
+        rngs: deque[bytes] = deque(maxlen=2)
+
+        def end_batch() -> None:
+            rngs.append(capture_rng())
+            on_item()
+
+        def build_replay(resumed: Resumed, offset: int) -> _Replay:
+            self._require_match(is_proven=resumed.match is not Match.DIFFERENT)
+            lengths, batches = list(saved["lengths"]), resumed.batches or [None]
+            return _Replay(
+                lengths, recorder, resumed.iterator, batches, [*rngs], saved["workers"], offset, saved["start"]
+            )
+
+        if current.iterator is not None and not saved["lengths"] and _has_one_pass(loader):
+            return build_replay(_continue_pass(current, current.iterator, recorder, end_batch), 0)
+        current.iterator = None  # This ends its workers, unless they are persistent.
+        has_worker_states = _restore_workers(loader, saved["workers"])
         # A program that resumes by itself may have made a shorter loader, which leaves out the first batches.
         offset = self._offset = max(0, (saved["length"] or 0) - (current.length or saved["length"] or 0))
         skipped = recorder.count_skippable_batches(reads_ahead=True)
@@ -350,27 +441,22 @@ class Cursor:
 
         def open_at(first: int) -> Iterator[Any]:
             batches = open_loader(loader)
-            can_skip = can_skip_batches(batches)
-            early = (skip_batch(batches) if can_skip else next(batches) for _ in range(offset, first))
-            return itertools.chain([None] * offset, early, batches)
+            for _ in _skip(batches, saved["start"] - count_yielded(batches)):
+                on_item()
+            return _Prefixed(itertools.chain([None] * offset, _skip(batches, first - offset)), batches)
 
         methods = [ResumeMethod(0, lambda: open_at(skipped))]
         if skipped > offset and not loader.num_workers:  # Loading a sample may have changed the dataset.
             methods.append(ResumeMethod(0, lambda: open_at(0)))
-        rngs: deque[bytes] = deque(maxlen=2)
-
-        def end_batch() -> None:
-            rngs.append(capture_rng())
-            on_item()
-
         resumed = recorder.resume(_ALONE, loader, methods, on_batch=end_batch, has_worker_states=has_worker_states)
-        batches = resumed.batches or [None]
-        return _Replay(list(saved["lengths"]), recorder, resumed.iterator, batches, [*rngs], saved["workers"], offset)
+        return build_replay(resumed, offset)
 
 
 def _restore_workers(loader: Any, states: Sequence[bytes]) -> bool:
     """Prepare persistent workers to repeat the pass that they began with `states`, and return whether they will."""
     if not loader.persistent_workers or isinstance(loader.dataset, IterableDataset):
+        return False
+    if next(filter(has_own_iterators, type(loader).__mro__)) is not DataLoader:  # Its workers do not tell their states.
         return False
     if len(states) != loader.num_workers:  # In their first pass they are seeded when they start.
         vars(loader)[LOADER_ITERATOR] = None
@@ -379,3 +465,48 @@ def _restore_workers(loader: Any, states: Sequence[bytes]) -> bool:
         open_loader(loader)
     call_in_workers(loader, restore_rng, [(state,) for state in states])
     return True
+
+
+class _Prefixed:
+    """Yields some items before those of a loader's iterator, whose attributes the program may read."""
+
+    def __init__(self, prefix: Iterator[Any], iterator: Iterator[Any]) -> None:
+        self._items = itertools.chain(prefix, iterator)
+        self._wrapped = iterator
+
+    def __iter__(self) -> _Prefixed:
+        return self
+
+    def __next__(self) -> Any:
+        return next(self._items)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(vars(self).get("_wrapped"), name)
+
+
+def _skip(batches: Iterator[Any], count: int) -> Iterator[Any]:
+    """Advance a loader's iterator by one batch for each item, if possible without loading it."""
+    take = skip_batch if can_skip_batches(batches) else next
+    return map(take, itertools.repeat(batches, count))
+
+
+def _has_one_pass(loader: Any) -> bool:
+    """Return whether a sampler holds a running generator, which a new pass does not rewind."""
+    samplers = (loader.sampler, loader.batch_sampler, getattr(loader.batch_sampler, "sampler", None))
+    return any(type(value) is GeneratorType for each in samplers for value in getattr(each, "__dict__", {}).values())
+
+
+def _continue_pass(
+    current: LoaderPass, batches: Iterator[Any], recorder: DataRecorder, on_item: Callable[[], None]
+) -> Resumed:
+    if current.count and current.count >= recorder.batches:
+        return recorder.resume_in_place(current.loader, batches, current.recorder)
+    skipped = _skip(batches, recorder.count_skippable_batches(reads_ahead=True) - current.count)
+    method = ResumeMethod(current.count, lambda: _Prefixed(skipped, batches))
+    return recorder.resume(_ALONE, current.loader, [method], on_batch=on_item)
+
+
+def _read_counters(iterator: object) -> dict[str, int]:
+    """Return the attributes of an iterator that consists of integers."""
+    attributes = getattr(iterator, "__dict__", {})
+    return dict(attributes) if all(isinstance(value, int) for value in attributes.values()) else {}

@@ -16,7 +16,7 @@ import logging
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import torch
@@ -77,6 +77,7 @@ class Resumed:
     iterator: Iterator[Any]
     batches: list[Any]
     first: int = 0
+    match: Match = Match.UNKNOWN
 
 
 @dataclass(slots=True)
@@ -302,6 +303,14 @@ class DataRecorder:
                     self._checks.add_unchecked("the random state of the data loader's workers")
         return resumed
 
+    def resume_in_place(self, loader: object, iterator: Iterator[Any], live: DataRecorder) -> Resumed:
+        """Verify an iterator that the program itself has advanced to the position, given its recorder."""
+        self.watch(loader)
+        *others, recorded = [load.digests for load in self._loads] or [{}]
+        match = compare_batches(recorded, live._loads[-1].read_digests() if live._loads else {}, others)
+        self._report_position(match, recorded)  # The batch is not trained on again, so its augmentation may differ.
+        return Resumed(iterator, [], self.batches, match)
+
     def _try_method(
         self, group: Group, method: ResumeMethod, on_batch: Callable[[], None]
     ) -> tuple[Resumed, list[Match]]:
@@ -329,7 +338,7 @@ class DataRecorder:
         resumed = Resumed(iterator, list(batches), method.first)
         *others, recorded = [load.digests for load in self._loads] or [{}]
         match = compare_batches(recorded, self._digest_last_load(resumed) if is_complete else {}, others)
-        return resumed, [Match(value) for value in group.all_gather_int(match)]
+        return replace(resumed, match=match), [Match(value) for value in group.all_gather_int(match)]
 
     def _digest_last_load(self, resumed: Resumed) -> dict[str, int]:
         return BatchDigests(resumed.batches[-1]).read() if resumed.batches else {}
