@@ -23,7 +23,7 @@ from disttrain_runtime.distributed.group import SoloGroup
 from disttrain_runtime.errors import RecoveryError, StateMismatchError, UsageError
 from disttrain_runtime.rank.checks import RecoveryChecks
 from disttrain_runtime.recovery.rank_state import RankState
-from disttrain_runtime.recovery.snapshot import adapters
+from disttrain_runtime.recovery.snapshot import adapters, kinds
 from disttrain_runtime.recovery.snapshot.records import CheckedState
 from disttrain_runtime.recovery.snapshot.tracker import StateRoots
 
@@ -269,6 +269,17 @@ def test_state_that_cannot_be_carried_is_named(create, advance, tmp_path):
     (description,) = rank.publish().not_restored
     assert "callback.value" in description
     train([rank], 1)
+
+
+def test_object_of_the_trainers_package_is_carried(tmp_path, monkeypatch):
+    monkeypatch.setattr(kinds, "_trainer_packages", set())
+    monkeypatch.setattr(kinds, "_kinds", {})
+    kinds.add_trainer_package(StandardScaler.__module__)
+
+    rank = restart(lambda _: StandardScaler(), lambda c: c.value.partial_fit([[1.0]]).n_samples_seen_, tmp_path)
+
+    assert rank.publish().not_restored == ()
+    assert train([rank], 1) == [[4]]
 
 
 def test_flag_is_not_restored_without_its_object(tmp_path):

@@ -1,0 +1,138 @@
+"""A cursor goes to its position in an iterator that the program has already resumed by itself, or refuses to."""
+
+from __future__ import annotations
+
+import itertools
+import time
+
+import pytest
+import torch
+from torch.utils.data import DataLoader, Sampler
+from torchdata.stateful_dataloader import StatefulDataLoader
+
+from disttrain_runtime.errors import RecoveryError
+from disttrain_runtime.integrations.loops import cursor
+from disttrain_runtime.integrations.loops.cursor import Cursor
+from disttrain_runtime.rank.checks import RecoveryChecks
+from disttrain_runtime.rank.reporting import Reporter
+
+pytestmark = pytest.mark.torch
+DATA = torch.arange(20.0)
+
+
+@pytest.fixture(autouse=True)
+def _install(monkeypatch):
+    for cls in (DataLoader, StatefulDataLoader):
+        monkeypatch.setattr(cls, "__iter__", cls.__iter__)
+    monkeypatch.setattr(DataLoader, "__init_subclass__", None, raising=False)
+    cursor.install()
+
+
+def take(items, count):
+    return [float(item) for item in itertools.islice(items, count)]
+
+
+def capture_after(iterator, count):
+    items = Cursor("batches", iterator)
+    take(items, count)
+    return items.capture()
+
+
+def seek(items, position):
+    checks = RecoveryChecks(Reporter(None, time.monotonic), require_exact=False)
+    items.seek(position, checks, lambda: None, must_match=True)
+    assert checks.is_verified
+    return items
+
+
+def resume_stateful(start):
+    earlier, loader = StatefulDataLoader(DATA), StatefulDataLoader(DATA)
+    take(earlier, start)
+    if start:
+        loader.load_state_dict(earlier.state_dict())
+    return loader
+
+
+def cycle(loader):
+    while True:
+        yield from loader
+
+
+class Endless(Sampler):
+    def __init__(self):
+        self.indices = (index % len(DATA) for index in itertools.count())
+
+    def __iter__(self):
+        yield from self.indices
+
+
+class Epochs:
+    def __init__(self, current):
+        self.current = current
+        self.limit = 3
+
+    def __iter__(self):
+        return self
+
+    def __next__(self):
+        if self.current == self.limit:
+            raise StopIteration
+        self.current += 1
+        return self.current
+
+
+@pytest.mark.parametrize(("first", "count", "second"), [(0, 9, 6), (0, 9, 9), (0, 29, 18), (3, 6, 6)])
+def test_stateful_loader_does_not_skip_twice(first, count, second):
+    position = capture_after(cycle(resume_stateful(first)), count)
+    loader = resume_stateful(second)
+
+    items = seek(Cursor("batches", cycle(loader)), position)
+
+    assert take(items, 2) == [9, 10]
+    saved_later = StatefulDataLoader(DATA)
+    saved_later.load_state_dict(loader.state_dict())
+    assert take(saved_later, 1) == [11]
+
+
+def test_program_reads_the_count_of_a_resumed_iterator():
+    position = capture_after(iter(DataLoader(DATA)), 9)
+
+    items = seek(Cursor("batches", iter(DataLoader(DATA))), position)
+
+    assert items.iterator._num_yielded == 9
+
+
+@pytest.mark.parametrize("skipped", [0, 3, 8, 9])
+def test_sampler_that_cannot_rewind_is_continued(skipped):
+    position = capture_after(iter(DataLoader(DATA, sampler=Endless())), 9)
+    items = Cursor("batches", iter(DataLoader(DATA, sampler=Endless())))
+    take(items, skipped)
+
+    assert take(seek(items, position), 2) == [9, 10]
+
+
+@pytest.mark.parametrize("resumed_at", [0, 2, 3])
+def test_counter_returns_to_its_epoch(resumed_at):
+    position = capture_after(Epochs(0), 2)
+    epochs = Epochs(resumed_at)
+
+    items = seek(Cursor("epochs", epochs), position)
+
+    assert epochs.current == 2
+    assert list(items) == [3]
+
+
+@pytest.mark.parametrize(
+    "start_at",
+    [
+        lambda start: iter(DATA[start:]),
+        lambda start: iter(DataLoader(DATA.roll(-start))),
+        lambda start: itertools.islice(DataLoader(DATA), start, None),
+    ],
+    ids=["iterator", "loader", "slice"],
+)
+def test_other_batch_is_refused(start_at):
+    position = capture_after(start_at(0), 9)
+
+    with pytest.raises(RecoveryError, match="has resumed by itself"):
+        seek(Cursor("batches", start_at(6)), position)
