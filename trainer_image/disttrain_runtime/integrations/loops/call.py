@@ -197,6 +197,8 @@ class LoopCall:
         else:
             if checkpoint.is_plain:  # Going to the position has failed, so the script starts as it would anyway.
                 session.steps.step = own_step
+            elif own_step:
+                session.checks.add_unchecked("what the script's own resume leaves out (its checkpoint was the newest)")
             return
         self._target = files.decode_position(local)
         if "origin" in self._target:
