@@ -29,6 +29,8 @@ def list_restores(run):
         ("iterator", 2, "1:forward:4 0:evaluation:8 1:update:11 0+1:forward:18", None),
         pytest.param("workers", 2, "1:forward:7 0:update:11 0+1:forward:18", None, marks=more),
         pytest.param("prefetcher", 2, "1:forward:3 0:update:6 1:forward:9 0+1:forward:18", None, marks=more),
+        pytest.param("critic", 2, "1:forward:5 0:forward:9 1:update:12 0:update:16 0+1:forward:23", None, marks=more),
+        pytest.param("closure", 2, "1:forward:6 0:forward:12 0+1:forward:18", None, marks=more),
         pytest.param("sharded", 2, "1:forward:9 0:update:16", None, marks=more),
         pytest.param("accelerate", 2, "1:forward:3 0:update:6 1:evaluation:8 0+1:forward:18", None, marks=more),
         pytest.param("fabric", 2, "1:forward:3 0:update:6 1:evaluation:8 0+1:forward:18", None, marks=more),
@@ -124,3 +126,48 @@ def test_loop_that_is_not_found_is_named_early(tmp_path):
         status = run.wait()["status"]
     assert status["state"] == "Succeeded"
     assert "an optimizer steps outside the loops that were found" in status["instrumentation"]["message"]
+
+
+ENGINE = """
+import os, signal, torch, torch.distributed as dist
+import state
+
+def train_epoch(epoch):
+    for _ in range(4):
+        state.optimizer.zero_grad()
+        (state.model(torch.randn(2, 4)) * state.step).square().mean().backward()
+        if (state.step, dist.get_rank(), os.environ.get("DISTTRAIN_INCARNATION")) == (6, 1, os.environ.get("DIES", "")):
+            os.kill(os.getpid(), signal.SIGKILL)
+        state.optimizer.step()
+        state.step += 1
+"""
+MAIN = """
+import torch, torch.distributed as dist
+import engine, state
+
+dist.init_process_group("gloo")
+torch.manual_seed(0)
+state.model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))
+state.optimizer = torch.optim.Adam(state.model.parameters(), 0.1)
+for epoch in range(3):
+    engine.train_epoch(epoch)
+digest = hash(tuple(state.model.module.weight[0].tolist())) % 2**32
+if dist.get_rank() == 0:
+    probe = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(probe.parameters())
+    for _ in range(2):
+        optimizer.step()
+print(f"final rank={dist.get_rank()} world=2 step={state.step} digest={digest}\\n", end="")
+"""
+
+
+@more
+def test_state_in_other_modules_and_loop_of_one_rank(tmp_path):
+    (tmp_path / "state.py").write_text("step = 0\n")
+    (tmp_path / "engine.py").write_text(ENGINE)
+    script = write_script(tmp_path, MAIN)
+    with LocalRun(tmp_path, ["python", script], env={"DIES": "1"}, recovery={"resumeLoops": True}, **ONE_POD) as run:
+        status = run.wait()["status"]
+    assert list_restores(run) == ["memory 6"]
+    assert run.digests == reference_digests(script)
+    assert "not all ranks have entered the loop" in status["instrumentation"]["message"]

@@ -205,6 +205,60 @@ def run_sharded():
     return step, [parameter.full_tensor() for parameter in model.parameters()]
 
 
+def run_critic():
+    """Updates at two depths, errors that are caught, and an evaluation in which only rank zero trains a probe."""
+    model, critic = build_model(), DistributedDataParallel(nn.Linear(1, 1))
+    wrapper = DistributedDataParallel(model)
+    optimizer, critic_optimizer = (torch.optim.Adam(each.parameters(), 0.02) for each in (model, critic))
+    step = 0
+    for _ in range(0, 6, 2):
+        for seed in torch.randperm(3, generator=torch.Generator().manual_seed(1)).tolist():
+            inputs = torch.randn(4, 8) + seed
+            for _ in range(2):
+                inject("forward", step + 1)
+                critic_optimizer.zero_grad()
+                critic(torch.randn(4, 1)).square().mean().backward()
+                try:
+                    critic_optimizer.step()
+                except Exception:
+                    continue
+                step += 1
+                inject("update", step)
+            optimizer.zero_grad()
+            loss = (wrapper(inputs) * critic.module.weight.detach()).square().mean()
+            inject("forward", step + 1)
+            loss.backward()
+            optimizer.step()
+            step += 1
+            inject("update", step)
+        if RANK == 0:
+            probe = torch.ones(1, requires_grad=True)
+            probe.square().sum().backward()
+            torch.optim.SGD([probe], 0.1).step()
+    return step, [*model.parameters(), *critic.parameters()]
+
+
+def run_closure():
+    """The backward pass is in the closure of L-BFGS."""
+    model = DistributedDataParallel(build_model()[0::4])
+    optimizer = torch.optim.LBFGS(model.parameters(), 0.1, max_iter=2, history_size=3)
+    step = 0
+    for _ in range(4):
+        for inputs, targets in DataLoader(Noisy(20), batch_size=4):
+
+            def compute_loss(inputs=inputs, targets=targets):
+                optimizer.zero_grad()
+                loss = nn.functional.mse_loss(model(inputs), targets)
+                loss.backward()
+                dist.all_reduce(loss.detach())
+                return loss.detach()
+
+            inject("forward", step + 1)
+            optimizer.step(compute_loss)
+            step += 1
+    return step, list(model.parameters())
+
+
 def run_accelerate():
     """Accelerate's wrappers and accumulation, with a progress bar and an early end."""
     from accelerate import Accelerator

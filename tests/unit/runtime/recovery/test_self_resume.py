@@ -136,3 +136,27 @@ def test_other_batch_is_refused(start_at):
 
     with pytest.raises(RecoveryError, match="has resumed by itself"):
         seek(Cursor("batches", start_at(6)), position)
+
+
+@pytest.mark.parametrize(
+    ("start_at", "count", "following"),
+    [
+        (lambda start: iter(range(start, 40, 8)), 1, [8, 16, 24, 32]),
+        (lambda start: iter(range(start, 40, 8)), 2, [16, 24, 32]),
+        (lambda _: iter([3, 7, 1, 7, 0]), 4, [0]),
+        (lambda _: iter([5, 2, 9]), 2, [9]),
+    ],
+)
+@pytest.mark.parametrize("resumed_at", [0, 16])
+def test_numbers_keep_their_order(start_at, count, following, resumed_at):
+    position = capture_after(start_at(0), count)
+
+    assert list(seek(Cursor("offsets", start_at(resumed_at)), position)) == following
+
+
+@pytest.mark.parametrize("count", [9, 29])
+def test_iterator_that_keeps_batches_is_refused(count):
+    position = capture_after(itertools.cycle(DataLoader(DATA)), count)
+
+    with pytest.raises(RecoveryError, match="keeps batches"):
+        seek(Cursor("batches", itertools.cycle(DataLoader(DATA))), position)

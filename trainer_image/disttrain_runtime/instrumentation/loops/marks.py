@@ -68,6 +68,7 @@ class Loop:
 
     Attributes:
         key: Identifies the statement in every process that runs the same source.
+        line: The line of the statement.
         assigned: The variables that the loop assigns to.
         can_skip: Whether the code after the loop always follows it, so that a finished loop need not run again.
         frame: The frame that runs the loop.
@@ -76,6 +77,7 @@ class Loop:
 
     def __init__(self, key: str, assigned: tuple[str, ...], can_skip: bool) -> None:
         self.key = key
+        self.line = int(key.partition(":")[2])
         self.assigned = assigned
         self.can_skip = can_skip
         self.frame: FrameType = sys._getframe(1)

@@ -14,7 +14,10 @@ from __future__ import annotations
 import functools
 import os
 import threading
-from collections.abc import Mapping
+import time
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -31,14 +34,18 @@ from disttrain_runtime.rank.features import guard, switch_off
 from disttrain_runtime.recovery import script_group
 from disttrain_runtime.recovery.session import connect_for_training
 from disttrain_runtime.torch_compat.compiler import disable_dynamo
+from disttrain_runtime.torch_compat.groups import get_default_store
 
 _STEPS_WITHOUT_LOOP = 3
 """After this many optimizer calls outside a protected loop, they are no longer taken for a warm-up."""
+_ARRIVAL_SECONDS = 30
+"""How long a rank waits for the others at a loop that may be its own."""
 
 _call: LoopCall | None = None
 _pid = 0
 _unprotected_steps = 0
 _refused: set[str] = set()
+_arrivals: Counter[str] = Counter()
 
 
 def install() -> None:
@@ -57,7 +64,8 @@ def install() -> None:
     @functools.wraps(backward)
     def count_backward(*args: Any, **kwargs: Any) -> None:
         if (call := _get_call()) is not None:
-            call.begin_backward()
+            with _record_failure(call):
+                call.begin_backward()
         backward(*args, **kwargs)
 
     torch.autograd.backward = count_backward
@@ -90,6 +98,8 @@ def _find_driver(loop: marks.Loop) -> LoopCall | None:
     obstacle = objects.obstacle
     if not obstacle and connect_for_training(dist.get_world_size() if dist.is_initialized() else 1) is None:
         obstacle = "the loop does not run in the main thread of a rank that is in the job's process group"
+    if not obstacle and not objects.is_collective and not _wait_for_ranks(loop.key):
+        obstacle = f"not all ranks have entered the loop in line {loop.line} within {_ARRIVAL_SECONDS} s"
     if obstacle:
         _refused.add(loop.key)
         switch_off(FEATURE, f"{obstacle}, so a failure restarts the script")
@@ -100,10 +110,35 @@ def _find_driver(loop: marks.Loop) -> LoopCall | None:
     return _call
 
 
+def _wait_for_ranks(key: str) -> bool:
+    """Return whether all ranks enter a loop. Those that do get the same answer."""
+    if not dist.is_initialized() or dist.get_world_size() == 1:
+        return True
+    _arrivals[key] += 1
+    name = f"disttrain/loops/{key}/{_arrivals[key]}"
+    store = get_default_store()
+    is_last = store.add(f"{name}/ranks", 1) == dist.get_world_size()
+    deadline = time.monotonic() + _ARRIVAL_SECONDS
+    while not is_last and not store.check([name]) and time.monotonic() < deadline:
+        time.sleep(0.01)
+    return store.compare_set(name, "", str(is_last)) == b"True"
+
+
+@contextmanager
+def _record_failure(call: LoopCall) -> Iterator[None]:
+    try:
+        yield
+    except BaseException as error:
+        call.note_failure(error)
+        raise
+
+
 def _before_step(optimizer: torch.optim.Optimizer, *_: object) -> None:
     global _unprotected_steps
     if (call := _get_call()) is not None:
-        call.begin_update(optimizer)
+        with _record_failure(call):
+            if call.is_own(optimizer):
+                call.begin_update(optimizer)
     elif (connection := get_connection()) is not None and not connection.is_taken_over and not _refused:
         _unprotected_steps += 1
         if _unprotected_steps == _STEPS_WITHOUT_LOOP:
@@ -114,6 +149,7 @@ def _before_step(optimizer: torch.optim.Optimizer, *_: object) -> None:
             )
 
 
-def _after_step(*_: object) -> None:
-    if (call := _get_call()) is not None:
-        call.end_update()
+def _after_step(optimizer: torch.optim.Optimizer, *_: object) -> None:
+    if (call := _get_call()) is not None and call.is_own(optimizer):
+        with _record_failure(call):
+            call.end_update()

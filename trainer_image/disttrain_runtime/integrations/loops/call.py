@@ -25,12 +25,12 @@ from torch.utils.data import DataLoader
 
 from disttrain_contract.stall import Phase
 from disttrain_runtime.checkpoint.framework import CallIdentity, hash_description
-from disttrain_runtime.errors import RecoveryError
+from disttrain_runtime.errors import RecoveryError, TrainingStopped, WorkerError
 from disttrain_runtime.instrumentation.loops.marks import Loop
 from disttrain_runtime.instrumentation.observer import read_optimizer_step
 from disttrain_runtime.integrations.loops import cursor, files
 from disttrain_runtime.integrations.loops.cursor import Cursor
-from disttrain_runtime.integrations.loops.roots import LoopObjects
+from disttrain_runtime.integrations.loops.roots import LoopObjects, list_parameters
 from disttrain_runtime.integrations.loops.variables import (
     FrameVariables,
     list_frames,
@@ -53,7 +53,7 @@ from disttrain_runtime.torch_compat.data import LOADER_ITERATOR
 from disttrain_runtime.torch_compat.fsdp import list_sharded_parameters, reshard
 
 INTEGRATION = "Loop"
-_GRADIENT_CHECK_STEPS = 3
+_GRADIENT_CHECK_UPDATES = 3
 
 
 class _Stage(Enum):
@@ -109,7 +109,14 @@ class LoopCall:
         self._stage = _Stage.COMPUTING
         self._step_loop: _OpenLoop | None = None
         self._step_key = ""
+        self._outer_keys: set[str] = set()
+        """The loops that have been around a step loop. One of them may also make updates of its own."""
         self._backward_passes = self._synced_passes = 0
+        self._is_accumulating = False
+        """Whether the step loop has ended with gradients that no update has used."""
+        self._updates: Counter[int] = Counter()
+        self._parameter_ids = {id(p) for each in objects.optimizers for p in list_parameters(each)}
+        self._failure: BaseException | None = None
         self._depth = self._calls = 0
         self._calls_per_step = 1
         self._origin = b""
@@ -222,21 +229,29 @@ class LoopCall:
         if len(self._loops) > 1:
             current = self._loops.pop()
             current.cursor = None
-            if error is None:
-                self._check_not_passed(current)
+            if current is self._step_loop:
+                self._is_accumulating = self._backward_passes != self._synced_passes
+            if isinstance(error, WorkerError | TrainingStopped):
+                self.note_failure(error)
+            elif error is None:
+                self._raise_if_failed(current)
             return
         self.is_open = False
         if error is not None:
             self._exit.__exit__(type(error), error, error.__traceback__)
             return
         with self._exit:
-            self._check_not_passed(self._loops[0])
+            self._raise_if_failed(self._loops[0])
             self._session.finish_steps()
             if loop.can_skip and self._session.steps.step and not self._is_finished:
                 self._variables.read([loop.frame])
                 self._save(
                     files.encode_position({"rng": capture_rng(), "calls": self._calls_per_step}), is_finished=True
                 )
+
+    def note_failure(self, error: BaseException) -> None:
+        """Raise this error again at the top or the end of each loop, in case the script catches it."""
+        self._failure = self._failure or error
 
     def log_metrics(self, values: Mapping[str, Any]) -> None:
         """Report scalars of the current step."""
@@ -263,7 +278,7 @@ class LoopCall:
         if self._is_finished:
             self._load(self._target["rng"])
             return
-        items = current.cursor = Cursor(f"the loop in line {loop.key.partition(':')[2]}", iter(iterable))
+        items = current.cursor = Cursor(f"the loop in line {loop.line}", iter(iterable))
         self._known_iterators |= {id(value): value for value in (iterable, items.iterator) if len(self._loops) == 1}
         if (position := self._find_position(current)) is not None:
             item = self._seek(items, position["cursor"])
@@ -295,7 +310,7 @@ class LoopCall:
 
     def _reach_top(self, current: _OpenLoop) -> None:
         self._depth = 0  # The script may have caught an error of an optimizer.
-        self._check_not_passed(current)
+        self._raise_if_failed(current)
         if current is self._step_loop and self._stage in (_Stage.RESTORED, _Stage.UPDATING, _Stage.UPDATED):
             self._run_sync_point(is_inside=False)
         if self._stage is _Stage.COMPUTING and self._step_key in ("", current.loop.key):
@@ -304,12 +319,13 @@ class LoopCall:
     def _begin_body(self, current: _OpenLoop, *, is_inside: bool) -> None:
         current.entered.clear()
         is_resuming = self._stage in (_Stage.SEEKING, _Stage.REPEATING)
-        if all(each.loop.key != self._step_key for each in self._loops):
+        current.top = {}
+        if current.loop.key in self._outer_keys or all(each.loop.key != self._step_key for each in self._loops):
             numbers = read_scalars(current.loop.frame)
             current.top = {"numbers": numbers, "row": self._session.pack_counters(), "rng": capture_rng()}
-        elif current.loop.key == self._step_key and current is not self._step_loop and not is_resuming:
+        if current.loop.key == self._step_key and current is not self._step_loop and not is_resuming:
             self._step_loop = current  # A new epoch begins, and what the last one has ended with is not repeated.
-            if self._backward_passes == self._synced_passes:
+            if not self._is_accumulating:
                 self._run_sync_point(is_inside=is_inside)
 
     def _record_batch(self, name: str, read: Any) -> None:
@@ -326,6 +342,11 @@ class LoopCall:
         self._backward_passes += 1
         self._session.steps.raise_if_aborted()  # DDP would report a failed peer only after the pass.
 
+    def is_own(self, optimizer: Optimizer) -> bool:
+        """Return whether an optimizer's step is part of training, and not, for example, of one rank's evaluation."""
+        is_known = self._depth or not self._step_key or _identify(optimizer) in self._updates
+        return bool(is_known) or not self._parameter_ids.isdisjoint(map(id, list_parameters(optimizer)))
+
     def begin_update(self, optimizer: Optimizer) -> None:
         """Handle the start of an optimizer's step."""
         self._depth += 1
@@ -334,13 +355,11 @@ class LoopCall:
         if self._stage is _Stage.RESTORED:
             raise RecoveryError("another optimizer follows the restored update, and its gradients are gone")
         self._calls += 1
+        self._updates[_identify(optimizer)] += 1
+        self._choose_step_loop()
         if self._stage is _Stage.REPEATING:
             return
         steps = self._session.steps
-        inner = (each for each in reversed(self._loops) if each.backward_passes < self._backward_passes)
-        self._step_loop = next(inner, self._loops[-1])  # A loop over the optimizers begins after the backward pass.
-        self._step_key = self._step_loop.loop.key
-        self._step_loop.top = {}
         self._check_gradients(optimizer)
         if self._calls == self._calls_per_step and self._stage is not _Stage.UPDATED:
             self._stage = _Stage.UPDATING
@@ -348,6 +367,28 @@ class LoopCall:
         elif steps.phase is not StepPhase.UPDATING:
             self._stage = _Stage.UPDATING if self._stage is _Stage.COMPUTING else self._stage
             steps.begin_early_update()
+
+    def _choose_step_loop(self) -> None:
+        if self._backward_passes > self._synced_passes:  # A loop over the optimizers begins after the backward pass.
+            index = max(i for i, each in enumerate(self._loops) if each.backward_passes < self._backward_passes)
+        elif self._calls > 1 and any(each is self._step_loop for each in self._loops):
+            return
+        else:  # The backward pass may be in the optimizer's closure.
+            index = len(self._loops) - 1
+        self._set_step_loop(index)
+
+    def _set_step_loop(self, index: int) -> None:
+        self._step_loop = self._loops[index]
+        self._step_key = self._step_loop.loop.key
+        self._outer_keys.update(each.loop.key for each in self._loops[:index])
+
+    def _is_batch(self, value: Any) -> bool:
+        """Return whether a value is a tensor of the latest items, or looks like its copy on another device."""
+        return cursor.is_dense(value) and any(
+            address == value.data_ptr() or ((shape, dtype) == (value.shape, value.dtype) and device != value.device)
+            for each in self._list_cursors()
+            for address, shape, dtype, device in each.tensors
+        )
 
     def _before_update(self, *, can_repeat: bool) -> None:
         session = self._session
@@ -360,7 +401,7 @@ class LoopCall:
             session.steps.before_update()
             return
         loop = self._step_loop.loop
-        self._variables.read_at_update(self._list_frames(), loop.frame, int(loop.key.partition(":")[2]))
+        self._variables.read_at_update(self._list_frames(), loop.frame, loop.line, self._is_batch)
         update = {
             "origin": self._origin,
             "counts": self._list_counts(),
@@ -389,11 +430,13 @@ class LoopCall:
         self._stage = _Stage.UPDATED
 
     def _watch_gradients(self) -> None:
-        """Find out in the first steps whether an update uses gradients from before the sync point."""
+        """Find out in each optimizer's first updates whether it uses gradients from before the sync point."""
         self._gradient_hooks.close()
         self._leftover.clear()
-        for optimizer in self._objects.optimizers if self._session.steps.num_steps < _GRADIENT_CHECK_STEPS else ():
-            parameters = (p for group in getattr(optimizer, "param_groups", ()) for p in group["params"])
+        for optimizer in self._objects.optimizers:
+            parameters = (
+                list_parameters(optimizer) if self._updates[_identify(optimizer)] < _GRADIENT_CHECK_UPDATES else ()
+            )
             if (first := next((p for p in parameters if type(p.grad) is Tensor and p.requires_grad), None)) is not None:
 
                 def note_clearing(_: Tensor, parameter: Tensor = first) -> None:
@@ -404,7 +447,7 @@ class LoopCall:
                 self._gradient_hooks.enter_context(first.register_hook(note_clearing))
 
     def _check_gradients(self, optimizer: Optimizer) -> None:
-        parameters = (p for group in optimizer.param_groups for p in group["params"]) if self._leftover else ()
+        parameters = list_parameters(optimizer) if self._leftover else ()
         if any(id(p) in self._leftover and p.grad is not None and p.grad.any() for p in parameters):
             self._report("the gradients that remain from earlier steps", "Call zero_grad() in every step")
 
@@ -417,6 +460,9 @@ class LoopCall:
 
     def _list_frames(self) -> list[FrameType]:
         return list_frames(self._loops[0].loop.frame, [each.loop.frame for each in self._loops])
+
+    def _list_cursors(self) -> list[Cursor]:
+        return [*cursor.named.values(), *(each.cursor for each in self._loops if each.cursor is not None)]
 
     def _list_counts(self) -> list[Any]:
         return [[each.name, each.cursor and each.cursor.count] for each in self._loops]
@@ -432,6 +478,7 @@ class LoopCall:
         self._calls = 0
         self._stage = _Stage.COMPUTING
         self._synced_passes = self._backward_passes
+        self._is_accumulating = False
         if not steps.num_steps:  # The source of the restored state stands for this point too.
             return
         frames = self._list_frames()
@@ -460,11 +507,12 @@ class LoopCall:
         for name, iterator in self._variables.iterators.items():
             if not self._is_positioned(iterator):
                 self._report(f"the position of the iterator {name}", "Advance it with next() in the loop's own file")
+        if any(each.keeps_batches for each in self._list_cursors()):
+            self._report("the batches that itertools.cycle keeps", cursor.KEEP_FIX)
         return dict(cursor.named)
 
     def _is_positioned(self, value: object) -> bool:
-        cursors = (*cursor.named.values(), *(each.cursor for each in self._loops))
-        return id(value) in self._known_iterators or any(each and each.iterator is value for each in cursors)
+        return id(value) in self._known_iterators or any(each.iterator is value for each in self._list_cursors())
 
     def _capture_position(self, iterators: Mapping[str, Cursor], *, is_inside: bool) -> bytes:
         loops = [{"name": e.name, "cursor": e.cursor and e.cursor.capture(), "top": e.top} for e in self._loops]
@@ -473,6 +521,7 @@ class LoopCall:
             "loops": loops,
             "is_inside": is_inside,
             "iterators": {text: each.capture() for text, each in iterators.items()},
+            "functions": self._variables.functions,
             "calls": self._calls_per_step,
             "layouts": self._layouts,
         })  # fmt: skip
@@ -496,7 +545,10 @@ class LoopCall:
         current.is_on_path = position["name"] == current.name and all(each.is_on_path for each in self._loops[:-1])
         return position if current.is_on_path else None
 
-    def _check_not_passed(self, current: _OpenLoop) -> None:
+    def _raise_if_failed(self, current: _OpenLoop) -> None:
+        if self._failure is not None:
+            raise self._failure
+        self._session.steps.raise_if_aborted()
         if self._stage is _Stage.SEEKING and current.is_on_path:
             line = self._target["loops"][len(self._loops)]["name"].partition(":")[2].partition("/")[0]
             raise RecoveryError(
@@ -511,12 +563,14 @@ class LoopCall:
         if len(self._loops) < len(target["loops"]):
             # The code before the inner loop must see this iteration's state. Whatever it changes is loaded again.
             current.top = position["top"]
-            self._preview(current.top["row"])
-            write_frame(current.loop.frame, current.top["numbers"])
-            restore_rng(current.top["rng"])
+            if current.top:
+                self._preview(current.top["row"])
+                write_frame(current.loop.frame, current.top["numbers"])
+                restore_rng(current.top["rng"])
             return True
-        self._step_loop = current
-        self._step_key = current.loop.key
+        self._set_step_loop(len(self._loops) - 1)
+        for key in self._variables.find_other_functions(self._list_frames(), target["functions"]):
+            self._session.checks.add_not_restored(f"the function that the loop had assigned to {key}")
         self._seek_iterators()
         self._impose_layouts(target["layouts"])
         if not self._update:
@@ -579,10 +633,10 @@ class LoopCall:
 
     def _check_other_loaders(self) -> None:
         """Report the persistent workers that no position covers, such as those of an evaluation."""
-        cursors = (*cursor.named.values(), *(each.cursor for each in self._loops))
+        cursors = self._list_cursors()
         for path, loader in self._objects.wrappers.items() if not self._is_finished else ():
             is_started = isinstance(loader, DataLoader) and vars(loader).get(LOADER_ITERATOR) is not None
-            if is_started and not any(each and each.uses(loader) for each in cursors) and has_random_workers(loader):
+            if is_started and not any(each.uses(loader) for each in cursors) and has_random_workers(loader):
                 self._session.checks.add_unchecked(f"the random state of the persistent workers of {path}")
 
     def _restore_update(self) -> None:
@@ -595,6 +649,11 @@ class LoopCall:
             self._session.checks.add_unchecked(
                 f"the values of {summarize_names(names)} in one step, which were computed again"
             )
+
+
+def _identify(optimizer: Optimizer) -> int:
+    """Return a number that an optimizer shares with its wrappers."""
+    return id(next(list_parameters(optimizer), optimizer))
 
 
 def _evaluate(text: str, frames: Sequence[FrameType]) -> object:

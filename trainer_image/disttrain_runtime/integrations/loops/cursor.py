@@ -7,11 +7,14 @@ through its `DataRecorder`, which verifies it, and until then yields a placehold
 
 from __future__ import annotations
 
+import copy
 import functools
+import gc
 import itertools
 import os
 import threading
 import time
+import weakref
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -37,8 +40,10 @@ from disttrain_runtime.torch_compat.data import (
     has_persistent_workers,
     skip_batch,
 )
+from disttrain_runtime.torch_compat.pytree import tree_leaves, tree_map
 
-_MAX_LOADERS = 16
+_MAX_LOADERS = 8
+KEEP_FIX = "Iterate over the loader again instead of storing its batches, as itertools.cycle does"
 _ALONE = SoloGroup(0, 1, torch.device("cpu"))
 _UNUSED_CHECKS = RecoveryChecks(Reporter(None, time.monotonic), require_exact=False)
 """A loader may be older than any training call, and only a recorder that resumes has outcomes."""
@@ -50,7 +55,7 @@ named: dict[str, Cursor] = {}
 _active: list[Cursor] = []
 """The cursors that are inside `next`, innermost last."""
 _recorders: OrderedDict[int, tuple[object, DataRecorder]] = OrderedDict()
-"""The latest recorder of each loader, which knows what earlier epochs have changed."""
+"""The latest recorder of each loader that a cursor has used, which knows what earlier epochs have changed."""
 _pid = 0
 _opening: set[int] = set()
 """The loaders that are asked for their real iterator."""
@@ -98,6 +103,11 @@ def _is_main_thread() -> bool:
     return os.getpid() == _pid and threading.current_thread() is threading.main_thread()
 
 
+def is_dense(value: object) -> bool:
+    """Return whether a value is a plain tensor that has an address and a shape."""
+    return type(value) is torch.Tensor and value.layout is torch.strided and not value.is_nested
+
+
 def advance_named(next_: Callable[..., Any], text: str, iterator: Any, *default: Any) -> Any:
     """Do as `next`, and count the item. An iterator that another cursor advances is part of that one."""
     if next_ is not next or _active or not _is_main_thread() or not isinstance(iterator, Iterator):
@@ -129,6 +139,23 @@ class _Replay:
     workers: list[bytes]
     offset: int
     start: int
+    placeholders: list[weakref.ref[Any]] = field(default_factory=list)
+    """The parts of the placeholders that may still exist."""
+
+    def create_placeholder(self) -> Any:
+        def copy_part(part: Any) -> Any:
+            if hasattr(part, "__dict__") and hasattr(part, "__weakref__") and not callable(part):
+                part = part.detach() if isinstance(part, torch.Tensor) else copy.copy(part)
+                self.placeholders.append(weakref.ref(part))
+            return part
+
+        self.placeholders = [each for each in self.placeholders[-64:] if each() is not None]
+        return tree_map(copy_part, self.batches[0])
+
+    def has_kept_placeholder(self) -> bool:
+        if any(each() is not None for each in self.placeholders):
+            gc.collect()
+        return any(each() is not None for each in self.placeholders)
 
 
 class LoaderPass:
@@ -154,9 +181,9 @@ class LoaderPass:
             self.recorder.start_epoch(loader)
             self.iterator = open_loader(loader)
             self.start = count_yielded(self.iterator)
-            self._remember()
 
-    def _remember(self) -> None:
+    def remember(self) -> None:
+        """Keep the recorder for the loader's next pass."""
         _recorders[id(self.loader)] = (self.loader, self.recorder)
         _recorders.move_to_end(id(self.loader))
         if len(_recorders) > _MAX_LOADERS:
@@ -180,6 +207,8 @@ class LoaderPass:
         batch = next(self.iterator)
         self.recorder.end_load(batch)
         self.count += 1
+        if use is not None:
+            self.remember()
         return batch
 
     def _replay(self, use: _LoaderUse, replay: _Replay) -> Any:
@@ -195,7 +224,7 @@ class LoaderPass:
         self.count += 1
         if remaining <= len(replay.rngs):  # An iterator that reads ahead may augment the batch that it holds back.
             restore_rng(replay.rngs[-remaining])
-        return replay.batches[-min(remaining, len(replay.batches))]
+        return replay.batches[-remaining] if remaining <= len(replay.batches) else replay.create_placeholder()
 
     def finish_replay(self, use: _LoaderUse, replay: _Replay) -> None:
         """Continue with the iterator that is at the recorded batch."""
@@ -206,7 +235,7 @@ class LoaderPass:
         self.start = replay.start
         self.length = None if self.length is None else self.length + replay.offset
         self.recorder.finish_resume()
-        self._remember()
+        self.remember()
 
 
 def _create_recorder(checks: RecoveryChecks) -> DataRecorder:
@@ -223,6 +252,7 @@ class Cursor:
     Attributes:
         iterator: The program's iterator.
         count: The number of items so far.
+        tensors: The address, shape, type and device of each tensor in the last item.
     """
 
     def __init__(self, name: str, iterator: Iterator[Any]) -> None:
@@ -231,7 +261,9 @@ class Cursor:
         self.count = 0
         self._uses: dict[int, _LoaderUse] = {}
         self._number: int | None = None
-        """The last item, if it is an integer. A program that resumes by itself starts such a loop elsewhere."""
+        """The last item, if the items count upward. A program that resumes by itself starts such a loop elsewhere."""
+        self._stride = 0
+        self.tensors: list[tuple[int, torch.Size, torch.dtype, torch.device]] = []
         self._counters = _read_counters(iterator)
         """The initial attributes of an iterator that only counts. Those that change are its position."""
         self._digests: BatchDigests | None = None
@@ -252,11 +284,19 @@ class Cursor:
         item = self._take()
         self._first_rng = self._first_rng if self.count > 1 else rng
         self._last_rng = rng
-        self._number = item if type(item) is int else None
+        self._count_number(item)
+        self.tensors = [(t.data_ptr(), t.shape, t.dtype, t.device) for t in tree_leaves(item) if is_dense(t)]
         self._digests = BatchDigests(item) if not self._uses and self._number is None else None
         if self._digests is not None:
             self.record_batch("an item", self._digests.read)
         return item
+
+    def _count_number(self, item: object) -> None:
+        last, self._number = self._number, None
+        if type(item) is int and self.count == 1:
+            self._number = item
+        elif type(item) is int and last is not None and item > last and self._stride in (0, item - last):
+            self._number, self._stride = item, item - last
 
     def _take(self) -> Any:
         _active.append(self)
@@ -275,6 +315,11 @@ class Cursor:
     def uses(self, loader: object) -> bool:
         """Return whether the iterator has taken a batch from a loader."""
         return id(loader) in self._uses
+
+    @property
+    def keeps_batches(self) -> bool:
+        """Whether the iterator is known to yield stored batches, which a seek cannot restore."""
+        return bool(self._uses) and isinstance(self.iterator, itertools.cycle)
 
     def is_replaying(self, loader: object) -> bool:
         """Return whether a new pass over a loader only has to yield placeholders."""
@@ -309,6 +354,7 @@ class Cursor:
         return {
             "count": self.count,
             "number": self._number,
+            "stride": self._stride,
             "counters": {n: v for n, v in _read_counters(self.iterator).items() if v != self._counters.get(n)},
             "digests": digests,
             "rng": rng,
@@ -328,10 +374,12 @@ class Cursor:
                 state is better than a position that no item proves.
 
         Raises:
-            RecoveryError: The iterator ends before that position, or `must_match` and its item there differs.
+            RecoveryError: The iterator ends before that position, keeps earlier batches, or `must_match` and its item
+                there differs.
         """
+        self._first_rng, self._last_rng = position["rng"] or (b"", b"")
         if position["number"] is not None and not position["loaders"]:
-            item = self._seek_number(position["number"], position["count"])
+            item = self._seek_number(position["number"], position["count"], position["stride"])
             if counters := position["counters"]:  # The program may read them, and its own resume may be ahead.
                 vars(self.iterator).update(counters)
                 self._counters = {name: value for name, value in self._counters.items() if name not in counters}
@@ -339,22 +387,36 @@ class Cursor:
             checks.add_passed(Check.DATA_POSITION)
         else:
             self._must_match = must_match
-            self._start_replay = lambda current, record: self._resume_loader(current, record, checks, on_item)
+            replays: list[_Replay] = []
+
+            def start_replay(current: LoaderPass, record: Mapping[str, Any]) -> _Replay:
+                replays.append(self._resume_loader(current, record, checks, on_item))
+                return replays[-1]
+
+            self._start_replay = start_replay
             self._unread = list(position["loaders"])
             for use in self._uses.values():
                 use.replay = self._start_replay(use.current, self._unread.pop(0)) if self._unread else None
             item = self._seek_count(position, on_item)
+            if any(replay.has_kept_placeholder() for replay in replays):
+                raise RecoveryError(f"{self._name} keeps batches for later, and these cannot be restored. {KEEP_FIX}")
             self._finish_seek(position, item, checks)
         self.count = position["count"]
-        self._number = position["number"]
+        self._number, self._stride = position["number"], position["stride"]
         return item
 
-    def _seek_number(self, number: int, count: int) -> int:
+    def _seek_number(self, number: int, count: int, stride: int) -> int:
+        if self._first_rng and not self.count:
+            restore_rng(self._first_rng)
         for item in itertools.islice(self.iterator, max(count, number + 1)):
             if item == number:
                 return number
             if not self.count and type(item) is int and item > number:  # The program has resumed at a later number.
-                self._put_back = list(range(item, number, -1))
+                following = [] if stride else list(itertools.islice(self.iterator, 1))
+                stride = stride or (following[0] if following else item + 1) - item
+                if stride <= 0 or (item - number) % stride:
+                    raise RecoveryError(f"{self._name} begins at {item} and skips {number}, where training had stopped")
+                self._put_back = [*following, *range(item, number, -stride)]
                 return number
             self.count += 1
         if self.count:
@@ -363,7 +425,6 @@ class Cursor:
 
     def _seek_count(self, position: Mapping[str, Any], on_item: Callable[[], None]) -> Any:
         item = None
-        self._first_rng, self._last_rng = position["rng"] or (b"", b"")
         while self.count < position["count"] - self._offset:
             rng = self._last_rng if self.count == position["count"] - 1 else b"" if self.count else self._first_rng
             if rng:

@@ -5,6 +5,8 @@ The tracker stops at the wrappers of frameworks, so this search looks through th
 
 from __future__ import annotations
 
+import ast
+import linecache
 import types
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
@@ -24,7 +26,7 @@ from typing_extensions import override
 from disttrain_runtime.integrations.loops.cursor import open_loader
 from disttrain_runtime.integrations.loops.variables import list_live_names, read_frame
 from disttrain_runtime.recovery.dtensors import is_dtensor
-from disttrain_runtime.recovery.snapshot.graph import BASE_ATTRIBUTES
+from disttrain_runtime.recovery.snapshot.graph import BASE_ATTRIBUTES, list_module_variables
 from disttrain_runtime.recovery.snapshot.kinds import SCALAR_TYPES, Adapter, Kind, classify_type, is_script_module
 from disttrain_runtime.recovery.snapshot.tracker import StateRoots
 from disttrain_runtime.torch_compat.data import LOADER_ITERATOR
@@ -71,6 +73,12 @@ class LoopObjects:
         return any(map(is_dtensor, self.parameters))
 
     @property
+    def is_collective(self) -> bool:
+        """Whether all ranks must take part in training these models."""
+        wrapped = {id(parameter) for wrapper in self.ddp_wrappers for parameter in wrapper.parameters()}
+        return self.is_sharded or not wrapped.isdisjoint(map(id, self.parameters))
+
+    @property
     def ddp_wrappers(self) -> list[DistributedDataParallel]:
         """The DDP wrappers."""
         return [value for value in self.wrappers.values() if isinstance(value, DistributedDataParallel)]
@@ -84,8 +92,7 @@ class LoopObjects:
         if "self" in self.variables:  # A root is entered whichever library it belongs to.
             objects["self"] = self.variables["self"]
         objects[frame.f_code.co_name.replace("<module>", "__main__")] = SimpleNamespace(**variables)
-        if frame.f_code.co_name != "<module>":
-            objects["the loop's function"] = _as_function(frame)
+        objects["the loop's function"] = _as_function(frame)
         objects |= self.others | {"the counters of the wrappers": _Counters(self.wrappers)}
         return StateRoots(
             models=self.models,
@@ -101,7 +108,9 @@ def find_objects(frame: FrameType) -> LoopObjects:
     """Search from a frame that is about to start a loop."""
     variables = read_frame(frame, list_live_names(frame))
     found = LoopObjects({name: value for name, value in variables.items() if not isinstance(value, types.ModuleType)})
-    starts = found.variables | ({} if frame.f_code.co_name == "<module>" else dict(_list_children(_as_function(frame))))
+    is_module = frame.f_code.co_name == "<module>"
+    outer = _list_module_variables(frame.f_code, frame.f_globals) if is_module else _list_children(_as_function(frame))
+    starts = found.variables | dict(outer)
     modules = {}
     for path, value in _walk(starts):
         kind = type(value)
@@ -118,11 +127,24 @@ def find_objects(frame: FrameType) -> LoopObjects:
     inner = {id(child) for optimizer in found.optimizers for _, child in _walk(vars(optimizer), max_depth=1)}
     found.optimizers = [optimizer for optimizer in found.optimizers if id(optimizer) not in inner]
     _divide_modules(found, modules)
+    if found.optimizers and _uses_join(frame.f_code.co_filename):
+        found.obstacle = "the ranks may make different numbers of steps under DDP's join()"
     return found
 
 
+def list_parameters(optimizer: Optimizer) -> Iterator[Tensor]:
+    """Yield the parameters of an optimizer or of its wrapper."""
+    return (parameter for group in getattr(optimizer, "param_groups", ()) for parameter in group["params"])
+
+
+def _uses_join(path: str) -> bool:
+    nodes = ast.walk(ast.parse("".join(linecache.getlines(path))))
+    calls = (n.context_expr for n in nodes if isinstance(n, ast.withitem) and isinstance(n.context_expr, ast.Call))
+    return any(ast.unparse(call.func).rpartition(".")[2] in ("join", "Join", "join_uneven_inputs") for call in calls)
+
+
 def _divide_modules(found: LoopObjects, modules: Mapping[str, nn.Module]) -> None:
-    trained = {id(p) for o in found.optimizers for group in getattr(o, "param_groups", ()) for p in group["params"]}
+    trained = {id(parameter) for optimizer in found.optimizers for parameter in list_parameters(optimizer)}
     members = {path: list(module.modules()) for path, module in modules.items()}
     plain = {path: own for path, own in members.items() if not any(map(_is_wrapper, own))}
     children = {id(child) for own in plain.values() for child in own[1:]}
@@ -193,12 +215,21 @@ def _list_outer_variables(function: types.FunctionType) -> Iterator[tuple[str, A
     for code in codes:
         codes += [constant for constant in code.co_consts if isinstance(constant, types.CodeType)]
         yield from ((name, function.__globals__[name]) for name in code.co_names if name in function.__globals__)
+        yield from _list_module_variables(code, function.__globals__)
+
+
+def _list_module_variables(code: types.CodeType, variables: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+    return (
+        (f"{module.__name__}.{name}", vars(module)[name]) for module, name in list_module_variables(code, variables)
+    )
 
 
 def _as_function(frame: FrameType) -> types.FunctionType:
     """Return a function with the frame's code, through which the global variables that it uses are found."""
-    cells = tuple(types.CellType() for _ in frame.f_code.co_freevars)
-    return types.FunctionType(frame.f_code, frame.f_globals, closure=cells)
+    code = frame.f_code
+    if code.co_name == "<module>":  # Of the functions that it defines, only those in live variables count.
+        code = code.replace(co_consts=tuple(None if isinstance(c, types.CodeType) else c for c in code.co_consts))
+    return types.FunctionType(code, frame.f_globals, closure=tuple(types.CellType() for _ in code.co_freevars))
 
 
 class _Counters(Adapter):

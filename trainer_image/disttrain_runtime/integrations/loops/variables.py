@@ -8,7 +8,7 @@ import functools
 import inspect
 import linecache
 import sys
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from types import FrameType, ModuleType, SimpleNamespace
 from typing import Any
 
@@ -19,8 +19,6 @@ from disttrain_runtime.recovery.snapshot.kinds import SCALAR_TYPES, Kind, classi
 from disttrain_runtime.torch_compat.pytree import tree_leaves
 
 _MAX_SMALL_VALUES = 16
-_REBUILT = frozenset({Kind.RESOURCE, Kind.FUNCTION, Kind.ITERATOR})
-"""The kinds of values that a new process gets by running the code before the loop."""
 
 
 @functools.cache
@@ -37,8 +35,7 @@ def read_frame(frame: FrameType, names: Collection[str]) -> dict[str, Any]:
     """Return those of the frame's own variables that are assigned."""
     variables = frame.f_locals
     values = {name: variables[name] for name in sorted(names) if name in variables}
-    if _has_copied_locals(frame) and frame.f_trace is None:
-        variables.clear()  # The copy would keep each variable's value alive until the next step.
+    _clear_copied_locals(frame, variables)
     return values
 
 
@@ -49,6 +46,12 @@ def write_frame(frame: FrameType, values: Mapping[str, Any]) -> None:
         variables[name] = value
     if _has_copied_locals(frame):
         ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
+    _clear_copied_locals(frame, variables)
+
+
+def _clear_copied_locals(frame: FrameType, variables: dict[str, Any]) -> None:
+    """Keep the copy from holding each value until the next step, unless it is also the script's `locals()`."""
+    if _has_copied_locals(frame) and frame.f_trace is None and {"locals", "vars"}.isdisjoint(frame.f_code.co_names):
         variables.clear()
 
 
@@ -77,7 +80,8 @@ class FrameVariables:
     Attributes:
         namespace: The values by "function.variable", as a root for the tracker.
         iterators: The iterators in the variables that were last read, which are not in `namespace`.
-        recomputed: The variables that `read_at_update` has left out although they depend on the weights.
+        functions: The name of the function in each variable that was last read. These are not in it either.
+        recomputed: The variables that `read_at_update` has left out although they may depend on the weights.
     """
 
     def __init__(self, assigned: Collection[str]) -> None:
@@ -85,6 +89,7 @@ class FrameVariables:
         self._assigned = frozenset(assigned)
         self.namespace = SimpleNamespace()
         self.iterators: dict[str, object] = {}
+        self.functions: dict[str, str] = {}
         self.recomputed: list[str] = []
 
     def _list_values(self, frames: Sequence[FrameType], lines: Mapping[FrameType, int]) -> Iterator[tuple[str, Any]]:
@@ -93,15 +98,27 @@ class FrameVariables:
             for name, value in read_frame(frame, names).items():
                 if (kind := classify(value)) is Kind.ITERATOR:
                     self.iterators[prefix + name] = value
-                elif kind not in _REBUILT and not isinstance(value, ModuleType) and (index or name in self._assigned):
+                elif kind is Kind.FUNCTION:
+                    self.functions[prefix + name] = str(getattr(value, "__qualname__", type(value).__name__))
+                elif kind is Kind.RESOURCE or isinstance(value, ModuleType):
+                    continue  # A new process gets these by running the code before the loop.
+                elif index or name in self._assigned:
                     yield prefix + name, value
 
     def read(self, frames: Sequence[FrameType]) -> None:
         """Put the variables that the frames may still read into `namespace`."""
-        self.iterators = {}
+        self.iterators, self.functions = {}, {}
         self._replace(dict(self._list_values(frames, {})))
 
-    def read_at_update(self, frames: Sequence[FrameType], loop_frame: FrameType, loop_line: int) -> None:
+    def find_other_functions(self, frames: Sequence[FrameType], recorded: Mapping[str, str]) -> list[str]:
+        """Return the variables whose function differs from that in an earlier value of `functions`."""
+        self.functions = {}
+        list(self._list_values(frames, {}))
+        return [key for key, name in recorded.items() if self.functions.get(key) != name]
+
+    def read_at_update(
+        self, frames: Sequence[FrameType], loop_frame: FrameType, loop_line: int, is_batch: Callable[[Any], bool]
+    ) -> None:
         """Do so in the middle of an iteration. Large values of that iteration are left to its repetition."""
         values = dict(self._list_values(frames[: frames.index(loop_frame) + 1], {loop_frame: loop_line}))
         carried = set(map(id, values.values()))
@@ -110,7 +127,7 @@ class FrameVariables:
             leaves = [] if key in values else tree_leaves(value)
             if id(value) in carried or _is_small(leaves):
                 values[key] = value
-            elif any(isinstance(leaf, Tensor) and leaf.grad_fn is not None for leaf in leaves):
+            elif any(hasattr(type(leaf), "dtype") and not is_batch(leaf) for leaf in leaves):
                 self.recomputed.append(key)
         self._replace(values)
 

@@ -232,9 +232,15 @@ class ObjectGraph:
             for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
                 if self._visit(id(cell)):
                     yield from self._add_scope(Scope(f"{path}.{name}", cell, ("cell_contents",)))
-            for name in _list_globals(function.__code__, function.__globals__):
-                if self._visit((module, name)):
-                    yield from self._add_scope(Scope(f"{module}.{name}", function.__globals__, (name,)))
+            yield from self._enter_globals(module, function)
+
+    def _enter_globals(self, module: str | None, function: types.FunctionType) -> Iterator[tuple[str, Any]]:
+        code, variables = function.__code__, function.__globals__
+        used = [(module, variables, name) for name in _list_globals(code, variables)]
+        used += [(owner.__name__, vars(owner), name) for owner, name in list_module_variables(code, variables)]
+        for owner_name, table, name in used:
+            if self._visit((owner_name, name)):
+                yield from self._add_scope(Scope(f"{owner_name}.{name}", table, (name,)))
 
     def _add_scope(self, scope: Scope) -> Iterator[tuple[str, Any]]:
         self.scopes[scope.path if scope.names is None else f"{scope.path}:variables"] = scope
@@ -297,6 +303,19 @@ def list_assigned_attributes(cls: type) -> set[str]:
                 extension = (extension | argument) << 8 if operation == dis.EXTENDED_ARG else 0
             function = vars(function).get("__wrapped__")
     return names
+
+
+def list_module_variables(code: types.CodeType, variables: Mapping[str, Any]) -> Iterator[tuple[types.ModuleType, str]]:
+    """Yield the variables of the user's other modules that code may use as attributes, as in `config.step`."""
+    modules = [value for name in code.co_names if isinstance(value := variables.get(name), types.ModuleType)]
+    for module in modules:
+        for name in code.co_names if is_script_module(module.__name__) else ():
+            if name.startswith("__") or name not in vars(module):
+                continue
+            if not isinstance(value := vars(module)[name], types.ModuleType):
+                yield module, name
+            elif value not in modules:
+                modules.append(value)
 
 
 def _list_globals(code: types.CodeType, variables: Mapping[str, Any]) -> Iterator[str]:
