@@ -273,6 +273,8 @@ class Cursor:
         self._start_replay: Callable[[LoaderPass, Mapping[str, Any]], _Replay] | None = None
         self._offset = 0
         self._must_match = False
+        self._has_passed = False
+        """Whether a seek has loaded a batch that follows the recorded ones."""
         self._put_back: list[Any] = []
 
     def __iter__(self) -> Cursor:
@@ -311,6 +313,8 @@ class Cursor:
         """Let a repetition of the step be compared with this batch."""
         if self._start_replay is None:
             on_batch(f"{name} of {self._name} (item {self.count})", read)
+        else:
+            self._has_passed = True
 
     def uses(self, loader: object) -> bool:
         """Return whether the iterator has taken a batch from a loader."""
@@ -442,7 +446,7 @@ class Cursor:
         return item
 
     def _finish_seek(self, position: Mapping[str, Any], item: Any, checks: RecoveryChecks) -> None:
-        is_exact = not self._unread
+        is_exact = not self._unread and (not self._has_passed or bool(self._put_back))
         for use in self._uses.values():
             if (replay := use.replay) is not None:
                 is_exact &= (use.lengths, use.current.count + replay.offset) == (
