@@ -154,9 +154,9 @@ def test_numbers_keep_their_order(start_at, count, following, resumed_at):
     assert list(seek(Cursor("offsets", start_at(resumed_at)), position)) == following
 
 
-@pytest.mark.parametrize("count", [9, 29])
+@pytest.mark.parametrize("count", [4, 9, 29])
 def test_iterator_that_keeps_batches_is_refused(count):
     position = capture_after(itertools.cycle(DataLoader(DATA)), count)
 
     with pytest.raises(RecoveryError, match="keeps batches"):
-        seek(Cursor("batches", itertools.cycle(DataLoader(DATA))), position)
+        take(seek(Cursor("batches", itertools.cycle(DataLoader(DATA))), position), 20)

@@ -152,4 +152,4 @@ def _before_step(optimizer: torch.optim.Optimizer, *_: object) -> None:
 def _after_step(optimizer: torch.optim.Optimizer, *_: object) -> None:
     if (call := _get_call()) is not None and call.is_own(optimizer):
         with _record_failure(call):
-            call.end_update()
+            call.end_update(optimizer)

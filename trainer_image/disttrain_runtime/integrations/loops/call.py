@@ -360,7 +360,6 @@ class LoopCall:
         if self._stage is _Stage.REPEATING:
             return
         steps = self._session.steps
-        self._check_gradients(optimizer)
         if self._calls == self._calls_per_step and self._stage is not _Stage.UPDATED:
             self._stage = _Stage.UPDATING
             self._before_update(can_repeat=True)
@@ -410,11 +409,12 @@ class LoopCall:
         }
         session.steps.before_update(lambda: files.encode_position({"rng": capture_rng(), **update}))
 
-    def end_update(self) -> None:
+    def end_update(self, optimizer: Optimizer) -> None:
         """Handle the end of an optimizer's step."""
         self._depth -= 1
         if self._depth:
             return
+        self._check_gradients(optimizer)  # Its closure may have cleared them.
         self._synced_passes = self._backward_passes
         if self._calls == self._calls_per_step and self._stage is _Stage.REPEATING:
             self._restore_update()

@@ -43,6 +43,9 @@ from disttrain_runtime.torch_compat.data import (
 from disttrain_runtime.torch_compat.pytree import tree_leaves, tree_map
 
 _MAX_LOADERS = 8
+_WATCHED_PLACEHOLDERS = 16
+_STALE_PLACEHOLDERS = 2
+"""How many may outlive a seek without being used, as in the tuple that `enumerate` reuses."""
 KEEP_FIX = "Iterate over the loader again instead of storing its batches, as itertools.cycle does"
 _ALONE = SoloGroup(0, 1, torch.device("cpu"))
 _UNUSED_CHECKS = RecoveryChecks(Reporter(None, time.monotonic), require_exact=False)
@@ -139,23 +142,24 @@ class _Replay:
     workers: list[bytes]
     offset: int
     start: int
-    placeholders: list[weakref.ref[Any]] = field(default_factory=list)
-    """The parts of the placeholders that may still exist."""
+    placeholders: list[list[weakref.ref[Any]]] = field(default_factory=list)
+    """The parts of each recent placeholder."""
 
     def create_placeholder(self) -> Any:
+        parts = []
+
         def copy_part(part: Any) -> Any:
             if hasattr(part, "__dict__") and hasattr(part, "__weakref__") and not callable(part):
                 part = part.detach() if isinstance(part, torch.Tensor) else copy.copy(part)
-                self.placeholders.append(weakref.ref(part))
+                parts.append(weakref.ref(part))
             return part
 
-        self.placeholders = [each for each in self.placeholders[-64:] if each() is not None]
+        self.placeholders = [*self.placeholders[-_WATCHED_PLACEHOLDERS:], parts]
         return tree_map(copy_part, self.batches[0])
 
-    def has_kept_placeholder(self) -> bool:
-        if any(each() is not None for each in self.placeholders):
-            gc.collect()
-        return any(each() is not None for each in self.placeholders)
+
+def _list_alive(placeholders: Sequence[Sequence[weakref.ref[Any]]]) -> list[Any]:
+    return [part for parts in placeholders for reference in parts if (part := reference()) is not None]
 
 
 class LoaderPass:
@@ -276,6 +280,7 @@ class Cursor:
         self._has_passed = False
         """Whether a seek has loaded a batch that follows the recorded ones."""
         self._put_back: list[Any] = []
+        self._placeholders: list[list[weakref.ref[Any]]] = []
 
     def __iter__(self) -> Cursor:
         return self
@@ -287,11 +292,19 @@ class Cursor:
         self._first_rng = self._first_rng if self.count > 1 else rng
         self._last_rng = rng
         self._count_number(item)
+        if self._placeholders:
+            alive = set(map(id, _list_alive(self._placeholders)))
+            self._refuse_placeholders([part for part in tree_leaves(item) if id(part) in alive])
+            self._placeholders = self._placeholders if alive else []
         self.tensors = [(t.data_ptr(), t.shape, t.dtype, t.device) for t in tree_leaves(item) if is_dense(t)]
         self._digests = BatchDigests(item) if not self._uses and self._number is None else None
         if self._digests is not None:
             self.record_batch("an item", self._digests.read)
         return item
+
+    def _refuse_placeholders(self, kept: Sequence[object]) -> None:
+        if kept:
+            raise RecoveryError(f"{self._name} keeps batches for later, and these cannot be restored. {KEEP_FIX}")
 
     def _count_number(self, item: object) -> None:
         last, self._number = self._number, None
@@ -402,8 +415,11 @@ class Cursor:
             for use in self._uses.values():
                 use.replay = self._start_replay(use.current, self._unread.pop(0)) if self._unread else None
             item = self._seek_count(position, on_item)
-            if any(replay.has_kept_placeholder() for replay in replays):
-                raise RecoveryError(f"{self._name} keeps batches for later, and these cannot be restored. {KEEP_FIX}")
+            older = [parts for replay in replays for parts in replay.placeholders[:-_STALE_PLACEHOLDERS]]
+            if _list_alive(older):
+                gc.collect()
+            self._refuse_placeholders(_list_alive(older))
+            self._placeholders = [parts for replay in replays for parts in replay.placeholders]
             self._finish_seek(position, item, checks)
         self.count = position["count"]
         self._number, self._stride = position["number"], position["stride"]
