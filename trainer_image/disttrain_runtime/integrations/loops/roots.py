@@ -76,7 +76,7 @@ class LoopObjects:
     def is_collective(self) -> bool:
         """Whether all ranks must take part in training these models."""
         wrapped = {id(parameter) for wrapper in self.ddp_wrappers for parameter in wrapper.parameters()}
-        return self.is_sharded or wrapped.issuperset(map(id, self.parameters))
+        return self.is_sharded or all(id(p) in wrapped for each in self.optimizers for p in list_parameters(each))
 
     @property
     def ddp_wrappers(self) -> list[DistributedDataParallel]:
