@@ -26,7 +26,7 @@ BENCHMARKS = {
     "trainer-recovery": Benchmark("scripts.recovery trainer", "Recovery of a Trainer script, against torchrun"),
     "lightning-recovery": Benchmark("scripts.recovery lightning", "The same for Lightning"),
     "fsdp-recovery": Benchmark("scripts.recovery fsdp", "The same for a Trainer with FSDP2"),
-    "own-loop": Benchmark("recovery.own_loop", "Recovery of a TrainingContext, against torchrun and torchft"),
+    "own-loop": Benchmark("recovery.own_loop", "Recovery of a resumable loop, against torchrun and torchft"),
     "restart-recovery": Benchmark("scripts.real_size", "Recovery of DistilGPT2, against an older commit"),
     "old-version-recovery": Benchmark("scripts.real_size --overlay=transformers-5.6", "The same for transformers 5.6"),
     "loop-recovery": Benchmark("scripts.loop_recovery", "Recovery of an unchanged DDP loop, against torchrun"),

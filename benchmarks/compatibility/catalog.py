@@ -29,6 +29,7 @@ class Recipe:
         program: The tool's command, which gets the configuration file as its last argument.
         variables: The environment variables that the command needs, as `NAME=value`.
         overlay: The overlay with the libraries.
+        options: Further options of `disttrain verify`.
     """
 
     name: str
@@ -37,6 +38,7 @@ class Recipe:
     program: str = "python"
     variables: tuple[str, ...] = ()
     overlay: str = "libraries"
+    options: tuple[str, ...] = ()
 
     @property
     def file(self) -> str:
@@ -64,7 +66,7 @@ RECIPES = (
     Recipe("trainer_webdataset", ("webdataset", "transformers")),
     Recipe("lightning_average", ("lightning",)),
     Recipe("lightning_litdata", ("lightning", "litdata")),
-    Recipe("context_datasets", ("datasets", "torchdata")),
+    Recipe("loop_datasets", ("datasets", "torchdata"), options=("--resume-loops",)),
     Recipe("trainer_compile", ("transformers",)),
     Recipe("lightning_cli", ("lightning", "jsonargparse")),
     Recipe(
@@ -93,7 +95,7 @@ RECIPES = (
     Recipe("peft_adalora", ("peft", "transformers"), is_held_out=True),
     Recipe("whisper_best_model", ("transformers",), is_held_out=True),
     Recipe("trainer_pruning", ("transformers",), is_held_out=True),
-    Recipe("context_lstm", (), is_held_out=True),
+    Recipe("loop_lstm", (), is_held_out=True, options=("--resume-loops",)),
 )
 
 
@@ -118,7 +120,7 @@ def verify_recipe(recipe: Recipe, directory: Path) -> dict[str, Any]:
     # The ranks of one worker share a fork server, so each run imports the libraries only once.
     command = [sys.executable, "-m", "disttrain.cli.main", "verify", "--local", "--processes-per-worker=2",
                f"--timeout={RUN_SECONDS}", "--output=json", *(f"--env={variable}" for variable in recipe.variables),
-               "--", *recipe.program.split(), recipe.file]  # fmt: skip
+               *recipe.options, "--", *recipe.program.split(), recipe.file]  # fmt: skip
     done = subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, check=False)
     if not done.stdout:
         raise RecipeError(f"{recipe.name} cannot be verified:\n{done.stderr}")

@@ -10,7 +10,6 @@ import json
 import os
 import sys
 from collections import Counter
-from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +18,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
-from disttrain_runtime import ignore_state
+from disttrain_runtime import ignore_state, log_metrics, resumable
 
 BATCH_SIZE = 4
 _counts: list[Counter[str]] = []
@@ -102,34 +101,22 @@ def _run_lightning(net: Net, rows: Any, device: torch.device) -> None:
 
 
 def _run_own_loop(net: Net, rows: Any, device: torch.device) -> None:
-    from disttrain_runtime import TrainingContext
-
+    torch.accelerator.set_device_index(device.index)
+    dist.init_process_group("nccl")
     optimizer = torch.optim.AdamW(net.to(device).parameters())
     scaler = torch.GradScaler(device.type)
     average = Average(net)
     loader = DataLoader(rows[device.index :: 2], BATCH_SIZE)
-
-    def train(ctx: TrainingContext | None) -> None:
-        ddp = ctx.ddp(net) if ctx else nn.parallel.DistributedDataParallel(net)
-        for _ in ctx.epochs(1) if ctx else range(1):
-            for batch in ctx.batches(loader) if ctx else loader:
-                with ctx.step() if ctx else nullcontext():
-                    optimizer.zero_grad()
-                    loss = ddp(batch["x"].to(device), batch["labels"].to(device))["loss"]
-                    scaler.scale(loss).backward()
-                    scaler.step(optimizer)
-                    scaler.update()
-                    average.update(net)
-                if ctx:
-                    ctx.log(loss, error=loss.sqrt())
-
-    if "DISTTRAIN_JOB_DIR" in os.environ:
-        TrainingContext({"model": net, "optimizer": optimizer, "scaler": scaler, "average": average}).run(train)
-    else:
-        torch.accelerator.set_device_index(device.index)
-        dist.init_process_group("nccl")
-        train(None)
-        dist.destroy_process_group()
+    ddp = nn.parallel.DistributedDataParallel(net)
+    for batch in resumable(loader):
+        optimizer.zero_grad()
+        loss = ddp(batch["x"].to(device), batch["labels"].to(device))["loss"]
+        scaler.scale(loss).backward()
+        scaler.step(optimizer)
+        scaler.update()
+        average.update(net)
+        log_metrics(loss=loss, error=loss.sqrt())
+    dist.destroy_process_group()
 
 
 def main() -> None:

@@ -10,7 +10,7 @@ from torch import nn
 from torch.nn import functional
 from torch.utils.data import DataLoader, TensorDataset
 
-from disttrain_runtime import TrainingContext  # disttrain
+from disttrain_runtime import log_metrics, resumable  # disttrain
 
 parser = argparse.ArgumentParser(description=__doc__)
 parser.add_argument("--epochs", type=int, default=100)
@@ -25,20 +25,14 @@ optimizer = torch.optim.AdamW(model.parameters(), lr=0.002)
 loader = DataLoader(TensorDataset(images, labels), batch_size=16, shuffle=True)
 model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
 
-
-def train(ctx: TrainingContext) -> None:  # disttrain
-    """Train to the last epoch. After a rank fails, this is called again in a new process group."""
-    for _epoch in ctx.epochs(args.epochs):  # disttrain
-        for inputs, targets in ctx.batches(loader):  # disttrain
-            with ctx.step(), accelerator.accumulate(model):  # disttrain
-                loss = functional.cross_entropy(model(inputs), targets)
-                accelerator.backward(loss)
-                optimizer.step()
-                optimizer.zero_grad()
-                ctx.log(loss)  # disttrain
-
-
-TrainingContext({"accelerator": accelerator}, checkpoint_dir="checkpoints").run(train)  # disttrain
+for _epoch in resumable(range(args.epochs)):  # disttrain
+    for inputs, targets in resumable(loader):  # disttrain
+        with accelerator.accumulate(model):
+            loss = functional.cross_entropy(model(inputs), targets)
+            accelerator.backward(loss)
+            optimizer.step()
+            optimizer.zero_grad()
+        log_metrics(loss=loss)  # disttrain
 
 weights = b"".join(parameter.detach().cpu().numpy().tobytes() for parameter in model.parameters())
 accelerator.print(f"weights sha256:{hashlib.sha256(weights).hexdigest()}")

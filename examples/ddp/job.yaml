@@ -8,6 +8,8 @@ spec:
   command: [python, /workspace/examples/ddp/train.py]
   args: [--epochs, "200"]
   workers: 3
+  recovery:
+    resumeLoops: true
   checkpoint:
     volume: {size: 1Gi}
     everySteps: 200

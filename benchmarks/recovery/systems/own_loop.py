@@ -1,4 +1,4 @@
-"""Runs the workload as a `TrainingContext` script with `disttrain run --local`: the real planner and real agents."""
+"""Runs torchrun's script with `disttrain run --local --resume-loops`: the real planner and real agents."""
 
 from __future__ import annotations
 
@@ -29,9 +29,9 @@ class OwnLoop:
         """Start a local job with one rank per worker."""
         spec = {
             "image": "none", "workers": RANKS, "processesPerWorker": 1,
-            "command": [sys.executable, "-m", "benchmarks.recovery.systems.context_script"],
+            "command": [sys.executable, "-m", "benchmarks.recovery.systems.torchrun_script"],
             "checkpoint": {"volume": {"size": "10Gi"}, "everySteps": run.every_steps, "keep": 2},
-            "recovery": {"budget": {"failures": 1000}, "spares": self._spares},
+            "recovery": {"budget": {"failures": 1000}, "spares": self._spares, "resumeLoops": True},
         }  # fmt: skip
         job = {"apiVersion": "disttrain.dev/v1alpha1", "kind": "DistTrainJob", "metadata": {"name": "bench"}}
         file = run.folder / "job.json"

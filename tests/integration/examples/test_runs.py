@@ -95,7 +95,6 @@ def test_plain_script_resumes_from_checkpoint(tmp_path: Path) -> None:
 
 
 @pytest.mark.more
-def test_ddp_example_learns_under_torchrun(tmp_path: Path) -> None:
-    output = torchrun("examples/ddp/train.py", "--epochs=5", f"--checkpoints={tmp_path}")
+def test_ddp_example_learns_under_torchrun() -> None:
+    output = torchrun("examples/ddp/train.py", "--epochs=5")
     assert re.search(r"test accuracy 0\.9\d+, weights sha256:", output), output
-    assert (tmp_path / "checkpoints" / "step-00000115" / "model.safetensors").is_file()

@@ -71,9 +71,8 @@ def test_digits_data_ships_with_sklearn() -> None:
     assert (Path(package.origin).parent / "datasets" / "data" / "digits.csv.gz").is_file()
 
 
-def test_ddp_example_adds_at_most_ten_lines() -> None:
-    lines = (EXAMPLES / "ddp" / "train.py").read_text().splitlines()
-    marked = [line for line in lines if line.endswith("# disttrain")]
-    assert marked == [line for line in lines if re.search(r"\bctx\b|TrainingContext|^state = ", line)]
-    assert len(marked) <= 10
-    assert check(yaml.safe_load((EXAMPLES / "ddp" / "job.yaml").read_text())) == []
+def test_ddp_example_is_unchanged() -> None:
+    manifest = yaml.safe_load((EXAMPLES / "ddp" / "job.yaml").read_text())
+    assert "disttrain" not in (EXAMPLES / "ddp" / "train.py").read_text()
+    assert manifest["spec"]["recovery"]["resumeLoops"]
+    assert check(manifest) == []

@@ -1,4 +1,4 @@
-"""`TrainingContext` on a datasets stream with a shuffle buffer."""
+"""A plain loop on a datasets stream with a shuffle buffer."""
 
 import json
 
@@ -15,22 +15,10 @@ from datasets.distributed import split_dataset_by_node
 from torch.nn.parallel import DistributedDataParallel
 from torchdata.stateful_dataloader import StatefulDataLoader
 
-from disttrain_runtime import TrainingContext
-
 
 def write_shards(folder):
     for number, shard in enumerate(points.chunk(4)):
         (folder / f"{number}.jsonl").write_text("".join(json.dumps({"x": x}) + "\n" for x in shard.tolist()))
-
-
-def train(ctx):
-    for epoch in ctx.epochs(3):
-        stream.set_epoch(epoch)
-        for batch in ctx.batches(loader):
-            with ctx.step():
-                optimizer.zero_grad()
-                (model(batch["x"]) - batch["x"].sum(1, keepdim=True)).pow(2).mean().backward()
-                optimizer.step()
 
 
 dist.init_process_group("gloo")
@@ -43,5 +31,10 @@ stream = stream.shuffle(seed=1, buffer_size=12).with_format("torch")
 loader = StatefulDataLoader(stream, batch_size=BATCH_SIZE)
 model = DistributedDataParallel(build_regressor())
 optimizer = torch.optim.Adam(model.parameters(), lr=1e-2)
-TrainingContext({"model": model, "optimizer": optimizer}, rank_local={"data": loader}).run(train)
+for epoch in range(3):
+    stream.set_epoch(epoch)
+    for batch in loader:
+        optimizer.zero_grad()
+        (model(batch["x"]) - batch["x"].sum(1, keepdim=True)).pow(2).mean().backward()
+        optimizer.step()
 dist.destroy_process_group()

@@ -1,11 +1,10 @@
-"""`TrainingContext` with an LSTM that keeps its hidden state from batch to batch."""
+"""A plain loop with an LSTM that keeps its hidden state from batch to batch."""
 
 import torch
+import torch.distributed as dist
 from common import BATCH_SIZE, SAMPLES
 from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler
-
-from disttrain_runtime import TrainingContext
 
 
 class LanguageModel(nn.Module):
@@ -23,21 +22,18 @@ class LanguageModel(nn.Module):
         return self.head(outputs).transpose(1, 2)
 
 
-def train(ctx):
-    ddp = ctx.ddp(model)
-    loader = DataLoader(text, BATCH_SIZE, sampler=DistributedSampler(text, shuffle=False))
-    for _ in ctx.epochs(3):
-        for tokens in ctx.batches(loader):
-            with ctx.step():
-                optimizer.zero_grad()
-                nn.functional.cross_entropy(ddp(tokens[:, :-1]), tokens[:, 1:]).backward()
-                nn.utils.clip_grad_norm_(model.parameters(), 0.25)
-                optimizer.step()
-        model.hidden = None
-
-
+dist.init_process_group("gloo")
 torch.manual_seed(1)
 text = torch.randint(0, 22, (SAMPLES, 9))
 model = LanguageModel()
 optimizer = torch.optim.ASGD(model.parameters(), lr=1.0, t0=4)
-TrainingContext({"model": model, "optimizer": optimizer}).run(train)
+ddp = nn.parallel.DistributedDataParallel(model)
+loader = DataLoader(text, BATCH_SIZE, sampler=DistributedSampler(text, shuffle=False))
+for _ in range(3):
+    for tokens in loader:
+        optimizer.zero_grad()
+        nn.functional.cross_entropy(ddp(tokens[:, :-1]), tokens[:, 1:]).backward()
+        nn.utils.clip_grad_norm_(model.parameters(), 0.25)
+        optimizer.step()
+    model.hidden = None
+dist.destroy_process_group()
