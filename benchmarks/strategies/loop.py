@@ -70,7 +70,7 @@ class InstrumentedLoop:
 
         self.trainer.iterate_batches = batches  # type: ignore[method-assign]
         try:
-            self.trainer.context.run_in_group(self.group, self.trainer.train)
+            self.trainer.engine.run_in_group(self.group, self.trainer.train)
         except StopTraining:
             pass
         finally:

@@ -23,23 +23,20 @@ def fit_line(slope: float, steps: int) -> None:
 
     import torch
 
-    from disttrain_runtime import TrainingContext
+    from disttrain_runtime import log_metrics, resumable
 
+    torch.distributed.init_process_group("gloo")
     torch.manual_seed(0)
     model = torch.nn.Linear(1, 1, bias=False)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.4)
-
-    def train(ctx: TrainingContext) -> None:
-        ddp = ctx.ddp(model)
-        while ctx.completed_steps < steps:
-            with ctx.step():
-                optimizer.zero_grad()
-                loss = (ddp(torch.ones(1, 1)) - slope).square().sum()
-                loss.backward()
-                optimizer.step()
-                ctx.log(loss)
-
-    TrainingContext({"model": model, "optimizer": optimizer}).run(train)
+    ddp = torch.nn.parallel.DistributedDataParallel(model)
+    for _ in resumable(range(steps)):
+        optimizer.zero_grad()
+        loss = (ddp(torch.ones(1, 1)) - slope).square().sum()
+        loss.backward()
+        optimizer.step()
+        log_metrics(loss=loss)
+    torch.distributed.destroy_process_group()
     print(f"slope {model.weight.item():.2f}")
     Path("slope.txt").write_text(f"{model.weight.item():.2f}")
 

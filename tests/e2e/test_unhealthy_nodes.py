@@ -6,37 +6,36 @@ import json
 
 import pytest
 
-from support.harness.cluster import SLOW_HANG_DETECTION, Cluster, job, python
+from support.harness.cluster import SLOW_HANG_DETECTION, Cluster, job
 
 pytestmark = [pytest.mark.cluster, pytest.mark.disruptive, pytest.mark.more, pytest.mark.timeout(900)]
 
 SCRIPT = """
 import os, time, torch
-from disttrain_runtime import TrainingContext
+from disttrain_runtime import resumable
 
-model = torch.nn.Linear(4, 1)
+torch.distributed.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))
 optimizer = torch.optim.SGD(model.parameters(), 0.01)
-
-def train(ctx):
-    ddp = ctx.ddp(model)
-    for _ in ctx.epochs(10000):
-        for inputs in ctx.batches([torch.ones(2, 4)] * 10):
-            with ctx.step():
-                if os.path.exists("/dev/shm/faulty"):
-                    raise RuntimeError("CUDA error: uncorrectable ECC error encountered")
-                time.sleep(0.1)
-                optimizer.zero_grad()
-                ddp(inputs).square().mean().backward()
-                optimizer.step()
-
-TrainingContext({"model": model, "optimizer": optimizer}).run(train)
+for _ in resumable(range(100000)):
+    if os.path.exists("/dev/shm/faulty"):
+        raise RuntimeError("CUDA error: uncorrectable ECC error encountered")
+    time.sleep(0.1)
+    optimizer.zero_grad()
+    model(torch.ones(2, 4)).square().mean().backward()
+    optimizer.step()
 """
 
 
 def test_workers_leave_faulty_nodes(cluster: Cluster) -> None:
     if len(cluster.kubectl("get", "nodes", "-o", "name").stdout.split()) < 2:
         pytest.skip("two nodes are needed: make cluster-up NODES=2")
-    cluster.apply(job("train", workers=2, command=python(SCRIPT), recovery=SLOW_HANG_DETECTION))
+    cluster.apply({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "code"}, "data": {"train.py": SCRIPT}})
+    code = {
+        "volumes": [{"name": "code", "configMap": {"name": "code"}}],
+        "volumeMounts": [{"name": "code", "mountPath": "/code"}],
+    }
+    cluster.apply(job("train", workers=2, command=["python", "/code/train.py"], recovery=SLOW_HANG_DETECTION, **code))
     train = cluster.job("train")
 
     def get_nodes() -> dict[str, str | None]:

@@ -224,8 +224,6 @@ class StoredCheckpoint:
             for parameter in self.manifest["fingerprint"]["parameters"]:
                 name = parameter["name"]
                 shape = _parse_shape(parameter["shape"])
-                if "/" in name and name not in slices:  # A TrainingContext may have modules besides the model.
-                    continue
                 parts = tuple(slices[name])
                 first = first_names.setdefault(parts, name)
                 tensors[name] = StoredTensor(

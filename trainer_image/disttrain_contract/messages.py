@@ -403,8 +403,6 @@ class Report:
     """The number of ranks that would wait for the next group with their state if the group failed now."""
     ranks_with_state: int = 0
     """The number of ranks that may write a checkpoint before they restart. New ranks must wait for them."""
-    kept_ranks: int = 0
-    """The number of running ranks that were started in an earlier incarnation."""
     non_finite: NonFinite | None = None
     launch: LaunchState | None = None
     """None for a task, and for a command without instrumentation."""
@@ -431,7 +429,7 @@ class Membership:
     image_digest: str = ""
     """Digest of the image in rank zero's pod, for the run record. Empty if it is unknown or not needed."""
     joins_survivors: bool = False
-    """The value of `Assignment.joins_survivors`, for the environment of the ranks."""
+    """The value of `Assignment.joins_survivors`."""
     completed_launches: int = 0
     """The number of launchers in the command that precede the one whose ranks form this group."""
     rejects_survivors_since: int = 0

@@ -38,7 +38,7 @@ class Phase(IntEnum):
     EXCHANGING = 13
     """At a sync point of a local-update method. Other ranks may be many steps behind, and full models are sent."""
     BETWEEN_STEPS = 14
-    """In a script's own code outside `TrainingContext.step`, such as an evaluation, which may wait for other ranks."""
+    """In a script's own code between two steps, such as an evaluation, which may wait for other ranks."""
     ABORTING = 15
     """Leaving a failed group and undoing the interrupted step."""
 

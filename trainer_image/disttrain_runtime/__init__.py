@@ -1,9 +1,9 @@
 """The part of disttrain that runs in the training pods.
 
-There are two ways to use it. `TrainingContext` adds recovery and checkpoints to a training loop that you write.
+`resumable` marks the loops of a script that you write, so that a job continues them exactly where they have stopped.
 `Task` describes a model and its data, and leaves the loop and the parallelism to disttrain.
 
-Both are imported on first use, because the agent shares this package and must start without torch.
+Each name is imported on first use, because the agent shares this package and must start without torch.
 """
 
 from __future__ import annotations
@@ -15,16 +15,13 @@ from disttrain_runtime.bundle.packages import add_fallback_packages
 
 if TYPE_CHECKING:
     from disttrain_runtime.instrumentation.loops.marks import log_metrics, resumable
-    from disttrain_runtime.recovery.context import TrainingContext, init_process_group
     from disttrain_runtime.recovery.snapshot.adapters import ignore_state, register_state
     from disttrain_runtime.strategies.extra_state import load_extra_state
     from disttrain_runtime.task import Task
 
 __all__ = [
     "Task",
-    "TrainingContext",
     "ignore_state",
-    "init_process_group",
     "load_extra_state",
     "log_metrics",
     "register_state",
@@ -32,19 +29,24 @@ __all__ = [
 ]
 _MODULES = {
     "Task": "task",
-    "TrainingContext": "recovery.context",
     "ignore_state": "recovery.snapshot.adapters",
-    "init_process_group": "recovery.context",
     "load_extra_state": "strategies.extra_state",
     "log_metrics": "instrumentation.loops.marks",
     "resumable": "instrumentation.loops.marks",
     "register_state": "recovery.snapshot.adapters",
+}
+_REMOVED = {
+    "TrainingContext": "Write a plain training loop, and either mark its loops with disttrain_runtime.resumable() or "
+    "run it with --resume-loops (spec.recovery.resumeLoops). See docs/guides/own-loops.md",
+    "init_process_group": "Call torch.distributed.init_process_group() instead",
 }
 
 add_fallback_packages()
 
 
 def __getattr__(name: str) -> Any:
+    if name in _REMOVED:  # A `from` import would replace the message of an AttributeError.
+        raise ImportError(f"{__name__}.{name} has been removed. {_REMOVED[name]}")
     if name not in _MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(importlib.import_module(f"{__name__}.{_MODULES[name]}"), name)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import os
 import re
 import uuid
 from collections.abc import Iterable, Mapping, Sequence
@@ -20,13 +19,11 @@ from disttrain_contract.combinations import world_size_errors
 from disttrain_contract.env import CheckpointConfig, EvaluationConfig, ResumePolicy, RunConfig, run_from_json
 from disttrain_contract.remote import SCHEMES, URL_PATTERN
 from disttrain_contract.strategy import StrategyConfig, strategy_from_json
-from disttrain_runtime.errors import EntrypointError, UsageError
+from disttrain_runtime.errors import EntrypointError
 from disttrain_runtime.run_record import RunRecord, build_record
 
 LOCAL_JOB = "local"
 """The job name and UID of a run that no operator started."""
-DEFAULT_CHECKPOINT_SECONDS = 60.0
-"""The checkpoint interval of a script that runs outside a job."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -116,33 +113,6 @@ def reload_config(config: WorkerConfig, env: Mapping[str, str]) -> WorkerConfig:
     """Return `config` with the rank and the incarnation that a `Reconfigure` message has put into `env`."""
     current = from_env(env)
     return replace(config, rank_info=current.rank_info, identity=current.identity, spare=current.spare)
-
-
-def from_script(
-    argv: Sequence[str],
-    env: Mapping[str, str],
-    checkpoint_dir: str | os.PathLike[str] | None,
-    every_steps: int | None,
-    resume: str | None,
-) -> WorkerConfig:
-    """Return the configuration of a `TrainingContext` without an agent. In a job, the spec overrides the arguments."""
-    if contract.RUN not in env:
-        if resume not in (None, ResumePolicy.IF_UNCHANGED, ResumePolicy.ALWAYS):
-            raise UsageError(f'resume must be "IfUnchanged" or "Always", but it is {resume!r}')
-        checkpoint = CheckpointConfig(
-            every_steps=every_steps,
-            every_seconds=DEFAULT_CHECKPOINT_SECONDS if checkpoint_dir and every_steps is None else None,
-            resume=resume or ResumePolicy.IF_UNCHANGED,
-        )
-        script = Path(argv[0]).name
-        arguments = tuple(argv[1:])
-        return WorkerConfig(
-            rank_info=RankInfo.from_env(env),
-            identity=_build_local_identity(script, arguments, env),
-            run=RunConfig(command=(script,), args=arguments, checkpoint=checkpoint),
-            job_dir=Path(checkpoint_dir).absolute() if checkpoint_dir else None,
-        )
-    return replace(from_env(env), report_fd=None)
 
 
 def _build_local_identity(entrypoint: str, arguments: tuple[str, ...], env: Mapping[str, str]) -> JobIdentity:

@@ -48,7 +48,7 @@ class LaunchError(EntrypointError):
 
 
 class UsageError(EntrypointError):
-    """A script uses `TrainingContext` in a way that would not recover correctly."""
+    """A script uses the runtime in a way that would not recover correctly."""
 
 
 class ForeignCheckpointError(EntrypointError):

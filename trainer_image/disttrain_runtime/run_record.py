@@ -139,10 +139,7 @@ def describe_ways_forward(image: str) -> str:
             "Recreate this job with spec.checkpoint.resume: Always (run --checkpoint-resume) to continue from them, or "
             "with Never (--fresh) to start from step 0 and keep them under another name"
         )
-    return (
-        'Pass --resume Always (resume="Always" for a TrainingContext) to continue from them, or choose another '
-        "directory to start from step 0"
-    )
+    return "Pass --resume Always to continue from them, or choose another directory to start from step 0"
 
 
 def _describe_args(old: tuple[str, ...], new: tuple[str, ...]) -> str:

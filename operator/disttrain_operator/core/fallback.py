@@ -16,7 +16,7 @@ from disttrain_operator.core import group, program, script_health, timing
 from disttrain_operator.core.conditions import ConditionType, find, is_true
 from disttrain_operator.core.failure import MemberFailure
 from disttrain_operator.core.members import find_bucket_problem
-from disttrain_operator.core.model import JobSnapshot, Pod, Status
+from disttrain_operator.core.model import JobSnapshot, Status
 
 BASE_TIMEOUT_SECONDS = 120.0
 STARTUP_FACTOR = 2.0
@@ -53,8 +53,7 @@ def find_pending_method(snapshot: JobSnapshot, status: Status) -> RecoveryMode |
     report = _get_first_report(snapshot)
     if snapshot.job.status.finished or (report is not None and _has_new_step(report, status)):
         return None
-    joins_in_process = program.has_own_loop(snapshot.job.spec, status)
-    first_method = RecoveryMode.IN_PROCESS if joins_in_process else RecoveryMode.MEMORY
+    first_method = RecoveryMode.IN_PROCESS if snapshot.job.spec.runs_task else RecoveryMode.MEMORY
     if last is None or last.recover_seconds is not None:  # A resize also joins survivors.
         is_known = report is not None or not is_true(status.conditions, ConditionType.RUNNING)
         return first_method if is_known else None
@@ -114,11 +113,6 @@ def describe_obstacle(snapshot: JobSnapshot, status: Status, now: datetime) -> s
     if report is None and is_true(status.conditions, ConditionType.RUNNING):
         return None  # The operator has restarted, and does not know yet how far the ranks are.
     is_restored = report is not None and report.restore is not None
-    if method is RecoveryMode.IN_PROCESS and not is_restored:
-        if finished := next((pod for pod in pods if group.is_finished(pod, status.incarnation)), None):
-            return f"the ranks in {finished.name} ended without joining the group"
-        if not any(_may_have_kept_ranks(pod, status.incarnation) for pod in pods):
-            return "no surviving rank is left in its training loop"
     if (stall := script_health.find_stall(snapshot)) is not None and stall.is_deadlock:
         return stall.message
     timeout = _compute_timeout(snapshot)
@@ -181,12 +175,3 @@ def _has_new_step(report: Report, status: Status) -> bool:
     if report.recovery is not None and report.recovery.step == restore.step:
         return True
     return progress is not None and progress.step > restore.step  # A start at step 0 has no checks to report.
-
-
-def _may_have_kept_ranks(pod: Pod, incarnation: int) -> bool:
-    if pod.exit is not None or pod.lost is not None:
-        return False
-    if pod.agent is None or not pod.agent.connected:
-        return pod.incarnation < incarnation
-    report = pod.agent.report
-    return (report.kept_ranks if report.incarnation == incarnation else report.in_process_ranks) > 0

@@ -1,7 +1,7 @@
 """Decides whether the next incarnation of a command joins surviving ranks.
 
 A replacement for a rank of an unchanged script runs that script from the top, while the survivors wait inside their
-training loop. Those of a `TrainingContext` then continue, and all others leave their state in memory and restart.
+training loop. They then leave their state in memory and restart.
 The answer is the same for all ranks of an incarnation, and is stored in `Status.joins_survivors`.
 
 `fallback` decides when a join has failed.

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from disttrain_contract.messages import Assignment, LaunchState
-from disttrain_operator.core import group, program
+from disttrain_operator.core import group
 from disttrain_operator.core.actions import Assign
 from disttrain_operator.core.model import JobSnapshot, Pod
 
@@ -50,7 +50,7 @@ def describe_incomplete_group(snapshot: JobSnapshot) -> str | None:
     members = group.member_pods(snapshot).values()
     current = [pod for pod in members if pod.report is not None and pod.report.incarnation == status.incarnation]
     waiting = next((p for p in current if _get_state(p).is_joining and group.is_active(p, status.incarnation)), None)
-    if waiting is None or (status.joins_survivors and program.has_own_loop(snapshot.job.spec, status)):
+    if waiting is None:
         return None
     absent = next((pod for pod in current if _is_absent(_get_state(pod), _get_state(waiting).completed)), None)
     if absent is None:

@@ -15,7 +15,6 @@ from disttrain_operator.core.conditions import ConditionType, is_true
 from disttrain_operator.core.model import Spec, Status
 
 TASK = Instrumentation(integration="Task", recovery=RecoveryMode.IN_PROCESS)
-_OWN_LOOPS = frozenset({"Task", "TrainingContext"})
 _STRENGTH = {mode: strength for strength, mode in enumerate(reversed(RecoveryMode))}
 
 
@@ -62,14 +61,9 @@ def has_state_source(spec: Spec, status: Status) -> bool:
     return is_managed(spec, status) and (spec.has_storage or is_in_memory)
 
 
-def has_own_loop(spec: Spec, status: Status) -> bool:
-    """Return whether the program was written for the runtime, in which case hangs and NaN are always failures."""
-    return spec.runs_task or (status.instrumentation is not None and status.instrumentation.integration in _OWN_LOOPS)
-
-
 def knows_checkpoints(spec: Spec, status: Status) -> bool:
     """Return whether the operator hears of every checkpoint that the program could resume from."""
-    return has_own_loop(spec, status) or (is_managed(spec, status) and spec.has_storage)
+    return spec.runs_task or (is_managed(spec, status) and spec.has_storage)
 
 
 def has_resumed(spec: Spec, status: Status) -> bool:

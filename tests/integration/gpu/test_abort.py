@@ -21,6 +21,7 @@ def list_kept_steps(log: str) -> list[int]:
 def test_no_collective_returns_aborted_result(gpus):
     run = gpus.run("collectives", recovery={"budget": {"failures": 10}}, **ONE_POD)
     assert list_kept_steps(run.log) == [3, 6, 9, 12, 15, 18]
+    assert set(re.findall(r"SEEN (\S+)", run.log)) == {"1.0"}
     assert [result.partition(" ")[2] for result in parse_results(run.log).values()] == ["{1.0}"] * 2
 
 

@@ -20,8 +20,8 @@ def assert_recovered_from_survivor(gpus, program, run, failure_class, count=1):
 @pytest.mark.more
 @pytest.mark.parametrize("abort_seconds", ["3", "0"])
 def test_frozen_rank_is_replaced(gpus, abort_seconds):
-    run = gpus.run("own_loop", "freeze", env={"SIMGPU_ABORT_SECONDS": abort_seconds})
-    assert_recovered_from_survivor(gpus, "own_loop", run, "Hang")
+    run = gpus.run("task", "freeze", env={"SIMGPU_ABORT_SECONDS": abort_seconds})
+    assert_recovered_from_survivor(gpus, "task", run, "Hang")
 
 
 @pytest.mark.more

@@ -13,33 +13,33 @@ pytestmark = pytest.mark.torch
 
 @pytest.mark.more
 def test_custom_state_returns_to_its_device(gpus):
-    """It is loaded at the first start, from a survivor, and from a checkpoint."""
+    """It is loaded from a survivor, and then from a checkpoint."""
     run = gpus.run(
         "own_loop",
-        "average transfers kill:1:7 kill-in-transfer:1:27:source",
+        "average kill:1:7 kill:0:27 kill:1:27",
         checkpoint={"everySteps": 5, "volume": {"size": "1Gi"}},
     )
     assert run.status["recovery"]["last"]["source"] == "volume"
-    assert "UNMONITORED" not in run.log, "the death of the peer would not abort the transfer"
     assert parse_results(run.log) == parse_results(gpus.run_undisturbed("own_loop", "average"))
 
 
 @pytest.mark.more
 @pytest.mark.parametrize(
     ("program", "device", "expected"),
-    [("own_loop", DEVICE_TYPE, "2:0 3:2"), ("hf_trainer", "cpu", "2:[01]")],
-    ids=["own_loop", "hf_trainer"],
+    [("task", DEVICE_TYPE, "2:0 3:2"), ("hf_trainer", "cpu", "2:[01]")],
+    ids=["task", "hf_trainer"],
 )
 def test_replaced_pod_receives_one_copy(gpus, program, device, expected):
     """After a restart from memory, all ranks of a pod read the same copy."""
     run = gpus.run(program, "transfers ecc:3:6", processesPerWorker=2)
     pairs = set(re.findall(rf"CHUNK destination (\d) peer (\d) on {device}", run.log))
     assert re.fullmatch(expected, " ".join(sorted(map(":".join, pairs))))
+    assert "UNMONITORED" not in run.log, "the death of the peer would not abort the transfer"
     assert parse_results(run.log) == parse_results(gpus.run_undisturbed(program, processesPerWorker=2))
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("program", ["own_loop", "hf_trainer", "lightning_fit"])
+@pytest.mark.parametrize("program", ["own_loop", "task", "hf_trainer", "lightning_fit"])
 def test_destination_dies_during_transfer(gpus, program):
     run = gpus.run(program, "transfers kill-in-transfer:1:6")
     assert not (run.job_dir / "kill-destination").exists()
@@ -53,5 +53,5 @@ def test_destination_dies_during_transfer(gpus, program):
 def test_partly_received_state_is_discarded(gpus, program):
     run = gpus.run(program, "transfers kill-in-transfer:0:3:source")
     assert not (run.job_dir / "kill-source").exists()
-    assert program != "hf_trainer" or run.status["recovery"]["last"]["restoredStep"] == 3, "the source's pod had it"
+    assert program == "task" or run.status["recovery"]["last"]["restoredStep"] == 3, "the source's pod had it"
     assert parse_results(run.log) == parse_results(gpus.run_undisturbed(program))

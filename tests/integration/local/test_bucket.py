@@ -22,23 +22,21 @@ pytestmark = [pytest.mark.torch, pytest.mark.more]
 NO_BUDGET = {"budget": {"failures": 0}}
 APPENDING_LOOP = """
 import os, time, torch
-from disttrain_runtime import TrainingContext
+from disttrain_runtime import resumable
 
-model = torch.nn.Linear(4, 4)
-group = torch.distributed.init_process_group("gloo")
-if os.environ.get("EXTRA_GROUP"):
-    torch.distributed.new_group([0, 1])
-
-def train(ctx):
-    ddp = ctx.ddp(model)
-    for step in range(ctx.completed_steps, 600):
-        with ctx.step():
-            ddp(torch.ones(4)).sum().backward()
-            with open(f"{os.environ['DISTTRAIN_JOB_DIR']}/steps-{ctx.rank}", "a") as file:
-                print(step, file=file)
-            time.sleep(0.2 * os.path.exists("slow"))
-
-TrainingContext({"model": model}).run(train)
+if os.environ.get("WITHOUT_MEMORY"):
+    del os.environ["DISTTRAIN_SHARD_FILES"]
+torch.distributed.init_process_group("gloo")
+rank = torch.distributed.get_rank()
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
+optimizer = torch.optim.SGD(model.parameters())
+for step in resumable(range(600)):
+    optimizer.zero_grad()
+    model(torch.ones(4)).sum().backward()
+    with open(f"{os.environ['DISTTRAIN_JOB_DIR']}/steps-{rank}", "a") as file:
+        print(step, file=file)
+    time.sleep(0.2 * os.path.exists("slow"))
+    optimizer.step()
 """
 
 
@@ -56,6 +54,10 @@ class Bucket:
     def start(self, command: Sequence[str] = (), checkpoint: dict[str, Any] | None = None, **spec: Any) -> LocalRun:
         checkpoint = {"volume": None, "remote": self.url, **(checkpoint or {})}
         return LocalRun(self.folder, command, checkpoint=checkpoint, **{"workers": 2, **spec})
+
+    def start_script(self, text: str, **spec: Any) -> LocalRun:
+        (self.folder / "train.py").write_text(text)
+        return self.start(["python", str(self.folder / "train.py")], **spec)
 
     def open(self) -> Store:
         return connect("/".join([self.url, *connect(self.url).list_directories(""), "job"]))
@@ -118,7 +120,7 @@ def test_kill_in_dcp_save_resumes_in_all_pods(bucket: Bucket, options: str) -> N
 
 def test_evicted_pod_loses_no_output(bucket: Bucket) -> None:
     (bucket.folder / "slow").touch()
-    with bucket.start(["python", "-c", APPENDING_LOOP], recovery=NO_BUDGET) as run:
+    with bucket.start_script(APPENDING_LOOP, recovery=NO_BUDGET) as run:
         run.wait_for_step(5)
         run.kill_worker(0, number=signal.SIGTERM)
         run.wait_until(lambda: run.status["incarnation"] > 1)
@@ -128,15 +130,15 @@ def test_evicted_pod_loses_no_output(bucket: Bucket) -> None:
 
 
 def test_conflicting_files_are_reported(bucket: Bucket) -> None:
-    script = APPENDING_LOOP.replace("steps-{ctx.rank}", "steps").replace("print(step,", "print(ctx.rank,")
-    with bucket.start(["python", "-c", script]) as run:
+    script = APPENDING_LOOP.replace("steps-{rank}", "steps").replace("print(step,", "print(rank,")
+    with bucket.start_script(script) as run:
         assert run.wait()["status"]["checkpoint"]["uploaded"]
     assert run.condition("RemoteCopied")["reason"] == "ConflictingFiles"
 
 
 def test_survivor_uploads_its_checkpoint(bucket: Bucket) -> None:
     (bucket.folder / "slow").touch()
-    with bucket.start(["python", "-c", APPENDING_LOOP], env={"EXTRA_GROUP": "1"}) as run:
+    with bucket.start_script(APPENDING_LOOP, env={"WITHOUT_MEMORY": "1"}) as run:
         run.wait_for_step(5)
         run.kill_worker(0)
         run.wait_until(lambda: run.status["incarnation"] > 1)

@@ -9,7 +9,7 @@ import pytest
 
 from disttrain_contract.env import WAS_OOM_KILLED
 from support.harness.limits import temporary_cgroup
-from support.harness.local_run import SCRIPTS, LocalRun
+from support.harness.local_run import OUT, SCRIPTS, LocalRun
 
 pytestmark = [pytest.mark.torch, pytest.mark.more]
 
@@ -26,11 +26,14 @@ def assert_copies_are_off(status: dict[str, Any], mode: str) -> None:
 
 
 def test_copies_stay_off_after_oom_kill(tmp_path: Path) -> None:
-    command = ["python", SCRIPTS.parent / "tasks" / "context_recipes.py", "fsdp", f"--folder={tmp_path}"]
+    script = (SCRIPTS / "own_loops.py").read_text()
+    fills_memory = script.replace("os.kill(os.getpid(), signal.SIGKILL)", "[b'x' * 2**28 for _ in range(16)]")
+    (tmp_path / "train.py").write_text(fills_memory)
+    command = ["python", "train.py", "--output-dir", OUT, "sharded"]
     spec = {"workers": 1, "processesPerWorker": 2, "checkpoint": {"everySteps": 4, "async": False}}
     with temporary_cgroup() as cgroup:
         cgroup.limit_memory(2 * 2**30)
-        with LocalRun(tmp_path, command, env={"FAULTS": "OOM:1:backward:6"}, **spec) as run:
+        with LocalRun(tmp_path, command, env={"FAULTS": "1:forward:7"}, recovery={"resumeLoops": True}, **spec) as run:
             cgroup.enter(run.process.pid)
             status = run.wait()["status"]
     assert_copies_are_off(status, "Checkpoint")

@@ -35,7 +35,7 @@ def run_with_faults(folder: Path, arguments: str, faults: str) -> LocalRun:
     (folder / "main.py").write_text("\n".join(["import runpy", "import torch", *imports, start]))
     command = ["python", folder / "main.py", "--output-dir", OUT, *arguments.split()]
     env = {"FAULTS": faults, **build_overlay_environment(arguments)}
-    recovery = {"budget": {"failures": 20}, "spares": False}
+    recovery = {"budget": {"failures": 20}, "spares": False, "resumeLoops": arguments.startswith("loop")}
     with LocalRun(folder, command, env=env, checkpoint={"everySteps": 5}, recovery=recovery, **ONE_POD) as run:
         assert run.wait()["status"]["state"] == "Succeeded"
     assert set(re.findall(r"fault: (\S+)", run.log)) == set(faults.split())
@@ -46,11 +46,11 @@ def run_with_faults(folder: Path, arguments: str, faults: str) -> LocalRun:
 @pytest.mark.parametrize(
     "arguments",
     [
-        "context passes --plain",
-        "context webdataset --plain",
-        "context datasets",
-        "context datasets --plain",
-        "context litdata",
+        "loop passes --plain",
+        "loop webdataset --plain",
+        "loop datasets",
+        "loop datasets --plain",
+        "loop litdata",
         "lightning litdata",
         "lightning litdata --loader-workers 2",
         "lightning datasets",
@@ -72,7 +72,7 @@ def test_failures_do_not_change_the_batches(tmp_path, arguments):
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("loop", ["trainer", "lightning", "context"])
+@pytest.mark.parametrize("loop", ["trainer", "lightning", "loop"])
 @pytest.mark.parametrize(
     ("source", "step", "message"), [("clock", 48, "the data position"), ("shrinking", 32, "epoch 2 had no batches")]
 )

@@ -18,7 +18,7 @@ SCRIPT = """
 import json, os, signal, sys, time
 import torch
 import torch.distributed as dist
-from disttrain_runtime import TrainingContext
+from disttrain_runtime import resumable
 
 dist.init_process_group("gloo")
 pair = dist.new_group([0, 1]) if sys.argv[2] == "extra-group" else None
@@ -33,23 +33,15 @@ def inject(fault):
     if fault == "raise":
         raise ValueError("a bug")
     if fault == "receive":
-        dist.recv(torch.zeros(1), 1 - ctx.rank, group=pair, tag=7)
-    if fault == "wait":
-        print("waiting", flush=True)
-        time.sleep(3600)
+        dist.recv(torch.zeros(1), 1 - dist.get_rank(), group=pair, tag=7)
 
-def train(ctx):
-    ddp = ctx.ddp(model)
-    for step in range(ctx.completed_steps, 20):
-        with ctx.step():
-            dist.barrier()
-            inject(faults.get(f"{os.environ['DISTTRAIN_INCARNATION']} {ctx.rank} {step}"))
-            optimizer.zero_grad()
-            ddp(torch.full((1, 1), 3.0 * step, dtype=torch.float64)).sum().backward()
-            optimizer.step()
-
-ctx = TrainingContext({"model": model, "optimizer": optimizer})
-ctx.run(train)
+ddp = torch.nn.parallel.DistributedDataParallel(model)
+for step in resumable(range(20)):
+    dist.barrier()
+    inject(faults.get(f"{os.environ['DISTTRAIN_INCARNATION']} {dist.get_rank()} {step}"))
+    optimizer.zero_grad()
+    ddp(torch.full((1, 1), 3.0 * step, dtype=torch.float64)).sum().backward()
+    optimizer.step()
 print(f"weight={model.weight.item()}", flush=True)
 """
 DISTURB_RECOVERY = """
@@ -89,22 +81,22 @@ def wait_for_recoveries(run: LocalRun) -> list[dict[str, Any]]:
 
 
 def test_methods_are_tried_in_order(tmp_path: Path) -> None:
-    survivor_fails = {(1, 0, 7): "kill", (2, 1, 7): "raise"}
-    restart_fails_too = {(3, 1, 13): "kill", (4, 1, 13): "raise", (5, 1, 13): "raise"}
-    with start(tmp_path, survivor_fails | restart_fails_too, **ONE_POD) as run:
+    restart_fails = {(1, 0, 7): "kill", (2, 1, 7): "raise"}
+    restart_fails_twice = {(3, 1, 13): "kill", (4, 1, 13): "raise", (5, 1, 13): "raise"}
+    with start(tmp_path, restart_fails | restart_fails_twice, **ONE_POD) as run:
         first, second = wait_for_recoveries(run)
-    assert (first["class"], first["method"], first["lostSteps"]) == ("Signal", "SurvivorCheckpoint", 0)
-    assert re.fullmatch("InProcess: rank 1 .*a bug", first["fallback"])
+    assert (first["class"], first["method"], first["lostSteps"]) == ("Signal", "Memory", 0)
+    assert re.fullmatch("Memory: rank 1 .*a bug", first["fallback"])
     assert (second["class"], second["method"], second["restoredStep"]) == ("Signal", "Checkpoint", 10)
-    assert re.fullmatch("InProcess: .*a bug; SurvivorCheckpoint: .*a bug", second["fallback"])
+    assert re.fullmatch("Memory: .*a bug; Memory: .*a bug", second["fallback"])
 
 
 @pytest.mark.more
-def test_survivor_saves_after_stall(tmp_path: Path) -> None:
+def test_stall_restarts_from_memory_again(tmp_path: Path) -> None:
     faults = {(1, 1, 7): "kill", (2, 0, 7): "receive"}
     with start(tmp_path, faults, recovery={"inProcessTimeoutSeconds": 15}) as run:
         (last,) = wait_for_recoveries(run)
-    assert (last["method"], last["lostSteps"]) == ("SurvivorCheckpoint", 0)
+    assert (last["method"], last["lostSteps"]) == ("Memory", 0)
     assert "no new step within 15 s" in last["fallback"]
 
 
@@ -113,23 +105,12 @@ def test_survivors_in_another_group_are_woken(tmp_path: Path) -> None:
     faults = {(1, 0, 7): "receive", (1, 1, 7): "receive", (1, 2, 7): "kill", (2, 0, 13): "kill"}
     with start(tmp_path, faults, "extra-group", workers=1, processesPerWorker=3) as run:
         recoveries = wait_for_recoveries(run)
-    assert [(r["class"], r["method"], r["lostSteps"]) for r in recoveries] == [("Signal", "SurvivorCheckpoint", 0)] * 2
+    assert [(r["class"], r["method"], r["lostSteps"]) for r in recoveries] == [("Signal", "Memory", 0)] * 2
 
 
 @pytest.mark.more
-def test_survivor_saves_after_lost_pod(tmp_path: Path) -> None:
-    with start(tmp_path, {(1, 0, 7): "wait"}, "extra-group") as run:
-        run.wait_for_log(r"\[rank 0\] waiting")
-        run.kill_worker(0)
-        (last,) = wait_for_recoveries(run)
-    assert (last["method"], last["restoredStep"], last.get("fallback")) == ("SurvivorCheckpoint", 7, None)
-
-
-@pytest.mark.more
-def test_rejecting_the_only_checkpoint_starts_over(tmp_path: Path) -> None:
-    with start(
-        tmp_path, {(1, 0, 3): "kill", (2, 0, 3): "raise"}, "extra-group", workers=1, processesPerWorker=2
-    ) as run:
+def test_rejecting_the_only_state_starts_over(tmp_path: Path) -> None:
+    with start(tmp_path, {(1, 0, 3): "kill", (2, 0, 3): "raise", (3, 0, 3): "raise"}, **ONE_POD) as run:
         (last,) = wait_for_recoveries(run)
     assert (last["method"], last["lostSteps"]) == ("Restart", 3)
 

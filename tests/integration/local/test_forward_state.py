@@ -13,7 +13,7 @@ pytestmark = pytest.mark.torch
 
 
 def run_job(folder, loop, env):
-    program = {"command": ["python", SCRIPTS / "forward_state.py", loop]}
+    program = {"command": ["python", SCRIPTS / "forward_state.py", loop], "recovery": {"resumeLoops": loop == "loop"}}
     if loop == "task":
         program = {"entrypoint": "support.scripts.forward_state:build"}
     with LocalRun(folder, env=env, workers=1, processesPerWorker=2, checkpoint={"everySteps": 3}, **program) as run:
@@ -24,7 +24,7 @@ def read_last_steps(log):
     return dict(re.findall(r"counts rank=(\d) (.*)", log))
 
 
-@pytest.mark.parametrize("loop", [pytest.param("trainer", marks=pytest.mark.quick), "lightning", "context", "task"])
+@pytest.mark.parametrize("loop", [pytest.param("trainer", marks=pytest.mark.quick), "lightning", "loop", "task"])
 @pytest.mark.parametrize("device", ["cpu", *(pytest.param(name, marks=pytest.mark.more) for name in ("gpu", "full"))])
 def test_every_kind_of_state_is_restored(tmp_path, loop, device):
     """On a GPU that is full, the copies of large tensors are in host memory."""
@@ -36,7 +36,7 @@ def test_every_kind_of_state_is_restored(tmp_path, loop, device):
     assert len(list(tmp_path.glob("fault-*"))) == 4
     assert re.findall(r"resuming at step (\d+) with the state of a surviving", log)[:2] == ["3", "6"]
     assert [line.partition(" loss")[0] for line in read_last_steps(log).values()] == ["[12, 12, 12, 12]"] * 2
-    is_unchanged_script = loop in ("trainer", "lightning")
+    is_unchanged_script = loop != "task"
     reference = (
         run_reference("forward_state.py", loop, env=env) if is_unchanged_script else run_job(tmp_path, loop, env)[1]
     )

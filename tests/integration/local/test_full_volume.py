@@ -12,6 +12,11 @@ import pytest
 from support.harness.local_run import SCRIPTS, LocalRun
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(300)]
+ENTRYPOINT = "support.scripts.full_volume:build"
+TASKS = {
+    "task": {"entrypoint": ENTRYPOINT, "workers": 1, "processesPerWorker": 2},
+    "shards": {"entrypoint": ENTRYPOINT, "workers": 2, "strategy": {"parallelism": {"shard": "full"}}},
+}
 
 
 @contextmanager
@@ -20,14 +25,13 @@ def start(folder: Path, mebibytes: int, *arguments: str, wait: int = 120, keep: 
     volume.mkdir()
     if subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={mebibytes}m", "tmpfs", volume], check=False).returncode:
         pytest.skip("mounting a tmpfs needs root")
+    script = {"command": ["python", str(SCRIPTS / "full_volume.py"), *arguments], "workers": 1}
     try:
         with LocalRun(
             folder,
-            ["python", str(SCRIPTS / "full_volume.py"), *arguments],
             env={"_DISTTRAIN_VOLUME_WAIT_SECONDS": str(wait)},
-            workers=2 if arguments[0] == "shards" else 1,
-            processesPerWorker=2 if arguments[0] == "context" else 1,
             checkpoint={"everySteps": 10, "async": False, "keep": keep},
+            **TASKS.get(arguments[0], script),
         ) as run:
             yield run
     finally:
@@ -46,7 +50,7 @@ def wait_for_steps(run: LocalRun) -> list[int]:
 
 
 @pytest.mark.matrix
-@pytest.mark.parametrize("kind", ["context", "shards"])
+@pytest.mark.parametrize("kind", ["task", "shards"])
 def test_older_checkpoints_make_room(tmp_path: Path, kind: str) -> None:
     with start(tmp_path, 15, kind) as run:
         assert wait_for_steps(run) == [50, 60]
@@ -55,7 +59,7 @@ def test_older_checkpoints_make_room(tmp_path: Path, kind: str) -> None:
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("kind", ["context", "shards"])
+@pytest.mark.parametrize("kind", ["task", "shards"])
 def test_result_waits_for_room(tmp_path: Path, kind: str) -> None:
     with start(tmp_path, 7, kind) as run:
         run.wait_for_log("the result stays in memory")
@@ -65,14 +69,14 @@ def test_result_waits_for_room(tmp_path: Path, kind: str) -> None:
 
 
 @pytest.mark.more
-@pytest.mark.parametrize(("mebibytes", "kind"), [(7, "context"), (7, "shards"), (10, "saves")])
+@pytest.mark.parametrize(("mebibytes", "kind"), [(7, "task"), (7, "shards"), (10, "saves")])
 def test_job_fails_once_without_room(tmp_path: Path, mebibytes: int, kind: str) -> None:
     with start(tmp_path, mebibytes, kind, wait=0) as run:
         status = run.wait()["status"]
         failed = next(condition for condition in status["conditions"] if condition["type"] == "Failed")
         assert (failed["reason"], status["incarnation"]) == ("VolumeFull", 1)
         assert "the job needs a volume of about" in failed["message"]
-        assert len(list(run.job_dir.glob("checkpoints/step-*"))) == 1
+        assert len(list(run.job_dir.glob("checkpoints/**/step-*"))) == 1
 
 
 @pytest.mark.more

@@ -206,19 +206,16 @@ def test_replacement_pod_skips_to_survivors(tmp_path: Path) -> None:
 def test_second_launcher_has_own_checkpoints(tmp_path: Path) -> None:
     script = """
 import torch
-from disttrain_runtime import TrainingContext
+from disttrain_runtime import resumable
 model = torch.nn.Linear(1, 1)
-context = TrainingContext({"model": model, "optimizer": (optimizer := torch.optim.SGD(model.parameters(), lr=0.1))})
-def train(context):
-    print("RESULT starts at", context.completed_steps, flush=True)
-    for _ in context.epochs(1):
-        for _ in context.batches(torch.utils.data.DataLoader(range(3))):
-            with context.step():
-                optimizer.step()
-context.run(train)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+for step in resumable(range(2)):
+    print("RESULT step", step, flush=True)
+    optimizer.step()
 """
     status, log = run_to_end(tmp_path, shell("torchrun train.py && torchrun train.py"), script, workers=1)
-    assert status["state"] == "Succeeded" and list_results(log) == ["starts at 0"] * 2
+    assert status["state"] == "Succeeded" and sorted(list_results(log)) == ["step 0"] * 2 + ["step 1"] * 2
+    assert status["instrumentation"]["integration"] == "Loop"
 
 
 @pytest.mark.more

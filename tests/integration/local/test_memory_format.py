@@ -12,7 +12,7 @@ pytestmark = [pytest.mark.torch, pytest.mark.more]
 
 PROGRAM = """
 import os, pathlib, torch
-from disttrain_runtime import Task, TrainingContext
+from disttrain_runtime import Task, resumable
 
 torch.manual_seed(0)
 model = torch.nn.Conv2d(4, 4, 3).to(memory_format=torch.channels_last)
@@ -33,17 +33,13 @@ def build():
         loss=torch.nn.functional.mse_loss, on_step=lambda event: after_step(event.step),
     )
 
-def train(ctx):
-    for step in range(ctx.completed_steps, 8):
-        with ctx.step():
-            optimizer.zero_grad()
-            model(inputs).square().sum().backward()
-            optimizer.step()
-        after_step(step + 1)
-
 if __name__ == "__main__":
     optimizer = make_optimizer(model.parameters())
-    TrainingContext({"model": model, "optimizer": optimizer}).run(train)
+    for step in resumable(range(8)):
+        optimizer.zero_grad()
+        model(inputs).square().sum().backward()
+        optimizer.step()
+        after_step(step + 1)
 """
 
 

@@ -20,24 +20,25 @@ from support.remote_checkpoints import list_remote_steps
 
 pytestmark = pytest.mark.torch
 
-SCRIPT = """
+TASK = """
 import os, time, torch
-from disttrain_runtime import TrainingContext
+from disttrain_runtime import Task
 from disttrain_runtime.checkpoint import store
 
 store.OUTAGE_WAIT_SECONDS = float(os.environ.get("WAIT_SECONDS", store.OUTAGE_WAIT_SECONDS))
-model = torch.nn.Linear(4, 4)
 
-def train(ctx):
-    ddp = ctx.ddp(model)
-    print(f"begins at step {ctx.completed_steps}", flush=True)
-    for step in range(ctx.completed_steps, 20):
-        while step == 15 and os.path.exists("pause"):
-            time.sleep(0.05)
-        with ctx.step():
-            ddp(torch.ones(4)).sum().backward()
+def on_step(event):
+    if event.step == 1:
+        print("begins at step 0", flush=True)
+    while event.step == 15 and os.path.exists("pause"):
+        time.sleep(0.05)
 
-TrainingContext({"model": model}).run(train)
+def build():
+    data = [(torch.ones(4), torch.ones(4))] * 4
+    return Task(
+        model=torch.nn.Linear(4, 4), train_data=data, loss=torch.nn.functional.mse_loss, batch_size=2, steps=20,
+        optimizer=torch.optim.SGD, on_step=on_step,
+    )
 """
 NO_BUDGET = {"budget": {"failures": 0}}
 
@@ -56,9 +57,11 @@ def url(server: S3Server, monkeypatch: pytest.MonkeyPatch) -> str:
 
 
 def start(folder: Path, url: str | None, workers: int = 1, **env: str) -> LocalRun:
-    (folder / "train.py").write_text(SCRIPT)
+    (folder / "train.py").write_text(TASK)
     checkpoint = {"everySteps": 10} | ({"remote": url} if url else {})
-    return LocalRun(folder, ["python", "train.py"], env=env, workers=workers, checkpoint=checkpoint, recovery=NO_BUDGET)
+    return LocalRun(
+        folder, entrypoint="train:build", env=env, workers=workers, checkpoint=checkpoint, recovery=NO_BUDGET
+    )
 
 
 def wait_for_refusal(run: LocalRun) -> str:
@@ -175,12 +178,12 @@ def test_expired_credentials_lose_nothing(tmp_path: Path, server: S3Server) -> N
 
 @pytest.mark.more
 def test_each_output_directory_has_its_own_copies(tmp_path: Path, url: str) -> None:
-    (tmp_path / "train.py").write_text(SCRIPT)
-    for directory, step in (("runs/a", 0), ("runs/b", 0), ("elsewhere/a", 20)):
-        cli = ["--workers=1", f"--output-dir={directory}", f"--checkpoint-remote={url}", "--", "python", "train.py"]
+    (tmp_path / "train.py").write_text(TASK)
+    for directory, trains in (("runs/a", True), ("runs/b", True), ("elsewhere/a", False)):
+        cli = ["--workers=1", f"--output-dir={directory}", f"--checkpoint-remote={url}", "--entrypoint=train:build"]
         with LocalRun(tmp_path, cli=cli) as run:
             assert run.wait()["status"]["state"] == "Succeeded"
-        assert f"begins at step {step}" in run.log
+        assert ("begins at step 0" in run.log) is trains
 
 
 @pytest.mark.more

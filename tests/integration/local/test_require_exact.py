@@ -12,23 +12,19 @@ pytestmark = pytest.mark.torch
 
 LOSES_STATE = """
 import os, signal, torch
-from disttrain_runtime import TrainingContext
+from disttrain_runtime import resumable
 from disttrain_runtime.rank.connection import connect
 torch.distributed.init_process_group("gloo")
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
 optimizer = torch.optim.SGD(model.parameters())
-def train(ctx):
-    connect().runtime.checks.add_not_restored("the average")
-    for epoch in ctx.epochs(1):
-        for batch in ctx.batches(torch.utils.data.DataLoader(torch.arange(4.0))):
-            if batch == 3 and os.environ["RANK"] == "1" and not os.path.exists("killed"):
-                open("killed", "w").close()
-                os.kill(os.getpid(), signal.SIGKILL)
-            with ctx.step():
-                optimizer.zero_grad()
-                model(batch).sum().backward()
-                optimizer.step()
-TrainingContext({"model": model, "optimizer": optimizer}).run(train)
+for batch in resumable(torch.utils.data.DataLoader(torch.arange(4.0))):
+    if batch == 3 and os.environ["DISTTRAIN_INCARNATION"] == "2":
+        connect().runtime.checks.add_not_restored("the average")
+    elif batch == 3 and os.environ["RANK"] == "1":
+        os.kill(os.getpid(), signal.SIGKILL)
+    optimizer.zero_grad()
+    model(batch).sum().backward()
+    optimizer.step()
 """
 
 

@@ -27,11 +27,12 @@ runpy.run_path(sys.argv[0], run_name="__main__")
 """
 
 
-def evict_worker(folder, command: list[str], action: str, step_seconds: float = 0.3) -> LocalRun:
+def evict_worker(folder, command: list[str], action: str, step_seconds: float = 0.3, **spec) -> LocalRun:
     """Send SIGTERM to worker 1, and check that only its handler runs and that the job recovers from memory."""
     wrapper = folder / "with_handler.py"
     wrapper.write_text(WITH_HANDLER.format(action=action))
-    with LocalRun(folder, ["python", wrapper, *command[1:]], workers=2, env={"STEP_SECONDS": str(step_seconds)}) as run:
+    env = {"STEP_SECONDS": str(step_seconds)}
+    with LocalRun(folder, ["python", wrapper, *command[1:]], workers=2, env=env, **spec) as run:
         run.wait_for_step(1)
         run.kill_worker(1, number=signal.SIGTERM)
         assert run.wait()["status"]["state"] == "Succeeded"
@@ -73,7 +74,7 @@ def test_lightning(tmp_path):
 
 
 @pytest.mark.more
-def test_training_context(tmp_path):
+def test_loop(tmp_path):
     command = [
         "python",
         SCRIPTS / "with_fault.py",
@@ -83,5 +84,7 @@ def test_training_context(tmp_path):
         REPOSITORY / "examples/ddp/train.py",
         "--epochs=5",
     ]
-    run = evict_worker(tmp_path, command, "raise OSError('the tracker is offline')", step_seconds=0.1)
+    run = evict_worker(
+        tmp_path, command, "raise OSError('the tracker is offline')", step_seconds=0.1, recovery={"resumeLoops": True}
+    )
     assert "OSError: the tracker is offline" in run.log

@@ -12,7 +12,7 @@ pytestmark = pytest.mark.torch
 
 SLOW_TO_JOIN = """
 import os, runpy, sys, time
-if os.environ["DISTTRAIN_JOINS_SURVIVORS"] == "1":
+if os.environ["DISTTRAIN_INCARNATION"] == "2":
     time.sleep(3600)
 sys.argv = sys.argv[1:]
 runpy.run_path(sys.argv[0], run_name="__main__")

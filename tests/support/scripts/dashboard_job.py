@@ -1,4 +1,4 @@
-"""A TrainingContext loop that a test controls with files in the job's directory. Its texts contain HTML.
+"""A loop that a test controls with files in the job's directory. Its texts contain HTML.
 
 With the file `fail`, rank 1 raises an error once. With the file `finish`, the remaining steps run without a pause.
 """
@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
-from disttrain_runtime import TrainingContext
+from disttrain_runtime import log_metrics, resumable
 
 HTML = "<img src=x onerror=alert(1)>"
 job_dir = Path(os.environ["DISTTRAIN_JOB_DIR"])
@@ -22,21 +22,20 @@ optimizer = torch.optim.SGD(model.parameters(), lr=0.005)
 batches = list(torch.randn(100, 16, 8))
 
 
-def train(ctx):
+def train():
     print(f"\x1b[31mrank {dist.get_rank()} prints {HTML}\x1b[0m", flush=True)
-    for _ in ctx.epochs(10):
-        for inputs in ctx.batches(batches):
+    for _ in resumable(range(10)):
+        for inputs in resumable(batches):
             if dist.get_rank() == 1 and (job_dir / "fail").exists():
                 (job_dir / "fail").unlink()
                 raise ValueError(f"bad batch {HTML}")
-            with ctx.step():
-                optimizer.zero_grad()
-                loss = (model(inputs) - inputs.sum(1, keepdim=True)).square().mean()
-                loss.backward()
-                optimizer.step()
-                ctx.log(loss, **{HTML: loss / 2})
+            optimizer.zero_grad()
+            loss = (model(inputs) - inputs.sum(1, keepdim=True)).square().mean()
+            loss.backward()
+            optimizer.step()
+            log_metrics(loss=loss, **{HTML: loss / 2})
             time.sleep(0 if (job_dir / "finish").exists() else 0.25)
 
 
-TrainingContext({"model": model, "optimizer": optimizer}).run(train)
+train()
 dist.destroy_process_group()

@@ -29,7 +29,7 @@ EPOCHS = 3
 RANK = int(os.environ["RANK"])
 
 parser = argparse.ArgumentParser()
-parser.add_argument("loop", choices=["context", "lightning", "trainer"])
+parser.add_argument("loop", choices=["loop", "lightning", "trainer"])
 parser.add_argument(
     "source", choices=["generators", "passes", "clock", "shrinking", "webdataset", "datasets", "litdata"]
 )
@@ -141,25 +141,21 @@ class Tally(torch.nn.Module):
         return -((step + torch.rand(())) * scale * self.steps[ids]).sum().float()
 
 
-def train_with_context(tally):
-    from disttrain_runtime import TrainingContext
-
+def train_with_loop(tally):
     dist.init_process_group("gloo")
     loader = open_loader()
     model = torch.nn.parallel.DistributedDataParallel(tally)
     optimizer = torch.optim.SGD(model.parameters(), lr=1)
-
-    def train(ctx):
-        for _ in ctx.epochs(EPOCHS):
-            for batch in ctx.batches(loader):
-                with ctx.step():
-                    optimizer.zero_grad()
-                    model(ctx.completed_steps, **batch).backward()
-                    optimizer.step()
-
-    ctx = TrainingContext({"model": model, "optimizer": optimizer}, rank_local={} if args.plain else {"data": loader})
-    ctx.run(train)
-    return ctx.completed_steps
+    step = 0
+    for epoch in range(EPOCHS):
+        if args.source == "datasets":
+            loader.dataset.set_epoch(epoch)
+        for batch in loader:
+            optimizer.zero_grad()
+            model(step, **batch).backward()
+            optimizer.step()
+            step += 1
+    return step
 
 
 def train_with_lightning(tally):

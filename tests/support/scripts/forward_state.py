@@ -136,25 +136,21 @@ def run_lightning(net, rows, out):
     ).fit(Module(), torch.utils.data.DataLoader(rows, batch_size=4))
 
 
-def run_context(net, rows, out):
-    from disttrain_runtime import TrainingContext
-
+def run_loop(net, rows, out):
     device = torch.device(int(os.environ["LOCAL_RANK"]) if HAS_GPU else "cpu")
     optimizer = torch.optim.AdamW(net.to(device).layer.parameters(), 0.01)
-
-    def train(ctx):
-        ddp = ctx.ddp(net)
-        for _ in ctx.epochs(1):
-            for batch in ctx.batches(torch.utils.data.DataLoader(rows[ctx.rank : 8 * STEPS : 2], batch_size=4)):
-                with ctx.step():
-                    optimizer.zero_grad()
-                    ddp(batch["x"].to(device), batch["labels"].to(device))["loss"].backward()
-                    optimizer.step()
-
-    TrainingContext(state={"model": net, "optimizer": optimizer}).run(train)
+    if HAS_GPU:
+        torch.accelerator.set_device_index(device.index)
+    torch.distributed.init_process_group("nccl" if HAS_GPU else "gloo")
+    ddp = nn.parallel.DistributedDataParallel(net)
+    for batch in torch.utils.data.DataLoader(rows[torch.distributed.get_rank() : 8 * STEPS : 2], batch_size=4):
+        optimizer.zero_grad()
+        ddp(batch["x"].to(device), batch["labels"].to(device))["loss"].backward()
+        optimizer.step()
+    torch.distributed.destroy_process_group()
 
 
-LOOPS = {"trainer": run_trainer, "fsdp": run_fsdp, "lightning": run_lightning, "context": run_context}
+LOOPS = {"trainer": run_trainer, "fsdp": run_fsdp, "lightning": run_lightning, "loop": run_loop}
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser()

@@ -1,14 +1,23 @@
-"""Trains a model of 4 MiB. Usage: full_volume.py context | shards | saves | trainer COPIES."""
+"""Trains a model of 4 MiB. Usage: full_volume.py saves | trainer COPIES, or the entrypoint `build`."""
 
 import os
 import sys
 
 import torch
 
-kind = sys.argv[1]
+kind = sys.argv[1] if __name__ == "__main__" else "task"
 out = os.environ["DISTTRAIN_JOB_DIR"]
 torch.manual_seed(0)
 layer = torch.nn.Linear(1024, 1024, bias=False)
+
+
+def build():
+    from disttrain_runtime import Task
+
+    data = [(torch.ones(1024), torch.ones(1024))] * 2
+    loss = torch.nn.functional.mse_loss
+    return Task(model=layer, train_data=data, loss=loss, batch_size=2, steps=60, optimizer=torch.optim.SGD)
+
 
 if kind == "trainer":
     from transformers import Trainer, TrainingArguments
@@ -28,24 +37,16 @@ if kind == "trainer":
     trainer.train()
     for copy in range(int(sys.argv[2])):
         trainer.save_model(f"{out}/model-{copy}")
-else:
-    from disttrain_runtime import TrainingContext
+elif kind == "saves":
+    from disttrain_runtime import resumable
 
     optimizer = torch.optim.SGD(layer.parameters(), lr=0.01)
-
-    def train(ctx):
-        ddp = ctx.ddp(layer)
-        for _ in range(ctx.completed_steps, 60):
-            with ctx.step():
-                optimizer.zero_grad()
-                ddp(torch.ones(1024)).sum().backward()
-                optimizer.step()
-
-    local = {"rank_local": {"own": torch.nn.BatchNorm1d(2, affine=False)}} if kind == "shards" else {}
-    TrainingContext({"model": layer, "optimizer": optimizer}, **local).run(train)
-    if kind == "saves":
-        result = layer.weight.detach().repeat(2, 1)
-        torch.save(result, f"{out}/by-path.pt")
-        with open(f"{out}/by-file.pt", "wb") as file:
-            torch.save(result, file)
-        assert all(torch.equal(torch.load(f"{out}/by-{way}.pt"), result) for way in ("path", "file"))
+    for _ in resumable(range(60)):
+        optimizer.zero_grad()
+        layer(torch.ones(1024)).sum().backward()
+        optimizer.step()
+    result = layer.weight.detach().repeat(2, 1)
+    torch.save(result, f"{out}/by-path.pt")
+    with open(f"{out}/by-file.pt", "wb") as file:
+        torch.save(result, file)
+    assert all(torch.equal(torch.load(f"{out}/by-{way}.pt"), result) for way in ("path", "file"))

@@ -44,7 +44,7 @@ threshold is never reached. The mmap threshold is the largest that glibc accepts
 _RESTART_COUNT = "TORCHELASTIC_RESTART_COUNT"
 _INCARNATION_VARIABLES = frozenset(
     {"MASTER_ADDR", "MASTER_PORT", "PET_MASTER_ADDR", "PET_MASTER_PORT", _RESTART_COUNT}
-    | {env.ASSIGNED_ADDRESS, env.INCARNATION, env.IMAGE_DIGEST, env.JOINS_SURVIVORS, env.JOB_SECRET, env.SPARE}
+    | {env.ASSIGNED_ADDRESS, env.INCARNATION, env.IMAGE_DIGEST, env.JOB_SECRET, env.SPARE}
     | {env.REJECTS_SURVIVORS_SINCE, env.WAS_OOM_KILLED, env.PLAIN_RESUME}
 )
 """The variables in which a script's spare may differ from the rank that it becomes."""
@@ -136,7 +136,7 @@ def build_spare_spec(worker: WorkerEnv, processes: int, base: Mapping[str, str])
 def build_script_spare_spec(rank: RankSpec) -> RankSpec:
     """Return the spec of a spare that runs the script of `rank`, with its position, as its replacement would."""
     restarts = int(rank.environment[_RESTART_COUNT]) + 1
-    changes = {env.SPARE: "1", env.JOINS_SURVIVORS: "1", _RESTART_COUNT: str(restarts)}
+    changes = {env.SPARE: "1", _RESTART_COUNT: str(restarts)}
     return RankSpec(SPARE, SPARE, rank.argv, {**rank.environment, **changes})
 
 
@@ -225,7 +225,7 @@ def build_position_environment(
     """Return the variables of a rank that change with each incarnation."""
     position = rank_env(members, group_rank, local_rank, worker.job_uid)
     digest = {env.IMAGE_DIGEST: members.image_digest} if members.image_digest else {}
-    incarnation = {env.INCARNATION: str(members.incarnation), env.JOINS_SURVIVORS: str(int(members.joins_survivors))}
+    incarnation = {env.INCARNATION: str(members.incarnation)}
     incarnation[env.REJECTS_SURVIVORS_SINCE] = str(members.rejects_survivors_since)
     incarnation[env.PLAIN_RESUME] = str(int(members.uses_plain_resume))
     if members.was_oom_killed:

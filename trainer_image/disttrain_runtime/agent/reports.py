@@ -131,13 +131,11 @@ def _keep_findings(earlier: RecoveryReport | None, report: RecoveryReport) -> Re
 
 
 def apply_opt_out(body: Instrumentation, run: RunConfig) -> Instrumentation:
-    """Return a rank's instrumentation with the mode that `spec.recovery.inProcess` and `spec.launch` permit."""
+    """Return a rank's instrumentation with the mode that `spec.launch` permits."""
     if run.launch == LaunchMode.PER_POD and run.in_process_recovery and body.recovery is not RecoveryMode.RESTART:
         message = "the command starts its own ranks; recovery from memory needs torchrun or spec.launch: PerRank"
         return replace(body, recovery=RecoveryMode.CHECKPOINT, message=message)
-    if run.in_process_recovery or body.recovery is not RecoveryMode.IN_PROCESS:
-        return body
-    return replace(body, recovery=RecoveryMode.CHECKPOINT, message="spec.recovery.inProcess is false")
+    return body
 
 
 def build_report(
@@ -184,7 +182,6 @@ def build_report(
         instrumentation=replace(attached[0], not_recoverable=not_recoverable) if attached else None,
         in_process_ranks=len(agent.survivors),
         ranks_with_state=len(agent.ranks_with_state),
-        kept_ranks=len(agent.kept),
         terminating=agent.stop_reason is StopReason.STOP,
         holds_sigterm=agent.hold_until is not None,
     )

@@ -85,7 +85,6 @@ class Checkpointer:
         """The digest of the checkpoint that the current group has loaded, if it has loaded one."""
         self._saved_step = 0
         self._restored_step: int | None = None
-        self._num_commits = 0
         self._sampling = state.sampling()
         self._fingerprint = state.fingerprint()
         self._saver: Saver | None = None
@@ -122,7 +121,7 @@ class Checkpointer:
         """The latest step that this rank knows to be on the volume."""
         return max(self._saved_step, self._saver.committed_step or 0) if self._saver is not None else self._saved_step
 
-    def resume(self, step: int, source: str, *, is_restarted: bool = False) -> None:
+    def resume(self, step: int, source: str) -> None:
         """Continue with state from surviving ranks. Rank zero claims the volume, which fences older incarnations."""
         if not self._group.is_rank_zero:
             return
@@ -133,7 +132,7 @@ class Checkpointer:
                 self._known_steps = self._saver.steps()
             if self._saver.committed_step is not None:
                 self._store.upload(self._saver.committed_step)
-        self._reporter.report_restore(Restore(step=step, source=source, is_restarted=is_restarted))
+        self._reporter.report_restore(Restore(step=step, source=source))
 
     def restore(self, now: float) -> int:
         """Load the latest valid checkpoint, or else the initial state, and return its step. Collective."""
@@ -397,23 +396,17 @@ class Checkpointer:
         if self._saver is not None:
             self._report_events(self._saver.wait_for_copy())
 
-    def save_and_wait(self, step: int, now: float, *, overwrite: bool = False) -> bool:
-        """Save `step` unless it is already committed, and return whether it now is. Collective if `is_collective`.
-
-        With `overwrite`, an earlier commit of `step` does not count. It stays on the volume until the new one is there.
-        """
+    def save_and_wait(self, step: int, now: float) -> bool:
+        """Save `step` unless it is already committed, and return whether it now is. Collective if `is_collective`."""
         self._finish_save()
-        num_commits = self._num_commits
-        is_missing = self._saver is not None and (overwrite or self._saver.committed_step != step)
+        is_missing = self._saver is not None and self._saver.committed_step != step
         if self.is_collective:
             is_missing = bool(self._group.all_reduce_max([is_missing])[0])
         if is_missing:
             self._heartbeat.enter(Phase.SAVING)  # The previous save may have used up the time limit of this phase.
             self.save(step, now)
             self._finish_save()
-        if self._saver is None:
-            return True
-        return self._saver.committed_step == step and (not overwrite or self._num_commits > num_commits)
+        return self._saver is None or self._saver.committed_step == step
 
     def save_before_exit(self, step: int, now: float) -> None:
         """Save `step` where it outlives the pod. Collective if `is_collective`."""
@@ -435,17 +428,15 @@ class Checkpointer:
             self.save(step, now)
             self.wait_for_copy()  # No optimizer step follows that would do this.
 
-    def save_final(self, step: int, now: float, *, overwrite: bool = False) -> None:
+    def save_final(self, step: int, now: float) -> None:
         """Save the result of training, and wait for its copy to remote storage. Collective if `is_collective`.
-
-        With `overwrite`, the result replaces an existing checkpoint of `step`.
 
         Raises:
             StorageError: The result could not be saved, so the job must not succeed.
         """
         if step == self._restored_step and self._group.is_rank_zero:  # The restore may not have read these files.
             self._repair_shared_files()
-        if not self._save_when_room(step, now, overwrite):
+        if not self._save_when_room(step, now):
             cause = f", because {STAYED_FULL} ({problem.message})" if (problem := self._full_volume_problem) else ""
             committed = self._saver.committed_step if self._saver else None
             raise StorageError(
@@ -458,11 +449,11 @@ class Checkpointer:
         self._heartbeat.enter(Phase.SAVING)
         self._store.wait_for_uploads()
 
-    def _save_when_room(self, step: int, now: float, overwrite: bool) -> bool:
+    def _save_when_room(self, step: int, now: float) -> bool:
         """Repeat `save_and_wait` for a limited time while the volume is full. Collective if `is_collective`."""
         deadline = time.monotonic() + space.get_wait_seconds()
         while True:
-            is_saved = self.save_and_wait(step, now, overwrite=overwrite)
+            is_saved = self.save_and_wait(step, now)
             remaining = deadline - time.monotonic()
             must_wait = not is_saved and self._full_volume_problem is not None and remaining > 0
             if must_wait:
@@ -597,6 +588,5 @@ class Checkpointer:
         for event in events:
             self._store.report_save(event)
             if isinstance(event, Checkpoint) and self._saver is not None:
-                self._num_commits += 1
                 self._protect_script_saves()
                 self._known_steps = self._known_steps | {event.step} if self._known_steps is not None else None

@@ -185,8 +185,7 @@ def _check_model_tensors(state: Mapping[str, Any], fingerprint: Fingerprint) -> 
     tensors = {
         (n, str(t.dtype).removeprefix("torch."), tuple(t.shape)) for n, t in items if isinstance(t, Tensor | LazyTensor)
     }
-    other_modules = tuple(f"{key}/" for key in state)  # A TrainingContext may have modules besides "model".
-    if tensors != {(p.name, p.dtype, p.shape) for p in fingerprint.parameters if not p.name.startswith(other_modules)}:
+    if tensors != {(p.name, p.dtype, p.shape) for p in fingerprint.parameters}:
         raise ValueError("the model's tensors do not match its manifest")
 
 

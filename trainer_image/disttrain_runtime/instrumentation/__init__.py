@@ -51,11 +51,6 @@ class Attachment(NamedTuple):
 
 _LIGHTNING = "disttrain_runtime.integrations.lightning"
 ATTACHMENTS = (
-    Attachment(
-        "recovery of the script's process group",
-        "disttrain_runtime.recovery.context",
-        "disttrain_runtime.recovery.script_group",
-    ),
     Attachment("step counting", "torch", f"{__name__}.observer"),
     Attachment("atomic saving", "torch", f"{__name__}.atomic_save"),
     Attachment("protection of checkpoint folders", "torch", f"{__name__}.folders.saves"),

@@ -275,7 +275,7 @@ class ScriptObserver:
         return self._monitor.check(optimizers) if self._can_check() else []
 
     def _can_check(self) -> bool:
-        return not self.connection.is_self_monitoring and not weights.is_capturing_graph()
+        return not weights.is_capturing_graph()
 
 
 _observer: ScriptObserver | None = None

@@ -27,8 +27,6 @@ if TYPE_CHECKING:
     from disttrain_runtime.rank.runtime import RankRuntime
 
 SCRIPT = Instrumentation(integration="Script", recovery=RecoveryMode.RESTART)
-_SELF_MONITORING = frozenset({"Task", "TrainingContext"})
-"""The integrations that report every phase of a step and check the weights themselves."""
 
 
 class AgentConnection:
@@ -64,11 +62,6 @@ class AgentConnection:
 
         return RankRuntime(replace(from_env(os.environ), report_fd=self.report_fd), self.heartbeat)
 
-    @property
-    def is_self_monitoring(self) -> bool:
-        """Whether the active integration checks for hangs and non-finite weights by the rules of a `Task`."""
-        return self.is_taken_over and self.instrumentation.integration in _SELF_MONITORING
-
     def take_over(self, instrumentation: Instrumentation) -> None:
         """Announce an integration, or a change of its mode, and silence the optimizer hooks.
 
@@ -86,7 +79,6 @@ class AgentConnection:
     def announce(self, instrumentation: Instrumentation) -> None:
         """Tell the agent about an integration or its mode, without changing who reports the steps."""
         self.instrumentation = instrumentation
-        self.heartbeat.set_observed(not self.is_self_monitoring)
         self._send_instrumentation()
 
     def _send_instrumentation(self) -> None:

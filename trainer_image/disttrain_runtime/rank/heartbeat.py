@@ -67,8 +67,6 @@ _ANSWER = struct.Struct("=127s?d")
 """The pending collective, whether it is known, and the start time of the phase in which it was read."""
 _IS_ASKED_OFFSET = _ANSWER_OFFSET + _ANSWER.size
 _NEW_GROUP_OFFSET = _IS_ASKED_OFFSET + 1
-_CONTEXT_BIT = 1
-"""The flag at `_FINISHED_OFFSET`. The other bits count a framework's calls."""
 _MAX_ENDED_CALLS = 127
 _PTHREAD_PROCESS_SHARED = _PTHREAD_MUTEX_ROBUST = 1
 _libc = ctypes.CDLL(None)
@@ -181,27 +179,13 @@ class Heartbeat:
         return bool(self._page[_ACTIVITY_OFFSET])
 
     @property
-    def has_finished_run(self) -> bool:
-        """Whether a `TrainingContext` has finished on this page, possibly in an earlier program of a shell line."""
-        return bool(self._page[_FINISHED_OFFSET] & _CONTEXT_BIT)
-
-    def mark_finished_run(self) -> None:
-        """Record that a `TrainingContext` has finished."""
-        self._page[_FINISHED_OFFSET] |= _CONTEXT_BIT
-
-    @property
-    def has_trained(self) -> bool:
-        """Whether a `TrainingContext` or a framework's call has ended on this page, possibly in an earlier program."""
-        return bool(self._page[_FINISHED_OFFSET])
-
-    @property
     def ended_calls(self) -> int:
         """The number of `mark_ended_call` calls on this page, which starts again at 1 after 127."""
-        return self._page[_FINISHED_OFFSET] >> 1
+        return self._page[_FINISHED_OFFSET]
 
     def mark_ended_call(self) -> None:
         """Record that a framework's `train()` or `fit()` has returned or raised."""
-        self._page[_FINISHED_OFFSET] = (self.ended_calls % _MAX_ENDED_CALLS + 1) << 1 | self.has_finished_run
+        self._page[_FINISHED_OFFSET] = self.ended_calls % _MAX_ENDED_CALLS + 1
 
     def begin(self) -> None:
         """Reset the step and the phase for a new process group. The recorded durations are preserved.

@@ -86,7 +86,7 @@ class RankRuntime:
         self.on_blocked: Callable[[], None] = lambda: None
         self._prints_failures = prints_failures
         self._exit_code: int | None = None
-        self._is_finished = self._is_recovery_disabled = False
+        self._is_finished = False
         self._aborted_sockets: GroupSockets | None = None
         # Held from the decision to abort until the abort is done, so that it never hits the sockets of the next group.
         self._abort_lock = threading.Lock()
@@ -104,7 +104,7 @@ class RankRuntime:
     @property
     def can_reconfigure(self) -> bool:
         """Whether an agent can assign this process to another group when the current one fails."""
-        return self._control is not None and not self._is_recovery_disabled
+        return self._control is not None
 
     @property
     def shard_files(self) -> list[str]:
@@ -122,10 +122,6 @@ class RankRuntime:
     def is_stopping_pod(self) -> bool:
         """Whether this rank was asked to stop for another reason than a restart of all ranks."""
         return self.stop_requested and not self.must_restart
-
-    def disable_recovery(self) -> None:
-        """Make every failure of the group end this process, because its program could not continue in another one."""
-        self._is_recovery_disabled = True
 
     def is_superseded(self) -> bool:
         """Return whether the agent has announced a newer incarnation than the current one."""
@@ -253,11 +249,8 @@ class RankRuntime:
         flush_writers()
         os._exit(ExitCode.STOPPED)
 
-    def report_failure(self, error: BaseException, step: int | None = None, *, keep_group: bool = False) -> int:
-        """Report a fatal error to the agent, release the peers and return the exit code. Only the first call acts.
-
-        With `keep_group`, the aborted group stays registered, so that a script can still destroy it in a handler.
-        """
+    def report_failure(self, error: BaseException, step: int | None = None) -> int:
+        """Report a fatal error to the agent, release the peers and return the exit code. Only the first call acts."""
         if self._exit_code is not None:
             return self._exit_code
         # DataLoader's handler raises wherever the main thread is when a worker process dies, which could be here.
@@ -268,9 +261,8 @@ class RankRuntime:
         with self._abort_lock:
             self._has_left_group = True
             self._abort()  # Otherwise two ranks that fail together wait for each other to close.
-        if not keep_group:
-            with suppress(Exception):
-                leave_group()
+        with suppress(Exception):
+            leave_group()
         if self._prints_failures and isinstance(error, TaskError) and error.__cause__ is None:
             sys.stderr.write(f"TaskError: {error}\n")  # The frames would only show where the runtime checks.
         elif self._prints_failures:
@@ -375,7 +367,7 @@ class RankRuntime:
                         self.on_blocked()
                 return
             if self._is_finished:
-                # The script is past `TrainingContext.run`, so the next group would wait for this rank forever.
+                # The script is past its training call, so the next group would wait for this rank forever.
                 self._exit(RecoveryError("the group failed while this rank ran the code that follows training"))
             if self.sockets is not None and self.sockets.is_idle() and self._last_position == previous:
                 self._abort()

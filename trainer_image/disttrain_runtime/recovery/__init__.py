@@ -2,11 +2,10 @@
 
 Read from the top down:
 
-- `context`: `TrainingContext`, the public API. `objects`, `data_position` and `ddp` adapt a user's loop to the engine.
-- `engine`: the work at each sync point of a `TrainingContext` or a `Task`. `state` defines what it needs from them.
-- `loop`: what the engine does after an error. `script_group` creates the script's process group again.
-- `session`: the work for a framework that owns its loop, which implements `client`. Its parts are `steps`, `copies`,
-  `protection`, `restore`, `saving` and `status`.
+- `engine`: the work at each sync point of a `Task`. `state` defines what it needs from the task.
+- `loop`: what the engine does after an error.
+- `session`: the work for a framework or a script that owns its loop, which implements `client`. Its parts are `steps`,
+  `copies`, `protection`, `restore`, `saving` and `status`. `script_group` creates the script's process group.
 - `exchange`, `comparison`, `history`: what `steps` sends to the buddies, agrees on with all ranks, and remembers.
 - `pod_memory`, `shard_buffer`, `memory_budget`: the state that outlives a rank in the memory of its agent.
 - `snapshot`: rolls back and carries the state that is reachable from the model, the loss and the callbacks.

@@ -1,8 +1,4 @@
-"""Converts between the `DTensor` state of an FSDP2 model and the slices that a sharded checkpoint holds.
-
-Each rank saves its own slices. A restore gives every rank lazy full tensors, of which it reads the slices that it has
-now, so the number of ranks may change in between.
-"""
+"""Reads and writes the part of a `DTensor` that this rank holds, as in the state of an FSDP2 model."""
 
 from __future__ import annotations
 
@@ -11,12 +7,9 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from torch import Tensor
-from torch.optim import Optimizer
 
-from disttrain_runtime.checkpoint.lazy import LazyTensor, read_tensors
-from disttrain_runtime.checkpoint.slices import DimSplit, compute_slice_bounds
-from disttrain_runtime.errors import RecoveryError, UsageError
-from disttrain_runtime.serialization.structure import TensorSlice, restore_layouts
+from disttrain_runtime.errors import RecoveryError
+from disttrain_runtime.serialization.structure import restore_layouts
 from disttrain_runtime.torch_compat.pytree import tree_map_only
 from disttrain_runtime.torch_compat.tensors import get_shard
 
@@ -39,59 +32,6 @@ def describe_shard(tensor: Any) -> str:
     mesh = tensor.device_mesh
     splits = zip(tensor.placements, mesh.get_coordinate() or (), mesh.shape, strict=False)
     return " ".join(f"{placement}:{index}/{size}" for placement, index, size in splits if not placement.is_replicate())
-
-
-def slice_state(state: Any) -> Any:
-    """Return nested state with a `TensorSlice` in place of each `DTensor`. Nothing is copied.
-
-    Raises:
-        UsageError: A tensor has a placement other than `Shard` and `Replicate`.
-    """
-    if is_dtensor(state):
-        return TensorSlice(get_local_tensor(state), _compute_bounds(state)[0], tuple(state.shape))
-    if isinstance(state, Mapping):
-        return {key: slice_state(value) for key, value in state.items()}
-    if _contains_dtensor(state):  # Shards are merged by key, so they would be lost inside a list.
-        raise UsageError("a list or tuple in the state holds sharded tensors. Keep them in a dict instead")
-    return state
-
-
-def shard_state(full: Any, current: Any) -> Any:
-    """Return the full state `full` with its tensors sharded like those at the same keys of `current`.
-
-    `full` may also be this rank's result of `slice_state`. Raises RecoveryError if such a slice does not fit.
-    """
-    if isinstance(full, TensorSlice) or (is_dtensor(current) and isinstance(full, Tensor | LazyTensor)):
-        return _shard_like(full, current)
-    if isinstance(full, Mapping) and isinstance(current, Mapping):
-        return {key: shard_state(value, current.get(key)) for key, value in full.items()}
-    return read_tensors(full)
-
-
-def shard_optimizer_state(full: Mapping[str, Any], optimizer: Optimizer) -> dict[str, Any]:
-    """Return an optimizer's full state with each tensor sharded like its parameter. A new optimizer has no state."""
-    parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
-
-    def shard(value: Any, parameter: Tensor) -> Any:
-        is_like_parameter = isinstance(value, Tensor | LazyTensor | TensorSlice) and value.shape == parameter.shape
-        return shard_state(value, parameter if is_like_parameter else None)
-
-    state = {
-        index: {key: shard(value, parameters[index]) for key, value in values.items()}
-        for index, values in full["state"].items()
-    }
-    return dict(read_tensors({**full, "state": state}))
-
-
-def check_optimizer_state(optimizer: Optimizer, label: str) -> None:
-    """Raise `UsageError` unless `shard_optimizer_state` can restore the optimizer's state."""
-    for parameter, values in optimizer.state.items():
-        for key, value in values.items():
-            if is_dtensor(value) and (value.shape, value.placements) != (parameter.shape, parameter.placements):  # type: ignore[attr-defined]
-                raise UsageError(
-                    f"{label} has the state {key!r}, which is not sharded like its parameter and could not be "
-                    "restored. Use an optimizer with element-wise state, such as AdamW or SGD"
-                )
 
 
 def count_shards(parameters: Iterable[Any], world_size: int) -> int:
@@ -126,36 +66,3 @@ def clone_state(state: Any) -> Any:
         return view.clone() if restored is view else restored
 
     return tree_map_only(Tensor, clone, state)
-
-
-def _contains_dtensor(state: Any) -> bool:
-    items = state.values() if isinstance(state, Mapping) else state if isinstance(state, list | tuple) else ()
-    return is_dtensor(state) or any(map(_contains_dtensor, items))
-
-
-def _compute_bounds(tensor: Any) -> tuple[tuple[int, ...], tuple[int, ...]]:
-    """Return the offsets and the sizes of this rank's part of a `DTensor`. This needs no process group."""
-    mesh = tensor.device_mesh
-    splits = []
-    for dimension, placement in enumerate(tensor.placements):
-        if type(placement).__name__ == "Shard":
-            splits.append(DimSplit(placement.dim, mesh.size(dimension), mesh.get_coordinate()[dimension]))
-        elif not placement.is_replicate():
-            raise UsageError(
-                f"a tensor has the placement {placement!r}, but TrainingContext can save only Shard and Replicate. To "
-                "combine FSDP with tensor parallelism, use a Task with spec.strategy.parallelism"
-            )
-    return compute_slice_bounds(tensor.shape, splits)
-
-
-def _shard_like(full: Tensor | LazyTensor | TensorSlice, like: Any) -> Any:
-    if not isinstance(full, TensorSlice):
-        offsets, sizes = _compute_bounds(like)
-        region = full[tuple(slice(offset, offset + size) for offset, size in zip(offsets, sizes, strict=True))]
-    elif is_dtensor(like) and _compute_bounds(like) == (full.offsets, tuple(full.values.shape)):
-        region = full.values
-    else:
-        raise RecoveryError(f"a tensor of shape {list(full.shape)} is not sharded as it was before the failure")
-    local = region.to(get_local_tensor(like).device, copy=True).contiguous()  # A view would keep the full tensor alive.
-    dtensor = sys.modules["torch.distributed.tensor"].DTensor
-    return dtensor.from_local(local, like.device_mesh, like.placements, shape=like.shape, stride=like.stride())

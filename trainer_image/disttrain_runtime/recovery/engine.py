@@ -1,9 +1,8 @@
-"""The recovery engine behind `TrainingContext`: a retry loop around the train function, and the work between steps.
+"""The recovery engine behind a `Task`: a retry loop around the train function, and the work between steps.
 
 `run` forms a process group, gives every rank the same state and calls the train function. If a peer fails, the rank
 keeps its state, waits for the agent to assign it to the next group and starts over. State comes from the cheapest
-source that has it: a surviving replica, a buddy's copy of a shard, or a checkpoint. If the script has sharded its
-model itself, all ranks restart, and the new processes find the same sources in `BuddyCopies`.
+source that has it: a surviving replica, a buddy's copy of a shard, or a checkpoint.
 
 The train function brackets each step with `begin_step` and `end_step`. At a sync point the ranks exchange
 `ControlFlags` and then all do the same: check the replicas, save, evaluate, report or stop.
@@ -38,11 +37,9 @@ from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.buddy import BuddyCopies, BuddyReplication
 from disttrain_runtime.recovery.consistency import ConsistencyCheck, digest_tensors
 from disttrain_runtime.recovery.coordinator import ControlFlags, Coordinator
-from disttrain_runtime.recovery.dtensors import clone_state
 from disttrain_runtime.recovery.loop import run_in_groups, stop_group, to_optional_step
-from disttrain_runtime.recovery.pod_memory import PodMemory, get_pod_memory
 from disttrain_runtime.recovery.snapshot.modules import ModuleSnapshot
-from disttrain_runtime.recovery.state import RestartableShards, TrainingState
+from disttrain_runtime.recovery.state import TrainingState
 from disttrain_runtime.recovery.verifier import TRACKED_STATE, RestoreVerifier
 
 logger = logging.getLogger(__name__)
@@ -50,9 +47,6 @@ logger = logging.getLogger(__name__)
 
 class TrainingHooks:
     """Work that a client adds at sync points. Every hook runs on all ranks and may communicate."""
-
-    needs_latest_loss = True
-    """Whether a progress report waits for a loss that is still on the GPU."""
 
     def on_restore(self, engine: RecoveryEngine) -> None:
         """Run once per process group, when all ranks have the state of the same step."""
@@ -82,7 +76,6 @@ class RecoveryEngine:
         step: The number of completed steps, or NO_STATE.
         last_sync_step: The step of the last sync point, from which training resumes after a failure.
         total_steps: The step at which training ends, if it is known. Hooks may change it on all ranks together.
-        restart_mode: How the ranks recover if they cannot join another group.
         group: The current process group. Like `progress`, it is replaced for each group.
     """
 
@@ -103,8 +96,6 @@ class RecoveryEngine:
         # The last step whose sync point ran to its end, so that everything due was saved, evaluated and reported.
         self._last_finalized_step = NO_STATE
         self._step_start = 0.0
-        self._keeps_group = False
-        self.restart_mode = RecoveryMode.CHECKPOINT
         self._is_overwritten = False
         """Whether a transfer has ever written into the live tensors, which then no longer hold the initial state."""
         self._coordinator = Coordinator()
@@ -121,23 +112,12 @@ class RecoveryEngine:
         )
         self._buddies: BuddyReplication | None = None
         if state.shards is not None:
-            self._buddies = BuddyReplication(state.shards, self._open_copies())
+            copies = BuddyCopies(runtime.config.run.buddy_every_steps, self._clock)
+            checkpointer = self.checkpointer
+            copies.is_being_saved = lambda: checkpointer.is_writing_shard
+            self._buddies = BuddyReplication(state.shards, copies)
         self._copies = self._buddies.copies if self._buddies is not None else None
-        self._restartable: RestartableShards | None = None
-        self._on_obstacle: Callable[[str], None] = lambda _: None
         self._reported_obstacle: str | None = None
-
-    def _open_copies(self, memory: PodMemory | None = None, owner: str = "") -> BuddyCopies:
-        copies = BuddyCopies(self._runtime.config.run.buddy_every_steps, self._clock, memory, owner)
-        checkpointer = self.checkpointer
-        copies.is_being_saved = lambda: checkpointer.is_writing_shard
-        return copies
-
-    def enable_memory_restart(self, shards: RestartableShards, on_obstacle: Callable[[str], None]) -> None:
-        """Leave the shards to the next processes after a failure. `on_obstacle` is told why, if that is given up."""
-        self._restartable = shards
-        self._on_obstacle = on_obstacle
-        self.restart_mode = RecoveryMode.MEMORY
 
     @property
     def is_complete(self) -> bool:
@@ -146,32 +126,19 @@ class RecoveryEngine:
 
     # The retry loop
 
-    def run(
-        self, train: Callable[[], None], form_group: Callable[[], Group] | None = None, *, keep_group: bool = False
-    ) -> None:
+    def run(self, train: Callable[[], None]) -> None:
         """Call `train` once per process group until it returns, and save the result.
-
-        Args:
-            train: The loop.
-            form_group: Returns the group of the current incarnation. By default, the runtime creates it.
-            keep_group: Whether the last group belongs to the script, and must still exist afterwards.
 
         Raises:
             TrainingStopped: This rank or a peer received SIGTERM. The state has been saved if that was possible.
             Exception: A failure of this rank, or of a peer if no agent can replace it. The agent was notified.
         """
-        form = form_group or self._runtime.form_group
-        self._keeps_group = keep_group
         try:
-            run_in_groups(self._runtime, self, lambda: self.run_in_group(form(), train))
+            run_in_groups(self._runtime, self, lambda: self.run_in_group(self._runtime.form_group(), train))
         except TrainingStopped:
-            if not keep_group:
-                leave_group()
+            leave_group()
             raise
-        if keep_group:
-            self._runtime.stop_recovering()
-        else:
-            self._runtime.finish()
+        self._runtime.finish()
 
     def run_in_group(self, group: Group, train: Callable[[], None]) -> None:
         """Restore the state in `group`, call `train` and save the result. Collective.
@@ -195,17 +162,12 @@ class RecoveryEngine:
         else:
             self._run_sync_point()
         self.progress.report_next_step(self.step)
-        self._heartbeat.enter(state.phase_between_steps, self.step)
+        self._heartbeat.enter(Phase.LOADING, self.step)
         state.begin_training(self.step)
         train()
         self._finish()
 
     # The methods of `GroupClient`
-
-    @property
-    def recovery_mode(self) -> RecoveryMode:
-        """What this rank would do if a peer failed now."""
-        return RecoveryMode.IN_PROCESS if self._runtime.can_reconfigure else self.restart_mode
 
     def release_group(self) -> int:
         """Return the step to which the state can be rolled back, or NO_STATE."""
@@ -216,14 +178,12 @@ class RecoveryEngine:
 
     def handle_failure(self, error: BaseException) -> None:
         """Report the error that ends training, and wait for the writes that are in progress."""
-        self._runtime.report_failure(error, to_optional_step(self.step), keep_group=self._keeps_group)
+        self._runtime.report_failure(error, to_optional_step(self.step))
         self.checkpointer.wait_for_writes()
 
     def save_without_group(self, *, is_awaited: bool) -> None:
         """Save this rank's state, if it is finite, when the rank must stop between two groups."""
-        if self._restartable is not None:
-            self._keep_shard()
-        if self._restartable is not None or self.last_sync_step == NO_STATE:
+        if self.last_sync_step == NO_STATE:
             self.checkpointer.wait_for_writes()
         elif self._roll_back_for_save():
             self.checkpointer.save_without_group(self.last_sync_step, self._clock(), is_awaited=is_awaited)
@@ -255,8 +215,6 @@ class RecoveryEngine:
         self._signal_transfer()
         if self._buddies is not None:
             return self._restore_shards(self._buddies)
-        if self._restartable is not None:
-            return self._recover_shard(self._restartable) or self._restore_checkpoint()
         rows = self.group.all_gather_ints([self.last_sync_step, self._last_finalized_step, self._is_overwritten])
         plan = plan_state_transfer([sync_step for sync_step, _, _ in rows], self.group.local_world_size)
         if plan is None:
@@ -352,66 +310,19 @@ class RecoveryEngine:
     def _signal_transfer(self) -> None:
         self._heartbeat.enter(Phase.STATE_TRANSFER)
 
-    # Shards that outlive the process
-
-    def _recover_shard(self, shards: RestartableShards) -> bool:
-        """Load what the previous processes have left in their pods, and return whether it was complete. Collective."""
-        group = self.group
-        config = self._runtime.config
-        memory = get_pod_memory(self._runtime)
-        version = memory.start_fetch(group)
-        if not memory.is_available:
-            self._on_obstacle("the ranks were not started by the agent or by a shell")
-            return False
-        copies = self._open_copies(memory, f"engine {config.run.stage}")
-        self._copies = copies
-        found = version if version is not None and version.owner == copies.owner else None
-        shard = clone_state(memory.load(group, self._signal_transfer)) if found is not None else {}
-        memory.detach()
-        if found is not None:  # This is reported first, so that the operator attributes a failed load to the copies.
-            self.checkpointer.resume(found.step, found.source, is_restarted=True)
-        copies.join(group, shards.count_shards(group.world_size))
-        if not (copies.is_active or copies.has_replicas):
-            self._on_obstacle("spec.recovery.buddyEverySteps is 0")
-        if found is None:
-            return False
-        self._heartbeat.enter(Phase.STARTING)  # The script's own code loads the state, and may take long.
-        shards.import_shard(shard["state"])
-        self._verify_load(f"a shard from a {found.source}", shard["record"])
-        self._load_tracked_state(shard["record"], is_older=False)
-        self.step = self.last_sync_step = self._last_finalized_step = found.step
-        return True
-
-    def _pack_shard(self) -> dict[str, Any]:
-        assert self._restartable is not None
-        state = self._restartable.export_shard()  # This also makes FSDP put its sharded parameters in place.
-        return {"state": state, "record": self._verifier.record_shard()}
-
-    def _keep_shard(self) -> None:
-        """Leave the live shard to the next process, unless the source of this group still has that step."""
-        if (copies := self._copies) is None:
-            return
-        copies.cancel()
-        if self.last_sync_step > 0 and not self.checks.is_pending and self._roll_back_for_save():
-            try:
-                copies.keep(self.last_sync_step, self._pack_shard(), lambda: self._heartbeat.enter(Phase.SAVING))
-            except RecoveryError as error:
-                logger.warning("step %d cannot be left in memory: %s", self.last_sync_step, error)
+    # Buddy copies
 
     def _copy_shard(self) -> ExistingCopy | None:
         """Start copying this rank's shard to its buddy, if the group makes copies. Collective.
 
         Each save calls this and is written from the result, so no copy is older than a checkpoint.
         """
-        if (copies := self._copies) is None:
+        if (buddies := self._buddies) is None:
             return None
-        if copies.is_active:
+        if buddies.copies.is_active:
             self._signal_transfer()  # The previous copy may still be in flight.
-        if self._buddies is not None:
-            existing = self._buddies.replicate(self.step, self._signal_transfer)
-        else:
-            existing = copies.replicate(self.step, self._pack_shard, self._signal_transfer)
-        self._report_obstacle(copies)
+        existing = buddies.replicate(self.step, self._signal_transfer)
+        self._report_obstacle(buddies.copies)
         return existing
 
     def _maintain_copies(self, flags: ControlFlags) -> None:
@@ -421,21 +332,19 @@ class RecoveryEngine:
         if flags.copy:
             self._copy_shard()
         elif flags.report:
-            copies.check_memory(self._restartable.export_shard if self._restartable is not None else dict)
+            copies.check_memory(dict)
             self._report_obstacle(copies)
 
     def _report_obstacle(self, copies: BuddyCopies) -> None:
         if copies.obstacle == self._reported_obstacle:
             return
         self._reported_obstacle = copies.obstacle
-        if self._buddies is not None:  # A task tries again in each group, so it also reports that there is none.
-            if copies.obstacle and self.group.is_rank_zero:
-                logger.warning("%s", copies.note)
-            self._runtime.reporter.report_instrumentation(
-                Instrumentation(integration="Task", recovery=RecoveryMode.IN_PROCESS, message=copies.note)
-            )
-        elif copies.obstacle:
-            self._on_obstacle(copies.obstacle)
+        if copies.obstacle and self.group.is_rank_zero:
+            logger.warning("%s", copies.note)
+        # Each group tries again, so it is also reported that there is no obstacle.
+        self._runtime.reporter.report_instrumentation(
+            Instrumentation(integration="Task", recovery=RecoveryMode.IN_PROCESS, message=copies.note)
+        )
 
     # Steps
 
@@ -470,7 +379,6 @@ class RecoveryEngine:
     def end_step(self) -> None:
         """Count the step as completed and run its sync point, if it has one. Collective at a sync point."""
         state = self._state
-        state.end_step(self.step + 1)
         self.step += 1
         self._heartbeat.announce_step(self.step)
         if state.is_sync_step(self.step):
@@ -487,7 +395,7 @@ class RecoveryEngine:
                     self._copies.discard()  # They would become older than a checkpoint.
             self._verifier.world_size = self.group.world_size
             self._run_sync_point()
-        self._heartbeat.enter(state.phase_between_steps, self.step)
+        self._heartbeat.enter(Phase.LOADING, self.step)
 
     # Sync points
 
@@ -563,7 +471,7 @@ class RecoveryEngine:
         self._heartbeat.enter(Phase.REPORTING)
         with self.progress.measure_report(self.step, now):
             progress = replace(
-                self.progress.collect(self.step, waits=is_final or self._hooks.needs_latest_loss),
+                self.progress.collect(self.step),
                 total_steps=self.total_steps,
                 unchanged_since=self._consistency.unchanged_since,
                 parameters_changed=self._consistency.parameters_changed,
@@ -584,10 +492,8 @@ class RecoveryEngine:
     def _save_before_stop(self, is_exiting: bool) -> None:
         save = self.checkpointer.save_before_exit if is_exiting else self.checkpointer.save_before_reconfigure
         save(self.step, self._clock())
-        if (copies := self._copies) is not None:
-            if self._restartable is not None and copies.last_step != self.step:  # The job may have no volume.
-                self._copy_shard()
-            copies.wait()
+        if self._copies is not None:
+            self._copies.wait()
 
     def _finish(self) -> None:
         """Save the result before anything else can fail, and keep every rank in the group until all are done."""
@@ -600,14 +506,11 @@ class RecoveryEngine:
             self._publish_checks()
             if self._state.module_snapshot is not None:
                 self._state.module_snapshot.finish()
-            self.checkpointer.save_final(self.step, now, overwrite=self._state.end_training(self.step))
+            self.checkpointer.save_final(self.step, now)
             self._heartbeat.enter(Phase.REPORTING)  # The agent must see that the others only wait for rank zero.
             if self._copies is not None:
                 self._copies.wait()
             self.group.barrier()
-            if self._restartable is not None and self._copies is not None:
-                self._copies.close()
-                self._copies = None
         self._hooks.evaluate(self, is_final=True)
         self._report(now, is_final=True)
         self._heartbeat.enter(Phase.REPORTING)

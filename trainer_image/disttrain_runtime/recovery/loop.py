@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import NoReturn, Protocol, TypeVar
 
-from disttrain_contract.messages import RecoveryMode
 from disttrain_contract.stall import Phase
 from disttrain_runtime.distributed.group import is_group_aborted
 from disttrain_runtime.distributed.state_transfer import NO_STATE
@@ -42,10 +41,6 @@ class GroupClient(Protocol):
     @property
     def step(self) -> int:
         """The number of completed steps, or NO_STATE."""
-
-    @property
-    def recovery_mode(self) -> RecoveryMode:
-        """What this rank would do if a peer failed now."""
 
     def release_group(self) -> int:
         """Give up the interrupted step, and return the last step whose state is intact, or NO_STATE."""
@@ -80,7 +75,7 @@ def _retry(runtime: RankRuntime, client: GroupClient, train: Callable[[], T]) ->
                 if not isinstance(error, Exception) or not _can_survive(runtime, client, error, interrupted_step):
                     raise
                 intact_step = _leave_group(runtime, client, error)
-                if client.recovery_mode is not RecoveryMode.IN_PROCESS or not runtime.wait_for_reconfigure():
+                if not runtime.wait_for_reconfigure():
                     _save_and_exit(runtime, client, error, intact_step)
                 interrupted_step = client.step if intact_step != NO_STATE else NO_STATE
                 del error  # Its traceback refers to the failed group.
@@ -98,21 +93,16 @@ def _retry(runtime: RankRuntime, client: GroupClient, train: Callable[[], T]) ->
 
 def _can_survive(runtime: RankRuntime, client: GroupClient, error: Exception, interrupted_step: int) -> bool:
     """Return whether this rank's state is still of use. `interrupted_step` is where it left the previous group."""
-    mode = client.recovery_mode
-    if mode in (RecoveryMode.CHECKPOINT, RecoveryMode.RESTART) or is_device_lost(error):
+    if not runtime.can_reconfigure or is_device_lost(error):
         return False
     if is_device_failure(error):
         return True  # All ranks may have this error. The operator has only the one replaced that it blames.
-    if isinstance(error, PeerStoppedError):
-        return mode is RecoveryMode.IN_PROCESS  # The group has saved this step.
-    if is_peer_failure(error) or is_group_aborted():
+    if isinstance(error, PeerStoppedError) or is_peer_failure(error) or is_group_aborted():
         return True
     if isinstance(error, WorkerError) and not isinstance(error, RecoveryError | UsageError):
         return False
-    # Until the first new step, a survivor's own error may come from entering the script's loop a second time.
     is_recovering = interrupted_step != NO_STATE and (client.step <= interrupted_step or runtime.checks.is_pending)
-    is_script = runtime.config.run.entrypoint is None
-    return runtime.must_restart or (is_recovering and (is_script or isinstance(error, RecoveryError)))
+    return runtime.must_restart or (is_recovering and isinstance(error, RecoveryError))
 
 
 def _leave_group(runtime: RankRuntime, client: GroupClient, error: Exception) -> int:
@@ -133,7 +123,7 @@ def _leave_group(runtime: RankRuntime, client: GroupClient, error: Exception) ->
 
 def _save_and_exit(runtime: RankRuntime, client: GroupClient, error: Exception, intact_step: int) -> NoReturn:
     """Write a survivor's checkpoint on a rank that joins no further group."""
-    is_awaited = runtime.must_restart or client.recovery_mode in (RecoveryMode.SURVIVOR_CHECKPOINT, RecoveryMode.MEMORY)
+    is_awaited = runtime.must_restart
     if not runtime.checks.is_unverified(intact_step):
         runtime.heartbeat.enter(Phase.SAVING)
         try:
@@ -161,7 +151,7 @@ def stop_group(
         save: Saves the current step. Its argument says whether to wait for the disk. A survivor does not, because
             `save_without_group` waits if no next group comes.
     """
-    is_exiting = runtime.stop_requested or client.recovery_mode is not RecoveryMode.IN_PROCESS
+    is_exiting = runtime.stop_requested or not runtime.can_reconfigure
     save(is_exiting)
     if is_exiting and runtime.config.rank_info.rank == 0:
         logger.info("stopped at step %d after SIGTERM", client.step)

@@ -40,8 +40,6 @@ class RngStream(IntEnum):
     DATA = 2
     MODEL = 3
     ORDER = 4
-    BETWEEN_STEPS = 5
-    AFTER_BATCH = 6
     STREAM = 7
 
 

@@ -56,7 +56,6 @@ from disttrain_runtime.recovery.pod_memory import get_pod_memory
 from disttrain_runtime.recovery.protection import FIRST_REVIEWS, Protection
 from disttrain_runtime.recovery.restore import StateRestorer
 from disttrain_runtime.recovery.saving import CheckpointSaver
-from disttrain_runtime.recovery.script_group import get_script_group
 from disttrain_runtime.recovery.snapshot.records import CheckedState
 from disttrain_runtime.recovery.snapshot.tracker import StateRoots
 from disttrain_runtime.recovery.status import CallStatus
@@ -124,8 +123,6 @@ class TrainingSession:
         self.heartbeat.enter(Phase.STARTING)
         self.checks = runtime.checks
         self.checks.reset()
-        if (script_group := get_script_group()) is not None:
-            script_group.stop_recording()
         group = self.group = link_ranks(call.device)
         checkpoints = self.checkpoints = _get_checkpoints(connection)
         data = int(group.broadcast_bytes(str(call.identity.data).encode()))  # All ranks must choose the same directory.

@@ -1,6 +1,6 @@
 """The interface through which `RecoveryEngine` rolls back, transfers and checks the state of its client.
 
-`ObjectState` implements it for the objects of a user's loop, and `StrategyState` for a `Task`.
+`StrategyState` implements it for a `Task`.
 
 It rests on the notion of a sync point: the end of a step after which all ranks have consistent state. Training is
 saved, stopped and resumed only at sync points.
@@ -10,30 +10,15 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Mapping, Sequence
-from typing import Any, Protocol
 
 from torch import Tensor
 
-from disttrain_contract.stall import Phase
 from disttrain_runtime.checkpoint.state import CheckpointableState
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.recovery.buddy import ShardedState
 from disttrain_runtime.recovery.load_check import LoadCheck
 from disttrain_runtime.recovery.snapshot.modules import ModuleSnapshot
 from disttrain_runtime.recovery.snapshot.tracker import StateRoots
-
-
-class RestartableShards(Protocol):
-    """State that the script has sharded itself, so that only new processes can continue. No method communicates."""
-
-    def count_shards(self, world_size: int) -> int:
-        """Return the n for which rank r holds shard r modulo n. Below `world_size`, `rollback` must be possible."""
-
-    def export_shard(self) -> Mapping[str, Any]:
-        """Return all that the ranks with this shard need, at a sync point and with the live tensors."""
-
-    def import_shard(self, shard: Mapping[str, Any]) -> None:
-        """Load the result of `export_shard`. The values of a `TensorSlice` are copied, other tensors may be kept."""
 
 
 class TrainingState(CheckpointableState):
@@ -68,11 +53,6 @@ class TrainingState(CheckpointableState):
         """Whether `RecoveryEngine.before_update` waits for all ranks, so that none updates before all of them can."""
         return False
 
-    @property
-    def phase_between_steps(self) -> Phase:
-        """The heartbeat phase after a step, which determines how long the agent waits for the next one."""
-        return Phase.LOADING
-
     @abstractmethod
     def join(self, group: Group) -> None:
         """Attach to a new process group. Collective. A rollback or a load follows."""
@@ -83,19 +63,8 @@ class TrainingState(CheckpointableState):
     def begin_training(self, step: int) -> None:
         """Prepare for a call of the train function, with the state after `step` steps in place on all ranks."""
 
-    def end_training(self, step: int) -> bool:
-        """Record that the train function has returned after `step` steps.
-
-        Returns:
-            Whether the result must replace an existing checkpoint of `step`. All ranks must give the same answer.
-        """
-        return False
-
     def begin_step(self, step: int) -> None:
         """Prepare for the step with this zero-based index."""
-
-    def end_step(self, completed_steps: int) -> None:
-        """Record that a step has succeeded. The step counts only if this returns, so communicate before any change."""
 
     def is_sync_step(self, completed_steps: int) -> bool:
         """Return whether there is a sync point after this many steps. All ranks must give the same answer.

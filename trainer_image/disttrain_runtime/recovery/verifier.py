@@ -31,7 +31,6 @@ from disttrain_runtime.torch_compat.modules import get_non_persistent_names
 
 TRACKED_STATE = "tracked"
 _DIGESTS = "digests"
-_SHARD_DIGESTS = "shard_digests"
 _HAS_PEER_BUFFERS = "has_peer_buffers"
 
 
@@ -67,26 +66,16 @@ class RestoreVerifier:
             record[_HAS_PEER_BUFFERS] = True
         return record
 
-    def record_shard(self) -> dict[str, Any]:
-        """Return `record_state` with the digests of all live tensors, for a shard that outlives this process."""
-        return self.record_state() | {_SHARD_DIGESTS: self._digest_live_tensors()}
-
-    def _digest_live_tensors(self) -> dict[str, str]:
-        return digest_state(dict(_iterate_live_tensors(self._state.live_objects())))
-
     def verify_transfer(self, source: str, record: Mapping[str, Any]) -> None:
         """Raise `StateMismatchError` if weights, buffers or optimizer state differ after a load from memory.
 
         Args:
             source: Where the state came from, for the message.
-            record: What `record_state` or `record_shard` returned when the state was sent.
+            record: What `record_state` returned when the state was sent.
         """
         self._compare_record(record)
         found = self._state.load_check
-        names = [*found.weights, *found.optimizer_state]
-        if not names and _SHARD_DIGESTS in record:
-            names = find_differences(record[_SHARD_DIGESTS], self._digest_live_tensors())
-        if names:
+        if names := [*found.weights, *found.optimizer_state]:
             raise _make_mismatch_error(summarize_names(names), source)
 
     def verify_checkpoint(self, record: Mapping[str, Any], group: Group) -> None:

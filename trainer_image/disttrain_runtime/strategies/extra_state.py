@@ -27,7 +27,7 @@ from disttrain_runtime.checkpoint.restore import assemble
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.recovery.load_check import LoadCheck
-from disttrain_runtime.recovery.rank_local import Stateful, load_state
+from disttrain_runtime.recovery.stateful import Stateful, load_state
 from disttrain_runtime.serialization.structure import collect_tensors
 from disttrain_runtime.strategies.parallel.shard import ModelShard, unwrap_compiled
 from disttrain_runtime.torch_compat.modules import convert_own_tensors

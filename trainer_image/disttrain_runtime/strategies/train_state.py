@@ -19,7 +19,7 @@ from torch.distributed.tensor import DTensor
 from disttrain_runtime.checkpoint.lazy import LazyTensor
 from disttrain_runtime.checkpoint.manifest import Fingerprint, ParameterShape
 from disttrain_runtime.errors import TaskError
-from disttrain_runtime.recovery.rank_local import load_state
+from disttrain_runtime.recovery.stateful import load_state
 from disttrain_runtime.serialization.structure import restore_layouts
 from disttrain_runtime.strategies.combined_optimizer import list_optimizers, list_schedules
 from disttrain_runtime.strategies.optimizers import build_optimizer, needs_whole_matrices, takes_metric

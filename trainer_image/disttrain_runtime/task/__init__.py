@@ -21,7 +21,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from disttrain_contract.messages import EVAL_LOSS
 from disttrain_runtime.errors import TaskError
-from disttrain_runtime.recovery.rank_local import Stateful
+from disttrain_runtime.recovery.stateful import Stateful
 from disttrain_runtime.torch_compat.pytree import register_pytree_node, tree_leaves
 
 Loss = Callable[[Any, Any], Tensor]
@@ -41,7 +41,7 @@ Metric = Callable[[Any, Any], Tensor]
 
 OWN_LOOP_ADVICE = (
     "A Task has one loss and one update per step. For a recipe that needs its own loop, such as a GAN, write that loop "
-    "with disttrain_runtime.TrainingContext"
+    "in a script, and run it with --resume-loops"
 )
 
 

@@ -15,11 +15,6 @@ LOADER_ITERATOR = "_iterator"
 """The attribute in which a loader keeps the iterator of its persistent workers."""
 
 
-def get_index_sampler(loader: Any) -> Any:
-    """Return the loader's batch sampler, or its sampler if it does not batch."""
-    return loader._index_sampler
-
-
 def has_own_iterators(cls: type[DataLoader[Any]]) -> bool:
     """Return whether a subclass iterates without `DataLoader.__iter__`, as a stateful loader does."""
     return {"__iter__", "_get_iterator"} <= vars(cls).keys()

@@ -1,7 +1,6 @@
-"""Moves a `DistributedDataParallel` wrapper to a new process group.
+"""Moves a `DistributedDataParallel` wrapper to a new process group, or gives it the buckets of an earlier one.
 
-A survivor calls `release_ddp` when its group fails and `attach_ddp` in the next one. It keeps the wrapper object, so
-the references and hooks of the script stay valid. A new process constructs its wrapper as usual.
+Both keep the wrapper object, so references to it and its hooks stay valid.
 
 A new reducer uses provisional buckets in its first step and then rebuilds them. With three or more ranks, the order in
 which an element is summed depends on its position in its bucket. The first step after a recovery is therefore
@@ -21,8 +20,6 @@ from torch.nn.parallel import distributed as ddp_module
 
 from disttrain_runtime.system.patching import patch_attribute
 
-DDP_INITIAL_SYNC = ("_verify_param_shape_across_processes", "_sync_module_states")
-"""The collectives of DDP's constructor. A replacement skips them, because the survivors send it the model anyway."""
 BucketLayout = list[list[int]]
 """The indices of the parameters in each bucket, in the order in which the buckets are reduced."""
 
@@ -145,10 +142,8 @@ def find_attach_obstacle(ddp: DistributedDataParallel) -> str | None:
     return next((f"a DDP wrapper {name}" for name, applies in obstacles.items() if applies), None)
 
 
-def rebuild_buckets(ddp: DistributedDataParallel, *, in_parameter_order: bool = False) -> None:
-    """Build the final buckets now, by default in the order of the last backward pass. Collective."""
-    if in_parameter_order:
-        ddp.reducer._push_all_rebuilt_params()
+def rebuild_buckets(ddp: DistributedDataParallel) -> None:
+    """Build the final buckets now, in the order of the last backward pass. Collective."""
     if ddp.reducer._rebuild_buckets():
         ddp._has_rebuilt_buckets = True
 

@@ -28,11 +28,6 @@ def reset_group_count() -> None:
     distributed_c10d._world.group_count = 0
 
 
-def get_default_group() -> dist.ProcessGroup:
-    """Return the default group. Raises ValueError if there is none."""
-    return distributed_c10d._get_default_group()
-
-
 def get_default_store() -> Any:
     """Return the store of the default group."""
     return distributed_c10d._get_default_store()

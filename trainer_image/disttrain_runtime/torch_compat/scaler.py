@@ -29,8 +29,3 @@ def convert_for_loading(state: Any, scaler: Any) -> Any:
     if not isinstance(scaler, torch.GradScaler):
         return state
     return state | {key: state[key].item() for key in ("scale", GROWTH_TRACKER) if isinstance(state.get(key), Tensor)}
-
-
-def reset_scaler_step(scaler: Any) -> None:
-    """Make a scaler forget that it has unscaled gradients or found an overflow in the current step."""
-    scaler._per_optimizer_states.clear()

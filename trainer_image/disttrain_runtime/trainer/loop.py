@@ -1,7 +1,7 @@
-"""The training loop for a `Task`, written as a client of `TrainingContext`.
+"""The training loop for a `Task`, written as a client of `RecoveryEngine`.
 
 `TaskTrainer.train` is the whole loop: it fetches batches and lets the strategy take steps. Recovery, checkpoints,
-progress reports and graceful stops come from the context. `StrategyState` presents the strategy to it, and
+progress reports and graceful stops come from the engine. `StrategyState` presents the strategy to it, and
 `TaskHooks` adds evaluation and reports the metrics.
 """
 
@@ -13,15 +13,18 @@ from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 
 import torch
+import torch.distributed as dist
 from torch import nn
 
 from disttrain_contract.stall import Phase
 from disttrain_contract.strategy import StrategyConfig
 from disttrain_runtime.distributed.rendezvous import single_rank_group
+from disttrain_runtime.errors import TaskError
 from disttrain_runtime.rank.checks import Check
+from disttrain_runtime.rank.heartbeat import track_compilation
 from disttrain_runtime.rank.runtime import RankRuntime
-from disttrain_runtime.recovery.context import TrainingContext
 from disttrain_runtime.recovery.data.attributes import LoaderAttributes
+from disttrain_runtime.recovery.engine import RecoveryEngine
 from disttrain_runtime.strategies import StrategyHooks, make_strategy
 from disttrain_runtime.task import Task
 from disttrain_runtime.task.data import Batch, load_example_batch, training_batches
@@ -81,27 +84,31 @@ class TaskTrainer:
         state = StrategyState(
             self.strategy, self._order, evaluations=evaluations, is_elastic=run.elastic, static_files=export_files
         )
-        self.context = TrainingContext(state, total_steps=task.total_steps, runtime=runtime, hooks=self.hooks)
+        self.engine = RecoveryEngine(runtime, state, self.hooks, task.total_steps)
 
     def run(self) -> None:
-        """Train to the end. See `TrainingContext.run` for what it raises."""
+        """Train to the end. See `RecoveryEngine.run` for what it raises."""
+        if dist.is_initialized():
+            raise TaskError("the entrypoint has created a process group, but disttrain creates it. Remove that call")
+        track_compilation(self._runtime.heartbeat)
         with self.strategy.extra_state.refuse_unsaved_averages():
-            self.context.run(self.train)
+            self.engine.run(self.train)
 
-    def train(self, ctx: TrainingContext) -> None:
+    def train(self) -> None:
         """Take the remaining steps in the current process group."""
         strategy = self.strategy
-        engine = ctx.engine
+        engine = self.engine
         owns_loss = strategy.dp_info.owns_loss
-        for batch in self.iterate_batches(ctx.completed_steps, engine.total_steps or 0):
+        for batch in self.iterate_batches(engine.step, engine.total_steps or 0):
             if engine.is_complete:  # Early stopping has lowered the number of steps.
                 break
             if engine.checks.is_pending:
                 self._report_data_position()
-            with ctx.step():
-                loss = strategy.step(batch)
-                self.hooks.record_step(engine, loss, batch.loss_weight if owns_loss else 0)
-                engine.progress.add_samples(batch.share.global_batch_size)
+            engine.begin_step()
+            loss = strategy.step(batch)
+            self.hooks.record_step(engine, loss, batch.loss_weight if owns_loss else 0)
+            engine.progress.add_samples(batch.share.global_batch_size)
+            engine.end_step()
         if engine.is_complete:
             engine.checks.add_passed(Check.STEP_COUNT)
 
@@ -144,7 +151,7 @@ class TaskTrainer:
 
     def _before_update(self) -> None:
         if self._is_warm:
-            self.context.engine.before_update()
+            self.engine.before_update()
 
 
 @contextmanager

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from pathlib import Path
 
 import psutil
@@ -15,7 +14,7 @@ pytestmark = [pytest.mark.torch, pytest.mark.more, pytest.mark.timeout(300)]
 SCRIPT = """
 import itertools, os, time
 import torch
-from disttrain_runtime import TrainingContext
+from disttrain_runtime import resumable
 
 rank = os.environ["RANK"]
 print(f"top of rank {rank} pid {os.getpid()} restarts {os.environ['TORCHELASTIC_RESTART_COUNT']}")
@@ -24,17 +23,14 @@ optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
 with open(f"starts-{rank}", "a") as file:
     file.write(f"{os.getpid()}\\n")
 
-def train(ctx):
-    print(f"train: rank {ctx.rank} pid {os.getpid()}")
-    ddp = ctx.ddp(model)
-    for step in itertools.count(ctx.completed_steps):
-        with ctx.step():
-            optimizer.zero_grad()
-            ddp(torch.randn(2, 4)).square().mean().backward()
-            optimizer.step()
-            time.sleep(0.05)
-
-TrainingContext({"model": model, "optimizer": optimizer}).run(train)
+torch.distributed.init_process_group("gloo")
+print(f"train: rank {rank} pid {os.getpid()}")
+ddp = torch.nn.parallel.DistributedDataParallel(model)
+for step in resumable(itertools.count()):
+    optimizer.zero_grad()
+    ddp(torch.randn(2, 4)).square().mean().backward()
+    time.sleep(0.05)
+    optimizer.step()
 """
 
 
@@ -60,5 +56,4 @@ def test_spare_waits_before_side_effect_and_replaces_its_rank(tmp_path: Path) ->
         assert pid in spares and (tmp_path / "starts-1").read_text().split()[1:] == [str(pid)]
         assert any("waited before open starts-1" in log.read_text() for log in run.job_dir.glob("logs/*/rank-*.log"))
         assert run.wait_until(lambda: run.status.get("recovery", {}).get("last", {}).get("source")) == "survivor"
-        assert len(set(re.findall(r"train: rank 0 pid (\d+)", run.log))) == 1
-        assert len((tmp_path / "starts-0").read_text().split()) == 1
+        assert {int(start) for start in (tmp_path / "starts-0").read_text().split()[1:]} == spares - {pid}

@@ -159,7 +159,7 @@ def test_unregistered_average_is_refused(tmp_path: Path, name: str) -> None:
 
 
 @pytest.mark.more
-def test_gan_is_referred_to_training_context(tmp_path: Path) -> None:
+def test_gan_is_referred_to_resumable_loops(tmp_path: Path) -> None:
     with Ranks(tmp_path, RunConfig(entrypoint="support.tasks.recipes:build_gan"), 1) as ranks:
         assert ranks.wait_for_exit() == [ExitCode.USER_ERROR]
-        assert "loss must return a scalar" in ranks.output() and "TrainingContext" in ranks.output()
+        assert "loss must return a scalar" in ranks.output() and "--resume-loops" in ranks.output()

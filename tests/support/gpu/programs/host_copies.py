@@ -7,9 +7,7 @@ import pytest
 import torch
 import xxhash
 
-from disttrain_runtime import TrainingContext
 from disttrain_runtime.checkpoint.buffers import SnapshotBuffers
-from disttrain_runtime.errors import UsageError
 from disttrain_runtime.recovery.consistency import digest_tensors
 from disttrain_runtime.recovery.data.digests import BatchDigests
 from disttrain_runtime.recovery.rank_state import to_bytes
@@ -33,27 +31,6 @@ def check_checksums():
         assert digest_tensor(remote) == digest_tensor(copy) == xxhash.xxh3_64_hexdigest(to_bytes(tensor))
         assert compute_checksums([[remote]]) == [compute_checksum_as_on(DEVICE, [tensor.contiguous()])]
         assert compute_checksums([[tensor]]) == [compute_checksum_as_on(tensor.device, [remote])]
-
-
-def check_late_change():
-    model = torch.nn.Linear(2, 1).to(DEVICE)
-    optimizer = torch.optim.SGD(model.parameters())
-    scaler = torch.GradScaler(DEVICE.type)
-
-    def train(ctx):
-        for step in range(ctx.completed_steps, 8):
-            with ctx.step():
-                optimizer.zero_grad()
-                scaler.scale(model(torch.ones(2, device=DEVICE)).sum()).backward()
-                scaler.step(optimizer)
-                scaler.update()
-            if step == 4:
-                scaler.update(2.0)
-
-    context = TrainingContext({"model": model, "optimizer": optimizer, "scaler": scaler})
-    with pytest.raises(UsageError, match=r"state\['scaler'\] changed outside"):
-        context.run(train)
-    assert context.engine.step == 5
 
 
 def check_unpinned():

@@ -32,7 +32,7 @@ OUTAGE = RemoteCopy(step=0, url="s3://b", reason="RemoteUnreachable", message="n
 
 
 def report_copy(index: int, copy: RemoteCopy | None) -> Pod:
-    return make_pod(index, make_report(remote_copy=copy, kept_ranks=1))
+    return make_pod(index, make_report(remote_copy=copy))
 
 
 def test_admission_states_limits() -> None:

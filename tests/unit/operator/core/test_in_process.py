@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from dataclasses import replace
 from datetime import timedelta
 from typing import Any
@@ -19,7 +18,6 @@ from support.snapshots import (
     condition,
     crashed,
     dead,
-    done,
     failed,
     get_assignments,
     idle,
@@ -29,15 +27,15 @@ from support.snapshots import (
     make_report,
 )
 
-CONTEXT = Instrumentation(integration="TrainingContext", recovery=RecoveryMode.IN_PROCESS)
-OUTSIDE_TRAINING = replace(CONTEXT, recovery=RecoveryMode.CHECKPOINT)
+LOOP = Instrumentation(integration="Loop", recovery=RecoveryMode.MEMORY)
+OUTSIDE_TRAINING = replace(LOOP, recovery=RecoveryMode.CHECKPOINT)
 SCRIPT = Instrumentation(integration="Script", recovery=RecoveryMode.RESTART)
 KILLED = failed("killed by SIGKILL", FailureClass.SIGNAL, 137, rank=1)
 FROM_SURVIVOR = Restore(step=25, source="survivor")
 
 
 def survivor(index: int, incarnation: int = 1, state: AgentState = AgentState.RUNNING, **fields: Any) -> Pod:
-    fields = {"instrumentation": CONTEXT, "in_process_ranks": 1, "kept_ranks": int(incarnation > 1), **fields}
+    fields = {"instrumentation": LOOP, "in_process_ranks": 1, **fields}
     fields.setdefault("ranks_with_state", fields["in_process_ranks"])
     return make_pod(index, make_report(incarnation, state, **fields))
 
@@ -78,8 +76,8 @@ def test_replacement_joins_survivors() -> None:
         (True, True)
     ] * 2
     assert condition(job.plan(21, survivor(0, 2), replacement(1)), ConditionType.RESTARTING).reason == "Restarted"
-    assert job.status.instrumentation == CONTEXT, "a starting replacement does not change it"
-    decision = job.plan(22, survivor(0, 2, step=26, restore=FROM_SURVIVOR), survivor(1, 2, kept_ranks=0))
+    assert job.status.instrumentation == LOOP, "a starting replacement does not change it"
+    decision = job.plan(22, survivor(0, 2, step=26, restore=FROM_SURVIVOR), survivor(1, 2))
     assert condition(decision, ConditionType.RESTARTING).reason == "Recovered"
     assert (job.recovery.source, job.recovery.lost_steps, job.recovery.recover_seconds) == ("survivor", 0, 2.0)
 
@@ -116,20 +114,6 @@ def test_failure_of_last_survivor_restarts_all_ranks() -> None:
     assert (job.status.incarnation, job.status.joins_survivors, job.status.recoveries) == (3, False, 2)
 
 
-def test_fallback_when_survivor_is_gone_before_the_group_starts() -> None:
-    job = fail_rank_one()
-    job.plan(21, survivor(0, 2, AgentState.IDLE))
-    assert job.status.incarnation == 2, "the survivor waits for the new pod"
-    job.plan(22, idle(0, 2))
-    assert_fallback(job, "no surviving rank")
-
-
-def test_fallback_when_survivor_finishes() -> None:
-    job = start_joining(workers=3)
-    job.plan(22, survivor(0, 2), replacement(1), done(2, 2))
-    assert_fallback(job, "ended without joining")
-
-
 @pytest.mark.parametrize(("spec", "seconds"), [({}, 140), ({"in_process_timeout": timedelta(seconds=5)}, 5)])
 def test_fallback_after_timeout(spec: dict[str, Any], seconds: int) -> None:
     job, pods = start_joining(**spec), (survivor(0, 2), replacement(1))
@@ -139,8 +123,8 @@ def test_fallback_after_timeout(spec: dict[str, Any], seconds: int) -> None:
     assignments = get_assignments(job.plan(200, *pods)).values()
     assert [(a.joins_survivors, a.membership) for a in assignments] == [(False, None)] * 2, "they save"
     job.plan(201, idle(0, 3), idle(1, 3))
-    restored = make_report(3, step=26, restore=Restore(step=20, source="volume"), instrumentation=CONTEXT)
-    job.plan(220, make_pod(0, restored), survivor(1, 3, kept_ranks=0))
+    restored = make_report(3, step=26, restore=Restore(step=20, source="volume"), instrumentation=LOOP)
+    job.plan(220, make_pod(0, restored), survivor(1, 3))
     assert (job.recovery.source, job.recovery.lost_steps, job.recovery.recover_seconds) == ("volume", 5, 200.0)
 
 
@@ -167,9 +151,9 @@ def test_error_after_new_step_is_charged() -> None:
 
 def test_no_timeout_while_ranks_compute() -> None:
     job = start_joining()
-    job.plan(1000, survivor(0, 2, restore=FROM_SURVIVOR), survivor(1, 2, kept_ranks=0))
+    job.plan(1000, survivor(0, 2, restore=FROM_SURVIVOR), survivor(1, 2))
     unconnected = make_pod(0, make_report(0, AgentState.IDLE), connected=False, silent=1.0)
-    job.plan(2000, unconnected, survivor(1, 2, kept_ranks=0))
+    job.plan(2000, unconnected, survivor(1, 2))
     assert job.status.incarnation == 2
 
 
@@ -213,21 +197,6 @@ def test_step_after_start_at_zero_completes_recovery() -> None:
     job = start_joining()
     job.plan(5000, survivor(0, 2, step=1, restore=Restore(step=0, source="none")), survivor(1, 2))
     assert job.status.incarnation == 2
-
-
-@pytest.mark.parametrize("is_restore_reported", [True, False])
-def test_methods_are_tried_in_order(is_restore_reported: bool) -> None:
-    job = start_joining()
-    job.plan(22, survivor(0, 2, restore=FROM_SURVIVOR), crashed(1, 2, failed("first", FailureClass.SIGNAL, 134)))
-    saved = Restore(step=25, source="volume", survivor_incarnation=2)
-    first = survivor(0, 3, restore=saved if is_restore_reported else None, checkpoint=make_checkpoint(25))
-    job.plan(23, first, crashed(1, 3, replace(failed("second"), step=25)))
-    assignments = get_assignments(job.plan(24, idle(0, 4), idle(1, 4))).values()
-    assert [a.membership and a.membership.rejects_survivors_since for a in assignments] == [1, 1]
-    job.plan(25, survivor(0, 4, step=26, restore=Restore(step=20, source="volume")), survivor(1, 4))
-    assert (job.recovery.method, job.recovery.lost_steps, job.status.attempts) == ("Checkpoint", 5, 1)
-    assert re.fullmatch("InProcess: .*first; SurvivorCheckpoint: .*second", job.recovery.fallback or "")
-    assert len(job.status.node_failures) == len(fail_rank_one().status.node_failures)
 
 
 @pytest.mark.parametrize("kind", [FailureClass.RECOVERY, FailureClass.CODE])
@@ -281,7 +250,7 @@ def test_non_finite_state_is_not_joined() -> None:
 
 @pytest.mark.parametrize("can_resize", [True, False])
 def test_shrinking_restarts_ranks_that_cannot_resize(can_resize: bool) -> None:
-    job, pod = CommandJob(min_workers=1), survivor(0, instrumentation=replace(CONTEXT, can_resize=can_resize))
+    job, pod = CommandJob(min_workers=1), survivor(0, instrumentation=replace(LOOP, can_resize=can_resize))
     job.plan(10, pod, dead(1))
     (assignment,) = get_assignments(job.plan(10, pod)).values()
     assert (job.status.members, assignment.joins_survivors, assignment.membership is None) == (
@@ -294,8 +263,8 @@ def test_shrinking_restarts_ranks_that_cannot_resize(can_resize: bool) -> None:
 def test_status_keeps_the_mode_of_training() -> None:
     job, limited = CommandJob(workers=1), replace(OUTSIDE_TRAINING, message="FSDP shards the state")
     for reported, expected in (
-        (SCRIPT, SCRIPT), (CONTEXT, CONTEXT), (OUTSIDE_TRAINING, CONTEXT), (limited, limited),
-        (OUTSIDE_TRAINING, limited), (SCRIPT, limited), (CONTEXT, CONTEXT),
+        (SCRIPT, SCRIPT), (LOOP, LOOP), (OUTSIDE_TRAINING, LOOP), (limited, limited),
+        (OUTSIDE_TRAINING, limited), (SCRIPT, limited), (LOOP, LOOP),
     ):  # fmt: skip
         job.plan(10, make_pod(0, make_report(instrumentation=reported)))
         assert job.status.instrumentation == expected
@@ -324,7 +293,7 @@ def test_failure_between_two_training_calls_loses_nothing() -> None:
     ("cause", "expected"), [("out of memory: killed by the kernel", True), ("CUDA is full", False)]
 )
 def test_oom_kill_is_passed_to_later_groups(cause: str, expected: bool) -> None:
-    job = CommandJob()
+    job = CommandJob(claim=ClaimSpec(name="claim"))
     job.plan(10, survivor(0, step=25), survivor(1))
     job.plan(20, survivor(0, step=25), crashed(1, failure=failed(cause, FailureClass.OOM)))
     job.plan(100, survivor(0, 2, step=30, restore=FROM_SURVIVOR), survivor(1, 2))

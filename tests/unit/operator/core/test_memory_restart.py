@@ -71,7 +71,7 @@ def test_failure_continues_from_survivors(attached: Instrumentation, has_survivo
 
 
 def test_waiting_survivor_gets_the_membership() -> None:
-    pods = training(0, 2, state=AgentState.IDLE, kept_ranks=1), idle(1, 2)
+    pods = training(0, 2, state=AgentState.IDLE), idle(1, 2)
     assignments = get_assignments(fail_rank_one().plan(21, *pods)).values()
     assert [(a.joins_survivors, a.membership is not None) for a in assignments] == [(True, True)] * 2
 

@@ -50,7 +50,7 @@ def test_new_error_after_restore_falls_back(integration: str) -> None:
     "case",
     [
         {"second": "first"},
-        {"integration": "TrainingContext"},
+        {"integration": "Script"},
         {"restore": None},
         {"restore": Restore(step=0, source="none")},
         {"step": 21},

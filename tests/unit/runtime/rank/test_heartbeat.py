@@ -76,11 +76,11 @@ def test_new_group_keeps_durations() -> None:
 
 def test_later_program_sees_that_a_call_has_ended() -> None:
     page = bytearray(PAGE)
-    assert not Heartbeat(page).has_trained
+    assert Heartbeat(page).ended_calls == 0
     Heartbeat(page).mark_ended_call()
     later = Heartbeat(page)
     later.begin()
-    assert later.has_trained and not later.has_finished_run
+    assert later.ended_calls == 1
 
 
 def test_compute_time_excludes_waiting() -> None:

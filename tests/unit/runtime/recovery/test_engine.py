@@ -69,8 +69,8 @@ def record_events(timeline: Timeline, steps: int = 3) -> list[str]:
     with single_rank_group():
         group = SlowGroup(0, 1, device)
         object.__setattr__(group, "timeline", timeline)
-        trainer.context.run_in_group(group, trainer.train)
-    assert trainer.context.completed_steps == steps
+        trainer.engine.run_in_group(group, trainer.train)
+    assert trainer.engine.step == steps
     return timeline.events
 
 

@@ -37,7 +37,7 @@ def advance(strategy: Any, steps: int) -> Any:
     ("fields", "message"),
     [
         ({"optimizer": torch.optim.LBFGS}, "LBFGS.step requires 'closure'"),
-        ({"optimizer": lambda p: [SGD(p), SGD(p)]}, "SGD and SGD share a parameter.*TrainingContext"),
+        ({"optimizer": lambda p: [SGD(p), SGD(p)]}, "SGD and SGD share a parameter.*--resume-loops"),
         ({"optimizer": lambda p: {"first": SGD(p)}}, "must return an optimizer or a list of optimizers"),
         ({"optimizer": lambda p: SGD([*p, nn.Parameter(torch.zeros(1))], lr=0.1)}, "1 parameter that it was not given"),
         ({"schedule": partial(lr_scheduler.OneCycleLR, max_lr=0.1, total_steps=2)}, "ends after 2 steps, and training"),

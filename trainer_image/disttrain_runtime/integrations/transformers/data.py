@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
@@ -11,7 +12,6 @@ from typing import Any
 from torch.utils.data import IterableDataset
 
 from disttrain_contract.stall import Phase
-from disttrain_runtime.recovery.accelerator import is_dispatcher
 from disttrain_runtime.recovery.data.recorder import (
     MAX_RELOADED_BATCHES,
     DataRecorder,
@@ -111,7 +111,7 @@ def resume_epoch(
     elif first and not is_stream(loader):  # A stream skips its batches by loading them anyway.
         methods.append(ResumeMethod(0, partial(open_at, 0)))
     resumed = recorder.resume(
-        session.group, loader, methods, on_batch=signal_progress, is_dispatched=is_dispatcher(loader)
+        session.group, loader, methods, on_batch=signal_progress, is_dispatched=_is_dispatcher(loader)
     )
     recorder.finish_resume()
     restore_rng(rng)
@@ -124,3 +124,9 @@ def set_epoch(loader: Any, epoch: int) -> None:
     for target in (loader, getattr(getattr(loader, "batch_sampler", None), "batch_sampler", None)):
         if target is not None and hasattr(target, "set_epoch"):
             target.set_epoch(epoch)
+
+
+def _is_dispatcher(loader: object) -> bool:
+    """Return whether this is a loader of Accelerate with which rank zero loads the batches of all ranks."""
+    # A prepared loader reports the class of the loader that it wraps as its `__class__`.
+    return issubclass(type(loader), getattr(sys.modules.get("accelerate.data_loader"), "DataLoaderDispatcher", ()))

@@ -102,7 +102,6 @@ class DataRecorder:
 
     Args:
         checks: Receives the outcomes.
-        records_rng: Whether to record the global generators. A client that seeds them for each batch needs no record.
         on_load: Gets a name for each load, and a function that returns its digests once the device has them.
         excluded: Objects that a loader may refer to, and whose state is restored by other means.
 
@@ -114,13 +113,11 @@ class DataRecorder:
         self,
         checks: RecoveryChecks,
         *,
-        records_rng: bool = True,
         on_load: Callable[[str, Callable[[], object]], None] = lambda *_: None,
         excluded: Sequence[object] = (),
     ) -> None:
         self._on_load = on_load
         self._checks = checks
-        self._records_rng = records_rng
         self._attributes = LoaderAttributes(excluded)
         self.batches = 0
         self._loader: object = None
@@ -163,7 +160,7 @@ class DataRecorder:
         elif not self._is_live:  # A failure may have interrupted the first step.
             self._attributes.restore_epoch_start({})
         self._attributes.start_epoch()
-        self._start = _Load(rng=self._capture_rng())
+        self._start = _Load(rng=capture_rng())
         self._loads = []
         self.batches = batches
         self._is_live = True
@@ -171,7 +168,7 @@ class DataRecorder:
 
     def begin_load(self) -> None:
         """Record the state before one or more batches are loaded."""
-        self._next = _Load(self.batches, self._capture_rng(), self._attributes.capture())
+        self._next = _Load(self.batches, capture_rng(), self._attributes.capture())
 
     def end_load(self, batch: Any) -> None:
         """Record the batch that was loaded since `begin_load`. This does not wait for the device."""
@@ -199,9 +196,6 @@ class DataRecorder:
         yield map(add_digests, iterator)
         if digests:
             self._add_load(digests[-1], len(digests))
-
-    def _capture_rng(self) -> bytes:
-        return capture_rng() if self._records_rng else b""
 
     def capture(self) -> bytes:
         """Return the record, for `load` in any process. It holds no pickle."""
@@ -296,7 +290,7 @@ class DataRecorder:
                 "ranks restart with new loaders"
             )
         self._report_position(matches[group.rank], self._digest_last_load(resumed))
-        if self._records_rng and matches[group.rank] is Match.EQUAL and not has_worker_states:
+        if matches[group.rank] is Match.EQUAL and not has_worker_states:
             # One batch may be equal by chance, although the workers have not drawn the same numbers as before.
             for part in loader if isinstance(loader, list) else [loader]:
                 if (resumed.first or getattr(part, "persistent_workers", False)) and has_random_workers(part):

@@ -277,17 +277,6 @@ class CarriedState:
             with self._guard():
                 self.tracker.restart_checks()
 
-    def list_changed(self) -> list[str]:
-        """Return the names of the entries, other than weights and buffers, that have changed since the sync point."""
-        if (tracker := self.tracker) is not None:
-            with self._guard():
-                tracker.find_changes(is_full=False)
-                saved, _ = tracker.encode(at_sync_point=True, abridge=True)
-                keys = self._find_updated(checksum_entries(saved, tracker.copies.hash_copy), at_sync_point=False)
-                keys -= tracker.list_paths(tracker.roots.list_weights().values())
-                return [tracker.describe(key) for key in sorted(keys)]
-        return []
-
     def _find_updated(self, sent: Mapping[str, str], *, at_sync_point: bool) -> set[str]:
         assert self.tracker is not None
         entries, _ = self.tracker.encode(at_sync_point=at_sync_point, abridge=True)

@@ -1,4 +1,4 @@
-"""`ModuleSnapshot`: the tracked state of a `Task` or a `TrainingContext`, as `RecoveryEngine` drives it.
+"""`ModuleSnapshot`: the tracked state of a `Task`, as `RecoveryEngine` drives it.
 
 The engine's steps may take only milliseconds, and most models have nothing that differs between ranks. The ranks
 therefore compare their rows at growing intervals, and in every step only once they have found a difference.
@@ -37,13 +37,11 @@ class ModuleSnapshot:
         self._allows_changes = allows_changes
         self._carried = CarriedState(group.device)
         self._carried.track(roots)
-        self._copies_weights = roots.copies_weights
         self._rank = group.rank
         """The rank that this process had at the last sync point."""
         self._loaded: Mapping[str, Any] | None = None
         """What `load` has received. Until the next sync point, only this has the state of the other ranks."""
         self._initial_keys = set(self._carried.tracker.keys if self._carried.tracker is not None else ())
-        self._unchecked: list[str] = []
         self.join(group)
 
     def join(self, group: Group) -> None:
@@ -59,7 +57,7 @@ class ModuleSnapshot:
 
     def before_update(self) -> None:
         """Wait for the device, and exchange the rows while the step can still be undone. Collective."""
-        if self._copies_weights or self._rows is not None:
+        if self._rows is not None:
             self._group.wait_for_device()
         else:
             self.exchange(self._group.wait_for_device)
@@ -85,13 +83,6 @@ class ModuleSnapshot:
         self._rows = None
         self._loaded = None
 
-    def check_unchanged(self) -> None:
-        """Note what the script changes between two steps, where a resumed loop may skip or repeat the change."""
-        is_due = is_full_check_step(self._num_steps) and (self._num_steps or self._checks.has_restored)
-        if is_due and not self._unchecked and (names := self._carried.list_changed()):
-            self._unchecked = [f"{summarize_names(names)}, which the loop changes outside `with ctx.step():`"]
-            self._checks.add_unchecked(self._unchecked[0])
-
     def finish(self) -> None:
         """Let `state_dict` include what has changed after the last step, without moving the sync point. Collective."""
         self._carried.find_lost(with_weights=False)
@@ -110,11 +101,7 @@ class ModuleSnapshot:
 
     def report(self) -> None:
         """Record the outcome for a survivor that has kept its own state."""
-        self._carried.report(self._export(), self._checks)
-
-    def _export(self) -> Export:
-        export = self._carried.export(at_sync_point=False)
-        return replace(export, unchecked=[*export.unchecked, *self._unchecked])
+        self._carried.report(self._carried.export(at_sync_point=False), self._checks)
 
     # Checkpoints and transfers
 
@@ -123,7 +110,7 @@ class ModuleSnapshot:
         if self._loaded is not None and not self._final_rows:
             return self._loaded
         carried = self._carried
-        own = self._export()
+        own = self._carried.export(at_sync_point=False)
         rows = self._final_rows or carried.rows or [carried.pack_row(1)] * len(carried.constant_rows)
         rank = self._group.rank if self._final_rows else self._rank
         exports = carried.derive_exports(own, rank, rows, at_sync_point=False) if rows and all(rows) else []

@@ -91,7 +91,6 @@ class StateRoots:
         ignored: Attributes that the client restores, by the name of their owner in `models` or `objects`.
         is_sharded: Whether the ranks hold different parts of the models or of the optimizers.
         has_modes: Whether `module.training` and `requires_grad` are part of the state.
-        copies_weights: Whether the client itself copies all parameters at each sync point.
         is_restored: Returns whether the client restores an iterator.
     """
 
@@ -102,7 +101,6 @@ class StateRoots:
     ignored: Mapping[str, Collection[str]] = field(default_factory=dict)
     is_sharded: bool = False
     has_modes: bool = True
-    copies_weights: bool = False
     is_restored: Callable[[object], bool] = lambda _: False
 
     @property
@@ -209,7 +207,7 @@ class StateTracker:
         roots = self.roots
         parameters = [] if roots.is_opaque else _list_parameters(roots.models.values())
         weights = {graph.paths[id(parameter)]: parameter for parameter in parameters}
-        self._weights = WeightWatcher({} if roots.copies_weights else weights)
+        self._weights = WeightWatcher(weights)
         self._parameters = weights
         self._memory = _WeightMemory()
         self._locate_saved = functools.cache(self._locate_weights)
