@@ -57,7 +57,7 @@ nav:
       - Your code:
           - Hugging Face Trainer: guides/transformers.md
           - Lightning: guides/lightning.md
-          - Your own loop: guides/training-context.md
+          - Your own loop: guides/own-loops.md
           - Any other script: guides/scripts.md
           - Tasks: guides/task.md
           - FSDP and DeepSpeed: guides/sharded-models.md

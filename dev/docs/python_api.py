@@ -21,14 +21,14 @@ SDK_INTRODUCTION = """\
 Import these names from `disttrain.sdk`. The SDK is synchronous and typed, and imports neither torch nor the operator.
 See the [guide](../guides/sdk.md) for examples."""
 RUNTIME_INTRODUCTION = """\
-# TrainingContext and Task
+# Loops and Task
 
-Training code imports `TrainingContext`, `Task` and the functions below from `disttrain_runtime`,
+Training code imports `resumable`, `Task` and the functions below from `disttrain_runtime`,
 and `Counted` and `TaskEvent` from `disttrain_runtime.task`. Every worker pod has this package. See the guides for
-[your own loop](../guides/training-context.md) and for [tasks](../guides/task.md)."""
+[your own loop](../guides/own-loops.md) and for [tasks](../guides/task.md)."""
 RUNTIME_NAMES = (
-    "TrainingContext",
-    "init_process_group",
+    "resumable",
+    "log_metrics",
     "Task",
     "task.Counted",
     "task.TaskEvent",
