@@ -115,6 +115,8 @@ class Progress:
     """Training progress, as reported by rank zero."""
 
     step: int
+    saved_step: int | None = None
+    """The last step that a script has saved with its own code or has resumed from, if that is known."""
     total_steps: int | None = None
     epoch: int | None = None
     loss: float | None = None
@@ -202,6 +204,8 @@ class Restore:
     digest: str = ""
     skipped: tuple[str, ...] = ()
     """One message for each newer checkpoint that failed verification."""
+    kept: str = ""
+    """A sentence on where a script's saves of later steps are kept, if it has any."""
     inherited_path: str = ""
     """The checkpoint's path on the volume, if an earlier job wrote it."""
     archive_path: str = ""
@@ -613,7 +617,8 @@ def truncate_report(report: Report) -> Report:
     if restore is not None:
         skipped = tuple(text[:MAX_TEXT] for text in restore.skipped[:MAX_SKIPPED])
         texts = {
-            name: getattr(restore, name)[:MAX_TEXT] for name in ("source", "digest", "inherited_path", "archive_path")
+            name: getattr(restore, name)[:MAX_TEXT]
+            for name in ("source", "digest", "kept", "inherited_path", "archive_path")
         }
         restore = replace(restore, skipped=skipped, **texts)
     if failure is not None:
@@ -701,7 +706,7 @@ def _shrink_report(report: Report) -> Iterator[Report]:
             reduced = replace(report, failure=replace(report.failure, traceback=traceback))
             yield reduced
     if reduced.restore is not None:
-        reduced = replace(reduced, restore=replace(reduced.restore, skipped=()))
+        reduced = replace(reduced, restore=replace(reduced.restore, skipped=(), kept=""))
     if reduced.progress is not None:
         reduced = replace(reduced, progress=replace(reduced.progress, metrics={}, evaluated=False))
     yield reduced

@@ -77,6 +77,9 @@ class ProgressStatus(ApiModel):
         description="Number of completed steps. For a script that is only observed, these are optimizer steps, counted "
         "from the start of the process if the step at which it resumed is unknown.",
     )
+    saved_step: int | None = Field(
+        None, description="The last step that a script has saved with its own code or has resumed from, if it is known."
+    )
     total_steps: int | None = Field(None, description="Total number of steps to train.")
     epoch: int | None = Field(None, description="The current epoch, counted from 0.")
     loss: float | None = Field(None, description="Training loss.")

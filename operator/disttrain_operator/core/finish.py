@@ -294,5 +294,8 @@ def _count_lost_steps(spec: Spec, status: Status) -> int | None:
     if status.is_uploaded is False:
         return None
     step = _get_last_step(status)
+    own_save = status.progress.saved_step if status.progress is not None and spec.has_storage else None
+    if step is not None and own_save is not None and not program.is_managed(spec, status):
+        return max(0, step - own_save)
     saved = status.checkpoint.step if status.checkpoint is not None else status.inherited_step or 0
     return max(0, step - saved) if step is not None and program.knows_checkpoints(spec, status) else None

@@ -544,7 +544,8 @@ def _update_restart_outcome(snapshot: JobSnapshot, status: Status, now: datetime
         message = f"incarnation {status.incarnation} loaded a checkpoint"
         return set_job_condition(snapshot, status, kind, False, "Restarted", message, now)
     if current is not None and is_undecided and last is not None and None not in (last.recover_seconds, last.source):
-        return set_job_condition(snapshot, status, kind, False, "Recovered", current.message, now)
+        message = current.message if restore.kept in current.message else f"{current.message}. {restore.kept}"
+        return set_job_condition(snapshot, status, kind, False, "Recovered", message, now)
     return status
 
 
@@ -553,12 +554,16 @@ def _describe_start_over(snapshot: JobSnapshot, status: Status, lost: int, resto
     subject = f"training call {restore.call} of the program" if restore.call > 1 else "the program"
     if not spec.has_storage:
         fix = "Set spec.checkpoint.volume or spec.checkpoint.remote to give it a place for checkpoints"
+    elif restore.kept:
+        fix = (
+            f"It did not load what it had saved, so check whether its command needs an option for that. {restore.kept}"
+        )
     elif restore.skipped:
         fix = f"It skipped {restore.skipped[0]}"
     elif program.is_managed(spec, status):
         fix = "No valid checkpoint had been saved yet"
     else:
-        fix = "To resume, it must save to $DISTTRAIN_JOB_DIR and load from there when it starts"
+        fix = "It had not saved anything yet"
     return (
         f"{subject} started over from step 0 in incarnation {status.incarnation}, which loses "
         f"{format_count(lost, 'step')}. {fix}{_suggest_resume_loops(snapshot, status, 'To resume without a change')}"

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.torch
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("writer", ["path", "rename", "safetensors"])
+@pytest.mark.parametrize("writer", ["path", "rename", "safetensors", "file"])
 def test_interrupted_save_is_undone_only_if_loaded_files_differ(tmp_path: Path, writer: str) -> None:
     kills = ("10:optimizer-0.pt", "15:optimizer-1.pt", "15:samples.pt")
     command = with_fault("none", 0, 0, "several_files.py", "--writer", writer, "--kill", *kills)
@@ -32,8 +32,8 @@ def test_interrupted_save_is_undone_only_if_loaded_files_differ(tmp_path: Path, 
 
 
 @pytest.mark.more
-def test_save_in_place_fails_once(tmp_path: Path) -> None:
-    command = with_fault("none", 0, 0, "several_files.py", "--writer", "file", "--kill", "15:optimizer-0.pt")
+def test_save_without_room_for_backups_fails_once(tmp_path: Path) -> None:
+    command = with_fault("none", 0, 0, "several_files.py", "--no-room", "--kill", "15:optimizer-0.pt")
     with LocalRun(tmp_path, command, workers=2) as run:
         failed = find_condition(run.wait(), "Failed")
     assert failed["reason"] == "InexactRecovery"

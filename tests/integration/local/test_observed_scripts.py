@@ -49,15 +49,21 @@ OVERWRITES = """
 import os, signal, accelerate, torch
 class Dies:
     def state_dict(self):
-        if step == 2:
+        if step == 2 and os.environ["DISTTRAIN_INCARNATION"] == "1":
             os.kill(os.getpid(), signal.SIGKILL)
-    def load_state_dict(self, state): ...
+        return {"step": step}
+    def load_state_dict(self, state):
+        self.step = state["step"]
 accelerator = accelerate.Accelerator(cpu=True)
-accelerator.prepare(torch.nn.Linear(2, 2))
-accelerator.register_for_checkpointing(Dies())
+model = accelerator.prepare(torch.nn.Linear(2, 2))
+optimizer = torch.optim.SGD(model.parameters())
+accelerator.register_for_checkpointing(counter := Dies())
 if os.path.exists("latest"):
     accelerator.load_state("latest")
+    print("loaded", counter.step, int(model.bias[0]))
 for step in (1, 2):
+    optimizer.step()
+    model.bias.data.fill_(step)
     accelerator.save_state("latest")
 """
 
@@ -153,11 +159,11 @@ def test_steps_of_many_optimizers(tmp_path: Path) -> None:
 
 
 @pytest.mark.more
-def test_partly_overwritten_accelerate_folder_fails_once(tmp_path: Path) -> None:
+def test_partly_overwritten_accelerate_folder_is_put_back(tmp_path: Path) -> None:
     with LocalRun(tmp_path, ["python", "-c", OVERWRITES], workers=1) as run:
         job = run.wait()
-    assert "latest is incomplete" in find_condition(job, "Failed")["message"]
-    assert job["status"]["incarnation"] == 2
+    assert job["status"]["state"] == "Succeeded"
+    assert re.findall(r"loaded (\d \d)", run.log) == ["1 1"]
 
 
 @pytest.mark.more

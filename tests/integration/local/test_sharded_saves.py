@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from pathlib import Path
 
 import pytest
@@ -14,7 +15,6 @@ from support.harness.local_run import (
     LocalRun,
     Raw,
     build_environment,
-    find_condition,
     reference_digests,
     with_fault,
 )
@@ -25,15 +25,19 @@ BACKGROUND_SAVES = """
 import os, sys, torch, torch.distributed.checkpoint as dcp
 folder = os.environ["DISTTRAIN_JOB_DIR"] + "/last"
 incarnation = int(os.environ["DISTTRAIN_INCARNATION"])
-state = {"weight": torch.ones(4)}
+state = {"weight": torch.zeros(4)}
 if os.path.exists(folder):
     dcp.load(state, checkpoint_id=folder)
+    print("loaded", state["weight"].tolist())
     sys.exit()
-if incarnation == 2:
-    dcp.async_save(state, checkpoint_id=folder).result()
-    os.utime(folder + "/__0_0.distcp", (0, 0))
-dcp.FileSystemWriter.finish = lambda *_, **__: os.kill(os.getpid(), 9)
-dcp.async_save(state, checkpoint_id=folder).result()
+optimizer = torch.optim.SGD([torch.ones(1)])
+for step in (1, 2):
+    optimizer.step()
+    if step == 2 or incarnation == 1:
+        dcp.FileSystemWriter.finish = lambda *_, **__: os.kill(os.getpid(), 9)
+    saving = dcp.async_save({"weight": torch.ones(4) * step}, checkpoint_id=folder)
+    optimizer.step()
+    saving.result()
 """
 FAILS_BETWEEN_COLLECTIVES = """
 def save_model(*_, **__):
@@ -42,7 +46,13 @@ if os.environ["RANK"] == "1" and os.environ["TORCHELASTIC_RESTART_COUNT"] == "0"
     trainer.save_model = save_model
 trainer.train("""
 DIES_AFTER_LATEST = """
-import os, pathlib
+import os, pathlib, time
+save = torch.save
+def wait_or_save(*args, **kwargs):
+    if engine.global_steps == 15 and engine.global_rank == 1 and os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
+        time.sleep(3600)
+    return save(*args, **kwargs)
+torch.save = wait_or_save
 barrier = deepspeed.comm.barrier
 def die_or_wait(*args, **kwargs):
     if engine.global_steps == 15 and engine.global_rank == 0 and os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
@@ -136,13 +146,13 @@ def test_kill_in_dcp_save_resumes_from_previous_checkpoint(tmp_path: Path, optio
 
 
 @pytest.mark.more
-def test_kill_in_async_save_moves_new_folder_and_refuses_overwritten_one(tmp_path: Path) -> None:
+def test_kill_in_async_save_moves_new_folder_and_restores_overwritten_one(tmp_path: Path) -> None:
     recovery = {"rules": [{"onReason": "Signal", "action": "Ignore"}]}
     with LocalRun(tmp_path, ["python", "-c", BACKGROUND_SAVES], workers=1, recovery=recovery) as run:
         job = run.wait()
-    assert "it was moved to" in run.log
-    assert "last is incomplete: a save into it" in find_condition(job, "Failed")["message"]
-    assert job["status"]["incarnation"] == 3
+    assert job["status"]["state"] == "Succeeded"
+    assert "last is incomplete" in run.log
+    assert re.findall("loaded (.*)", run.log) == ["[1.0, 1.0, 1.0, 1.0]"]
 
 
 @pytest.mark.more

@@ -3,6 +3,7 @@
 import argparse
 import hashlib
 import os
+import shutil
 import signal
 from pathlib import Path
 
@@ -14,7 +15,11 @@ parser = argparse.ArgumentParser()
 parser.add_argument("--output-dir", type=Path)
 parser.add_argument("--writer", choices=["path", "rename", "file", "safetensors"], default="path")
 parser.add_argument("--kill", nargs="*", default=[], help="STEP:FILE, to be killed once before that write")
+parser.add_argument("--no-room", action="store_true", help="pretend that the volume is full")
 options = parser.parse_args()
+if options.no_room:
+    usage = shutil.disk_usage(".")._replace(free=0)
+    shutil.disk_usage = lambda _: usage
 out = options.output_dir
 out.mkdir(exist_ok=True)
 

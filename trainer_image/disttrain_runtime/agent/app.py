@@ -602,6 +602,8 @@ class App:
         failure = self._classify_exit(rank, status)
         self._exited_step = max(self._exited_step, _read_step(rank))
         self._rank_reports = self._rank_reports.without_failure(rank.spec.local_rank)
+        if self._agent.stop_reason is sm.StopReason.STOP:
+            self._rank_reports = self._rank_reports.with_last_step(rank.spec.local_rank, _read_step(rank))
         is_last = self._agent.live == {rank.spec.local_rank}
         if self._is_running():
             failure = self._command.judge_exit(failure, is_last=is_last)

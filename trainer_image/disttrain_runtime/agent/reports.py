@@ -101,6 +101,13 @@ class RankReports:
             since = now
         return replace(self, progress=replace(progress, steps_per_second=speed), speed_base=(step, since))
 
+    def with_last_step(self, local_rank: int, step: int) -> RankReports:
+        """Return a copy with the step at which a rank has ended. A script that a signal ends cannot report it."""
+        attached = self.instrumentation.get(local_rank)
+        if self.progress is None or attached is None or attached.recovery is not RecoveryMode.RESTART:
+            return self
+        return replace(self, progress=replace(self.progress, step=max(step, self.progress.step)))
+
     def without_failure(self, local_rank: int) -> RankReports:
         """Return a copy without the failure of a rank that has exited, so that its replacement does not inherit it."""
         return replace(self, failures={r: failure for r, failure in self.failures.items() if r != local_rank})

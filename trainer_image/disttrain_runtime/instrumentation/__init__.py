@@ -7,7 +7,7 @@ runs the script. Nothing else happens until the program imports one of the modul
 - `observer`, `steps`, `weights`, `resume`, `activity`: step count, NaN weights, the resumed step and signs of life.
 - `loops`: training loops report their iterations, if the job or the program asks for that.
 - `zero`: a job with DeepSpeed ZeRO keeps its size.
-- `atomic_save`, `file_sets`, `folders`: saves that a kill cannot tear.
+- `atomic_save`, `saves`: saves that a kill cannot tear, and that a restart does not destroy.
 - `trackers`: a restarted rank continues its runs in MLflow, Weights & Biases and TensorBoard.
 
 This module, `rank.import_hooks` and `rank.features` load in every process, such as pip, so they import little.
@@ -53,15 +53,11 @@ _LIGHTNING = "disttrain_runtime.integrations.lightning"
 ATTACHMENTS = (
     Attachment("step counting", "torch", f"{__name__}.observer"),
     Attachment("atomic saving", "torch", f"{__name__}.atomic_save"),
-    Attachment("protection of checkpoint folders", "torch", f"{__name__}.folders.saves"),
-    Attachment("protection of checkpoints with several files", "torch", f"{__name__}.file_sets.guard"),
+    Attachment("protection of the script's saves", "torch", f"{__name__}.saves.repair"),
     Attachment("continuation of MLflow runs", "mlflow.tracking.client", f"{__name__}.trackers.mlflow", True),
     Attachment("continuation of Weights & Biases runs", "wandb", f"{__name__}.trackers.wandb", True),
     Attachment("continuation of TensorBoard runs", "torch", f"{__name__}.trackers.tensorboard", True),
     Attachment("detection of DeepSpeed ZeRO", "deepspeed.runtime.engine", f"{__name__}.zero"),
-    Attachment("protection of Accelerate's checkpoints", "accelerate.accelerator", f"{__name__}.folders.accelerate"),
-    Attachment("protection of distributed checkpoints", "torch.distributed.checkpoint", f"{__name__}.folders.dcp"),
-    Attachment("protection of DeepSpeed's checkpoints", "deepspeed.runtime.engine", f"{__name__}.folders.deepspeed"),
     Attachment("the Trainer integration", "transformers.trainer", "disttrain_runtime.integrations.transformers", True),
     Attachment("the Lightning integration", "lightning.pytorch", _LIGHTNING, True),
     Attachment("the Lightning integration", "pytorch_lightning", _LIGHTNING, True),

@@ -2,8 +2,8 @@
 
 The data goes into a temporary file in the same directory, which is then renamed. Where the file system allows it, that
 file has no name until it is complete, so a kill leaves nothing behind. Whenever a rename would behave differently from
-a write in place, or is not possible, the file is written in place as before. `file_sets` covers checkpoints that
-consist of several files.
+a write in place, or is not possible, the file is written in place as before. `saves` covers other writers, and
+checkpoints that consist of several files.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import io
 import os
 import re
 import stat
+import sys
 import tempfile
 import uuid
 from collections.abc import Callable, Mapping
@@ -38,7 +39,8 @@ def install() -> None:
     import torch
 
     from disttrain_runtime.checkpoint.script_saves import retry_when_full
-    from disttrain_runtime.instrumentation.observer import check_before_save, record_save
+    from disttrain_runtime.instrumentation.observer import check_before_save
+    from disttrain_runtime.instrumentation.saves.recorder import RECORDER
 
     original = torch.save
 
@@ -47,9 +49,11 @@ def install() -> None:
         is_path = isinstance(f, str | os.PathLike)
         if is_path or isinstance(obj, Mapping | torch.nn.Module):  # Pickling a tensor also calls this, with a buffer.
             check_before_save()
+        path, caller = f if is_path else getattr(f, "name", None), sys._getframe().f_back
 
         def write(destination: Any) -> None:
-            record_save(f if is_path else getattr(f, "name", None))  # Not before staging, as it may add a hard link.
+            # Not before staging, as it may add a hard link.
+            RECORDER.record_tensors(path, "tensors", caller, is_overwritten=is_path and destination is f)
             attempt = functools.partial(original, obj, destination, *args, **kwargs)
             if is_path:
                 retry_when_full(f, attempt, lambda: Path(destination).write_bytes(b""))
@@ -63,6 +67,7 @@ def install() -> None:
             write_atomically(f, write)
         else:
             write(f)
+        RECORDER.record_tensors(path, "done", caller)
 
     def wrap_safetensors(module: Any) -> None:
         serialize_file = module.serialize_file  # Libraries have their own references to `save_file`, which calls this.
@@ -70,14 +75,17 @@ def install() -> None:
         def check_and_serialize(*args: Any, **kwargs: Any) -> Any:
             check_before_save()
             path = args[1] if len(args) > 1 else kwargs.get("filename")
-            record_save(path)
-            return retry_when_full(path, lambda: serialize_file(*args, **kwargs))
+            RECORDER.record_tensors(path, "tensors", sys._getframe().f_back)
+            result = retry_when_full(path, lambda: serialize_file(*args, **kwargs))
+            RECORDER.record_tensors(path, "done", sys._getframe().f_back)
+            return result
 
         module.serialize_file = check_and_serialize
 
     torch.save = torch.serialization.save = save
     replace_in_modules("save", original, save)  # In a forked rank, libraries are already imported.
-    when_imported("safetensors.torch", wrap_safetensors)
+    for name in ("safetensors.torch", "safetensors.numpy"):
+        when_imported(name, wrap_safetensors)
 
 
 def write_atomically(path: str | os.PathLike[str], write: Callable[[Any], object]) -> None:
@@ -115,10 +123,7 @@ class _StagedFile:
         cleanup.callback(self._discard)
         self._device = os.fstat(self._fd).st_dev
         if previous is not None:
-            with suppress(OSError):  # Only root may give a file away, and some file systems have no permissions.
-                os.fchown(self._fd, previous.st_uid if os.geteuid() == 0 else -1, previous.st_gid)
-            with suppress(OSError):
-                os.fchmod(self._fd, stat.S_IMODE(previous.st_mode))
+            copy_permissions(self._fd, previous)
         self._source = self._temporary if self._is_named else Path(f"/proc/{os.getpid()}/fd/{self._fd}")
         if self._is_named:  # The file systems for object stores allow only one writer.
             self._close()
@@ -165,14 +170,14 @@ def _stage(path: str | os.PathLike[str], cleanup: ExitStack) -> _StagedFile | No
         previous = os.stat(path) if os.path.exists(path) else None  # noqa: PTH110, PTH116 - Path would normalize it
         if name in ("", ".", "..") or target.parent.stat().st_dev in _devices_without_rename:
             return None
-        if previous is not None and not _can_replace(target, previous):
+        if previous is not None and not can_replace(target, previous):
             return None
         return _StagedFile(name, target, previous, cleanup)
     except (OSError, ValueError):  # If the directory is missing or read-only, torch raises its usual error.
         return None
 
 
-def _can_replace(target: Path, status: os.stat_result) -> bool:
+def can_replace(target: Path, status: os.stat_result) -> bool:
     """Return whether replacing an existing file has the same effect as overwriting it."""
     if not stat.S_ISREG(status.st_mode) or status.st_nlink != 1 or not os.access(target, os.W_OK):
         return False
@@ -180,6 +185,14 @@ def _can_replace(target: Path, status: os.stat_result) -> bool:
     has_room = space.f_blocks == 0 or space.f_bavail * space.f_frsize > 1.1 * status.st_size
     is_mounted = status.st_dev != target.parent.stat().st_dev and os.path.ismount(target)
     return has_room and not is_mounted and not _is_open(status)
+
+
+def copy_permissions(fd: int, previous: os.stat_result) -> None:
+    """Give a new file the owner and the mode of the one that it replaces."""
+    with suppress(OSError):  # Only root may give a file away, and some file systems have no permissions.
+        os.fchown(fd, previous.st_uid if os.geteuid() == 0 else -1, previous.st_gid)
+    with suppress(OSError):
+        os.fchmod(fd, stat.S_IMODE(previous.st_mode))
 
 
 def _is_open(status: os.stat_result) -> bool:

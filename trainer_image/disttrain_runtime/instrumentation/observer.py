@@ -30,10 +30,9 @@ from disttrain_contract.messages import PROGRESS_SECONDS, Failure, NonFinite, Pr
 from disttrain_contract.stall import Phase
 from disttrain_runtime.errors import FAILED
 from disttrain_runtime.instrumentation import activity, records, weights
-from disttrain_runtime.instrumentation.file_sets import journal
-from disttrain_runtime.instrumentation.file_sets.recorder import SaveRecorder
-from disttrain_runtime.instrumentation.folders.saves import describe_moved_folders
 from disttrain_runtime.instrumentation.resume import ResumeEvidence, StepRecords, infer_restore
+from disttrain_runtime.instrumentation.saves import repair
+from disttrain_runtime.instrumentation.saves.recorder import RECORDER
 from disttrain_runtime.instrumentation.steps import PartialUpdates, StepCounter
 from disttrain_runtime.rank.connection import AgentConnection, connect, get_connection
 from disttrain_runtime.rank.features import guarded
@@ -130,10 +129,6 @@ class ScriptObserver:
 
     def __init__(self, connection: AgentConnection, monitor: WeightMonitor, step_records: StepRecords) -> None:
         self.connection = connection
-        self.update_count = 0
-        self.saves = SaveRecorder(
-            journal.get_directory(), lambda: get_connection() is connection and not connection.is_taken_over
-        )
         self._monitor = monitor
         self._records = step_records
         self._heartbeat = connection.heartbeat
@@ -144,7 +139,7 @@ class ScriptObserver:
         self._is_step_absolute = False
         self._has_unsaved_update = False
         self._check_at = 0.0
-        self._reported_step: int | None = None
+        self._reported: Progress | None = None
         self._counted_step = 0
         """The last step that the hooks counted. An integration's own report of a step has more than the number."""
         self._sampler = activity.start_sampler(self._heartbeat)
@@ -154,6 +149,8 @@ class ScriptObserver:
         entry = self._entries.get(id(optimizer))
         if entry is None or entry.reference() is not optimizer:
             entry = self._add_optimizer(optimizer)
+        if RECORDER.observer is None and self.owns_saves():
+            self._begin_recording(self._heartbeat.step)
         entry.is_stepping = True
 
     def end_update(self, optimizer: Optimizer) -> None:
@@ -164,16 +161,17 @@ class ScriptObserver:
         entry.is_stepping = False
         self._has_unsaved_update = True
         self._sampler.thread_id = threading.get_ident()
-        self.update_count += 1
         first = next((parameter for group in optimizer.param_groups for parameter in group["params"]), None)
         is_continued = entry.parts.continues_update(id(first), map(id, optimizer.state))
-        if not is_continued and self._counter.begins_step(entry.number) and not self.connection.is_taken_over:
-            if self.saves.is_saving and self._can_check():
+        begins_step = not is_continued and self._counter.begins_step(entry.number)
+        if begins_step and self.owns_saves():
+            if RECORDER.is_saving and self._can_check():
                 weights.wait_for_gpus([optimizer])  # Only a completed step shows that the other ranks have saved.
-            self.saves.end_step()
+            RECORDER.end_step()
+        if begins_step and not self.connection.is_taken_over:
             self._heartbeat.enter(Phase.LOADING, self._heartbeat.step + 1)
             self._counted_step = self._heartbeat.step
-            if self._reported_step is None:  # The first step marks the end of a recovery.
+            if self._reported is None:  # The first step marks the end of a recovery.
                 self.report_progress()
             self._heartbeat.announce_step(self._counted_step)
         if time.monotonic() >= self._check_at:
@@ -201,22 +199,32 @@ class ScriptObserver:
         guarded(WEIGHTS)(self._check_weights)()
         self._entries.clear()
         if not hasattr(sys, "last_value"):  # An uncaught exception sets it.
-            self.saves.record_exit()
+            RECORDER.record_exit()
 
     def report_progress(self) -> None:
         """Report the step if it has changed, and if this rank is the one that reports it."""
         step = self._heartbeat.step
-        if not self.connection.is_taken_over and step == self._counted_step and step not in (0, self._reported_step):
-            self._reported_step = step
+        progress = Progress(step=step, saved_step=RECORDER.saved_step)
+        if not self.connection.is_taken_over and step == self._counted_step != 0 and progress != self._reported:
+            self._reported = progress
             if self._is_reporter():
-                self.connection.reporter.report_observation(Progress(step=step))
+                self.connection.reporter.report_observation(progress)
 
     def run_background_work(self) -> None:
         """Send progress reports. This never returns."""
         while True:
             time.sleep(PROGRESS_SECONDS)
-            if self._reported_step is not None:
+            if self._reported is not None:
                 self.report_progress()
+
+    def owns_saves(self) -> bool:
+        """Return whether the script saves with its own code. Trainer and Lightning have their own protection."""
+        is_own_loop = not self.connection.is_taken_over or self.connection.instrumentation.integration == "Loop"
+        return is_own_loop and get_connection() is self.connection
+
+    def _begin_recording(self, step: int | None) -> None:
+        RECORDER.begin(step, self)
+        repair.settle(has_started_over=step == 0)
 
     def _is_reporter(self) -> bool:
         # Of the ranks that a launcher starts, the one that connects need not be the first.
@@ -251,8 +259,10 @@ class ScriptObserver:
         if self._is_step_absolute and evidence.recorded_step is None:
             self._records.add([fingerprint], restore.step)
         self._heartbeat.enter(Phase.STARTING, restore.step)
+        self._begin_recording(restore.step if self._is_step_absolute else None)
         if self._is_reporter():
-            self.connection.reporter.report_observation(replace(restore, skipped=describe_moved_folders()))
+            restore = replace(restore, skipped=repair.describe_repairs(), kept=RECORDER.describe_later_saves() or "")
+            self.connection.reporter.report_observation(restore)
 
     def _check_periodically(self) -> None:
         self._check_at = math.inf  # It stays so if the check fails.
@@ -298,24 +308,6 @@ def check_before_save() -> None:
     """Check the weights before they are saved. If they are NaN and the job has a rule for that, the process exits."""
     if (observer := _get_observer()) is not None:
         observer.check_before_save()
-
-
-def record_save(file: object) -> None:
-    """Record that tensors are about to be saved to a file. See `file_sets`."""
-    if (observer := _get_observer()) is not None:
-        observer.saves.record_write(file, is_save=True)
-
-
-@guarded(STEPS)
-def report_step() -> None:
-    """Report the current step now, so that the status has it if the rank dies in the save that follows."""
-    if (observer := _get_observer()) is not None:
-        observer.report_progress()
-
-
-def count_updates() -> int:
-    """Return how often this rank has called an optimizer, also under an integration."""
-    return _observer.update_count if _observer is not None else 0
 
 
 def _get_observer() -> ScriptObserver | None:

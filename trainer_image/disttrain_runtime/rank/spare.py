@@ -55,6 +55,7 @@ _RENDEZVOUS_VARIABLES = frozenset({"MASTER_ADDR", "MASTER_PORT"})
 
 _is_waiting = False
 _lock = threading.RLock()
+_promotion_callbacks: list[Callable[[], object]] = []
 
 
 def install() -> None:
@@ -93,6 +94,14 @@ def install() -> None:
 def is_waiting() -> bool:
     """Return whether this process is a spare that has not been promoted."""
     return _is_waiting
+
+
+def call_when_promoted(callback: Callable[[], object]) -> None:
+    """Call `callback` when this spare becomes a rank, or at once in any other process."""
+    if _is_waiting or env.SPARE in os.environ:
+        _promotion_callbacks.append(callback)
+    else:
+        callback()
 
 
 def has_side_effect(event: str, arguments: tuple[Any, ...], private_directories: Collection[Path] = ()) -> bool:
@@ -134,6 +143,8 @@ def wait_for_promotion(action: str = "training") -> None:
         environment = _receive_environment(int(os.environ[env.REPORT_FD]))
         os.environ.update(environment)
         _is_waiting = False
+        for callback in _promotion_callbacks:
+            callback()
     set_process_name(process_name(int(environment["RANK"])))
     sys.stderr.write(f"this rank was started in advance as a spare, and waited before {action}\n")
 

@@ -26,11 +26,3 @@ def find_compiler_callbacks() -> Any:
 def call_on_cuda_init(torch: Any, callback: Callable[[], object]) -> None:
     """Run `callback` when CUDA is initialized."""
     torch.cuda._lazy_call(callback)
-
-
-def wrap_dcp(wrap_save: Callable[[Any], Any], wrap_load: Callable[[Any], Any]) -> None:
-    """Wrap the two functions through which `torch.distributed.checkpoint`, once imported, saves and loads."""
-    saver: Any = sys.modules["torch.distributed.checkpoint.state_dict_saver"]
-    loader: Any = sys.modules["torch.distributed.checkpoint.state_dict_loader"]
-    saver._save_state_dict = wrap_save(saver._save_state_dict)
-    loader._load_state_dict = wrap_load(loader._load_state_dict)

@@ -2039,6 +2039,9 @@ spec:
                     description: Number of completed steps. For a script that is only observed, these are optimizer steps,
                       counted from the start of the process if the step at which it resumed is unknown.
                     type: integer
+                  savedStep:
+                    type: integer
+                    description: The last step that a script has saved with its own code or has resumed from, if it is known.
                   totalSteps:
                     type: integer
                     description: Total number of steps to train.

@@ -93,7 +93,9 @@ def _script_advice(job: Job) -> Iterator[str]:
             "{onReason: Hang, action: RestartGroup} to spec.recovery.rules"
         )
     restarting = job.condition("Restarting")
-    if restarting is not None and restarting.reason == "StartedOver" and not job.has_managed_checkpoints:
+    has_no_save = job.status.progress is not None and job.status.progress.saved_step == 0
+    is_over = job.succeeded or job.failed  # Until then, the script's first save may still come.
+    if restarting is not None and restarting.reason == "StartedOver" and has_no_save and is_over:
         yield "to resume after a restart, save checkpoints to $DISTTRAIN_JOB_DIR and load the newest at the start"
 
 

@@ -12,7 +12,6 @@ import pytest
 from disttrain_contract import env
 from disttrain_runtime.instrumentation import atomic_save
 from disttrain_runtime.instrumentation.atomic_save import write_atomically
-from disttrain_runtime.instrumentation.folders.saves import SaveRecord, is_incomplete
 from disttrain_runtime.rank import features
 
 
@@ -98,15 +97,3 @@ def test_next_incarnation_removes_leftover(target: Path, monkeypatch: pytest.Mon
         target.with_name(name).touch()
     write_atomically(target, write_new)
     assert [target.with_name(name).exists() for name in names] == [False, True, True]
-
-
-def test_incomplete_accelerate_folder() -> None:
-    def check(names: list[str], *, is_main: bool, is_finished: bool) -> bool:
-        fields = {"folder": "", "job_uid": "", "incarnation": 1, "overwrites": False}
-        prefix = "" if is_main else "random_states_"
-        return is_incomplete(SaveRecord(side_prefix=prefix, is_finished=is_finished, **fields), names)
-
-    assert check(["model.safetensors"], is_main=True, is_finished=False)
-    assert not check(["model.safetensors"], is_main=True, is_finished=True)
-    assert check(["random_states_1.pkl"], is_main=False, is_finished=True)
-    assert not check(["model.safetensors", "random_states_0.pkl"], is_main=False, is_finished=False)

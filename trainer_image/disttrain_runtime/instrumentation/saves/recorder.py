@@ -1,0 +1,313 @@
+"""Records what a rank does to files, and keeps the versions that it replaces or removes.
+
+The interpreter's audit events (PEP 578) show the changes, and `atomic_save` announces those of `torch.save` and
+safetensors. Appending, as to a log, is ignored. A step without a save writes nothing.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+import threading
+import time
+import uuid
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from itertools import islice
+from pathlib import Path
+from types import FrameType
+from typing import TYPE_CHECKING, Any
+
+from disttrain_contract import env
+from disttrain_runtime.instrumentation import records
+from disttrain_runtime.instrumentation.saves import backups, journal
+from disttrain_runtime.instrumentation.saves.journal import Action, get_kind, is_state
+from disttrain_runtime.rank.features import guarded
+
+if TYPE_CHECKING:
+    from disttrain_runtime.instrumentation.observer import ScriptObserver
+
+MAX_FILES = 1024
+"""The limit on a rank's files in one save, for scripts that write a file for each sample."""
+MAX_ENTRIES = 8 * MAX_FILES
+"""The length to which a journal is shortened from time to time."""
+MAX_STREAK = 3
+"""A file without tensors that was written in this many steps in a row is a log."""
+SPARE_COPIES = 2
+"""Files are kept only if the volume has room for this many times their size, besides once for each rank that writes."""
+_EVENTS = frozenset({"open", "os.rename", "os.remove", "os.mkdir", "os.link", "os.symlink"})
+_NO_SAVE = re.compile(
+    r"^/(dev/|proc/|sys/|tmp/tmp\w{8}\b)|(^|/)(__pycache__|\.cache|\.triton|torchinductor_[^/]*|wandb)/"
+    r"|tfevents|\.(log|lock)$"
+)
+_WRITERS = frozenset({*sys.stdlib_module_names, "torch", "safetensors"})
+"""The packages that write files for their callers."""
+
+
+@dataclass(slots=True)
+class _OpenSave:
+    """This rank's part of a save."""
+
+    count: int
+    step: int
+    actions: dict[str, Action] = field(default_factory=dict)
+    kinds: dict[str, int] = field(default_factory=dict)
+    """The count of steps at which each kind of file with tensors was written."""
+    backups: list[Path] = field(default_factory=list)
+    size: int = 0
+
+
+class SaveRecorder:
+    """Writes one rank's journal. Errors of the volume are ignored, so that they do not fail the script's save.
+
+    Attributes:
+        earlier_steps: The step at which an earlier incarnation has saved each file.
+        loaded_step: The newest of these steps whose files this process has read.
+        saved_step: The last step that this rank has saved or resumed from, if that is known.
+        observer: That of this rank, once it trains.
+        on_read: Is told which files the script reads before its first step.
+    """
+
+    def __init__(self) -> None:
+        self.earlier_steps: dict[str, int] = {}
+        self.loaded_step = 0
+        self.saved_step: int | None = None
+        self.on_read: Callable[[str], object] | None = None
+        self.observer: ScriptObserver | None = None
+        self._lock = threading.RLock()
+        self._is_listening = False
+        self._count = self._step = self._entries = self._writers = 0
+        self._thread = 0
+        self._saves: dict[bool, _OpenSave] = {}
+        """By whether another thread than that of the steps writes. Such a save lasts until the next one begins."""
+        self._expected: set[str] = set()
+        self._streaks: dict[str, tuple[int, int]] = {}
+        self._kept: dict[Path, int] = {}
+
+    @property
+    def is_saving(self) -> bool:
+        """Whether a save has begun since the last step."""
+        return False in self._saves
+
+    def listen(self) -> None:
+        """Start to receive the audit events."""
+        if not self._is_listening:
+            self._is_listening = True
+            sys.addaudithook(self._handle_event)
+
+    @guarded(journal.FEATURE)
+    def begin(self, step: int | None, observer: ScriptObserver) -> None:
+        """Start to record, just before the first step. `step` is the one that the script resumes from, if known."""
+        self._step = self.loaded_step if step is None else step
+        self.saved_step = step
+        self.observer, self.on_read = observer, None
+        self._thread = threading.get_ident()
+        for kept in [kept for kept, saved in self._kept.items() if saved <= self._step]:
+            kept.unlink(missing_ok=True)
+        self.listen()
+
+    @guarded(journal.FEATURE)
+    def describe_later_saves(self) -> str:
+        """Return where the saves are kept that are newer than this process's start, or nothing if there are none."""
+        shelf = backups.get_shelf("kept", journal.get_group())
+        saves = {path: step for path, step in self.earlier_steps.items() if is_state(path) or not self._step}
+        steps = [step for path, step in saves.items() if Path(path).exists() or backups.locate(shelf, path).exists()]
+        if (newest := max(steps, default=0)) <= self._step:
+            return ""
+        return f"Its saves up to step {newest} are kept in {shelf} if an earlier step replaces or deletes them"
+
+    @guarded(journal.FEATURE)
+    def end_step(self) -> None:
+        """Count a step, which ends the current save."""
+        with self._lock:
+            self._thread = threading.get_ident()
+            if self._count == 0:  # All ranks have loaded their state.
+                with suppress(OSError):
+                    for path in journal.get_directory().glob(f"backup-{records.get_rank()}-*"):
+                        path.unlink()
+            self._close(is_background=False)
+            self._count += 1
+            self._step += 1
+
+    @guarded(journal.FEATURE)
+    def record_exit(self) -> None:
+        """Record a normal exit. The last rank to finish its part removes the backups of all."""
+        if not self._saves:
+            return
+        for is_background in list(self._saves):
+            self._note_saved(self._saves[is_background])
+            self._append("exit", is_background)
+        with suppress(OSError):
+            *earlier, last = journal.read_saves()
+            is_done = last.exited_ranks >= {entry.rank for entry in last.changes.values()}
+            if is_done and journal.find_interruption(last, earlier, journal.read_version) is None:
+                for path in journal.get_directory().glob("backup-*"):
+                    path.unlink(missing_ok=True)
+
+    @guarded(journal.FEATURE)
+    def record_tensors(
+        self, file: object, action: Action, caller: FrameType | None, *, is_overwritten: bool = False
+    ) -> None:
+        """Record the beginning or the end of a write by `torch.save` or safetensors."""
+        if self._is_listening and _is_script(caller):
+            self._record(journal.resolve_path(file), action, is_overwritten=is_overwritten)
+
+    @guarded(journal.FEATURE)
+    def record_read(self, file: object) -> None:
+        """Note that the script reads a file."""
+        if self.on_read is not None and (path := journal.resolve_path(file)) is not None:
+            self.loaded_step = max(self.loaded_step, self.earlier_steps.get(path, 0))
+            self.on_read(path)
+
+    def _handle_event(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if event not in _EVENTS:
+            return
+        is_read = event == "open" and not arguments[2] & (os.O_WRONLY | os.O_TRUNC | os.O_EXCL)
+        if (not is_read or self.on_read is not None) and _is_script(sys._getframe().f_back):
+            self.record_read(arguments[0]) if is_read else self._handle_change(event, arguments)
+
+    @guarded(journal.FEATURE)
+    def _handle_change(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if event == "open":
+            if arguments[2] & (os.O_TRUNC | os.O_EXCL):
+                self._record(journal.resolve_path(arguments[0]), "write", is_overwritten=not arguments[2] & os.O_EXCL)
+            return
+        is_single = event in ("os.remove", "os.mkdir")
+        if (path := journal.resolve_path(arguments[0 if is_single else 1], arguments[-1])) is None:
+            return
+        if event == "os.remove":
+            self._record(path, "remove")
+        elif event == "os.rename":
+            self._record_rename(journal.resolve_path(arguments[0], arguments[2]) or "", path)
+        elif not os.path.lexists(path):  # Otherwise the call fails.
+            self._record(path, "mkdir" if event == "os.mkdir" else "write")
+
+    def _record_rename(self, source: str, target: str) -> None:
+        names = [""] if journal.read_version(source) else []
+        if source and not names and os.path.isdir(source):  # noqa: PTH112 - it ignores all errors
+            if not any(Path(target).glob("*")):
+                self._record(target, "mkdir")
+            files = (f"{parent}/{name}" for parent, _, found in os.walk(source) for name in found)
+            names = [path.removeprefix(source) for path in islice(files, MAX_FILES)]
+        for name in names:
+            self._record(source + name, "remove")
+            self._record(target + name, "write")
+
+    def _record(self, path: str | None, action: Action, *, is_overwritten: bool = False) -> None:
+        if path is None or _NO_SAVE.search(path.removeprefix(os.environ.get(env.JOB_DIR, os.sep) + os.sep)):
+            return
+        if self.earlier_steps.get(path, 0) > self._step and journal.read_version(path):
+            self._keep_later_save(path, is_overwritten=is_overwritten)
+        if self.observer is None or not self._count or not self.observer.owns_saves():
+            return
+        if action == "write" and is_state(path) and threading.get_ident() == self._thread:
+            self.observer.check_before_save()
+        with self._lock:
+            has_tensors = action in ("tensors", "done") or (action != "mkdir" and is_state(path))
+            if has_tensors or action == "mkdir" or not self._is_log(get_kind(path)):
+                self._add_change(path, action, has_tensors=has_tensors, is_overwritten=is_overwritten)
+
+    def _add_change(self, path: str, action: Action, *, has_tensors: bool, is_overwritten: bool) -> None:
+        is_background = threading.get_ident() != self._thread
+        save = self._saves.get(is_background)
+        if save is not None and max(save.kinds.values(), default=save.count) < self._count:
+            is_repeated = action == "mkdir" or (action != "done" and get_kind(path) in save.kinds)
+            if is_repeated or not save.kinds:
+                self._close(is_background=is_background)
+        save = self._saves.setdefault(is_background, _OpenSave(self._count, self._step))
+        previous = save.actions.get(path)
+        if previous == action or (previous is None and len(save.actions) >= MAX_FILES):
+            return
+        save.actions[path] = action
+        version, backup = journal.read_version(path), ""
+        if version and previous is None:
+            backup = self._back_up(save, Path(path), is_overwritten=is_overwritten)
+        self._append(action, is_background, path=path, version=version, backup=backup)
+        if has_tensors and action in ("write", "done"):
+            save.kinds[get_kind(path)] = self._count
+            if save.kinds.keys() >= self._expected:
+                self._note_saved(save)
+        elif not has_tensors and self.saved_step == 0:
+            self.saved_step = None  # The script may keep its state in such files.
+
+    def _is_log(self, kind: str) -> bool:
+        first, last = self._streaks.get(kind, (self._count, self._count))
+        first = first if last >= self._count - 1 else self._count
+        if len(self._streaks) >= MAX_ENTRIES:
+            self._streaks.clear()
+        self._streaks[kind] = first, self._count
+        return self._count - first >= MAX_STREAK
+
+    def _note_saved(self, save: _OpenSave) -> None:
+        if self.observer is not None and save.kinds and save.step > (self.saved_step or 0):
+            self.saved_step = save.step
+            self.observer.report_progress()
+
+    def _back_up(self, save: _OpenSave, path: Path, *, is_overwritten: bool) -> str:
+        backup = journal.get_directory() / f"backup-{records.get_rank()}-{uuid.uuid4().hex}"
+        with suppress(OSError):
+            if not save.size:
+                self._writers = len(list(backup.parent.glob("rank-*.jsonl"))) or _count_ranks()
+            save.size += path.lstat().st_size
+            reserve = (SPARE_COPIES + self._writers) * save.size
+            if backups.keep(path, backup, is_overwritten=is_overwritten, reserve=reserve):
+                save.backups.append(backup)
+                return backup.name
+        return ""
+
+    def _keep_later_save(self, path: str, *, is_overwritten: bool) -> None:
+        kept = backups.locate(backups.get_shelf("kept", journal.get_group()), path)
+        step = self.earlier_steps[path]
+        with suppress(OSError):
+            reserve = (SPARE_COPIES + 1) * Path(path).lstat().st_size
+            if os.path.lexists(kept):  # Another rank was faster.
+                return
+            if backups.keep(Path(path), kept, is_overwritten=is_overwritten, reserve=reserve, is_lasting=True):
+                self._kept[kept] = step
+            else:
+                del self.earlier_steps[path]
+                sys.stderr.write(f"disttrain: {path} of step {step} could not be kept in {kept.parent}\n")
+
+    def _close(self, *, is_background: bool) -> None:
+        if (save := self._saves.get(is_background)) is None:
+            return
+        self._append("step", is_background)
+        self._note_saved(save)
+        if save.kinds:
+            self._expected = (self._expected & save.kinds.keys()) or set(save.kinds)
+        del self._saves[is_background]
+        for backup in save.backups:
+            with suppress(OSError):
+                backup.unlink()
+
+    def _append(self, action: Action, is_background: bool, **fields: str) -> None:
+        save = self._saves[is_background]
+        entry = journal.Entry(
+            job_uid=records.get_job_uid(), incarnation=records.get_incarnation(), count=save.count, step=save.step,
+            rank=records.get_rank(), ranks=_count_ranks(), action=action, is_background=is_background,
+            time=time.time(), **fields,  # noqa: TID251 - the time orders the entries of different jobs
+        )  # fmt: skip
+        path = journal.get_directory() / f"rank-{entry.rank}.jsonl"
+        self._entries += 1
+        with suppress(OSError):
+            path.parent.mkdir(parents=True, exist_ok=True)
+            with path.open("a") as file:
+                file.write(journal.encode(entry))
+            if self._entries % MAX_ENTRIES == 0:
+                journal.shorten(path, MAX_ENTRIES)
+
+
+def _count_ranks() -> int:
+    return int(os.environ.get("WORLD_SIZE", "1"))
+
+
+def _is_script(frame: FrameType | None) -> bool:
+    """Return whether a call is made for the script, and not for the runtime."""
+    while frame is not None and (package := str(frame.f_globals.get("__name__")).partition(".")[0]) in _WRITERS:
+        frame = frame.f_back
+    return frame is None or package != "disttrain_runtime"
+
+
+RECORDER = SaveRecorder()
