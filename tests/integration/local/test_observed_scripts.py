@@ -55,7 +55,7 @@ class Dies:
     def load_state_dict(self, state):
         self.step = state["step"]
 accelerator = accelerate.Accelerator(cpu=True)
-model = accelerator.prepare(torch.nn.Linear(2, 2))
+accelerator.prepare(model := torch.nn.Linear(2, 2))
 optimizer = torch.optim.SGD(model.parameters())
 accelerator.register_for_checkpointing(counter := Dies())
 if os.path.exists("latest"):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
@@ -13,8 +14,8 @@ from tests.support.harness.local_run import ONE_POD, SCRIPTS, LocalRun, find_con
 pytestmark = pytest.mark.torch
 
 
-def start(folder: Path, *arguments: str) -> LocalRun:
-    return LocalRun(folder, ["python", SCRIPTS / "own_saves.py", *arguments], **ONE_POD)
+def start(folder: Path, way: str, **spec: Any) -> LocalRun:
+    return LocalRun(folder, ["python", SCRIPTS / "own_saves.py", way], **ONE_POD, **spec)
 
 
 def more(*ways: str) -> list[object]:
@@ -45,9 +46,14 @@ def test_starting_over_keeps_later_save(tmp_path: Path, way: str) -> None:
 
 @pytest.mark.more
 def test_saves_are_protected_in_resumable_loop(tmp_path: Path) -> None:
-    with start(tmp_path, "rotate", "--taken-over") as run:
-        assert run.wait()["status"]["state"] == "Succeeded"
-    assert re.findall(r"rank 1 begins at step (\d+)", run.log) == ["0", "20"]
+    with start(tmp_path, "folder", recovery={"resumeLoops": True}) as run:
+        status = run.wait()["status"]
+    assert (status["state"], status["incarnation"], status["instrumentation"]["integration"]) == (
+        "Succeeded",
+        2,
+        "Loop",
+    )
+    assert re.findall(r"rank 1 begins at step (\d+)", run.log)[-1] == "20"
     assert not list(run.job_dir.rglob("kept-*"))
 
 

@@ -8,7 +8,6 @@ import uuid
 from contextlib import suppress
 from pathlib import Path
 
-from disttrain_contract import env
 from disttrain_runtime.instrumentation import records
 from disttrain_runtime.instrumentation.atomic_save import can_replace, copy_permissions
 from disttrain_runtime.instrumentation.saves import journal
@@ -66,7 +65,7 @@ def get_shelf(label: str, group: str) -> Path:
 
 def locate(shelf: Path, path: str) -> Path:
     """Return the place of a file on a shelf."""
-    return shelf / path.removeprefix(os.path.realpath(os.environ.get(env.JOB_DIR, os.sep)) + os.sep).lstrip(os.sep)
+    return shelf / path.removeprefix(journal.get_root()).lstrip(os.sep)
 
 
 def _link(path: Path, backup: Path, replaced: os.stat_result | None) -> None:

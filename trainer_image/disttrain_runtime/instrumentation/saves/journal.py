@@ -17,6 +17,7 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Literal
 
+from disttrain_contract import env
 from disttrain_runtime.instrumentation import records
 
 FEATURE = "protection of the script's saves"
@@ -103,6 +104,11 @@ def get_directory() -> Path:
     return records.get_records_directory() / "files"
 
 
+def get_root() -> str:
+    """Return the real path of the job's directory, with a slash at its end."""
+    return os.path.realpath(os.environ.get(env.JOB_DIR, os.sep)).rstrip(os.sep) + os.sep
+
+
 def get_group() -> str:
     """Return what `Save.group` is for the saves of this process."""
     return f"{records.get_job_uid()}-{records.get_incarnation()}"
@@ -144,16 +150,18 @@ def resolve_path(file: object, directory_fd: int | None = None) -> str | None:
 
 def encode(entry: Entry) -> str:
     """Return the text to append to a journal."""
+    entry = replace(entry, path=entry.path.removeprefix(get_root()))  # Another pod may have the directory elsewhere.
     return "\n" + json.dumps(asdict(entry))  # The previous line may have been cut short.
 
 
 def read_entries(paths: Iterable[Path]) -> list[Entry]:
     """Return the entries of these journals."""
-    entries = []
+    entries, root = [], get_root()
     for path in paths:
         for line in path.read_text(errors="replace").splitlines():
             with suppress(ValueError, TypeError):
-                entries.append(Entry(**json.loads(line)))
+                entry = Entry(**json.loads(line))
+                entries.append(replace(entry, path=entry.path and str(Path(root, entry.path))))
     return entries
 
 

@@ -121,7 +121,7 @@ def _undo_what_is_needed(save: Save, earlier: Sequence[Save]) -> None:
 def _undo(save: Save, subject: str, paths: Collection[str], folders: Collection[str]) -> None:
     """Move new folders and files to a shelf, and put the previous ones back. Repeating this changes nothing."""
     shelf = backups.get_shelf(f"incomplete-step-{save.first.step}", save.group)
-    root = os.path.realpath(os.environ[env.JOB_DIR]) + os.sep if env.has_private_job_dir(os.environ) else ""
+    root = journal.get_root() if env.has_private_job_dir(os.environ) else ""
     kept = _list_backups(save)
     if any(save.changes[path].version and not read_version(path) and path not in kept for path in paths):
         kept = {path: backup for path, backup in kept.items() if path in save.writes}  # Half a folder is of no use.
