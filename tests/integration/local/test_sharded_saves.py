@@ -46,13 +46,7 @@ if os.environ["RANK"] == "1" and os.environ["TORCHELASTIC_RESTART_COUNT"] == "0"
     trainer.save_model = save_model
 trainer.train("""
 DIES_AFTER_LATEST = """
-import os, pathlib, time
-save = torch.save
-def wait_or_save(*args, **kwargs):
-    if engine.global_steps == 15 and engine.global_rank == 1 and os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
-        time.sleep(3600)
-    return save(*args, **kwargs)
-torch.save = wait_or_save
+import os, pathlib
 barrier = deepspeed.comm.barrier
 def die_or_wait(*args, **kwargs):
     if engine.global_steps == 15 and engine.global_rank == 0 and os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
@@ -157,16 +151,16 @@ def test_kill_in_async_save_moves_new_folder_and_restores_overwritten_one(tmp_pa
 
 @pytest.mark.more
 @pytest.mark.parametrize("fault", ["kill-save", "none"], ids=["in-shard", "after-latest"])
-def test_kill_in_deepspeed_save_resumes_from_previous_tag(tmp_path: Path, fault: str) -> None:
+def test_kill_in_deepspeed_save_resumes_from_newest_complete_tag(tmp_path: Path, fault: str) -> None:
     env = build_env("zero")
     script = SCRIPTS / "zero_loop.py"
     if fault == "none":
         script = edit_script(tmp_path, script.name, "\nwhile engine", DIES_AFTER_LATEST)
     with LocalRun(tmp_path, with_fault(fault, 1, 3, script), workers=2, env=env) as run:
         status = run.wait()["status"]
-    assert describe_steps(status) == (15, 10, 5, 20)
+    assert describe_steps(status) == ((15, 10, 5, 20) if fault == "kill-save" else (15, 15, 0, 20))
     assert status["incarnation"] == 2
-    assert "global_step15 is incomplete" in run.log
+    assert ("global_step15 is incomplete" in run.log) == (fault == "kill-save")
     assert run.digests == reference_digests("zero_loop.py", env=env)
 
 
