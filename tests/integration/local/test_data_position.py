@@ -68,7 +68,7 @@ def test_failures_do_not_change_the_batches(tmp_path, arguments):
     condition = run.condition("RecoveryExact")
     assert condition["status"] == "True"
     assert "data position" in condition["message"]
-    assert arguments.startswith("loop") or "number of steps" in condition["message"]
+    assert "number of steps" in condition["message"]
 
 
 @pytest.mark.more
@@ -77,8 +77,6 @@ def test_failures_do_not_change_the_batches(tmp_path, arguments):
     ("source", "step", "message"), [("clock", 48, "the data position"), ("shrinking", 32, "epoch 2 had no batches")]
 )
 def test_difference_is_reported(tmp_path, loop, source, step, message):
-    if (loop, source) == ("loop", "shrinking"):
-        pytest.skip("the number of steps that a script's own loop should take is not known")
     run = run_with_faults(tmp_path, f"{loop} {source} --plain", "1:22")
     assert run.status["progress"]["step"] == step
     assert run.condition("RecoveryExact")["status"] == "False"

@@ -106,7 +106,7 @@ class _Rewriter(ast.NodeTransformer):
         functions = self._functions
         return functions is not None and any(_may_update(call, functions) for call in _list_calls(loop))
 
-    def visit(self, node: ast.AST) -> ast.AST:
+    def visit(self, node: ast.AST) -> ast.AST:  # type: ignore[explicit-override]  # Any Python loads this.
         if isinstance(node, _Function | ast.ClassDef) and _COMPILERS.search(
             " ".join(map(ast.unparse, node.decorator_list))
         ):

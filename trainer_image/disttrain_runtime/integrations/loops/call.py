@@ -289,6 +289,9 @@ class LoopCall:
             try:
                 item = next(items)
             except StopIteration:
+                if current.loop.key == self._step_key and self._stage is not _Stage.SEEKING:
+                    epochs = self._loops[-2].cursor if len(self._loops) > 1 else None
+                    items.check_length(epochs.count - 1 if epochs else 0)
                 self._session.heartbeat.enter(Phase.BETWEEN_STEPS)
                 return
             self._begin_body(current, is_inside=True)

@@ -173,6 +173,7 @@ class LoaderPass:
         self.loader = loader
         self.length = find_length(loader)
         self.count = 0
+        self.is_exhausted = False
         self.start = 0
         """How many batches the loader has left out by itself, because the program has loaded its state."""
         _, earlier = _recorders.get(id(loader), (None, None))
@@ -208,7 +209,11 @@ class LoaderPass:
             return self._replay(use, use.replay)
         assert self.iterator is not None
         self.recorder.begin_load()
-        batch = next(self.iterator)
+        try:
+            batch = next(self.iterator)
+        except StopIteration:
+            self.is_exhausted = True
+            raise
         self.recorder.end_load(batch)
         self.count += 1
         if use is not None:
@@ -353,6 +358,12 @@ class Cursor:
             use.lengths.append(use.current.count)
             use.current = current
         return use
+
+    def check_length(self, epoch: int) -> None:
+        """Report a loader that has ended earlier than before a recovery. Call this when the iterator has ended."""
+        for current in (use.current for use in self._uses.values() if use.current.is_exhausted):
+            current.recorder.end_data(epoch, current.length)
+            current.recorder.check_step_count(0, None)
 
     def capture(self) -> dict[str, Any]:
         """Return the position as numbers, strings and bytes."""
