@@ -52,9 +52,13 @@ _NATIVE_FUNCTIONS = (
 )
 """The module and the name of each function whose side effect raises no audit event, and what the user has called."""
 _RENDEZVOUS_VARIABLES = frozenset({"MASTER_ADDR", "MASTER_PORT"})
+_BULK_READERS = frozenset({"__iter__", "copy", "popitem"})
 
 _is_waiting = False
 _lock = threading.RLock()
+_initial: dict[str, str] = {}
+_replaced: dict[tuple[str, str], str] = {}
+"""The new value for each name and value that the promotion has made obsolete."""
 _promotion_callbacks: list[Callable[[], object]] = []
 
 
@@ -77,15 +81,20 @@ def install() -> None:
 
     class Environment(type(os.environ)):  # type: ignore[misc]
         def __getitem__(self, name: str) -> Any:
-            # A script that lists or copies all variables is not looking for the rendezvous.
-            if name in _RENDEZVOUS_VARIABLES and sys._getframe(1).f_code.co_name not in ("__iter__", "copy"):
+            # A script that lists, copies or clears all variables is not looking for the rendezvous.
+            if name in _RENDEZVOUS_VARIABLES and sys._getframe(1).f_code.co_name not in _BULK_READERS:
                 wait_for_promotion(f"reading {name}")
             return super().__getitem__(name)
+
+        def __setitem__(self, name: str, value: str) -> None:
+            # The script may put back a copy of the environment from before the promotion.
+            super().__setitem__(name, _replaced.get((name, value), value))
 
     for module, name, action in _NATIVE_FUNCTIONS:
         when_imported(module, functools.partial(_wrap_function, name=name, action=action))
     # torch runs this callback before it creates a context, which would take memory on the GPU of the running rank.
     when_imported("torch", lambda torch: call_on_cuda_init(torch, lambda: wait_for_promotion("initializing CUDA")))
+    _initial.update(os.environ)
     os.environ.__class__ = Environment
     _is_waiting = True
     sys.addaudithook(audit)
@@ -141,6 +150,7 @@ def wait_for_promotion(action: str = "training") -> None:
         if not _is_waiting:
             return
         environment = _receive_environment(int(os.environ[env.REPORT_FD]))
+        _replaced.update({(name, _initial[name]): value for name, value in environment.items() if name in _initial})
         os.environ.update(environment)
         _is_waiting = False
         for callback in _promotion_callbacks:

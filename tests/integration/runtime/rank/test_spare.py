@@ -76,6 +76,12 @@ def test_promoted_spare_continues_with_its_new_environment(tmp_path: Path) -> No
     assert "waited before reading MASTER_PORT" in result.stderr
 
 
+@pytest.mark.parametrize("action", ["os.environ.clear()", "open('data', 'w')"])
+def test_saved_environment_does_not_undo_the_promotion(tmp_path: Path, action: str) -> None:
+    code = f"old = os.environ.copy(); {action}; os.environ.update(old); print(os.environ['MASTER_PORT'])"
+    assert run_spare(tmp_path, code, promote=True).stdout == "2\n"
+
+
 def test_script_spare_replaces_only_its_own_position() -> None:
     position = {"RANK": "1", "WORLD_SIZE": "3", "MASTER_PORT": "1", "TORCHELASTIC_RESTART_COUNT": "0"}
     rank = RankSpec(1, 0, ("python", "train.py"), position)
