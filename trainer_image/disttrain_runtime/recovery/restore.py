@@ -124,7 +124,7 @@ class StateRestorer:
         if checkpoint is None:
             record: StateRecord | None = self._copies.read_record()
         else:
-            record = checkpoint.path and read_record(checkpoint.path, self._group.rank)
+            record = read_record(checkpoint.path, self._group.rank) if checkpoint.path else None
         if record is not None:
             self._state.carried.preview(record.export, row)
 

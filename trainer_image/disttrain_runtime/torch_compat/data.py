@@ -10,6 +10,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from torch.utils.data._utils.pin_memory import pin_memory as pin_memory
 from torch.utils.data._utils.worker import _ResumeIteration
 from torch.utils.data.dataloader import _BaseDataLoaderIter, _MultiProcessingDataLoaderIter
+from typing_extensions import override
 
 LOADER_ITERATOR = "_iterator"
 """The attribute in which a loader keeps the iterator of its persistent workers."""
@@ -17,7 +18,7 @@ LOADER_ITERATOR = "_iterator"
 
 def has_own_iterators(cls: type[DataLoader[Any]]) -> bool:
     """Return whether a subclass iterates without `DataLoader.__iter__`, as a stateful loader does."""
-    return {"__iter__", "_get_iterator"} <= vars(cls).keys()
+    return "__iter__" in vars(cls) and "_get_iterator" in vars(cls)
 
 
 def count_yielded(iterator: object) -> int:
@@ -52,6 +53,7 @@ class _Call:
     function: Callable[..., Any]
     arguments: tuple[Any, ...]
 
+    @override
     def __reduce__(self) -> tuple[Any, ...]:
         return self.function, self.arguments
 

@@ -79,9 +79,14 @@ def _repair() -> None:
         is_recent = any(guard.save.name == save.name for guard in _guards)
         paths = [p for p, write in save.writes.items() if not is_recent or read_version(p) not in ("", write.version)]
         RECORDER.earlier_steps.update(dict.fromkeys(paths, 0 if save.group == journal.get_group() else save.first.step))
-    RECORDER.on_read = lambda path: [guard.check_read(path) for guard in _guards]
+    RECORDER.on_read = _check_read
     RECORDER.listen()
     when_imported("safetensors", _wrap_safetensors)
+
+
+def _check_read(path: str) -> None:
+    for guard in _guards:
+        guard.check_read(path)
 
 
 def _inspect(last: Save, earlier: list[Save]) -> LoadGuard:

@@ -121,7 +121,7 @@ def _wait_for_ranks(key: str) -> bool:
     deadline = time.monotonic() + _ARRIVAL_SECONDS
     while not is_last and not store.check([name]) and time.monotonic() < deadline:
         time.sleep(0.01)
-    return store.compare_set(name, "", str(is_last)) == b"True"
+    return bytes(store.compare_set(name, "", str(is_last))) == b"True"
 
 
 @contextmanager

@@ -28,6 +28,8 @@ from disttrain_runtime.checkpoint.framework import CallIdentity, hash_descriptio
 from disttrain_runtime.errors import RecoveryError, TrainingStopped, WorkerError
 from disttrain_runtime.instrumentation.loops.marks import Loop
 from disttrain_runtime.instrumentation.observer import read_optimizer_step
+from disttrain_runtime.instrumentation.records import get_incarnation
+from disttrain_runtime.instrumentation.saves.recorder import RECORDER
 from disttrain_runtime.integrations.loops import cursor, files
 from disttrain_runtime.integrations.loops.cursor import Cursor
 from disttrain_runtime.integrations.loops.roots import LoopObjects, list_parameters
@@ -54,6 +56,7 @@ from disttrain_runtime.torch_compat.fsdp import list_sharded_parameters, reshard
 
 INTEGRATION = "Loop"
 _GRADIENT_CHECK_UPDATES = 3
+_OWN_RESUME = "whatever the script's own resume leaves out (its checkpoint was the newest)"
 
 
 class _Stage(Enum):
@@ -160,7 +163,7 @@ class LoopCall:
     def _list_local_weights(self) -> dict[str, Tensor]:
         """Return the weights by the names of their state dicts, with the name of the model if there are several."""
         models = self._objects.models
-        weights = {}
+        weights: dict[str, Tensor] = {}
         for path, model in models.items():
             own = export_weights(model) | (list_sharded_parameters(model) if self._objects.is_sharded else {})
             prefix = f"{path}." if len(models) > 1 else ""
@@ -204,8 +207,10 @@ class LoopCall:
         else:
             if checkpoint.is_plain:  # Going to the position has failed, so the script starts as it would anyway.
                 session.steps.step = own_step
+            elif own_step and get_incarnation() > 1:  # It usually loses the random state, and nothing can prove that.
+                session.checks.add_not_restored(_OWN_RESUME)
             elif own_step:
-                session.checks.add_unchecked("what the script's own resume leaves out (its checkpoint was the newest)")
+                session.checks.add_unchecked(_OWN_RESUME)
             return
         self._target = files.decode_position(local)
         if "origin" in self._target:
@@ -447,7 +452,8 @@ class LoopCall:
                         self._leftover.discard(id(parameter))
 
                 self._leftover.add(id(first))
-                self._gradient_hooks.enter_context(first.register_hook(note_clearing))
+                handle = first.register_hook(note_clearing)  # type: ignore[no-untyped-call]
+                self._gradient_hooks.enter_context(handle)
 
     def _check_gradients(self, optimizer: Optimizer) -> None:
         parameters = list_parameters(optimizer) if self._leftover else ()
@@ -493,6 +499,8 @@ class LoopCall:
             return self._capture_position(iterators, is_inside=is_inside)
 
         self._origin = steps.advance_sync_point(capture)
+        if has_step and steps.num_steps == 1 and (kept := RECORDER.describe_later_saves()):
+            session.status.add_note(f"The script continues from a step before its last save. {kept}")
         if has_step:
             flags = session.run_sync_point()
             if flags.copy or flags.save or flags.stop:

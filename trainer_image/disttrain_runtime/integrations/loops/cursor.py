@@ -73,7 +73,7 @@ def install() -> None:
         classes += [each for each in cls.__subclasses__() if each not in classes]
         _record_passes(cls)
 
-    def init_subclass(cls: type[DataLoader[Any]], **options: Any) -> None:
+    def init_subclass(cls: type[DataLoader[Any]], /, **options: Any) -> None:
         super(DataLoader, cls).__init_subclass__(**options)
         _record_passes(cls)
 
@@ -97,7 +97,8 @@ def open_loader(loader: Any) -> Iterator[Any]:
     """Return the real iterator of a loader, without what a subclass puts around it."""
     _opening.add(id(loader))
     try:
-        return next(filter(has_own_iterators, type(loader).__mro__)).__iter__(loader)
+        cls: type[DataLoader[Any]] = next(filter(has_own_iterators, type(loader).__mro__))
+        return cls.__iter__(loader)
     finally:
         _opening.discard(id(loader))
 
