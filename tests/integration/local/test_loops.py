@@ -105,7 +105,7 @@ def test_marked_loop_saves_on_sigterm_and_is_not_repeated(tmp_path):
 
 
 @more
-def test_changed_source_starts_over_and_says_so(tmp_path):
+def test_changed_source_starts_over(tmp_path):
     script = write_script(tmp_path, MARKED)
     with LocalRun(tmp_path, ["python", script], env={"STEP_SECONDS": "0.3"}, **ONE_POD) as run:
         run.wait_for_step(2)

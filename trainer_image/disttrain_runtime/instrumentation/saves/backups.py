@@ -18,7 +18,7 @@ MAX_COPIED_BYTES = 64 * 1024 * 1024
 """The limit for a backup that cannot be a hard link, because a copy delays each save."""
 
 
-def keep(path: Path, backup: Path, *, is_overwritten: bool, reserve: int, is_lasting: bool = False) -> bool:
+def keep(path: Path, backup: Path, *, is_overwritten: bool, reserve: int, is_permanent: bool = False) -> bool:
     """Keep a file that is about to be replaced or removed, and return whether that was possible.
 
     Args:
@@ -26,7 +26,7 @@ def keep(path: Path, backup: Path, *, is_overwritten: bool, reserve: int, is_las
         backup: Its additional name.
         is_overwritten: Whether it will be truncated, which would also empty a hard link.
         reserve: The bytes that must be free, so that the backup does not take the room that the save needs.
-        is_lasting: Whether it is kept for good, which is worth a copy of any size.
+        is_permanent: Whether it is kept for good, which is worth a copy of any size.
     """
     try:
         status = path.lstat()
@@ -38,10 +38,10 @@ def keep(path: Path, backup: Path, *, is_overwritten: bool, reserve: int, is_las
             can_copy = status.st_size <= MAX_COPIED_BYTES
             is_followed = can_copy and not journal.is_state(str(path))  # As by `tail -f`, which needs the same file.
             with suppress(OSError):
-                if not is_overwritten or (not is_followed and not is_lasting and can_replace(path, status)):
+                if not is_overwritten or (not is_followed and not is_permanent and can_replace(path, status)):
                     _link(path, backup, status if is_overwritten else None)
                     return True
-            if not (can_copy or is_lasting):
+            if not (can_copy or is_permanent):
                 return False
         _copy(path, backup)
     except OSError:
@@ -58,14 +58,14 @@ def put_back(backup: Path, path: Path) -> None:
         _copy(backup, path)
 
 
-def get_shelf(label: str, group: str) -> Path:
+def get_archive(label: str, group: str) -> Path:
     """Return the directory for the files that were taken from an incarnation, or kept from it."""
     return records.get_records_directory() / f"{label}-{group[:8]}-{group.rpartition('-')[2]}"
 
 
-def locate(shelf: Path, path: str) -> Path:
-    """Return the place of a file on a shelf."""
-    return shelf / path.removeprefix(journal.get_root()).lstrip(os.sep)
+def locate(archive: Path, path: str) -> Path:
+    """Return the place of a file in an archive."""
+    return archive / path.removeprefix(journal.get_root()).lstrip(os.sep)
 
 
 def _link(path: Path, backup: Path, replaced: os.stat_result | None) -> None:

@@ -111,12 +111,12 @@ class SaveRecorder:
     @guarded(journal.FEATURE)
     def describe_later_saves(self) -> str:
         """Return where the saves are kept that are newer than this process's start, or nothing if there are none."""
-        shelf = backups.get_shelf("kept", journal.get_group())
+        archive = backups.get_archive("kept", journal.get_group())
         saves = {path: step for path, step in self.earlier_steps.items() if is_state(path) or not self._step}
-        steps = [step for path, step in saves.items() if Path(path).exists() or backups.locate(shelf, path).exists()]
+        steps = [step for path, step in saves.items() if Path(path).exists() or backups.locate(archive, path).exists()]
         if (newest := max(steps, default=0)) <= self._step:
             return ""
-        return f"Its saves up to step {newest} are kept in {shelf} if an earlier step replaces or deletes them"
+        return f"Its saves up to step {newest} are kept in {archive} if an earlier step replaces or deletes them"
 
     @guarded(journal.FEATURE)
     def end_step(self) -> None:
@@ -258,13 +258,13 @@ class SaveRecorder:
         return ""
 
     def _keep_later_save(self, path: str, *, is_overwritten: bool) -> None:
-        kept = backups.locate(backups.get_shelf("kept", journal.get_group()), path)
+        kept = backups.locate(backups.get_archive("kept", journal.get_group()), path)
         step = self.earlier_steps[path]
         with suppress(OSError):
             reserve = (SPARE_COPIES + 1) * Path(path).lstat().st_size
             if os.path.lexists(kept):  # Another rank was faster.
                 return
-            if backups.keep(Path(path), kept, is_overwritten=is_overwritten, reserve=reserve, is_lasting=True):
+            if backups.keep(Path(path), kept, is_overwritten=is_overwritten, reserve=reserve, is_permanent=True):
                 self._kept[kept] = step
             else:
                 del self.earlier_steps[path]

@@ -58,7 +58,7 @@ def settle(*, has_started_over: bool) -> None:
         with suppress(OSError):
             _get_note(guard.save.name, "settled").touch()
             for path, backup in _list_backups(guard.save).items() if has_started_over else ():
-                backups.put_back(backup, backups.locate(backups.get_shelf("replaced", guard.save.group), path))
+                backups.put_back(backup, backups.locate(backups.get_archive("replaced", guard.save.group), path))
 
 
 @guarded(journal.FEATURE)
@@ -124,35 +124,35 @@ def _undo_what_is_needed(save: Save, earlier: Sequence[Save]) -> None:
 
 
 def _undo(save: Save, subject: str, paths: Collection[str], folders: Collection[str]) -> None:
-    """Move new folders and files to a shelf, and put the previous ones back. Repeating this changes nothing."""
-    shelf = backups.get_shelf(f"incomplete-step-{save.first.step}", save.group)
+    """Move new folders and files to an archive, and put the previous ones back. Repeating this changes nothing."""
+    archive = backups.get_archive(f"incomplete-step-{save.first.step}", save.group)
     root = journal.get_root() if env.has_private_job_dir(os.environ) else ""
     kept = _list_backups(save)
     if any(save.changes[path].version and not read_version(path) and path not in kept for path in paths):
         kept = {path: backup for path, backup in kept.items() if path in save.writes}  # Half a folder is of no use.
-    moved = [_shelve(folder, shelf) for folder in folders if folder.startswith(root)]
+    moved = [_move_to_archive(folder, archive) for folder in folders if folder.startswith(root)]
     for folder in folders:  # A slower rank must not move a folder of this name that has been put back.
-        backups.locate(shelf, folder).mkdir(parents=True, exist_ok=True)
+        backups.locate(archive, folder).mkdir(parents=True, exist_ok=True)
     for path in paths:
         version = save.changes[path].version
         if path.startswith(root) and read_version(path) != version and (path in kept or not version):
-            moved.append(_shelve(path, shelf) or path in kept)
+            moved.append(_move_to_archive(path, archive) or path in kept)
             if path in kept:
                 backups.put_back(kept[path], Path(path))
     if any(moved):
         message = (
             f"{subject} is incomplete, because the save of step {save.first.step} was interrupted; the earlier files "
-            f"are in place, and what the save had written was moved to {shelf}"
+            f"are in place, and what the save had written was moved to {archive}"
         )
         print(f"disttrain: {message}", file=sys.stderr, flush=True)
         with _get_note(journal.get_group(), "undone").open("a") as file:
             file.write(message + "\n")
 
 
-def _shelve(name: str, shelf: Path) -> bool:
+def _move_to_archive(name: str, archive: Path) -> bool:
     """Move a file or folder to where a script that lists its checkpoints does not find it, or else hide it."""
-    path, target = Path(name), backups.locate(shelf, name)
-    hidden = path.with_name(f".{path.name}.{shelf.name}")
+    path, target = Path(name), backups.locate(archive, name)
+    hidden = path.with_name(f".{path.name}.{archive.name}")
     if not os.path.lexists(path) or os.path.lexists(target) or os.path.lexists(hidden):
         return False
     target.parent.mkdir(parents=True, exist_ok=True)
