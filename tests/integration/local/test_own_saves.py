@@ -58,6 +58,16 @@ def test_saves_are_protected_in_resumable_loop(tmp_path: Path) -> None:
 
 
 @pytest.mark.more
+def test_loop_loses_no_step_between_saves(tmp_path: Path) -> None:
+    with start(tmp_path, "between", recovery={"resumeLoops": True}) as run:
+        job = run.wait()
+    recovery = job["status"]["recovery"]["last"]
+    assert re.findall(r"rank 1 begins at step (\d+)", run.log)[-1] == "30"
+    assert (recovery["restoredStep"], recovery["lostSteps"], job["status"]["progress"]["step"]) == (38, 0, 40)
+    assert find_condition(job, "RecoveryExact")["status"] == "True"
+
+
+@pytest.mark.more
 def test_stop_reports_last_step_and_unsaved_steps(tmp_path: Path) -> None:
     with start(tmp_path, "stop") as run:
         run.wait_for_log("rank 0 waits")
