@@ -109,7 +109,8 @@ def _format_programs(programs: Mapping[str, Result]) -> list[str]:
         "These programs were verified in the same way with [`--resume-loops`](guides/own-loops.md), at tiny sizes. "
         f"{counts.identical} of {counts.total} cells are identical, and {counts.silent} differ without the job's "
         f"status saying so. Those marked † were chosen after the mechanism was finished, and {sum(held_out)} of these "
-        f"{len(held_out)} passed at the first try.\n",
+        f"{len(held_out)} passed at the first try. A program whose own checkpoint is the newest resumes from it, and "
+        "[then usually loses its random state](reference/recovery-limits.md#resumable-loops).\n",
         f"| Program | Version | Changed for a CPU | {' | '.join(_FAULTS.values())} | Commit |",
         "|---" * (len(_FAULTS) + 4) + "|",
     ]
