@@ -90,7 +90,7 @@ def test_accelerate_resumes(tmp_path: Path, fault: str, rank: int, at: int, expe
     with LocalRun(tmp_path, with_fault(fault, rank, at, "accelerate_loop.py", "--resume"), workers=2) as run:
         job = run.wait()
     assert describe_recovery(job) == ("Succeeded", *expected) and job["status"]["recovery"]["count"] == 1
-    assert ("step_20 is incomplete" in run.log) == (fault == "kill-save")
+    assert ("step_20; the earlier files are in place" in run.log) == (fault == "kill-save")
     assert run.digests == reference_digests("accelerate_loop.py") and " is off" not in run.log
 
 

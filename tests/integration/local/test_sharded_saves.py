@@ -145,7 +145,7 @@ def test_kill_in_async_save_moves_new_folder_and_restores_overwritten_one(tmp_pa
     with LocalRun(tmp_path, ["python", "-c", BACKGROUND_SAVES], workers=1, recovery=recovery) as run:
         job = run.wait()
     assert job["status"]["state"] == "Succeeded"
-    assert "last is incomplete" in run.log
+    assert "last; the earlier files are in place" in run.log
     assert re.findall("loaded (.*)", run.log) == ["[1.0, 1.0, 1.0, 1.0]"]
 
 
@@ -160,7 +160,7 @@ def test_kill_in_deepspeed_save_resumes_from_newest_complete_tag(tmp_path: Path,
         status = run.wait()["status"]
     assert describe_steps(status) == ((15, 10, 5, 20) if fault == "kill-save" else (15, 15, 0, 20))
     assert status["incarnation"] == 2
-    assert ("global_step15 is incomplete" in run.log) == (fault == "kill-save")
+    assert ("global_step15; the earlier files are in place" in run.log) == (fault == "kill-save")
     assert run.digests == reference_digests("zero_loop.py", env=env)
 
 

@@ -141,7 +141,7 @@ def _undo(save: Save, subject: str, paths: Collection[str], folders: Collection[
                 backups.put_back(kept[path], Path(path))
     if any(moved):
         message = (
-            f"{subject} is incomplete, because the save of step {save.first.step} was interrupted; the earlier files "
+            f"the save of step {save.first.step} was interrupted after it had changed {subject}; the earlier files "
             f"are in place, and what the save had written was moved to {archive}"
         )
         print(f"disttrain: {message}", file=sys.stderr, flush=True)
