@@ -32,9 +32,9 @@ from typing import Any
 import torch
 
 from disttrain_contract.checkpoint_files import is_shared_file
-from disttrain_runtime.checkpoint.buffers import Constants, SnapshotBuffers
+from disttrain_runtime.checkpoint.task.snapshot import Constants, SnapshotBuffers
 from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
-from disttrain_runtime.checkpoint.lazy import read_tensors
+from disttrain_runtime.checkpoint.task.lazy import read_tensors
 from disttrain_runtime.checkpoint.loading import BroadcastLoader, LazyLoader, Loader
 from disttrain_runtime.checkpoint.manifest import (
     CheckpointMetadata,
@@ -50,7 +50,7 @@ from disttrain_runtime.checkpoint.search import find_latest
 from disttrain_runtime.checkpoint.sharded import make_draft_name
 from disttrain_runtime.checkpoint.snapshot import Snapshot
 from disttrain_runtime.checkpoint.volume import Volume
-from disttrain_runtime.checkpoint.writer import commit_sharded, write_checkpoint, write_shard
+from disttrain_runtime.checkpoint.commit import commit_sharded, write_checkpoint, write_shard
 from disttrain_runtime.distributed.group import SoloGroup
 from disttrain_runtime.serialization.structure import TensorSlice
 

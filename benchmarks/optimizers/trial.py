@@ -14,7 +14,7 @@ import torch
 from torch import nn
 
 from disttrain_runtime.checkpoint.memory_file import Label
-from disttrain_runtime.recovery.shard_buffer import PackedShard, ShardBuffer
+from disttrain_runtime.recovery.memory.shard_buffer import PackedShard, ShardBuffer
 from disttrain_runtime.recovery.snapshot.optimizers import OptimizerState
 from disttrain_runtime.recovery.snapshot.tracker import StateRoots
 from disttrain_runtime.serialization.digests import digest_state

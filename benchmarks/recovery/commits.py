@@ -33,7 +33,7 @@ from disttrain_runtime.checkpoint.manifest import decode
 from disttrain_runtime.checkpoint.snapshot import Snapshot, SnapshotFile
 from disttrain_runtime.checkpoint.volume import Volume
 from disttrain_runtime.checkpoint.manifest import CheckpointMetadata
-from disttrain_runtime.checkpoint.writer import write_checkpoint
+from disttrain_runtime.checkpoint.commit import write_checkpoint
 from disttrain_runtime.errors import FencedError
 
 job_dir, old = Path(sys.argv[1]), json.loads(sys.argv[2])

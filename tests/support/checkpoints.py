@@ -23,7 +23,7 @@ from disttrain_runtime.checkpoint.manifest import (
 )
 from disttrain_runtime.checkpoint.sharded import ShardedTarget, make_draft_name
 from disttrain_runtime.checkpoint.volume import Volume
-from disttrain_runtime.checkpoint.writer import commit_sharded, write_checkpoint, write_shard
+from disttrain_runtime.checkpoint.commit import commit_sharded, write_checkpoint, write_shard
 
 if TYPE_CHECKING:
     from disttrain_runtime.checkpoint.saver import Saver
@@ -52,7 +52,7 @@ class CheckpointDir:
         """Commit a checkpoint whose weights all equal `step`."""
         import torch
 
-        from disttrain_runtime.checkpoint.buffers import SnapshotBuffers
+        from disttrain_runtime.checkpoint.task.snapshot import SnapshotBuffers
 
         state = {
             "model": {"w": torch.full((64,), float(step))},
@@ -66,7 +66,7 @@ class CheckpointDir:
         """Commit the same weights as `save`, in two shards."""
         import torch
 
-        from disttrain_runtime.checkpoint.buffers import SnapshotBuffers
+        from disttrain_runtime.checkpoint.task.snapshot import SnapshotBuffers
         from disttrain_runtime.serialization.structure import TensorSlice
 
         draft = self.volume.open_sharded_draft(make_draft_name(step, step, num_shards=2))

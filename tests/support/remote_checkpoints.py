@@ -12,7 +12,7 @@ from disttrain_runtime.checkpoint.remote.claim import parse_step
 from disttrain_runtime.checkpoint.remote.store import Store
 from disttrain_runtime.checkpoint.snapshot import SharedMemory, Snapshot, SnapshotFile
 from disttrain_runtime.checkpoint.volume import Volume
-from disttrain_runtime.checkpoint.writer import write_checkpoint
+from disttrain_runtime.checkpoint.commit import write_checkpoint
 from support.checkpoints import CheckpointDir
 
 

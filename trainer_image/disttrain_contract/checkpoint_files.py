@@ -31,6 +31,8 @@ FROZEN_PREFIX = "frozen-"
 DIGESTS_PREFIX = "digests-"
 STATIC_PREFIX = "static-"
 STRUCTURE_PREFIX = "structure"
+RECORD_PREFIX = "disttrain_"
+"""Prefix of the files with which a restore is checked, and with the state that no state dict has."""
 SHARD_KEY_PREFIX = "part_"
 """Prefix of the entry in which a rank saves its shard."""
 MODEL_KEY = "model"
@@ -254,7 +256,7 @@ class StoredCheckpoint:
         return data
 
     def read_static_file(self, name: str) -> bytes | None:
-        """Return a file of `CheckpointableState.static_files`, or None if the checkpoint does not have it."""
+        """Return a file that all checkpoints of the run share, or None if the checkpoint does not have it."""
         return self._read(STATIC_PREFIX + name) if STATIC_PREFIX + name in self.files else None
 
     def verify(self, names: Iterable[str]) -> None:

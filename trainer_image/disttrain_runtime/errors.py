@@ -110,7 +110,7 @@ class PeerGoneError(WorkerError):
 
 
 class UnknownPeerError(PeerGoneError):
-    """A member of the process group has not proved the job's secret. The survivors wait for the next group."""
+    """A member of the process group has not proved the job's secret."""
 
 
 class TransferError(WorkerError):
@@ -120,7 +120,7 @@ class TransferError(WorkerError):
 
 
 class RecoveryError(WorkerError):
-    """This rank cannot take part in an in-process recovery, so all ranks must restart from the checkpoint."""
+    """The state in memory cannot be left or loaded, so all ranks must restart from a checkpoint."""
 
     failure_class = FailureClass.RECOVERY
 

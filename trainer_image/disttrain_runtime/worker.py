@@ -69,7 +69,7 @@ def _run(runtime: RankRuntime) -> int:
     if runtime.config.spare:
         # A spare learns which GPU to use only with its rank.
         trainer = None if torch.cuda.is_available() else _build_trainer(runtime)
-        if not runtime.wait_for_reconfigure():
+        if not runtime.wait_for_promotion():
             return ExitCode.STOPPED
     (trainer or _build_trainer(runtime)).run()
     return ExitCode.DONE

@@ -102,7 +102,7 @@ from disttrain_runtime.agent.state_machine import ABANDON_SECONDS
 from disttrain_runtime.checkpoint.framework import CallIdentity, checkpoints
 from disttrain_runtime.rank.connection import connect
 from disttrain_runtime.recovery.client import TrainingCall
-from disttrain_runtime.recovery.protection import Protection
+from disttrain_runtime.recovery.check import Protection
 from disttrain_runtime.recovery.session import TrainingSession
 
 def delay_commit():

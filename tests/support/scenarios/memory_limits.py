@@ -12,8 +12,8 @@ import torch
 
 from disttrain_contract.env import WAS_OOM_KILLED
 from disttrain_runtime.distributed.group import Group
-from disttrain_runtime.recovery.buddy import BuddyCopies
-from disttrain_runtime.recovery.pod_memory import PodMemory
+from disttrain_runtime.recovery.memory.buddy import BuddyCopies
+from disttrain_runtime.recovery.memory.pod import PodMemory
 from disttrain_runtime.system.memory import find_memory_cgroup
 from disttrain_runtime.task import Task
 from support.scenarios.pod_memory import create_pod

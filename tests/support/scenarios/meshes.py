@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 from disttrain_contract.checkpoint_files import SHARD_KEY_PREFIX
 from disttrain_contract.strategy import NONE, Parallelism, StrategyConfig
-from disttrain_runtime.checkpoint.slices import merge_shards
+from disttrain_runtime.checkpoint.task.slices import merge_shards
 from disttrain_runtime.distributed.buckets import WeightedSum
 from disttrain_runtime.distributed.mesh import TENSOR
 from disttrain_runtime.strategies import Strategy

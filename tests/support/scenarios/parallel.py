@@ -23,7 +23,7 @@ from disttrain_runtime.distributed.group import Group, leave_group
 from disttrain_runtime.distributed.state_transfer import NO_STATE
 from disttrain_runtime.rank.heartbeat import Heartbeat
 from disttrain_runtime.rank.reporting import Reporter
-from disttrain_runtime.recovery.buddy import BuddyCopies, BuddyReplication
+from disttrain_runtime.recovery.memory.buddy import BuddyCopies, BuddyReplication
 from disttrain_runtime.strategies import StrategyHooks, make_strategy
 from disttrain_runtime.task.data import training_batches
 from disttrain_runtime.task.sampler import SampleOrder

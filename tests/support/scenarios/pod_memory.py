@@ -15,8 +15,8 @@ from disttrain_runtime.checkpoint.memory_file import Label
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.linked_group import link_ranks
 from disttrain_runtime.distributed.state_transfer import CHUNK
-from disttrain_runtime.recovery.pod_memory import PodMemory
-from disttrain_runtime.recovery.shard_buffer import PackedShard
+from disttrain_runtime.recovery.memory.pod import PodMemory
+from disttrain_runtime.recovery.memory.shard_buffer import PackedShard
 
 JoinGroup = Callable[[], tuple[Group, object]]
 Pod = Sequence[str]

@@ -7,9 +7,9 @@ import torch.distributed as dist
 
 from disttrain_runtime.checkpoint.framework.calls import CallIdentity, hash_description
 from disttrain_runtime.recovery import script_group
-from disttrain_runtime.recovery.client import TrainingCall
+from disttrain_runtime.recovery.client import SessionClient, TrainingCall
 from disttrain_runtime.recovery.rank_state import capture_rng, from_bytes, restore_rng, to_bytes
-from disttrain_runtime.recovery.saving import read_state_file, write_state_file
+from disttrain_runtime.recovery.save import read_state_file, write_state_file
 from disttrain_runtime.recovery.session import TrainingSession, connect_for_training
 from disttrain_runtime.recovery.snapshot.tracker import StateRoots
 
@@ -36,7 +36,7 @@ class ToyTrainer:
             self.optimizer.step()
 
 
-class ToyClient:
+class ToyClient(SessionClient):
     def __init__(self, trainer, session):
         self.trainer = trainer
         self.session = session

@@ -11,12 +11,8 @@ incarnations from committing. A job's directory on the volume looks like this:
     checkpoints/rejected/         why a job could not restore a checkpoint, which it therefore skips
     previous/before-<job UID>/    an earlier run, archived by `resume: Never`
 
-Start reading at `store`, which claims the directory, finds the newest usable checkpoint (`search`), schedules saves and
-copies them to object storage (`remote`). It has a client for each format: `framework` for the checkpoints that Trainer
-and Lightning write, and `checkpointer` for the runtime's own.
-
-To save in the runtime's format, `saver` copies the state into shared memory (`buffers`) and passes it to a separate
-process (`writer_main`), which writes and commits it (`writer`). Frozen parameters are stored once for all checkpoints
-(`sharing`). `restore` verifies a checkpoint and `loading` passes it to the ranks, which read only their regions of a
-sharded model (`lazy`).
+Start reading at `manager`, which schedules saves and commits them in a background thread (`drafts`, `commit`). It uses
+`store` to claim the directory, to find the newest usable checkpoint (`search`) and to copy commits to object storage
+(`remote`). It has a subclass for each format: `framework` for the files that a script's framework writes, and `task`
+for the runtime's own. Files that are equal in several checkpoints are stored once (`sharing`).
 """

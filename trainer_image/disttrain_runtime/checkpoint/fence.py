@@ -24,9 +24,6 @@ from disttrain_runtime.system.durable import replace_file
 
 LOCK = "fence.lock"
 """A separate file, because fence.json is replaced by a rename and a lock would stay with the old inode."""
-WRITER_LOCK = "writer.lock"
-"""Held while a writer process saves. Emergency checkpoints wait for it, because two concurrent writes of the same
-state would delay both. It is separate from `LOCK`, which every commit needs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,10 +95,6 @@ class Fence:
         self.holder = holder
         self.claimant = claimant or uuid.uuid4().hex
         self.lazy_claim = lazy_claim
-
-    def with_holder(self, holder: FenceHolder) -> Fence:
-        """Return a fence with the same claimant for a later incarnation."""
-        return Fence(self._path.parent, holder, self.claimant, lazy_claim=self.lazy_claim)
 
     def adopt_claim(self) -> Fence:
         """Return a fence with the current claim's token, for a rank of the same job that has not claimed.

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass
 from typing import Any
 
@@ -19,7 +19,7 @@ FORMAT = 2
 """Format 1, which has no shared files and no references between tied tensors, is read as well."""
 MAX_BYTES = 16 * 1024 * 1024
 """The largest accepted manifest. A model with 100,000 tensors needs about 8 MB."""
-_FILE_NAME = re.compile(r"(frozen-|digests-)?[a-z][a-z0-9_]*\.(safetensors|json)|static-[a-z0-9_.]+")
+_FILE_NAME = re.compile(r"(frozen-|digests-)?[a-z][a-z0-9_]*\.(safetensors|json)|(static-|disttrain_)[a-z0-9_.]+")
 """Excludes separators and leading dots, so that a manifest cannot refer to files outside its directory."""
 _SHA256 = re.compile(r"[0-9a-f]{64}")
 
@@ -81,18 +81,10 @@ class Sampling:
     batch_size: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class CheckpointMetadata:
-    """The manifest fields that the training loop supplies for a save. See `Manifest`."""
-
-    job: str
-    step: int
-    world_size: int
-    epoch: int
-    position: int
-    sampling: Sampling
-    fingerprint: Fingerprint
-    is_from_survivor: bool = False
+NO_SAMPLING = Sampling(seed=0, randomness="", samples=0, batch_size=0)
+"""A framework keeps the data position in its own files."""
+NO_FINGERPRINT = Fingerprint(parameters=(), optimizer="")
+"""The record of a framework's call identifies its model."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -126,6 +118,16 @@ class ExpectedCheckpoint:
     job: str
     sampling: Sampling
     fingerprint: Fingerprint
+
+
+@dataclass(frozen=True, slots=True)
+class VerifiedCheckpoint:
+    """The manifest and the digest of a checkpoint that has passed all checks."""
+
+    manifest: Manifest
+    digest: str
+    files: Mapping[str, bytes]
+    """The contents of the small files that a load needs. A tensor file has the digests of its blocks instead."""
 
 
 def encode(manifest: Manifest) -> tuple[bytes, str]:

@@ -28,6 +28,10 @@ FILES_PER_RANK = 3
 """Two for copies of shards, and then one for a `RankFile`."""
 MAX_ATTEMPTS = 3
 """How many groups may load the same copy without making a newer one."""
+TASK_CALL = -1
+"""The `Label.call` of a `Task`, whose checkpoints have no directory for a call."""
+OWN_SHARD = -1
+"""The `Label.shard` of the large state that only one rank has. It stays in its pod, and is lost with that rank."""
 STORED_PREFIX = "memory-"
 _CHUNK_BYTES = 16 * 1024 * 1024
 _LABEL = struct.Struct("=13q")
@@ -45,7 +49,7 @@ class Label:
         group: The ID of the process group that computed the step.
         owner: Identifies the training call.
         call: The number of its directory on the volume, or 0.
-        world_size: The size of the only group that can load the shard, or 0 if it is a whole model.
+        world_size: The size of the only group that can load the shard, or 0 for any with `num_shards`.
         num_ranks: The number of ranks whose own state is in `RankFile`s, or 0 if each shard includes it.
         attempts: How many groups have started from this copy.
     """
@@ -76,7 +80,7 @@ class Label:
     @property
     def source(self) -> str:
         """The name for `Restore.source`."""
-        return "buddy" if self.num_shards == self.world_size else "survivor"
+        return "survivor" if self.num_ranks else "buddy"
 
 
 class StateKey(NamedTuple):
@@ -145,7 +149,7 @@ def store_copy(fd: int, job_dir: Path) -> int | None:
         OSError: The volume cannot be used.
     """
     label = read_label(fd)
-    if label is None or label.world_size or not label.call:
+    if label is None or label.world_size or (label.shard, label.num_shards) != (0, 1) or not label.call:
         return None
     volume = _open_call(job_dir, label.call)
     name = f"{STORED_PREFIX}{label.step:08d}-{label.stage}"
@@ -200,7 +204,7 @@ def read_stored_state(directory: Path, key: StateKey) -> bytes | None:
 
 
 def _open_call(job_dir: Path, call: int) -> Volume:
-    return Volume(job_dir, f"{CALL_PREFIX}{call:04d}")
+    return Volume(job_dir, "" if call == TASK_CALL else f"{CALL_PREFIX}{call:04d}")
 
 
 def take_stored_copy(volume: Volume, after_step: int, world_size: int) -> tuple[Path, int] | None:

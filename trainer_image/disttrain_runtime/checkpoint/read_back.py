@@ -2,7 +2,7 @@
 
 Digests are computed while writing, so a commit proves only what was passed to the kernel, not what the disk stored.
 Retention therefore keeps the last verified checkpoint until a newer one has been verified. With `keep: 1` there is no
-slot for it, and verification is best effort. The writer process calls this module from `writer.apply_retention`.
+slot for it, and verification is best effort. See `commit.apply_retention`.
 """
 
 from __future__ import annotations
@@ -34,10 +34,10 @@ repeated attempts from occupying the disk.
 
 
 class ReadBackVerifier:
-    """Verifies checkpoints for one writer process, with a rate limit for large ones."""
+    """Verifies checkpoints for one rank, with a rate limit for large ones."""
 
     def __init__(self, is_urgent: Callable[[], bool] = lambda: False) -> None:
-        """`is_urgent` returns True while the rank waits for the writer, which cancels a large verification."""
+        """`is_urgent` returns True while the rank waits for the commit, which cancels a large verification."""
         self._is_urgent = is_urgent
         self.paused_until = 0.0
         """The monotonic time before which no large checkpoint is verified."""

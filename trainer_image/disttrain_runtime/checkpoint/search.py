@@ -9,19 +9,19 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from disttrain_runtime.checkpoint.commit import convert_os_errors
 from disttrain_runtime.checkpoint.manifest import (
     ExpectedCheckpoint,
     ForeignError,
     LoadFailedError,
     RejectedError,
     UnreadableError,
+    VerifiedCheckpoint,
 )
 from disttrain_runtime.checkpoint.remote.mirror import make_remote_error
 from disttrain_runtime.checkpoint.remote.mirror_main import RUN_CHANGED
 from disttrain_runtime.checkpoint.remote.mirror_request import MirrorResponse
-from disttrain_runtime.checkpoint.restore import VerifiedCheckpoint, verify
 from disttrain_runtime.checkpoint.volume import Volume
-from disttrain_runtime.checkpoint.writer import convert_os_errors
 from disttrain_runtime.errors import (
     ForeignCheckpointError,
     InexactRecoveryError,
@@ -73,7 +73,7 @@ class SearchResult:
         return True
 
 
-def find_latest(volume: Volume, expected: ExpectedCheckpoint, verify: Verify = verify) -> SearchResult:
+def find_latest(volume: Volume, expected: ExpectedCheckpoint, verify: Verify) -> SearchResult:
     """Try the checkpoints on the volume from newest to oldest. Raises OSError if they cannot be listed."""
     result = SearchResult()
     for step in volume.steps():
@@ -85,8 +85,8 @@ def find_latest(volume: Volume, expected: ExpectedCheckpoint, verify: Verify = v
 def search(
     volume: Volume,
     expected: ExpectedCheckpoint,
-    fetch: Fetch | None = None,
-    verify: Verify = verify,
+    fetch: Fetch | None,
+    verify: Verify,
     verify_download: Verify | None = None,
     *,
     is_remote_only: bool = False,

@@ -12,13 +12,13 @@ from __future__ import annotations
 import hashlib
 import logging
 import os
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 from disttrain_contract.checkpoint_files import is_shared_file
 from disttrain_runtime.checkpoint.manifest import FileEntry, RejectedError
-from disttrain_runtime.checkpoint.snapshot import Snapshot, SnapshotFile
 from disttrain_runtime.checkpoint.volume import CheckpointReader, Volume
 from disttrain_runtime.system.durable import CHUNK, sync_directory, write_file
 
@@ -26,6 +26,19 @@ logger = logging.getLogger(__name__)
 
 _Signature = tuple[int, int, int]
 """The inode, size and modification time of a file."""
+
+
+@dataclass(frozen=True, slots=True)
+class SnapshotFile:
+    """The contents of one file of a checkpoint, in memory.
+
+    Attributes:
+        parts: The buffers to write, in order.
+        version: For a shared file, a digest that changes whenever the contents do.
+    """
+
+    parts: Sequence[bytes | memoryview]
+    version: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,13 +107,13 @@ class FileWriter:
         return FileEntry(path.name, size, digest.hexdigest())
 
 
-def repair_shared_files(volume: Volume, snapshot: Snapshot) -> None:
-    """Replace the damaged shared files of checkpoints by those of `snapshot` that have the digest of the original."""
-    for name in filter(is_shared_file, snapshot.files):
+def repair_shared_files(volume: Volume, files: Mapping[str, SnapshotFile]) -> None:
+    """Replace the damaged shared files of checkpoints by those of `files` that have the digest of the original."""
+    for name in filter(is_shared_file, files):
         with suppress(OSError):
             draft = volume.create_draft(0)
             try:
-                FileWriter().write(draft, name, snapshot.files[name])
+                FileWriter().write(draft, name, files[name])
             finally:
                 volume.try_discard(draft)
 

@@ -1,7 +1,7 @@
 """`CheckpointStore`: what all checkpoint formats have in common.
 
 It claims the job's directory, finds the checkpoint to restore, decides when a save is due, uploads commits and reports
-them. Its clients, `Checkpointer` and `FrameworkCheckpoints`, only write, verify and load their own files. Nothing here
+them. `CheckpointManager` is its only client. Nothing here
 is collective. In a job without a volume, the job's directory is on the pod's own disk, and only uploads last.
 """
 
@@ -22,9 +22,16 @@ from pathlib import Path
 from disttrain_contract import paths
 from disttrain_contract.messages import Checkpoint, CheckpointProblem, RemoteCopy, Restore
 from disttrain_runtime.checkpoint import script_saves, space
+from disttrain_runtime.checkpoint.commit import convert_os_errors, describe_os_error
 from disttrain_runtime.checkpoint.fence import Fence, FenceHolder, file_lock, read_holder
 from disttrain_runtime.checkpoint.interval import MAX_SAVE_FRACTION, FailureHistory, choose_interval
-from disttrain_runtime.checkpoint.manifest import ExpectedCheckpoint, LoadFailedError, Manifest, RejectedError
+from disttrain_runtime.checkpoint.manifest import (
+    ExpectedCheckpoint,
+    LoadFailedError,
+    Manifest,
+    RejectedError,
+    VerifiedCheckpoint,
+)
 from disttrain_runtime.checkpoint.previous_run import (
     archive_previous_run,
     check_previous_run,
@@ -34,10 +41,8 @@ from disttrain_runtime.checkpoint.previous_run import (
 from disttrain_runtime.checkpoint.read_back import mark_verified
 from disttrain_runtime.checkpoint.remote.mirror import MISTAKES, OUTAGES, Mirror, make_remote_error
 from disttrain_runtime.checkpoint.remote.mirror_request import MirrorResponse
-from disttrain_runtime.checkpoint.restore import VerifiedCheckpoint
 from disttrain_runtime.checkpoint.search import SearchResult, Verify, make_inexact_error, search, truncate_reasons
 from disttrain_runtime.checkpoint.volume import CheckpointReader, Volume
-from disttrain_runtime.checkpoint.writer import convert_os_errors, describe_os_error
 from disttrain_runtime.config import JobIdentity, WorkerConfig
 from disttrain_runtime.errors import EntrypointError, PeerGoneError
 from disttrain_runtime.rank.reporting import Reporter
@@ -60,9 +65,9 @@ _EMERGENCY_LOCK = "emergency.lock"
 
 
 class CheckpointStore:
-    """One rank's access to the volume and to remote storage, across process groups.
+    """One rank's access to the volume and to remote storage.
 
-    Call `join` in each group. Rank zero then calls `claim` and `find`, or `inherit` if survivors have the state.
+    Call `join` first. Rank zero then calls `claim` and `find`, or `inherit` if survivors have the state.
 
     Attributes:
         fence: Rank zero's claim on the job's directory. It is None on other ranks and without a volume.
@@ -114,18 +119,13 @@ class CheckpointStore:
 
     # Ownership
 
-    def join(self, identity: JobIdentity, *, is_rank_zero: bool) -> None:
+    def join(self, identity: JobIdentity) -> None:
         """Attach to a new process group."""
         self._identity = identity
         if self.is_remote_only:
             with suppress(OSError):  # The next save reports it.
                 (self.volume.job_dir / paths.CHECKPOINT_TRANSFERS).mkdir(parents=True, exist_ok=True)
                 self.volume.create()
-        if not is_rank_zero:
-            self.stop_uploads()
-            self.fence = None
-        elif self.fence is not None:
-            self.fence = self.fence.with_holder(self.holder)
 
     def claim(self) -> Fence:
         """Apply the resume policy and take over the job's directory, so that no older incarnation can commit.
@@ -259,10 +259,6 @@ class CheckpointStore:
         if self.history is not None and self.history.save_seconds:
             return PeriodicSchedule(every_seconds=choose_interval(self.history)).is_due(self.last_save, step, now)
         return self._schedule.is_due(self.last_save, step, now, min_interval=self.save_seconds / MAX_SAVE_FRACTION)
-
-    def steps_until_due(self, step: int) -> int | None:
-        """Return the number of steps to the next step-based save, or None if there is none."""
-        return self._schedule.steps_until(step)
 
     def report_save(self, event: Checkpoint | CheckpointProblem, call: str = "") -> None:
         """Report the outcome of a save, and upload it if it was committed. `call` is that of its `Volume`."""

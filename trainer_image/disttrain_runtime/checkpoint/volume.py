@@ -57,8 +57,8 @@ class Volume:
         """Return the path of a draft, which need not exist."""
         return self.checkpoints / f"{WRITING}{name}"
 
-    def open_sharded_draft(self, name: str) -> Path:
-        """Return the draft directory that all ranks share for a sharded save, creating it if necessary."""
+    def open_draft(self, name: str) -> Path:
+        """Return the draft directory that all ranks share, creating it if necessary."""
         path = self.draft_path(name)
         path.mkdir(exist_ok=True)
         return path
@@ -138,11 +138,11 @@ class Volume:
         with suppress(OSError):
             self.discard(path)
 
-    def sweep(self, exclude: Path | None = None) -> None:
-        """Delete leftover drafts and trash, except for `exclude`. Only the fence holder may call this."""
+    def sweep(self) -> None:
+        """Delete leftover drafts and trash. Only the fence holder may call this."""
         self.recover_replaced()
         for path in list(self.checkpoints.iterdir()):
-            if path.name.startswith((WRITING, REMOVING)) and path != exclude:
+            if path.name.startswith((WRITING, REMOVING)):
                 self.try_discard(path)
 
 

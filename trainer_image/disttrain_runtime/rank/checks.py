@@ -38,24 +38,15 @@ class RecoveryChecks:
     def __init__(self, reporter: Reporter, *, require_exact: bool) -> None:
         self._reporter = reporter
         self._require_exact = require_exact
-        self._not_restored: list[str] = []
-        self._unchecked: list[str] = []
         self.reset()
 
-    def reset(self, *, keeps_state: bool = False) -> None:
-        """Start the checks of a new process group, before the state is restored.
-
-        Args:
-            keeps_state: Whether this rank is a survivor. Its state still lacks whatever it lacked in the previous
-                group, which may have failed before it could publish that.
-        """
+    def reset(self) -> None:
+        """Start the checks of a training call, before its state is restored."""
         self.is_pending = False
         self._checked: set[str] = set()
-        self._num_published = 0
-        if not (keeps_state and self.has_restored):
-            self._step = 0
-            self._not_restored.clear()
-            self._unchecked.clear()
+        self._not_restored: list[str] = []
+        self._unchecked: list[str] = []
+        self._step = self._num_published = 0
 
     def set_restored_step(self, step: int) -> None:
         """Record the step from which training continues. At step 0 nothing is restored, so nothing is published."""

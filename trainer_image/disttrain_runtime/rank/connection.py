@@ -11,6 +11,7 @@ import fcntl
 import os
 import threading
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import cached_property
@@ -29,38 +30,26 @@ if TYPE_CHECKING:
 SCRIPT = Instrumentation(integration="Script", recovery=RecoveryMode.RESTART)
 
 
-class AgentConnection:
-    """This process's reporter, heartbeat and control socket. Obtain it with `connect`.
+class Connection(ABC):
+    """What a `TrainingSession` tells the agent about itself.
 
     Attributes:
-        report_fd: The descriptor on which messages are sent.
-        has_control_socket: Whether `report_fd` also receives `Reconfigure` messages. It does not in a process whose
-            parent has closed the inherited descriptors, as `subprocess` does. Such a rank cannot recover in process.
         instrumentation: What was last announced.
         is_taken_over: Whether an integration reports the steps, so that the optimizer hooks stay quiet.
         is_repeating_call: Whether the current `train()` or `fit()` call had finished in an earlier incarnation.
     """
 
-    def __init__(self, report_fd: int, heartbeat: Heartbeat, *, has_control_socket: bool) -> None:
-        self.report_fd = report_fd
+    def __init__(self, heartbeat: Heartbeat, reporter: Reporter) -> None:
         self.heartbeat = heartbeat
-        self.has_control_socket = has_control_socket
-        self.reporter = Reporter(report_fd, time.monotonic)
+        self.reporter = reporter
         self.is_taken_over = False
         self.is_repeating_call = False
         self.instrumentation = SCRIPT
-        heartbeat.set_observed(True)
-        record_exit_state(heartbeat)
-        features.add_listener(self._send_instrumentation)
-        self._send_instrumentation()
 
-    @cached_property
+    @property
+    @abstractmethod
     def runtime(self) -> RankRuntime:
-        """The process's only `RankRuntime`. The first access imports torch and starts reading the control socket."""
-        from disttrain_runtime.config import from_env
-        from disttrain_runtime.rank.runtime import RankRuntime
-
-        return RankRuntime(replace(from_env(os.environ), report_fd=self.report_fd), self.heartbeat)
+        """The process's only `RankRuntime`."""
 
     def take_over(self, instrumentation: Instrumentation) -> None:
         """Announce an integration, or a change of its mode, and silence the optimizer hooks.
@@ -87,6 +76,45 @@ class AgentConnection:
             self.reporter.report_instrumentation(
                 replace(self.instrumentation, message=message, fixed_workers=_fixed_workers)
             )
+
+
+class TaskConnection(Connection):
+    """The connection of the runtime's own worker, which also runs without an agent."""
+
+    def __init__(self, runtime: RankRuntime) -> None:
+        super().__init__(runtime.heartbeat, runtime.reporter)
+        self._runtime = runtime
+
+    @property
+    def runtime(self) -> RankRuntime:
+        return self._runtime
+
+
+class AgentConnection(Connection):
+    """The reporter, the heartbeat and the control socket of a script's process. Obtain it with `connect`.
+
+    Attributes:
+        report_fd: The descriptor on which messages are sent.
+        has_control_socket: Whether `report_fd` also receives `Reconfigure` messages. It does not in a process whose
+            parent has closed the inherited descriptors, as `subprocess` does. Such a rank cannot recover from memory.
+    """
+
+    def __init__(self, report_fd: int, heartbeat: Heartbeat, *, has_control_socket: bool) -> None:
+        super().__init__(heartbeat, Reporter(report_fd, time.monotonic))
+        self.report_fd = report_fd
+        self.has_control_socket = has_control_socket
+        heartbeat.set_observed(True)
+        record_exit_state(heartbeat)
+        features.add_listener(self._send_instrumentation)
+        self._send_instrumentation()
+
+    @cached_property
+    def runtime(self) -> RankRuntime:
+        """The process's only `RankRuntime`. The first access imports torch and starts reading the control socket."""
+        from disttrain_runtime.config import from_env
+        from disttrain_runtime.rank.runtime import RankRuntime
+
+        return RankRuntime(replace(from_env(os.environ), report_fd=self.report_fd), self.heartbeat)
 
 
 _lock = threading.RLock()

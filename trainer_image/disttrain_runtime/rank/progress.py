@@ -1,6 +1,6 @@
 """Measures loss, throughput, stragglers and network traffic between two progress reports.
 
-`RecoveryEngine` creates one `ProgressTracker` per process group. The training loop adds to it in every step, and the
+Each training call has one `ProgressTracker`. The training loop adds to it in every step, and the
 ranks combine their values only when a report is due.
 """
 
@@ -81,6 +81,10 @@ class ProgressTracker:
     def add_samples(self, samples: int) -> None:
         """Add the size of a global batch."""
         self._samples += samples
+
+    def restart(self) -> None:
+        """Exclude the time until now from the throughput."""
+        self._interval_start = self._clock()
 
     @contextmanager
     def paused(self) -> Iterator[None]:

@@ -1,6 +1,6 @@
 """This process as a rank of a job: its configuration, its process group and its connection to the agent.
 
-`RecoveryEngine` uses `RankRuntime` to form a group, to leave one that has failed, and to wait for the next one. The
+`TrainingSession` uses `RankRuntime` to leave a group that has failed, and to wait until the next one can start. The
 main thread may be blocked in a collective when the agent announces a newer incarnation, so the thread of the
 `ControlChannel` calls back into this module to abort the group's sockets. NCCL raises nothing when a peer or a link
 fails, so on a GPU a second thread watches for that.
@@ -26,6 +26,7 @@ import torch.distributed as dist
 from disttrain_contract import env
 from disttrain_contract import env as contract
 from disttrain_contract.exits import ExitCode
+from disttrain_contract.failures import SECONDARY_CLASSES
 from disttrain_contract.messages import Failure
 from disttrain_contract.stall import Phase
 from disttrain_runtime.config import RankInfo, WorkerConfig, reload_config
@@ -50,10 +51,10 @@ _STEP_PHASES = frozenset(
 
 
 class RankRuntime:
-    """The services that one rank needs across all the process groups that it joins.
+    """The services that one rank needs for its process group.
 
     Attributes:
-        config: The configuration of the current incarnation. It is replaced at each reconfiguration.
+        config: The configuration of the current incarnation. That of a spare is replaced at its promotion.
         sockets: The sockets of the current group, or None between groups.
         stop_requested: Whether SIGTERM has arrived since `handle_sigterm`.
         on_blocked: Called repeatedly on the control thread while all ranks must restart and a step still waits for an
@@ -68,7 +69,7 @@ class RankRuntime:
         *,
         prints_failures: bool = False,
     ) -> None:
-        """Start listening to the agent, if there is one and the job recovers in process.
+        """Start listening to the agent, if there is one and the job recovers from memory.
 
         Args:
             config: The configuration that the process was started with.
@@ -97,13 +98,13 @@ class RankRuntime:
         self._nccl_error = ""
         self._control: ControlChannel | None = None
         fd = config.report_fd
-        if fd is not None and config.run.in_process_recovery and is_control_socket(fd):
+        if fd is not None and config.run.recovers_from_memory and is_control_socket(fd):
             self._control = ControlChannel(fd, self._abort_if_idle, self._abort_if_peer_lost)
             self._control.start()
 
     @property
-    def can_reconfigure(self) -> bool:
-        """Whether an agent can assign this process to another group when the current one fails."""
+    def is_supervised(self) -> bool:
+        """Whether an agent tells this process when its group is replaced."""
         return self._control is not None
 
     @property
@@ -157,10 +158,7 @@ class RankRuntime:
         Raises:
             PeerGoneError: The group was superseded, or this rank was asked to stop, before all ranks had joined.
         """
-        self._is_finished = False
-        self._has_left_group = False
-        self._nccl_error = ""
-        if self.can_reconfigure:
+        if self.is_supervised:
             configure_nccl_for_recovery()
         self.heartbeat.begin()
         sockets = GroupSockets()
@@ -172,8 +170,6 @@ class RankRuntime:
         if torch.cuda.is_available():
             self._world = weakref.ref(dist.group.WORLD)
             self._start_monitor()
-        if self._aborted_sockets is not None:
-            self._aborted_sockets.close()  # All ranks have left that group. No late data may reach our buffers.
         self.heartbeat.enter(Phase.STARTING)
         if self.is_cancelled():  # The message came before there were sockets to abort.
             raise PeerGoneError("the process group was cancelled before training started")
@@ -206,25 +202,21 @@ class RankRuntime:
         self._is_finished = True
 
     def report_group_aborted(self, error: BaseException, step: int | None, last_sync_step: int | None) -> None:
-        """Tell the agent that the group has failed and that this rank waits for the next one."""
+        """Tell the agent that the group has failed and which step this rank can leave."""
         if self._nccl_error and is_peer_failure(error):  # gloo may have been the first to notice the abort.
             error = PeerGoneError(self._nccl_error)
         failure = self._build_failure(error, step)
         self.reporter.report_group_aborted(self.config.identity.incarnation, failure, last_sync_step)
 
-    def wait_for_reconfigure(self) -> bool:
-        """Wait until the agent assigns this process a rank in a newer incarnation, and update `config`.
+    def wait_for_promotion(self) -> bool:
+        """Wait until the agent assigns a rank to this spare of a `Task`, and update `config`.
 
         Returns:
             False if the rank was asked to stop or to restart, or the agent has gone, before that.
         """
         assert self._control is not None, "only an agent can assign a rank"
         self.heartbeat.enter(Phase.RECONFIGURING)
-        if self.config.run.preflight:
-            with suppress(RuntimeError):  # A faulty device is for the check to report.
-                torch.cuda.empty_cache()  # This does nothing in a spare, which has not initialized CUDA.
-        incarnation = 0 if self.config.spare else self.config.identity.incarnation
-        environment = self._control.wait_for_environment(incarnation, lambda: self.stop_requested)
+        environment = self._control.wait_for_environment(0, lambda: self.stop_requested)
         if environment is None:
             return False
         os.environ.update(environment)
@@ -241,6 +233,9 @@ class RankRuntime:
         """
         assert self._control is not None, "only an agent has memory that outlives a rank"
         self.heartbeat.enter(Phase.RECONFIGURING)
+        if self.config.run.preflight:
+            with suppress(RuntimeError):  # A faulty device is for the check to report.
+                torch.cuda.empty_cache()
         self._control.wait_for_environment(self.config.identity.incarnation, lambda: self.stop_requested)
         return self._control.restores_memory
 
@@ -265,8 +260,10 @@ class RankRuntime:
             leave_group()
         if self._prints_failures and isinstance(error, TaskError) and error.__cause__ is None:
             sys.stderr.write(f"TaskError: {error}\n")  # The frames would only show where the runtime checks.
-        elif self._prints_failures:
+        elif self._prints_failures and failure.failure_class not in SECONDARY_CLASSES:
             sys.stderr.write(failure.traceback or f"{type(error).__name__}: {failure.message}\n")
+        elif self._prints_failures:
+            sys.stderr.write(f"{type(error).__name__}: {failure.message}\n")
         if self._aborted_sockets is not None:
             self._aborted_sockets.close_after_linger()
         return failure.exit_code

@@ -1,16 +1,13 @@
-"""Keeps a training loop running when ranks fail, without knowing what it trains.
+"""Keeps training running when ranks fail. Every recovery is a restart, whatever the program is.
 
-Read from the top down:
+`session` is the entry point, and `client` says what a training loop must provide. The story reads from top to bottom:
 
-- `engine`: the work at each sync point of a `Task`. `state` defines what it needs from the task.
-- `loop`: what the engine does after an error.
-- `session`: the work for a framework or a script that owns its loop, which implements `client`. Its parts are `steps`,
-  `copies`, `protection`, `restore`, `saving` and `status`. `script_group` creates the script's process group.
-- `exchange`, `comparison`, `history`: what `steps` sends to the buddies, agrees on with all ranks, and remembers.
-- `pod_memory`, `shard_buffer`, `memory_budget`: the state that outlives a rank in the memory of its agent.
-- `snapshot`: rolls back and carries the state that is reachable from the model, the loss and the callbacks.
-- `data`: restores and verifies the position of a data loader.
-- `verifier`, `load_check`, `consistency`: compare the engine's live state with what was saved, and across replicas.
-- `buddy`: copies of sharded state in the memory of other ranks.
-- `coordinator`, `rng`, `rank_state`: decisions that all ranks share, and replayable randomness.
+1. `keep`: in each step, a rank keeps its state of the last completed one. `save` writes it into a checkpoint.
+2. `leave`: after a failure, a survivor puts that state into the memory of its agent, and exits.
+3. `find`: the new processes choose the newest complete state, in memory or in a checkpoint.
+4. `load`: each takes its part, and compares it with what was live.
+5. `check`: the ranks test all the time that the next recovery would work, and that their replicas are equal.
+
+`memory` holds the state between two processes, `snapshot` finds what training changes outside the weights, and `data`
+restores the position of a data loader.
 """

@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
 import torch
 from torch import Tensor
 
-from disttrain_runtime.checkpoint.framework import CallIdentity, StartingPoint
+from disttrain_runtime.checkpoint.framework import CallIdentity
+from disttrain_runtime.checkpoint.manager import StartingPoint
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TrainingCall:
-    """One call of a framework's `train()` or `fit()`.
+    """One call of a framework's `train()` or `fit()`, one training loop of a script, or a `Task`.
 
     Attributes:
         identity: What the call trains. Its `framework` is the name of the integration in the status.
@@ -26,6 +28,10 @@ class TrainingCall:
         kept_checkpoints: How many checkpoints the script itself keeps, if it has a limit.
         adapts_interval: Whether to choose the interval of checkpoints from their cost, unless the job has one.
         saves_optimizers: Whether the client's checkpoints have the optimizers' state dicts.
+        is_task: Whether the loop is the runtime's own. Its random numbers follow from the step, its weights must be
+            finite and equal on all replicas, and every error ends the process.
+        num_shards: The number of shards, if a group of any size that has as many can continue from their copies.
+        has_rank_state: Whether the client has a `SessionClient.rank_state_dict`.
     """
 
     identity: CallIdentity
@@ -36,6 +42,9 @@ class TrainingCall:
     kept_checkpoints: int | None = None
     adapts_interval: bool = False
     saves_optimizers: bool = True
+    is_task: bool = False
+    num_shards: int | None = None
+    has_rank_state: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -78,28 +87,44 @@ class MemoryState:
         snapshot: That of the sync point.
         local: What the rank with this number has passed to `before_update`, or another rank if there was none.
         world_size: The size of the group that made the step.
+        rank_state: The `SessionClient.rank_state_dict` of the process that this one replaces, if that has survived.
     """
 
     state: dict[str, Any]
     snapshot: Mapping[str, Any]
     local: bytes
     world_size: int
+    rank_state: Mapping[str, Any] = field(default_factory=dict)
 
 
-class SessionClient(Protocol):
-    """A training call. None of these methods communicates."""
+class SessionClient(ABC):
+    """A training call. These methods do not communicate, unless noted."""
 
+    @abstractmethod
     def list_weights(self) -> Sequence[Tensor]:
         """Return the parameters, or this rank's parts of those of a sharded model, or nothing if that is unknown."""
 
+    @abstractmethod
     def count_shards(self, world_size: int) -> int:
         """Return the n for which rank r holds shard r modulo n. It is 1 for a replicated model."""
 
+    @abstractmethod
     def state_dict(self, point: SyncPoint) -> Mapping[str, Any]:
         """Return the weights of `point`, and what else is equal on replicas, as tensors, numbers, lists and dicts.
 
         The tensors may be live ones, on any device. The session adds the optimizers.
         """
 
+    @abstractmethod
     def write_checkpoint(self, directory: Path, point: SyncPoint) -> None:
         """Write the files that all ranks of a replicated model would have written at `point`."""
+
+    def rank_state_dict(self, point: SyncPoint) -> Mapping[str, Any]:
+        """Return the state of `point` that only this rank has, and that is too large to be sent in each step."""
+        return {}
+
+    def roll_back(self) -> None:  # noqa: B027 - Optional.
+        """Undo what an interrupted step has changed and the session does not track. The group has been left."""
+
+    def repair_checkpoints(self) -> None:  # noqa: B027 - Optional.
+        """Write the damaged files again that `StartingPoint.needs_repair` is about. Collective."""

@@ -25,7 +25,7 @@ from disttrain_runtime.distributed.reverse_lookups import disable_reverse_lookup
 from disttrain_runtime.rank.connection import connect
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.rank.spare import wait_for_promotion
-from disttrain_runtime.recovery.pod_memory import get_pod_memory
+from disttrain_runtime.recovery.memory.pod import get_pod_memory
 from disttrain_runtime.system.versions import describe_old_torch
 
 _BACKENDS = frozenset({"gloo", "nccl"})
@@ -51,7 +51,7 @@ def install() -> None:
         if options is not None and not _has_group and not dist.is_initialized():
             wait_for_promotion()
             connection = connect()
-            if connection is not None and connection.runtime.can_reconfigure:
+            if connection is not None and connection.runtime.is_supervised:
                 _has_group = True
                 _create_group(connection.runtime, options)
                 return

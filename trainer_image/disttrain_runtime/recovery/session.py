@@ -1,19 +1,13 @@
-"""`TrainingSession`: protects one call of a framework's `train()` or `fit()`, and is driven from the framework's hooks.
+"""`TrainingSession`: protects one training call, and is driven by its client, such as the hooks of a framework.
 
-Every recovery is a restart:
-
-1. In each step, a rank keeps its state of the last completed step (`steps`).
-2. After a failure, a drain or a resize, a survivor leaves that state in its agent's memory, and exits (`copies`). If
-   it does not fit, or if the pod must stop, the survivor writes a checkpoint instead (`saving`).
-3. All ranks start again, and run the script from the top.
-4. Each loads the newest complete state from memory or from a checkpoint, and compares it with the record (`restore`).
-
-`protection` tests before any failure that this would work.
+It owns the order of a recovery, which the docstring of this package describes, and the work at each sync point.
 """
 
 from __future__ import annotations
 
+import inspect
 import logging
+import signal
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
@@ -28,45 +22,40 @@ from torch import Tensor
 from disttrain_contract.messages import RecoveryMode
 from disttrain_contract.stall import Phase
 from disttrain_runtime.checkpoint.framework import FrameworkCheckpoints
-from disttrain_runtime.distributed.group import is_group_aborted
+from disttrain_runtime.checkpoint.manager import CheckpointManager
+from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.linked_group import link_ranks
 from disttrain_runtime.errors import (
-    FencedError,
     LaunchError,
     PeerStoppedError,
-    RecoveryError,
     StateMismatchError,
     TrainingStopped,
     WorkerError,
-    is_device_failure,
-    is_device_lost,
-    is_peer_failure,
     unwrap_checkpoint_error,
 )
-from disttrain_runtime.rank.connection import AgentConnection, connect
+from disttrain_runtime.rank.connection import AgentConnection, Connection, connect
 from disttrain_runtime.rank.heartbeat import track_compilation
 from disttrain_runtime.rank.reporting import configure_logging
+from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.rank.spare import wait_for_promotion
-from disttrain_runtime.recovery.client import SessionClient, Start, SyncPoint, TrainingCall
-from disttrain_runtime.recovery.consistency import digest_tensors
-from disttrain_runtime.recovery.coordinator import ControlFlags
-from disttrain_runtime.recovery.copies import MemoryCopies
-from disttrain_runtime.recovery.loop import defer_sigterm_handler
-from disttrain_runtime.recovery.pod_memory import get_pod_memory
-from disttrain_runtime.recovery.protection import FIRST_REVIEWS, Protection
-from disttrain_runtime.recovery.restore import StateRestorer
-from disttrain_runtime.recovery.saving import CheckpointSaver
+from disttrain_runtime.recovery.check import FIRST_REVIEWS, Protection
+from disttrain_runtime.recovery.client import MemoryState, SessionClient, Start, SyncPoint, TrainingCall
+from disttrain_runtime.recovery.find import StateFinder
+from disttrain_runtime.recovery.flags import ControlFlags
+from disttrain_runtime.recovery.keep import StepPhase, StepProtocol
+from disttrain_runtime.recovery.leave import Survivor
+from disttrain_runtime.recovery.load import StateRestorer
+from disttrain_runtime.recovery.memory.copies import MemoryCopies
+from disttrain_runtime.recovery.memory.pod import get_pod_memory
+from disttrain_runtime.recovery.save import CheckpointSaver
 from disttrain_runtime.recovery.snapshot.records import CheckedState
 from disttrain_runtime.recovery.snapshot.tracker import StateRoots
 from disttrain_runtime.recovery.status import CallStatus
-from disttrain_runtime.recovery.steps import StepPhase, StepProtocol
+from disttrain_runtime.recovery.weights import digest_tensors
 from disttrain_runtime.system.patching import patch_attribute
 from disttrain_runtime.torch_compat.ddp import has_hook_state, skip_equal_broadcast
 
 logger = logging.getLogger(__name__)
-
-COMMIT_SECONDS = 0.5
-"""How long a restart waits for a checkpoint that is being committed. The next group saves again if it is given up."""
 
 
 def connect_for_training(world_size: int | None = None) -> AgentConnection | None:
@@ -85,18 +74,32 @@ def connect_for_training(world_size: int | None = None) -> AgentConnection | Non
 
 
 @cache
-def _get_checkpoints(connection: AgentConnection) -> FrameworkCheckpoints:
+def _get_checkpoints(connection: Connection) -> FrameworkCheckpoints:
     configure_logging()
     track_compilation(connection.heartbeat)
     runtime = connection.runtime
     return FrameworkCheckpoints(runtime.config, runtime.reporter, is_cancelled=runtime.is_cancelled)
 
 
+def _begin_call(connection: Connection, call: TrainingCall, group: Group) -> FrameworkCheckpoints:
+    """Return the checkpoints of a script's next call. Collective."""
+    checkpoints = _get_checkpoints(connection)
+    data = int(group.broadcast_bytes(str(call.identity.data).encode()))  # All ranks must choose the same directory.
+    checkpoints.begin_call(replace(call.identity, data=data), call.kept_checkpoints, call.adapts_interval)
+    checkpoints.join(connection.runtime.config)
+    return checkpoints
+
+
 class TrainingSession:
-    """Recovers, saves, stops and reports one training call. Create it only if `connect_for_training` succeeds.
+    """Recovers, saves, stops and reports one training call.
 
     The constructor is a collective. Inside `protect`, the client calls `track_state` when its objects are set up, loads
     the state and calls `restorer.confirm_restore`. It passes each step through `steps`, and then `run_sync_point`.
+
+    Args:
+        call: What is trained.
+        connection: The default is that of a script, for which `connect_for_training` must have succeeded.
+        checkpoints: The default is for the files of a framework.
 
     Attributes:
         group: The process group.
@@ -106,14 +109,16 @@ class TrainingSession:
         status: Takes notes and metrics.
         steps: Keeps the state of the last completed step.
         protection: Knows what a recovery would restore, and takes what the client knows to be lost.
-        saver: Commits the framework's checkpoints.
+        saver: Writes and commits the checkpoints.
         restorer: Provides the state in memory, and checks each load.
     """
 
     _client: SessionClient
 
-    def __init__(self, call: TrainingCall) -> None:
-        connection = connect()
+    def __init__(
+        self, call: TrainingCall, connection: Connection | None = None, checkpoints: CheckpointManager | None = None
+    ) -> None:
+        connection = connection or connect()
         assert connection is not None, "there is no agent"
         runtime = self._runtime = connection.runtime
         config = runtime.config
@@ -124,27 +129,30 @@ class TrainingSession:
         self.checks = runtime.checks
         self.checks.reset()
         group = self.group = link_ranks(call.device)
-        checkpoints = self.checkpoints = _get_checkpoints(connection)
-        data = int(group.broadcast_bytes(str(call.identity.data).encode()))  # All ranks must choose the same directory.
-        checkpoints.begin_call(replace(call.identity, data=data), call.kept_checkpoints, call.adapts_interval)
-        checkpoints.join(config)
+        checkpoints = self.checkpoints = checkpoints or _begin_call(connection, call, group)
         state = self._state = CheckedState(
             call.device,
             config.identity.job_uid,
             self.checks,
             call.is_sharded,
             adds_optimizers=not call.saves_optimizers,
+            num_shards=call.num_shards or 1,
         )
         # A single rank leaves nothing, but it may be what remains of a larger group.
-        memory = get_pod_memory(runtime) if config.run.in_process_recovery and not call.obstacle else None
-        self._copies = MemoryCopies(runtime, group, checkpoints, state, memory)
+        memory = get_pod_memory(runtime) if config.run.recovers_from_memory and not call.obstacle else None
+        self._copies = MemoryCopies(runtime, group, call, checkpoints, state, memory)
         self.status = CallStatus(connection, group, call.identity.framework)
-        self.steps = StepProtocol(runtime, group, state, self._copies.load_history(), self._request_flags)
+        self.steps = StepProtocol(
+            runtime, group, state, self._copies.load_history(), self._request_flags, derives_seeds=call.is_task
+        )
         self.protection = Protection(runtime, group, call, checkpoints, state, self._copies, self.steps, self.status)
         self.saver = CheckpointSaver(
             runtime, group, checkpoints, state, self._list_replicated, self.protection.review_before_save
         )
-        self.restorer = StateRestorer(runtime, group, checkpoints, state, self._copies, self.saver)
+        self._finder = StateFinder(runtime, group, call, checkpoints, self._copies, self.saver.share_directory)
+        self.restorer = StateRestorer(runtime, group, state, self._copies)
+        if self._copies.buddies is not None:
+            self._copies.buddies.is_being_saved = lambda: self.saver.is_writing
 
     @contextmanager
     def protect(
@@ -173,7 +181,7 @@ class TrainingSession:
         runtime = self._runtime
         with ExitStack() as cleanup:
             cleanup.callback(self._release)
-            cleanup.enter_context(defer_sigterm_handler(runtime))
+            cleanup.enter_context(_defer_sigterm_handler(runtime))
             cleanup.callback(self._wait_for_writes)
             cleanup.enter_context(patch_attribute(runtime, "on_blocked", self._give_up_grace_period))
             cleanup.enter_context(runtime.protect_results())
@@ -183,7 +191,10 @@ class TrainingSession:
             except (TrainingStopped, KeyboardInterrupt):
                 raise
             except BaseException as error:
-                self._handle_failure(unwrap_checkpoint_error(error))
+                survivor = Survivor(
+                    runtime, self._call, client, self.checkpoints, self.steps, self._copies, self.saver, self.protection
+                )
+                survivor.handle_failure(unwrap_checkpoint_error(error))
                 raise
         if runtime.stop_requested:  # The next start finds the result, and runs the rest of the script.
             raise TrainingStopped
@@ -196,7 +207,7 @@ class TrainingSession:
         self.protection.disable_snapshots()
         if self._copies.loss:
             self.status.add_note(self._copies.loss)
-        start = self.restorer.find_start(named_checkpoint, read_step, own_step)
+        start = self.restorer.set_start(self._finder.find(self._client, named_checkpoint, read_step, own_step))
         self.steps.can_return = start.checkpoint is None and self.checkpoints.is_enabled
         self._connection.is_repeating_call = start.checkpoint is not None and start.checkpoint.is_finished
         self.steps.step = start.step
@@ -271,6 +282,7 @@ class TrainingSession:
         flags = ControlFlags(
             stop=self.group.rank + 1 if runtime.stop_requested else 0,
             leave=runtime.is_superseded(),
+            writing=self.saver.is_writing,
             check=self.protection.is_review_due(step),
         )
         if not self.group.is_rank_zero:
@@ -302,6 +314,10 @@ class TrainingSession:
         if is_restored:
             self._publish_checks()
         flags = steps.flags
+        if flags.writing:  # The files may be written from the last copy.
+            flags = replace(flags, copy=False)
+        else:
+            self.saver.commit_shards()
         if flags.report or flags.stop:  # A new step completes a recovery, so it is reported after the checks.
             self.status.report(steps.step, is_final=bool(flags.stop))
         if is_first_step:
@@ -309,7 +325,8 @@ class TrainingSession:
         if is_first_step or flags.report or flags.stop:
             protection.check_memory()
         self.heartbeat.enter(Phase.BETWEEN_STEPS)
-        if flags.stop and flags.leave and protection.waits_for_restart:
+        is_complete = not (self._call.is_sharded or self._call.has_rank_state)  # Or the rank could not save alone.
+        if flags.stop and flags.leave and protection.waits_for_restart and is_complete:
             raise PeerStoppedError(f"rank {flags.stop - 1} was asked to stop after step {steps.step}")
         return flags
 
@@ -330,6 +347,10 @@ class TrainingSession:
         )
         if self._copies.buddies is not None and self._copies.buddies.obstacle:
             self.protection.note_no_memory(self._copies.buddies.obstacle)
+
+    def read_shard_copy(self) -> MemoryState | None:
+        """Return what `copy_shard` has copied in this step, which stays as it is while `saver.is_writing`."""
+        return self._copies.read_own_copy(self.steps.step)
 
     def _are_equal(self, tensors: Sequence[Tensor]) -> bool:
         digest = digest_tensors(tensors)[0]
@@ -384,97 +405,6 @@ class TrainingSession:
             self._copies.buddies.wait()
         self._end_steps()
 
-    # After a failure
-
-    def _handle_failure(self, error: BaseException) -> None:
-        """Leave the state if it is still of use, and exit. Return if the script should see the error."""
-        runtime = self._runtime
-        if isinstance(error, Exception) and self._is_survivor(error):
-            try:
-                self._leave_state(error)
-            except RecoveryError as lost:
-                runtime.report_failure(lost, self.steps.step)
-                raise
-            if not runtime.stop_requested:  # The agent would take the exit for a failure of the script.
-                runtime.report_failure(error, self.steps.step)
-            raise TrainingStopped from None
-        if runtime.stop_requested and is_peer_failure(error):
-            raise TrainingStopped from None  # A peer was asked to stop too, and exited first.
-        self._wait_for_writes()
-        if isinstance(error, WorkerError) or is_device_failure(error):  # The script may handle any other error.
-            runtime.report_failure(error, self.steps.step)
-        if isinstance(error, PeerStoppedError):
-            raise TrainingStopped from None
-
-    def _is_survivor(self, error: Exception) -> bool:
-        if self.protection.mode in (RecoveryMode.CHECKPOINT, RecoveryMode.RESTART) or is_device_lost(error):
-            return False
-        if isinstance(error, PeerStoppedError):
-            return self.protection.waits_for_restart  # Otherwise the group has saved this step.
-        return is_peer_failure(error) or is_device_failure(error) or is_group_aborted()
-
-    def _leave_state(self, error: Exception) -> None:
-        """Leave the group, and put the last completed step where the next processes find it.
-
-        Raises:
-            RecoveryError: The interrupted step has changed something that cannot be undone.
-        """
-        runtime = self._runtime
-        is_cause = not (is_peer_failure(error) or is_group_aborted() or runtime.must_restart)
-        if is_cause:  # This must reach the agent before the errors that the abort raises on the other ranks.
-            logger.warning("this rank failed in NCCL", exc_info=error)
-            runtime.report_group_aborted(error, self.steps.step, None)
-        runtime.leave_failed_group()
-        if self._copies.buddies is not None:
-            self._copies.buddies.cancel()
-        try:
-            point = self.steps.roll_back()
-        finally:
-            self._copies.leave_rank_file(self.steps)
-        if not is_cause and not runtime.stop_requested:
-            runtime.report_group_aborted(error, self.steps.step, point.step if point is not None else None)
-        # A step whose checks are still pending may be wrong, and the source of this group is still there.
-        if point is None or self.checks.is_unverified(point.step):
-            return
-        is_kept = (self._call.is_sharded or not runtime.is_stopping_pod) and self._copies.leave(
-            self._client, point, self.steps
-        )
-        # An earlier call that has to train again would drop the state of this one from memory.
-        is_safe = is_kept and not (self.checkpoints.is_enabled and self.checkpoints.has_unsaved_call)
-        if is_safe and self.protection.waits_for_restart and runtime.wait_for_restart():
-            with suppress(Exception):
-                self.checkpoints.wait_briefly(COMMIT_SECONDS)
-            runtime.exit_for_restart()
-        self._save_without_group(point)
-
-    def _save_without_group(self, point: SyncPoint) -> None:
-        self.heartbeat.enter(Phase.SAVING)
-        try:
-            self.checkpoints.wait()
-            if not self._call.is_sharded and self.checkpoints.is_enabled:
-                self._write_without_group(point)
-            config = self._runtime.config
-            if self._runtime.is_stopping_pod or config.run.checkpoint.is_remote_only:  # Or the next rank zero uploads.
-                self.checkpoints.finish(is_result=False)
-        except FencedError:
-            pass  # A newer group continues without this rank.
-        except Exception:  # This must not take the place of the failure that the rank reports.
-            logger.exception("step %d could not be saved without the other ranks", point.step)
-
-    def _write_without_group(self, point: SyncPoint) -> None:
-        try:
-            states = self._copies.collect_states(self.steps, point)
-        except RecoveryError as lost:
-            logger.info("this rank does not save step %d, because %s", point.step, lost)
-            return
-
-        def write(directory: Path) -> None:
-            self._state.write_all_ranks(directory, states, self.group.rank, point.revision)
-            locals_ = {rank: state.local for rank, state in enumerate(states)}
-            self._client.write_checkpoint(directory, replace(point, locals=locals_))
-
-        self.saver.save_without_group(point.step, write)
-
     def _give_up_grace_period(self) -> None:
         """Tell the agent if a blocked rank has nothing to save, as `_release` would. Control thread.
 
@@ -482,3 +412,24 @@ class TrainingSession:
         """
         if not self.steps.keeps_snapshots and not self.checkpoints.is_writing:
             self.status.set_mode(RecoveryMode.CHECKPOINT if self.checkpoints.is_enabled else RecoveryMode.RESTART)
+
+
+@contextmanager
+def _defer_sigterm_handler(runtime: RankRuntime) -> Iterator[None]:
+    """Restore the script's SIGTERM handler on exit, and call it if this rank has received the signal meanwhile.
+
+    The handler runs last because it may end the process. Its exceptions are dropped, since `sys.exit(0)` would report
+    interrupted training as a success, and an error would report an orderly stop as a failure.
+    """
+    handler = signal.getsignal(signal.SIGTERM) or signal.SIG_DFL
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, handler)
+        if runtime.stop_requested and callable(handler):
+            try:
+                handler(signal.SIGTERM, inspect.currentframe())
+            except (SystemExit, KeyboardInterrupt):
+                pass
+            except Exception:
+                logger.exception("the script's SIGTERM handler failed after training had stopped")

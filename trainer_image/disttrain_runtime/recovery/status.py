@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 
-from disttrain_contract.messages import Instrumentation, RecoveryMode
+from disttrain_contract.messages import Instrumentation, Progress, RecoveryMode
 from disttrain_contract.stall import Phase
 from disttrain_runtime.distributed.group import Group
-from disttrain_runtime.rank.connection import AgentConnection
+from disttrain_runtime.rank.connection import Connection
 from disttrain_runtime.rank.progress import ProgressTracker
 
 logger = logging.getLogger(__name__)
@@ -20,9 +20,10 @@ class CallStatus:
 
     Attributes:
         progress: Takes the loss and the number of samples of each step from the client.
+        extend: Adds the client's fields to a report, given whether that is the last. It runs on all ranks.
     """
 
-    def __init__(self, connection: AgentConnection, group: Group, integration: str) -> None:
+    def __init__(self, connection: Connection, group: Group, integration: str) -> None:
         self._connection = connection
         self._runtime = connection.runtime
         self._group = group
@@ -34,6 +35,7 @@ class CallStatus:
         self._total_steps: int | None = None
         self._epoch: int | None = None
         self._metrics: dict[str, float] = {}
+        self.extend: Callable[[Progress, bool], Progress] = lambda progress, _: progress
         self.progress = ProgressTracker(group, connection.heartbeat, self._runtime.clock)
 
     def set_mode(self, mode: RecoveryMode, *, can_resize: bool = False) -> None:
@@ -81,9 +83,10 @@ class CallStatus:
         self._connection.heartbeat.enter(Phase.REPORTING)
         with self.progress.measure_report(step, self._runtime.clock()):
             progress = self.progress.collect(step, waits=is_final)
-        self._loss = progress.loss if progress.loss is not None else self._loss
-        if self._group.is_rank_zero:
+            self._loss = progress.loss if progress.loss is not None else self._loss
             progress = replace(
                 progress, loss=self._loss, total_steps=self._total_steps, epoch=self._epoch, metrics=dict(self._metrics)
             )
+            progress = self.extend(progress, is_final)
+        if self._group.is_rank_zero:
             self._runtime.reporter.report_progress(progress, is_final=is_final)

@@ -10,7 +10,6 @@ import logging
 import os
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from copy import deepcopy
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -23,10 +22,9 @@ from torch.nn.modules.module import register_module_buffer_registration_hook
 from torch.optim.swa_utils import AveragedModel
 
 from disttrain_contract.checkpoint_files import StoredCheckpoint
-from disttrain_runtime.checkpoint.restore import assemble
+from disttrain_runtime.checkpoint.task.restore import assemble
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import TaskError
-from disttrain_runtime.recovery.load_check import LoadCheck
 from disttrain_runtime.recovery.stateful import Stateful, load_state
 from disttrain_runtime.serialization.structure import collect_tensors
 from disttrain_runtime.strategies.parallel.shard import ModelShard, unwrap_compiled
@@ -53,8 +51,6 @@ class ExtraState:
         self._objects: dict[str, Stateful] = {}
         self._copies: list[nn.Module] = []
         """The copies of the model that were registered without values."""
-        self._initial: dict[str, Any] = {}
-        """A rank of a sharded model returns to this state if a shard is lost before the first checkpoint."""
 
     def __bool__(self) -> bool:
         return bool(self._objects)
@@ -74,8 +70,6 @@ class ExtraState:
                 raise _make_partition_error(name)
         if isinstance(value, nn.Module):
             self._place_module(value)
-        if self._is_sharded:
-            self._initial[name] = deepcopy(value.state_dict())
 
     @contextmanager
     def refuse_unsaved_averages(self) -> Iterator[None]:
@@ -121,10 +115,8 @@ class ExtraState:
             _replace_tensors(module, _get_tensors(self._model))
 
     def reset(self, group: Group) -> None:
-        """Return to the initial state, once the model has its initial values. Collective."""
+        """Give all ranks the same initial state, once the model has its initial values. Collective."""
         self.follow_model()
-        for name, state in self._initial.items():
-            self._load_object(name, deepcopy(state))
         if self and not self._is_sharded:
             modules = [value for value in self._objects.values() if isinstance(value, nn.Module)]
             group.broadcast_tensors(t for m in modules for t in m.state_dict().values() if isinstance(t, Tensor))
@@ -143,8 +135,8 @@ class ExtraState:
                 raise _make_partition_error(name)
         return {EXTRA_STATE: state}
 
-    def load_state_dict(self, state: Mapping[str, Any], check: LoadCheck) -> None:
-        """Load what `state_dict` returned, after the model has been loaded.
+    def load_state_dict(self, state: Mapping[str, Any]) -> list[str]:
+        """Load what `state_dict` returned, after the model has been loaded, and return the names that it lacks.
 
         Raises:
             TaskError: The saved state does not fit an object.
@@ -152,14 +144,10 @@ class ExtraState:
         saved = state.get(EXTRA_STATE, {})
         if missing := [name for name in self._objects if name not in saved]:
             logger.warning("The checkpoint has no extra state %s, which therefore starts anew.", ", ".join(missing))
-            check.not_restored.append(f"extra state that the checkpoint lacks ({', '.join(missing)})")
             self.follow_model()
-        for name, target in self._objects.items():
-            if name in saved:
-                with check.compare(f"{EXTRA_STATE}.{name}", target, saved[name]):
-                    self._load_object(name, saved[name])
-            elif name in self._initial:
-                self._load_object(name, deepcopy(self._initial[name]))
+        for name in (name for name in self._objects if name in saved):
+            self._load_object(name, saved[name])
+        return missing
 
     def select_registered(self, checkpoint: Mapping[str, Any]) -> dict[str, Any]:
         """Return a checkpoint's extra state without the objects that the task lacks, so that they are not read."""

@@ -19,7 +19,7 @@ class StrategyHooks:
         enter: Records the phase of the step that this rank enters. The watchdog uses the phases to tell a rank that
             hangs from the ranks that wait for it.
         before_update: Called once per sync point, when this rank has everything that it needs to commit the step and
-            has not committed it yet. If `Strategy.lockstep` is set, it must return only when all ranks have called it.
+            has not committed it yet.
         is_aborted: Returns whether the process group was aborted, so that the current step cannot finish.
         after_backward: Gets this rank's batch and its mean loss, before anything is updated. It may communicate.
         after_update: Gets the number of completed steps, as the last part of each update. It must not communicate.

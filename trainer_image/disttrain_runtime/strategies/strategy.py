@@ -2,15 +2,11 @@
 
 The plan computes gradients, the synchronizer keeps the replicas in agreement, and the optional privacy mechanism clips
 and adds noise. This class runs the step, and does the state handling that all combinations have in common. The
-training loop and the checkpointer use only this class.
+training loop uses only this class.
 
 A *sync point* is the end of a step at which all ranks have a consistent state. Only there is training saved, evaluated,
 reported or stopped, and recovery always resumes from one. With all-reduce every step ends in a sync point, and an
-aborted step has changed nothing but buffers. Other methods have sync points less often and roll back to a snapshot.
-
-The shards of a model are only useful together, so a sharded strategy commits sync points in two phases (`lockstep`).
-Every rank first gets to where it needs no further communication, then waits for all others, and only then commits. If
-any rank has committed, a rank that was interrupted while waiting can do the same during recovery (`commit_update`).
+aborted step has changed nothing but buffers. Other methods have sync points less often and keep a snapshot of the last.
 """
 
 from __future__ import annotations
@@ -28,17 +24,16 @@ from torch.distributed.tensor.experimental import implicit_replication
 from disttrain_contract.checkpoint_files import SHARD_KEY_PREFIX
 from disttrain_contract.stall import Phase
 from disttrain_contract.strategy import SAMPLE, WORKER, StrategyConfig
-from disttrain_runtime.checkpoint.lazy import LazyTensor, read_tensors
 from disttrain_runtime.checkpoint.manifest import Fingerprint
-from disttrain_runtime.checkpoint.slices import merge_shards
+from disttrain_runtime.checkpoint.task.lazy import read_tensors
+from disttrain_runtime.checkpoint.task.slices import merge_shards
 from disttrain_runtime.config import WorkerConfig
 from disttrain_runtime.distributed.group import Group, new_p2p_group
 from disttrain_runtime.distributed.state_transfer import gather_state
 from disttrain_runtime.errors import TaskError
-from disttrain_runtime.recovery.load_check import LoadCheck
 from disttrain_runtime.serialization.frozen import FrozenTensors, find_frozen_parameters
 from disttrain_runtime.serialization.structure import restore_layouts
-from disttrain_runtime.strategies.combined_optimizer import CombinedOptimizer, list_optimizers
+from disttrain_runtime.strategies.combined_optimizer import CombinedOptimizer
 from disttrain_runtime.strategies.extra_state import EXTRA_STATE, ExtraState
 from disttrain_runtime.strategies.optimizers import gather_whole_matrices, reapply_hyperparameters
 from disttrain_runtime.strategies.parallel.dtensor import to_local
@@ -49,7 +44,7 @@ from disttrain_runtime.strategies.precision import SCALER_KEY
 from disttrain_runtime.strategies.privacy.mechanism import PrivacyMechanism, StepLimit
 from disttrain_runtime.strategies.snapshot import StateSnapshot
 from disttrain_runtime.strategies.sync.synchronizer import LossScope, StepInfo, SyncContext, Synchronizer
-from disttrain_runtime.strategies.train_state import MODEL, OPTIMIZER, SCHEDULE, TrainState
+from disttrain_runtime.strategies.train_state import MODEL, OPTIMIZER, TrainState
 from disttrain_runtime.task.data import Batch
 from disttrain_runtime.task.sampler import BatchSlice, SampleOrder
 from disttrain_runtime.torch_compat.optimizers import HAS_STEPPED
@@ -61,8 +56,8 @@ logger = logging.getLogger(__name__)
 
 RANK_KEY_PREFIX = "rank_"
 """Prefix of the checkpoint keys, one per rank, that hold rank-local state."""
-_STEPS, _RANK_LOCAL = "steps", "local"
-"""Optional keys of the shared state: the number of finished steps, and the rank-local state of the only replica."""
+_STEPS = "steps"
+"""An optional key of the shared state, with the number of finished steps."""
 _MOMENTS, _SHARD, _LAYOUT, _ORIGIN, _SYNC_STATE = "moments", "shard", "layout", "origin", "shared"
 """Keys that `Strategy` adds to the synchronizer's rank-local state."""
 _CLIP_EPSILON = 1e-6
@@ -71,7 +66,7 @@ _CLIP_EPSILON = 1e-6
 
 @final
 class Strategy:
-    """Owns one rank's model and optimizer across all the process groups that the rank belongs to.
+    """Owns one rank's model and optimizer. Call `warm_up` and `join`, and then load a state or broadcast one.
 
     Attributes:
         plan: Places the model on ranks and computes gradients.
@@ -79,12 +74,8 @@ class Strategy:
         privacy: The differential privacy mechanism, if any.
         state: The current model shard, optimizer, schedule and loss scale.
         extra_state: The task's further objects that are saved and recovered.
-        load_check: What the loads of this rank have not restored.
+        not_restored: What the load of this rank has not restored, as noun phrases.
         is_sharded: Whether each rank holds only a piece of the model.
-        lockstep: Whether sync points are committed in two phases. `join` sets it, and the caller may turn it on.
-        has_pending_update: Whether this rank was interrupted between the two phases, so `commit_update` can finish.
-        is_update_interrupted: Whether an optimizer step without a snapshot ended with an error, leaving the state
-            unusable. A hook that reads a sharded parameter may communicate, and so be interrupted by a peer's failure.
     """
 
     def __init__(
@@ -99,11 +90,8 @@ class Strategy:
         self.device = plan.device
         self.hooks = plan.hooks
         self.precision = plan.precision
-        self.is_sharded = self.lockstep = plan.shard.is_sharded
-        self.has_pending_update = self.is_update_interrupted = False
-        self._detached: tuple[dict[str, Any], Mapping[str, Any]] | None = None
-        """The last `shard_state_dict` and `rank_local_state`, while the model is being partitioned anew."""
-        self.load_check = LoadCheck()
+        self.is_sharded = plan.shard.is_sharded
+        self.not_restored: list[str] = []
         self.extra_state = ExtraState(plan.shard, plan.device)
         self._finished = 0
         self._overflowed = False
@@ -177,6 +165,12 @@ class Strategy:
         """Whether `rank_local_state` returns anything. It is equal on all ranks."""
         return self.sync.has_rank_local_state or not self.sync.shares_optimizer_state
 
+    def describe_rank_local_state(self) -> str:
+        """Return a noun phrase for `rank_local_state`, or an empty string if there is none."""
+        if not self.sync.shares_optimizer_state:
+            return "a replica's own optimizer state and unsynchronized progress"
+        return "a rank's own compression state, such as its error feedback" if self.has_rank_local_state else ""
+
     # ----- Lifecycle -----
 
     def warm_up_batch_size(self, batch_size: int) -> int:
@@ -187,22 +181,16 @@ class Strategy:
         """Do the one-time work of the first step without training. Call it once, inside `single_rank_group()`."""
         (self.privacy or self.plan).warm_up(batch)
         self.rollback()
+        self.optimizer.zero_grad(set_to_none=True)
 
     def join(self, group: Group) -> None:
-        """Switch to a new process group. Collective.
-
-        A step may have been aborted, so the caller must then roll back, load a state or broadcast the initial one.
-        """
-        self.sync.leave()
+        """Attach to the process group. Collective."""
         self.plan.join(group)
         # An abort closes only the connections that exist when `join` returns, and a shard's synchronizer comes later.
         self._channel = new_p2p_group() if self._synchronizer_class.uses_channel else None
         if self.privacy is not None:
             self.privacy.join(group)
-        if isinstance(self.plan, ShardedPlan):
-            # The old shard and its gradients stay as they are, because recovery may commit or send them.
-            self.lockstep = self.plan.needs_lockstep
-        else:
+        if not self.is_sharded:
             self.optimizer.zero_grad(set_to_none=True)
             self.sync.channel = self._channel
             self.sync.join(group)
@@ -210,7 +198,6 @@ class Strategy:
     def broadcast_initial_state(self) -> None:
         """Start all ranks from rank zero's initial weights. Collective."""
         if isinstance(self.plan, ShardedPlan):
-            self._discard_shard()
             shard = self.plan.apply()
             self.plan.broadcast_initial_weights()
             self._activate(self._join_shard(shard))
@@ -244,7 +231,10 @@ class Strategy:
             )
             if self._snapshot:
                 self._take_snapshot()
-                self._restore_snapshot()  # This makes the synchronizer start from the new values.
+                # This makes the synchronizer start from the new values.
+                self._load_shared_state(self._snapshot.copy())
+                self._load_rank_local_state([self._rank_local_snapshot.copy()], 0, 1)
+                self._take_snapshot()
 
     def _make_synchronizer(self, shard: ModelShard) -> Synchronizer:
         is_reduced = self.plan.reduces_gradients
@@ -267,12 +257,6 @@ class Strategy:
         self.plan.materializer.discard_built_values()
         return self._join_shard(self.plan.apply())
 
-    def _discard_shard(self) -> None:
-        """Give up this rank's shard and free its optimizer state, before another state is loaded."""
-        self._detached = {}, {}
-        self.optimizer.zero_grad(set_to_none=True)
-        self.optimizer.state.clear()
-
     def _join_shard(self, shard: ModelShard) -> Synchronizer:
         sync = self._make_synchronizer(shard)
         sync.channel = self._channel
@@ -283,10 +267,7 @@ class Strategy:
         """Train with this synchronizer and its shard from now on."""
         self.sync = sync
         self.state = sync.state
-        self.has_pending_update = False
         self._stashed_params = []
-        self.is_update_interrupted = False
-        self._detached = None
         self.precision.load_state_dict(self._initial_loss_scale)
         if (hook := sync.grad_hook()) is not None:
             self.plan.set_grad_hook(hook)
@@ -360,15 +341,7 @@ class Strategy:
             self.sync.synchronize(step)
             self.group.wait_for_device()
         self._finished = step.finished
-        # Without lockstep, a peer that is ahead does not prove that this rank's GPU has received everything.
-        self.has_pending_update = self.lockstep and (self.sync.uses_snapshot or not self.state.needs_whole_matrices)
         self.hooks.before_update()
-        self.commit_update()
-
-    @torch.no_grad()
-    def commit_update(self) -> None:
-        """Commit the current sync point. This needs no communication if `has_pending_update` is set."""
-        self.has_pending_update = False
         if self.sync.uses_snapshot:
             self.sync.commit()
             self._take_snapshot()
@@ -381,18 +354,12 @@ class Strategy:
 
     @torch.no_grad()
     def rollback(self) -> None:
-        """Discard everything since the last sync point. This needs no communication.
+        """Undo what an interrupted step has done to `state_dict` and `rank_local_state`. This does not communicate.
 
-        A sharded strategy only discards what would affect `shard_state_dict`, because a load must follow anyway.
+        Training cannot continue afterward, because replicas that have a snapshot are not set back to it.
         """
-        self.has_pending_update = False
-        if self._detached is not None:
-            return
         self.sync.rollback()
         self.plan.restore_buffers()
-        self.optimizer.zero_grad(set_to_none=True)
-        if self._snapshot and not self.is_sharded:
-            self._restore_snapshot()
 
     def _count_loss_terms(self, batch: Batch) -> tuple[StepInfo, float]:
         """Describe the step, and return what the summed loss is divided by under the synchronizer's `LossScope`."""
@@ -434,7 +401,6 @@ class Strategy:
         """Advance the optimizer, the loss scale and the schedule. Only Muon on sharded matrices communicates."""
         gathers = self.state.needs_whole_matrices
         self.hooks.enter(Phase.BACKWARD if gathers else Phase.UPDATING)  # A rank may wait for others in the former.
-        self.is_update_interrupted = self.is_sharded or not self.sync.uses_snapshot
         if self._uses_grad_scaler:
             params = self.model.parameters()
             self._overflowed = not self.precision.step_optimizer(self.optimizer, self.config.max_grad_norm, params)
@@ -457,7 +423,6 @@ class Strategy:
             for schedule in self.state.step_schedules:
                 schedule.step()
             self.hooks.after_update(self._finished)
-        self.is_update_interrupted = False
         self.plan.finish_step()
 
     # ----- Evaluation and monitoring -----
@@ -483,125 +448,81 @@ class Strategy:
         """Return the strategy's own metrics, which are equal on all ranks. Collective. Call it at a sync point."""
         return self.sync.metrics() if self.privacy is None else self.privacy.metrics(self._finished)
 
-    def live_objects(self) -> dict[str, object]:
-        """Return the model and the optimizers by name."""
-        optimizers = {f"{OPTIMIZER}{index or ''}": part for index, part in enumerate(list_optimizers(self.optimizer))}
-        return {MODEL: unwrap_compiled(self.model), **optimizers}
-
     def replicated_tensors(self) -> Sequence[Tensor]:
-        """Return the tensors that must be bitwise identical on all ranks at a sync point."""
-        if self.is_sharded:
-            return ()
-        return list(self.model.parameters() if self.sync.global_params is None else self.sync.global_params.values())
+        """Return the parameters that must be bitwise identical on the replicas of this shard at a sync point."""
+        if self.sync.global_params is not None:
+            return list(self.sync.global_params.values())
+        return list(self.state.shard.params.values()) if self.is_sharded else list(self.model.parameters())
 
     def rank_local_tensors(self) -> Sequence[Tensor]:
-        """Return the parameters that differ between ranks, but must be finite at a sync point."""
-        if self.is_sharded:
-            return [*(to_local(p) for p in self.model.parameters() if not p.is_meta), *self._stashed_params]
+        """Return the parameters that differ between the replicas, but must be finite at a sync point."""
         return (self._stashed_params or list(self.state.shard.params.values())) if self.sync.replicas_drift else ()
 
-    # ----- State of an unsharded model, for transfers between ranks -----
-
-    def state_dict(self) -> Mapping[str, Any]:
-        """Return the state that all ranks share at the last sync point. It is empty for a sharded model.
-
-        The tensors are not copies. Each top-level key becomes a file in a checkpoint.
-        """
-        return {} if self.is_sharded else self._shared_state()
-
-    @torch.no_grad()
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Load a peer's `state_dict` on a rank that is new or behind. Its rank-local state is kept."""
-        assert not self.is_sharded, "a sharded strategy loads a shard or a checkpoint"
-        if self._stashed_params:
-            self._set_params(self._stashed_params)
-        # A rank that trained the same steps has only missed the end of the exchange.
-        is_same_step = bool(self._snapshot) and state.get(_STEPS) == self._finished
-        restore_progress = self.sync.prepare_catch_up() if is_same_step and self.sync.replicas_drift else None
-        self._load_shared_state(state)
-        self._report_lost_rank_local_state()
-        if restore_progress is not None:
-            restore_progress()
-        if self.privacy is not None:
-            self.privacy.load_state_dict(state)
-        self._take_snapshot()
-
-    def rank_local_state(self) -> Mapping[str, Any]:
-        """Return the state that only this rank has, as of the last sync point. The tensors are not copies."""
-        if self._detached is not None:
-            return self._detached[1]
-        return self._rank_local_snapshot.view() if self._snapshot else self._capture_rank_local_state()
-
-    def load_rank_local_state(self, states: Sequence[Mapping[str, Any]]) -> None:
-        """Load this rank's state from the `rank_local_state` of all ranks of a group, whose size may have differed."""
-        shard = self.state.shard
-        usable = self._select_for_shard(states, shard)
-        if len(usable) != shard.num_replicas:
-            self._report_lost_rank_local_state()
-        self._load_rank_local_state(usable, shard.replica_index, shard.num_replicas)
-        self._take_snapshot()
-
-    # ----- State of a sharded model, for transfers between ranks -----
+    # ----- State in memory -----
 
     @property
     def num_shards(self) -> int:
-        """The number of ranks that hold one replica in the current group."""
+        """The number of ranks that hold one replica."""
         return self.plan.num_shards if isinstance(self.plan, ShardedPlan) else 1
 
-    @property
-    def shard_index(self) -> int:
-        """Which shard this rank holds. After `join` and until the next load, it refers to the previous group."""
-        return self.state.shard.index
-
     def layout(self) -> Mapping[str, Any]:
-        """Return how the model that this rank holds was divided, as JSON-compatible values."""
+        """Return how the model is divided, as JSON-compatible values."""
         return self.state.shard.layout
 
-    def adopt_layout(self, layout: Mapping[str, Any]) -> None:
-        """Divide the model in the same way at the next load, so that the shards of an earlier group fit."""
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state that the replicas of this shard share, as of the last sync point.
+
+        The tensors are not copies. Without sharding, each top-level key becomes a file in a checkpoint.
+        """
+        state = self._snapshot.view() if self._snapshot else self._capture_shared_state()
+        state |= {_LAYOUT: self.layout()} if self.is_sharded else {}
+        return state if self.privacy is None else {**state, **self.privacy.state_dict()}
+
+    def rank_local_state(self) -> Mapping[str, Any]:
+        """Return the state that only this rank has, as of the last sync point. The tensors are not copies."""
+        return self._rank_local_snapshot.view() if self._snapshot else self._capture_rank_local_state()
+
+    def comparable_state(self) -> dict[str, Any]:
+        """Return `state_dict` with only the parameters under "model", because buffers may differ between ranks."""
+        state = self.state_dict()
+        model = unwrap_compiled(self.model)
+        parameters = dict(model.named_parameters(remove_duplicate=False))
+        # Training does not read the statistics of a normalization layer, and the result has those of rank zero.
+        norms = {name for name, module in model.named_modules() if hasattr(module, "track_running_stats")}
+        entries = state[MODEL].items()
+        buffers = {n: t for n, t in entries if n not in parameters and n.rpartition(".")[0] not in norms}
+        return {**state, MODEL: {name: value for name, value in entries if name in parameters}, "buffers": buffers}
+
+    @torch.no_grad()
+    def load_state_dict(self, state: Mapping[str, Any], rank_local: Mapping[str, Any]) -> None:
+        """Load what another process has had, and copy its tensors. Collective.
+
+        Args:
+            state: The `state_dict` of this shard. Without its optimizer, that of this rank stays as it is.
+            rank_local: The `rank_local_state` of the replica that this rank continues, or nothing to start afresh.
+        """
+        copied = (MODEL, OPTIMIZER, _MOMENTS) if self.is_sharded else (MODEL,)
+        state, rank_local = (
+            {k: v if k in copied else tree_map_only(Tensor, torch.clone, restore_layouts(v)) for k, v in part.items()}
+            for part in (state, rank_local)
+        )
         if isinstance(self.plan, ShardedPlan):
-            self.plan.adopt_layout(layout)
-
-    def shard_state_dict(self) -> dict[str, Any]:
-        """Return this rank's shard of the state at the last sync point. The tensors are not copies."""
-        if self._detached is not None:
-            return self._detached[0]
-        state = self._shared_state()
-        # The replacement of a rank in the only replica continues that replica. Otherwise a replica's own state must
-        # not be duplicated into another one.
-        if self.has_rank_local_state and self.state.shard.num_replicas == 1:
-            state[_RANK_LOCAL] = self.rank_local_state()
-        return state
-
-    def load_shard_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Shard the model for the current group, and load the `shard_state_dict` of the same shard. Collective."""
-        is_first_replica = self.group.rank < self.num_shards
-        # The state may be in a buffer that is reused, and the task's objects may keep the tensors that they load.
-        copied = (MODEL, OPTIMIZER, _RANK_LOCAL)
-        state = {
-            k: v if k in copied else tree_map_only(Tensor, torch.clone, restore_layouts(v)) for k, v in state.items()
-        }
-        source = state[_RANK_LOCAL] if _RANK_LOCAL in state and is_first_replica else self.rank_local_state()
-        # The synchronizer may keep the tensors that it loads. The moments are copied when they are loaded.
-        rank_local = {k: v if k == _MOMENTS else tree_map_only(Tensor, torch.clone, v) for k, v in source.items()}
-        # If the group fails before `_activate`, this rank must still be able to offer the shard that it has now.
-        is_empty = self.state.shard.is_placeholder
-        self._detached = self._detached or ({} if is_empty else self.shard_state_dict(), self.rank_local_state())
-        sync = self._reshard()
-        usable = self._select_for_shard([rank_local], sync.shard)
-        if sync.uses_snapshot and self.has_rank_local_state:
-            # The ranks of a replica hold some tensors in common, so they must continue the same replica from the same
-            # sync point, or else all start afresh.
-            replica, step = usable[0][_ORIGIN] if usable else (-1, -1)
-            is_current = replica >= 0 and step == state.get(_STEPS, step)
-            expected = [int(not is_current), replica, -replica, step, -step]
-            if sync.shard.max_in_replica(expected) != expected or not is_current:
+            self.plan.adopt_layout(state[_LAYOUT])
+            self._activate(self._reshard())
+        usable = self._select_for_shard([rank_local], self.state.shard) if rank_local else []
+        if self.is_sharded and self.sync.uses_snapshot and self.has_rank_local_state:
+            # The ranks of a replica hold some tensors in common, so they must continue the same replica, or else all
+            # start afresh.
+            replica = usable[0][_ORIGIN] if usable else -1
+            if self.state.shard.max_in_replica([replica, -replica]) != [replica, -replica]:
                 usable = []
-        self._activate(sync)
         self._load_shared_state(state)
-        if not usable:
-            self._report_lost_rank_local_state()
         self._load_rank_local_state(usable, 0, 1)
+        self._finish_load(state, has_rank_local=bool(usable))
+
+    def _finish_load(self, state: Mapping[str, Any], *, has_rank_local: bool) -> None:
+        if not has_rank_local and (lost := self.describe_rank_local_state()):
+            self.not_restored.append(lost)
         if self.privacy is not None:
             self.privacy.load_state_dict(state)
         self._take_snapshot()
@@ -619,71 +540,63 @@ class Strategy:
         # The checkpoint of another method would lack this method's state.
         return replace(fingerprint, optimizer=f"{fingerprint.optimizer} in {method}")
 
-    @property
-    def num_checkpoint_writers(self) -> int:
-        """The number of ranks, counted from rank zero, that contribute to a checkpoint."""
-        return self.group.world_size if self.has_rank_local_state else self.num_shards
-
-    @property
-    def keys_stable_until_update(self) -> frozenset[str]:
-        """The keys of `checkpoint_state` that may be copied in the background until `hooks.before_update`."""
-        if self.sync.uses_snapshot:
-            return frozenset()
-        return frozenset({self._shard_key if self.is_sharded else OPTIMIZER})
-
-    def forward_mutable_tensors(self) -> Iterable[Tensor]:
-        """Return the tensors under `keys_stable_until_update` that a forward pass may change nevertheless."""
-        return list(self.state.model_state_dict().values()) if self.is_sharded else ()
-
     def frozen_tensors(self) -> FrozenTensors:
         """Return this rank's parameters that are not trained, by their key and path in `checkpoint_state`."""
         key, prefix = (self._shard_key, f"{MODEL}.") if self.is_sharded else (MODEL, "")
         return {key: find_frozen_parameters(unwrap_compiled(self.model), prefix)}
 
-    def checkpoint_state(self) -> Mapping[str, Any]:
-        """Return this rank's contribution to a checkpoint of the last sync point. No two ranks use the same key."""
+    def checkpoint_state(
+        self, shared: Mapping[str, Any] | None = None, rank_local: Mapping[str, Any] | None = None
+    ) -> Mapping[str, Any]:
+        """Return this rank's contribution to a checkpoint of the last sync point. No two ranks use the same key.
+
+        Args:
+            shared: A copy of `state_dict`, to refer to instead of the live tensors.
+            rank_local: Likewise for `rank_local_state`.
+        """
+        shared = shared or self.state_dict()
         state: dict[str, Any] = {}
         if self.group.rank < self.num_shards:
-            state = {self._shard_key: self._to_checkpoint()} if self.is_sharded else self._shared_state()
+            state = {self._shard_key: self._to_checkpoint(shared)} if self.is_sharded else dict(shared)
         if self.has_rank_local_state:
+            entry = dict(rank_local or self.rank_local_state())
             # The synchronizer's shared state has shapes that depend on the layout, so it cannot be resharded.
-            shared = {_SYNC_STATE: self.sync.state_dict(), _LAYOUT: self.layout()} if self.is_sharded else {}
-            state[f"{RANK_KEY_PREFIX}{self.group.rank}"] = {**self.rank_local_state(), **shared}
+            if self.is_sharded:
+                entry |= {_SYNC_STATE: {key: shared[key] for key in self.sync.state_dict()}, _LAYOUT: self.layout()}
+            state[f"{RANK_KEY_PREFIX}{self.group.rank}"] = entry
         return state
 
     def load_checkpoint_state(self, checkpoint: Mapping[str, Any]) -> None:
-        """Load the merged `checkpoint_state` of all ranks of a group, whose layout may have differed. Collective."""
+        """Load the merged `checkpoint_state` of all ranks of a group, whose layout may have differed. Collective.
+
+        Its tensors may be `LazyTensor` objects, of which this rank reads only what it holds.
+        """
         ranks = sorted(int(key.removeprefix(RANK_KEY_PREFIX)) for key in checkpoint if key.startswith(RANK_KEY_PREFIX))
         rank_local = [checkpoint[f"{RANK_KEY_PREFIX}{rank}"] for rank in ranks]
         state = {key: value for key, value in checkpoint.items() if not key.startswith(RANK_KEY_PREFIX)}
-        # Tensors that are read from the files here belong to nobody else, so they need not be copied again.
-        is_lazy = any(isinstance(value, LazyTensor) for value in state[MODEL].values())
         if isinstance(self.plan, ShardedPlan):
             if rank_local and _LAYOUT in rank_local[0]:
                 # Rank-local state fits only its own shard, and a pipeline might measure another partition this time.
                 self.plan.suggest_layout(rank_local[0][_LAYOUT])
-            self._discard_shard()
             self._activate(self._reshard())
             self.plan.release_memory()
             # The synchronizer's shared state is only usable if it was saved for this very shard.
             state = {key: value for key, value in state.items() if key not in self.sync.state_dict()}
             state |= self.extra_state.select_registered(state)
             state = self.state.from_checkpoint(state, self.sync.per_param_state())
-            state, rank_local = read_tensors([state, self._select_for_shard(rank_local, self.state.shard)])
-            for entry in rank_local[:1]:
-                state |= entry[_SYNC_STATE]
-        with torch.no_grad():
-            self.sync.rollback()
-        self._load_shared_state(state, copy=not is_lazy)
-        if self.privacy is not None:
-            self.privacy.load_state_dict(state)
-        self.load_rank_local_state(rank_local)
+        shard = self.state.shard
+        state, rank_local = read_tensors([state, self._select_for_shard(rank_local, shard)])
+        for entry in rank_local[:1] if self.is_sharded else ():
+            state |= entry[_SYNC_STATE]
+        self._load_shared_state(state, copy=False)
+        self._load_rank_local_state(rank_local, shard.replica_index, shard.num_replicas)
+        self._finish_load(state, has_rank_local=len(rank_local) == shard.num_replicas)
 
     def full_state_dict(self) -> Mapping[str, Any]:
         """Return `{"model": state dict of the unsharded model}` on rank zero, and nothing elsewhere. Collective."""
         if not self.is_sharded:
-            return {MODEL: self._shared_state()[MODEL]} if self.group.is_rank_zero else {}
-        local = self._to_checkpoint()[MODEL] if self.group.rank < self.num_shards else {}
+            return {MODEL: self.state_dict()[MODEL]} if self.group.is_rank_zero else {}
+        local = self._to_checkpoint(self.state_dict())[MODEL] if self.group.rank < self.num_shards else {}
         shards = gather_state({MODEL: local}, self.group)
         if not self.group.is_rank_zero:
             return {}
@@ -694,19 +607,14 @@ class Strategy:
     def _shard_key(self) -> str:
         return f"{SHARD_KEY_PREFIX}{self.group.rank}"
 
-    def _to_checkpoint(self) -> dict[str, Any]:
-        excluded = self.sync.state_dict()
-        state = {key: value for key, value in self._shared_state().items() if key not in excluded}
+    def _to_checkpoint(self, shared: Mapping[str, Any]) -> dict[str, Any]:
+        excluded = {*self.sync.state_dict(), _LAYOUT}
+        state = {key: value for key, value in shared.items() if key not in excluded}
         if not self.state.shard.saves_unsharded_tensors:
             state.pop(EXTRA_STATE, None)
         return self.state.to_checkpoint(state, self.sync.per_param_state())
 
     # ----- Capturing and loading state -----
-
-    def _shared_state(self) -> dict[str, Any]:
-        """Return the state that is identical across the replica group, as of the last sync point."""
-        state = self._snapshot.view() if self._snapshot else self._capture_shared_state()
-        return state if self.privacy is None else {**state, **self.privacy.state_dict()}
 
     def _capture_shared_state(self) -> dict[str, Any]:
         state = self.state.state_dict(self.sync.global_params) | self.extra_state.state_dict()
@@ -722,18 +630,10 @@ class Strategy:
             state = {**state, OPTIMIZER: {**state[OPTIMIZER], "state": moments}}
         self.plan.saved_buffers = {}
         self._stashed_params = []
-        self.is_update_interrupted = False
         self._finished = state.get(_STEPS, 0)
-        compare = self.load_check.compare
-        schedule = self.state.schedule
-        # The synchronizer may move a replica away from the shared state afterwards, so it is compared here.
-        with (
-            compare(MODEL, self.model, state[MODEL], self.state.model_state_dict),
-            compare(OPTIMIZER, self.optimizer, state[OPTIMIZER], self.state.optimizer_state_dict),
-            compare(SCHEDULE, schedule, state[SCHEDULE]) if schedule is not None else nullcontext(),
-        ):
-            self.state.load_state_dict(state, copy=copy)
-            self.extra_state.load_state_dict(state, self.load_check)
+        self.state.load_state_dict(state, copy=copy)
+        if missing := self.extra_state.load_state_dict(state):
+            self.not_restored.append(f"extra state that the checkpoint lacks ({', '.join(missing)})")
         for key, tensors in self.sync.per_param_state().items():
             for name, tensor in tensors.items() if key in state else ():
                 tensor.copy_(state[key][name])
@@ -748,7 +648,7 @@ class Strategy:
             state |= {_MOMENTS: self.state.optimizer_state_dict()["state"], **self.precision.state_dict()}
         if self.is_sharded:
             shard = self.state.shard
-            state |= {_SHARD: shard.identity, _ORIGIN: [shard.replica_index, self._finished]}
+            state |= {_SHARD: shard.identity, _ORIGIN: shard.replica_index}
         return state
 
     @torch.no_grad()
@@ -757,17 +657,9 @@ class Strategy:
             # After a resize, another replica's moments are estimates over the same data, and better than none.
             state = states[replica % len(states)]
             groups = self.optimizer.state_dict()["param_groups"]
-            saved = {"state": state.get(_MOMENTS, {}), "param_groups": groups}
-            with self.load_check.compare(OPTIMIZER, self.optimizer, saved, self.state.optimizer_state_dict):
-                self.state.load_optimizer_state(saved)
+            self.state.load_optimizer_state({"state": state.get(_MOMENTS, {}), "param_groups": groups})
             self.precision.load_state_dict(state)
         self.sync.load_rank_local_state_dict(states, replica, num_replicas)
-
-    def _report_lost_rank_local_state(self) -> None:
-        if not self.sync.shares_optimizer_state:
-            self.load_check.not_restored.append("a replica's own optimizer state and unsynchronized progress")
-        elif self.sync.has_rank_local_state:
-            self.load_check.not_restored.append("a rank's own compression state, such as its error feedback")
 
     @staticmethod
     def _select_for_shard(states: Sequence[Mapping[str, Any]], shard: ModelShard) -> list[Mapping[str, Any]]:
@@ -779,12 +671,6 @@ class Strategy:
             copies = self.sync.frozen_copies()
             self._snapshot.save(self._capture_shared_state(), copies)
             self._rank_local_snapshot.save(self._capture_rank_local_state(), copies)
-
-    def _restore_snapshot(self) -> None:
-        self._load_shared_state(self._snapshot.copy())
-        self._load_rank_local_state([self._rank_local_snapshot.copy()], 0, 1)
-        # The snapshot may refer to buffers that the synchronizer has swapped out since, and is about to overwrite.
-        self._take_snapshot()
 
 
 def _privacy_unit(config: StrategyConfig) -> str | None:

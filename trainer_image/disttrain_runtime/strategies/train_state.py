@@ -1,7 +1,7 @@
 """`TrainState`: one rank's model shard, optimizer, schedule and loss scale, and their state dicts.
 
 The state exists in two forms. The *local* form holds plain tensors with this rank's values; it is used for snapshots
-and for transfers between ranks that hold the same shard. In the *checkpoint* form, each slice of a sharded tensor
+and for the copies in memory that outlive a rank. In the *checkpoint* form, each slice of a sharded tensor
 carries its position in the full tensor, so that the checkpoint can be loaded under any layout. For an unsharded model
 the two are the same.
 """
@@ -16,8 +16,8 @@ import torch
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
-from disttrain_runtime.checkpoint.lazy import LazyTensor
 from disttrain_runtime.checkpoint.manifest import Fingerprint, ParameterShape
+from disttrain_runtime.checkpoint.task.lazy import LazyTensor
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.recovery.stateful import load_state
 from disttrain_runtime.serialization.structure import restore_layouts
@@ -87,7 +87,8 @@ class TrainState:
                 tensor.copy_(state[MODEL][name])
         else:
             load_state(unwrap_compiled(self.shard.model), state[MODEL])
-        self.load_optimizer_state(state[OPTIMIZER], copy=copy)
+        if OPTIMIZER in state:
+            self.load_optimizer_state(state[OPTIMIZER], copy=copy)
         if self.schedule is not None:
             self.schedule.load_state_dict(state[SCHEDULE])
         self.precision.load_state_dict(state)

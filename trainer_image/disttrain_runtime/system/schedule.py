@@ -36,7 +36,3 @@ class PeriodicSchedule:
         if self.every_steps is not None:
             return step // self.every_steps > last.step // self.every_steps
         return self.every_seconds is not None and now - last.at >= max(self.every_seconds, min_interval)
-
-    def steps_until(self, step: int) -> int | None:
-        """Return the number of steps to the next multiple of `every_steps`, or None if that is not set."""
-        return self.every_steps - step % self.every_steps if self.every_steps is not None else None

@@ -7,12 +7,9 @@ job that restores the checkpoint repeats that evaluation.
 
 from __future__ import annotations
 
-import json
 import logging
 from collections.abc import Mapping
 from typing import Any
-
-from disttrain_runtime.distributed.group import Group
 
 logger = logging.getLogger(__name__)
 
@@ -38,16 +35,6 @@ class Evaluations:
     def has_result(self, step: int) -> bool:
         """Return whether `step` was evaluated, and the result includes the metric."""
         return step in self.results and (self._metric is None or self._metric in self.results[step])
-
-    def resume(self, group: Group, step: int) -> None:
-        """Drop the results after `step`, and take the others from the rank that has the most. Collective."""
-        results = [item for item in self.results.items() if item[0] <= step]
-        counts = group.all_gather_int(len(results))
-        if min(counts) < max(counts):
-            src_rank = counts.index(max(counts))
-            data = json.dumps(results).encode() if group.rank == src_rank else None
-            results = json.loads(group.broadcast_bytes(data, src_rank))
-        self.results = dict(results)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the entry of a checkpoint, or nothing if there is no metric."""

@@ -1,8 +1,8 @@
-"""The training loop for a `Task`, written as a client of `RecoveryEngine`.
+"""The training loop of a `Task`, which is a client of `TrainingSession` like the loop of any script.
 
 `TaskTrainer.train` is the whole loop: it fetches batches and lets the strategy take steps. Recovery, checkpoints,
-progress reports and graceful stops come from the engine. `StrategyState` presents the strategy to it, and
-`TaskHooks` adds evaluation and reports the metrics.
+progress reports and graceful stops come from the session. `TaskState` presents the strategy to it, `TaskSaver` says
+when to wait for a checkpoint, and `TaskMonitor` adds evaluation and metrics.
 """
 
 from __future__ import annotations
@@ -18,24 +18,33 @@ from torch import nn
 
 from disttrain_contract.stall import Phase
 from disttrain_contract.strategy import StrategyConfig
-from disttrain_runtime.distributed.rendezvous import single_rank_group
-from disttrain_runtime.errors import TaskError
+from disttrain_runtime.checkpoint.framework import CallIdentity
+from disttrain_runtime.config import RankInfo
+from disttrain_runtime.distributed.group import Group
+from disttrain_runtime.distributed.linked_group import link_ranks
+from disttrain_runtime.distributed.rendezvous import form_group, single_rank_group
+from disttrain_runtime.errors import TaskError, TrainingStopped
 from disttrain_runtime.rank.checks import Check
+from disttrain_runtime.rank.connection import TaskConnection
 from disttrain_runtime.rank.heartbeat import track_compilation
 from disttrain_runtime.rank.runtime import RankRuntime
+from disttrain_runtime.recovery.client import Start, TrainingCall
 from disttrain_runtime.recovery.data.attributes import LoaderAttributes
-from disttrain_runtime.recovery.engine import RecoveryEngine
+from disttrain_runtime.recovery.load import convert_to_recovery_error
+from disttrain_runtime.recovery.rng import RngStream, reseed
+from disttrain_runtime.recovery.session import TrainingSession
 from disttrain_runtime.strategies import StrategyHooks, make_strategy
 from disttrain_runtime.task import Task
 from disttrain_runtime.task.data import Batch, load_example_batch, training_batches
 from disttrain_runtime.task.loss import get_transformers_weight
 from disttrain_runtime.task.sampler import SampleOrder, slice_batch
 from disttrain_runtime.trainer.callbacks import TaskCallbacks
+from disttrain_runtime.trainer.checkpointing import TaskSaver
 from disttrain_runtime.trainer.evaluate import check_metric, dry_run_evaluation
 from disttrain_runtime.trainer.evaluations import Evaluations
 from disttrain_runtime.trainer.export_plan import make_export_files
-from disttrain_runtime.trainer.hooks import TaskHooks
-from disttrain_runtime.trainer.strategy_state import StrategyState
+from disttrain_runtime.trainer.monitor import TaskMonitor
+from disttrain_runtime.trainer.state import TaskState
 from disttrain_runtime.trainer.stream import Stream
 
 _MAX_PRESERVED_BYTES = 256 * 1024 * 1024
@@ -45,6 +54,10 @@ _EXAMPLE_SAMPLES = 2
 
 class TaskTrainer:
     """Trains a task on one rank."""
+
+    _session: TrainingSession
+    _saver: TaskSaver
+    monitor: TaskMonitor
 
     def __init__(
         self,
@@ -79,38 +92,149 @@ class TaskTrainer:
         steps_per_epoch = self._order.steps_per_epoch if isinstance(self._order, SampleOrder) else None
         self._callbacks: TaskCallbacks = TaskCallbacks(task, self.strategy, run.evaluation, steps_per_epoch)
         self._warm_up()
-        evaluations = Evaluations(run.evaluation.metric)
-        self.hooks = TaskHooks(task, self.strategy, self._order, runtime, self._callbacks, evaluations)
-        state = StrategyState(
-            self.strategy, self._order, evaluations=evaluations, is_elastic=run.elastic, static_files=export_files
-        )
-        self.engine = RecoveryEngine(runtime, state, self.hooks, task.total_steps)
+        self._evaluations = Evaluations(run.evaluation.metric)
+        self._state = TaskState(self.strategy, self._order, self._evaluations, export_files)
 
     def run(self) -> None:
-        """Train to the end. See `RecoveryEngine.run` for what it raises."""
+        """Form the process group, and train to the end. Collective. See `TrainingSession.protect` for its errors."""
         if dist.is_initialized():
             raise TaskError("the entrypoint has created a process group, but disttrain creates it. Remove that call")
         track_compilation(self._runtime.heartbeat)
-        with self.strategy.extra_state.refuse_unsaved_averages():
-            self.engine.run(self.train)
+        self.run_in_group(self._runtime.form_group(_form_linked_group))
+        self._runtime.finish()
+
+    def run_in_group(self, group: Group) -> None:
+        """Restore the newest state in the default process group, train to the end and save the result. Collective."""
+        self._join(group)
+        is_done = False
+        try:
+            with self.strategy.extra_state.refuse_unsaved_averages(), self._session.protect(self._state) as start:
+                self._restore(start)
+                self.train()
+                self._finish()
+                is_done = True
+        except TrainingStopped:
+            if not is_done:  # A stop that comes after the last step changes nothing.
+                raise
+
+    def _join(self, group: Group) -> None:
+        strategy = self.strategy
+        runtime = self._runtime
+        state = self._state
+        strategy.join(group)
+        state.join(runtime)
+        call = TrainingCall(
+            identity=CallIdentity(framework="Task", model="", settings={}, output_dir=""),
+            device=strategy.device,
+            is_sharded=strategy.is_sharded,
+            checks_data_position=True,
+            is_task=True,
+            num_shards=strategy.num_shards,
+            has_rank_state=strategy.has_rank_local_state,
+        )
+        session = self._session = TrainingSession(call, TaskConnection(runtime), state.checkpoints)
+        saver = self._saver = TaskSaver(session, state, strategy, runtime)
+        self.monitor = TaskMonitor(
+            self._task, strategy, self._order, runtime, self._callbacks, self._evaluations, session, state, saver
+        )
+        session.status.extend = self.monitor.extend_progress
+
+    def _restore(self, start: Start) -> None:
+        session = self._session
+        strategy = self.strategy
+        checkpoint = start.checkpoint
+        world_size = None
+        if checkpoint is None:
+            loaded = session.restorer.load_state()
+            world_size = loaded.world_size
+            with convert_to_recovery_error("the state in memory cannot be loaded"):
+                self._state.load_memory(loaded)
+        elif checkpoint.path is not None:
+            world_size = checkpoint.world_size
+            has_exact_copy = self._state.is_tracked and session.restorer.loads_optimizers
+            self._state.load_checkpoint(checkpoint.path, with_optimizer=not has_exact_copy)
+        else:
+            strategy.broadcast_initial_state()
+        session.track_state(self._state.build_roots())
+        session.restorer.confirm_restore()
+        if checkpoint is not None:
+            strategy.reapply_hyperparameters(start.step)
+        self._report_limits(world_size if start.step < self._task.total_steps else None)
+        self.monitor.begin()
+
+    def _report_limits(self, earlier_world_size: int | None) -> None:
+        """Say what this recovery has not restored, and what the next one would not."""
+        session = self._session
+        strategy = self.strategy
+        world_size = session.group.world_size
+        for description in strategy.not_restored:
+            session.checks.add_not_restored(description)
+        if earlier_world_size not in (None, world_size):
+            session.checks.add_not_restored(f"the number of ranks, which was {earlier_world_size} and is {world_size}")
+        if earlier_world_size is not None and strategy.sync.is_asynchronous:
+            session.checks.add_unchecked("the timing of asynchronous updates, which differs in every run")
+        if (lost := strategy.describe_rank_local_state()) and strategy.num_shards < world_size:
+            session.protection.add_problem(lost, "Use allReduce or modelAveraging without compression to avoid that")
 
     def train(self) -> None:
-        """Take the remaining steps in the current process group."""
+        """Take the remaining steps."""
+        session = self._session
+        steps = session.steps
         strategy = self.strategy
-        engine = self.engine
-        owns_loss = strategy.dp_info.owns_loss
-        for batch in self.iterate_batches(engine.step, engine.total_steps or 0):
-            if engine.is_complete:  # Early stopping has lowered the number of steps.
-                break
-            if engine.checks.is_pending:
+        monitor = self.monitor
+        info = strategy.dp_info
+        seed = strategy.rng_seed(self._order.seed)
+        session.status.progress.restart()  # The recovery does not count as training.
+        session.heartbeat.enter(Phase.LOADING, steps.step)
+        for batch in self.iterate_batches(steps.step, monitor.total_steps):
+            step = steps.step + 1
+            if session.checks.is_pending:
                 self._report_data_position()
-            engine.begin_step()
+            has_sync_point = strategy.is_sync_step(step)
+            steps.prepare_step(has_sync_point=has_sync_point)
+            reseed(seed, RngStream.MODEL, step - 1, info.rng_rank)
             loss = strategy.step(batch)
-            self.hooks.record_step(engine, loss, batch.loss_weight if owns_loss else 0)
-            engine.progress.add_samples(batch.share.global_batch_size)
-            engine.end_step()
-        if engine.is_complete:
-            engine.checks.add_passed(Check.STEP_COUNT)
+            monitor.record_step(step, loss, batch.loss_weight if info.owns_loss else 0)
+            session.status.progress.add_samples(batch.share.global_batch_size)
+            if has_sync_point:
+                steps.end_step(step, {})
+                self._run_sync_point()
+            else:
+                steps.end_local_step(step)
+            if monitor.is_complete:  # Early stopping may have lowered the number of steps.
+                break
+            session.heartbeat.enter(Phase.LOADING, step)
+
+    def _run_sync_point(self) -> None:
+        session = self._session
+        monitor = self.monitor
+        if session.steps.num_steps == 1 and session.checkpoints.is_enabled:
+            self._state.check_checkpoint()
+        monitor.record_sync_point()
+        flags = session.run_sync_point()
+        if monitor.is_complete:
+            return  # `_finish` saves this step, and completing is better than stopping.
+        if flags.stop:
+            self._saver.save_before_stop()
+            session.stop()
+        if flags.save:
+            self._saver.save()
+        monitor.evaluate_if_due()
+        if flags.copy and not (flags.save or session.saver.has_shards):
+            self._saver.copy_shard()
+
+    def _finish(self) -> None:
+        """Save the result before anything else can fail. Until the session ends, a failure loses no step."""
+        session = self._session
+        session.checks.add_passed(Check.STEP_COUNT)
+        with session.status.progress.paused():  # Otherwise the time for the disk would look like slow steps.
+            self._saver.save_result()
+            session.heartbeat.enter(Phase.REPORTING)  # The agent must see that the others only wait for rank zero.
+            session.group.barrier()
+        self.monitor.finish()
+        session.finish_steps()
+        session.heartbeat.enter(Phase.REPORTING)
+        session.group.barrier()
 
     def _report_data_position(self) -> None:
         """Record that the position is right: `Stream` has compared its digests, and indices follow from the step."""
@@ -151,7 +275,14 @@ class TaskTrainer:
 
     def _before_update(self) -> None:
         if self._is_warm:
-            self.engine.before_update()
+            self._session.steps.before_update()
+
+
+def _form_linked_group(rank_info: RankInfo, is_cancelled: Callable[[], bool]) -> Group:
+    """Form the group with the session's own connections, so that an abort closes those too. Collective."""
+    group = form_group(rank_info, is_cancelled)
+    link_ranks(group.device)
+    return group
 
 
 @contextmanager

@@ -4,15 +4,14 @@ Every replica reads the same stream and keeps its slice of each global batch, so
 of ranks. Alternatively the task splits the stream into one *part* per replica, whose number then cannot change.
 
 The samples of a step follow from the step number, because the stream can be read again. A `StreamPosition` only
-shortens that: it holds the stream's own state, from which a few steps are skipped. All ranks have the same positions,
-and any position before the current step will do, so nothing has to be rolled back or to survive on a particular rank.
+shortens that: it holds the stream's own state, from which a few steps are skipped. All ranks have the same position,
+and any position before the current step will do, so nothing has to be rolled back.
 Each position also has a digest of the samples that follow it, which reveals a state that is not exact and a stream that
 has changed or that differs between ranks.
 """
 
 from __future__ import annotations
 
-import json
 import logging
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
@@ -26,7 +25,6 @@ from typing_extensions import override
 from disttrain_contract.env import RunConfig
 from disttrain_contract.stall import Phase
 from disttrain_contract.strategy import ALL_REDUCE
-from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import PeerGoneError, TaskError
 from disttrain_runtime.strategies.strategy import Strategy
 from disttrain_runtime.task import Task
@@ -97,7 +95,7 @@ class Stream:
         self._enter = enter
         self._is_aborted = is_aborted
         self._source = StreamSource(task.train_data, run.seed)
-        self._positions: list[StreamPosition] = []
+        self._latest: StreamPosition | None = None
         self._epoch = self._epoch_start = 0
         _check_settings(run, is_split=self._source.is_split)
 
@@ -120,26 +118,18 @@ class Stream:
         return samples
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the first and the latest position."""
-        return {"positions": [asdict(position) for position in (*self._positions[:1], *self._positions[1:][-1:])]}
+        """Return the latest position, which is never after the last sync point."""
+        return {"positions": [asdict(self._latest)] if self._latest is not None else []}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Load the result of `state_dict`."""
-        self._positions = [StreamPosition(**fields) for fields in state["positions"]]
-
-    def resume(self, group: Group, step: int) -> None:
-        """Give all ranks the latest position that any of them has, up to this step. Collective."""
-        self._positions = [position for position in self._positions if step and position.step <= step]
-        latest = group.all_gather_int(self._positions[-1].step if self._positions else -1)
-        self.load_state_dict(
-            json.loads(group.broadcast_bytes(json.dumps(self.state_dict()).encode(), latest.index(max(latest))))
-        )
-        last = self._positions[-1] if self._positions else _START
-        self._epoch = last.epoch
-        self._epoch_start = last.step - last.batch
+        if state["positions"]:
+            latest = self._latest = StreamPosition(**state["positions"][-1])
+            self._epoch = latest.epoch
+            self._epoch_start = latest.step - latest.batch
 
     def iterate_batches(self, task: Task, strategy: Strategy, steps: range) -> Iterator[Batch]:
-        """Yield this rank's batch for each step. Collective. Call `resume` first.
+        """Yield this rank's batch for each step. Collective.
 
         Raises:
             TaskError: The stream cannot continue with exactly the samples that have not been trained on.
@@ -148,10 +138,11 @@ class Stream:
             return
         self._check_parts(strategy.dp_info.dp_size)
         read = partial(self._read, task, strategy)
-        if not self._positions:  # Reading the first batch twice refuses now what a recovery could not continue.
+        if self._latest is None:  # Reading the first batch twice refuses now what a recovery could not continue.
             for _ in read(_START, None, range(1)):
                 pass
-        expected = self._positions[-1]
+        expected = self._latest
+        assert expected is not None
         if any(expected.states):
             if (yield from read(expected, expected, steps)):
                 return
@@ -170,7 +161,7 @@ class Stream:
 
     def _check_parts(self, replicas: int) -> None:
         parts = replicas if self._source.is_split else 1
-        if self._positions and (saved := len(self._positions[-1].digests)) != parts:
+        if self._latest is not None and (saved := len(self._latest.digests)) != parts:
             raise TaskError(
                 f"Task: train_data was split into {saved} parts and would now be split into {parts}, so samples would "
                 f"be repeated or skipped. Resume with the previous train_data and {saved} data-parallel replicas. A "
@@ -264,8 +255,7 @@ class Stream:
                 "for each value of its first argument, or pass the whole stream instead of a function"
             )
         states = _gather_states(strategy, reading.state) if self._source.is_split else [reading.state]
-        earlier = [other for other in self._positions if other.step < position.step]
-        self._positions = thin_positions([*earlier, replace(position, digests=digests, states=states)])
+        self._latest = replace(position, digests=digests, states=states)
         self._enter(Phase.LOADING)
 
 
@@ -334,16 +324,6 @@ class _StreamDataset(Dataset[Any]):
         if self._source.is_split:
             return self._batches[BatchSlice(step, self._rank, indices or (0,), len(samples), len(samples))]
         return self._batches[slice_batch(indices, step, self._rank, self._replicas)]
-
-
-def thin_positions(positions: Sequence[StreamPosition]) -> list[StreamPosition]:
-    """Keep the first and the last position, and few between them: a rollback by n steps skips at most n more."""
-    kept = list(positions)
-    now = positions[-1].step
-    for index in range(len(kept) - 2, 0, -1):
-        if now - kept[index - 1].step <= 2 * (now - kept[index + 1].step):
-            del kept[index]
-    return kept
 
 
 def _gather_states(strategy: Strategy, state: str) -> list[str]:

@@ -8,8 +8,8 @@ pytest.importorskip("torch")
 
 from disttrain_runtime.checkpoint.memory_file import Label
 from disttrain_runtime.distributed.state_transfer import CHUNK
-from disttrain_runtime.recovery.pod_memory import PodMemory
-from disttrain_runtime.recovery.shard_buffer import ShardBuffer
+from disttrain_runtime.recovery.memory.pod import PodMemory
+from disttrain_runtime.recovery.memory.shard_buffer import ShardBuffer
 from support.harness.gloo_group import run_on_ranks
 from support.scenarios.pod_memory import Pod, create_pod, end_in_transfer, keep, load_value, read_after_release
 

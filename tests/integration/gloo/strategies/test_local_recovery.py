@@ -13,7 +13,7 @@ pytest.importorskip("torch")
 
 from disttrain_contract.env import RunConfig
 from disttrain_contract.messages import GroupAborted, Restore
-from disttrain_runtime.recovery.coordinator import MAX_SKIPPED_STEPS
+from disttrain_runtime.recovery.flags import MAX_SKIPPED_STEPS
 from support.cases import chosen, more
 from support.harness.gloo_ranks import Ranks, StepGate, checkpoint_digests
 from support.scenarios.local_sgd import SLOW_RING, STEPS, WORLD, config, kill_rank_before_step_13, run, with_pause

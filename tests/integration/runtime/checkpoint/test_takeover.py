@@ -16,7 +16,7 @@ pytest.importorskip("torch")
 from disttrain_contract.messages import Checkpoint, CheckpointProblem
 from disttrain_contract.paths import FENCE
 from disttrain_runtime.checkpoint.fence import LOCK, Fence, FenceHolder
-from disttrain_runtime.checkpoint.restore import verify
+from disttrain_runtime.checkpoint.task.restore import verify
 from disttrain_runtime.checkpoint.saver import Saver
 from disttrain_runtime.checkpoint.search import find_latest
 from disttrain_runtime.checkpoint.store import open_volume

@@ -23,7 +23,7 @@ from disttrain_runtime.checkpoint.sharded import ShardedTarget, make_draft_name
 from disttrain_runtime.checkpoint.snapshot import SharedMemory, Snapshot, SnapshotFile
 from disttrain_runtime.checkpoint.store import open_volume
 from disttrain_runtime.checkpoint.volume import CheckpointReader, Volume
-from disttrain_runtime.checkpoint.writer import commit_orphaned_drafts, write_checkpoint
+from disttrain_runtime.checkpoint.commit import commit_orphaned_drafts, write_checkpoint
 from disttrain_runtime.checkpoint.writer_main import attempt
 from disttrain_runtime.checkpoint.writer_process import WriterProcess
 from support.checkpoints import CheckpointDir

@@ -7,8 +7,8 @@ import pytest
 import torch
 import xxhash
 
-from disttrain_runtime.checkpoint.buffers import SnapshotBuffers
-from disttrain_runtime.recovery.consistency import digest_tensors
+from disttrain_runtime.checkpoint.task.snapshot import SnapshotBuffers
+from disttrain_runtime.recovery.weights import digest_tensors
 from disttrain_runtime.recovery.data.digests import BatchDigests
 from disttrain_runtime.recovery.rank_state import to_bytes
 from disttrain_runtime.recovery.snapshot.watchers import compute_checksum_as_on, compute_checksums

@@ -8,7 +8,7 @@ pytest.importorskip("torch")
 
 import torch
 
-from disttrain_runtime.checkpoint.buffers import PARALLEL_COPY_BYTES, SnapshotBuffers
+from disttrain_runtime.checkpoint.task.snapshot import PARALLEL_COPY_BYTES, SnapshotBuffers
 from disttrain_runtime.serialization.tensor_file import parse
 
 pytestmark = pytest.mark.torch

@@ -13,7 +13,7 @@ pytest.importorskip("torch")
 from disttrain_contract.messages import Checkpoint, CheckpointProblem
 from disttrain_runtime.checkpoint import emergency
 from disttrain_runtime.checkpoint.fence import WRITER_LOCK, Fence, FenceHolder, file_lock
-from disttrain_runtime.checkpoint.restore import assemble, verify
+from disttrain_runtime.checkpoint.task.restore import assemble, verify
 from support.checkpoints import CheckpointDir, state_of
 
 pytestmark = pytest.mark.torch

@@ -10,7 +10,7 @@ pytest.importorskip("torch")
 
 import torch
 
-from disttrain_runtime.checkpoint.buffers import SnapshotBuffers
+from disttrain_runtime.checkpoint.task.snapshot import SnapshotBuffers
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.serialization.tensor_file import DTYPE_NAMES, compute_layout, parse
 

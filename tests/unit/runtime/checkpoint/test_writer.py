@@ -23,7 +23,7 @@ from disttrain_runtime.checkpoint.manifest import (
 )
 from disttrain_runtime.checkpoint.snapshot import SharedMemory, Snapshot, SnapshotFile
 from disttrain_runtime.checkpoint.volume import CheckpointReader, Volume
-from disttrain_runtime.checkpoint.writer import apply_retention, classify_os_error, describe_os_error, write_checkpoint
+from disttrain_runtime.checkpoint.commit import apply_retention, classify_os_error, describe_os_error, write_checkpoint
 from disttrain_runtime.errors import FencedError
 
 DISK_CALLS = ("write", "fsync", "mkdir", "rename", "replace", "rmdir", "unlink")

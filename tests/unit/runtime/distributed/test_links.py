@@ -16,7 +16,7 @@ from disttrain_runtime.distributed import links as module
 from disttrain_runtime.distributed.linked_group import LinkedGroup
 from disttrain_runtime.errors import PeerGoneError, UnknownPeerError
 from disttrain_runtime.recovery.comparison import Comparison, start_comparison
-from disttrain_runtime.recovery.exchange import BuddyExchange
+from disttrain_runtime.recovery.memory.exchange import BuddyExchange
 from support.harness.linked_ranks import link_threads, open_links, run_ranks
 
 pytestmark = pytest.mark.torch

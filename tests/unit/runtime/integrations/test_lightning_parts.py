@@ -17,7 +17,7 @@ from disttrain_runtime.errors import RecoveryError
 from disttrain_runtime.integrations.lightning import files, support
 from disttrain_runtime.integrations.lightning.gradients import LeftoverGradients
 from disttrain_runtime.integrations.lightning.resume import convert_batch_index, pack_objects, unpack_objects
-from disttrain_runtime.recovery.shard_buffer import PackedShard, ShardBuffer
+from disttrain_runtime.recovery.memory.shard_buffer import PackedShard, ShardBuffer
 from disttrain_runtime.torch_compat.ddp import has_hook_state
 
 pytestmark = pytest.mark.torch

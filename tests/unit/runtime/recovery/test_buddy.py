@@ -12,17 +12,17 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from disttrain_runtime.checkpoint.buffers import Constants, SnapshotBuffers
+from disttrain_runtime.checkpoint.task.snapshot import Constants, SnapshotBuffers
 from disttrain_runtime.checkpoint.memory_file import Label
 from disttrain_runtime.distributed.state_transfer import NO_STATE, TransferPlan
-from disttrain_runtime.recovery.buddy import (
+from disttrain_runtime.recovery.memory.buddy import (
     RankInventory,
     ShardVersion,
     apply_pending_updates,
     plan_shard_transfer,
     select_layout,
 )
-from disttrain_runtime.recovery.shard_buffer import PackedShard, ShardBuffer
+from disttrain_runtime.recovery.memory.shard_buffer import PackedShard, ShardBuffer
 
 pytestmark = pytest.mark.torch
 

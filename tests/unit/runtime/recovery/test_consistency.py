@@ -12,7 +12,7 @@ import torch
 
 from disttrain_contract.messages import UNCHANGED_STEPS_THRESHOLD
 from disttrain_runtime.errors import NonFiniteError, classify_failure
-from disttrain_runtime.recovery.consistency import ConsistencyCheck, digest_tensors, find_minority, require_finite
+from disttrain_runtime.recovery.weights import ConsistencyCheck, digest_tensors, find_minority, require_finite
 
 pytestmark = pytest.mark.torch
 

@@ -6,7 +6,7 @@ import pytest
 
 pytest.importorskip("torch")
 
-from disttrain_runtime.recovery.coordinator import (
+from disttrain_runtime.recovery.flags import (
     EXCHANGE_INTERVAL_SECONDS,
     MAX_SKIPPED_STEPS,
     ControlFlags,

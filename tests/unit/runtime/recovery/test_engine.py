@@ -18,7 +18,7 @@ from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.rendezvous import single_rank_group
 from disttrain_runtime.rank.heartbeat import Heartbeat
 from disttrain_runtime.rank.runtime import RankRuntime
-from disttrain_runtime.recovery.coordinator import MAX_OVERLAP_STEP_SECONDS, ControlFlags
+from disttrain_runtime.recovery.flags import MAX_OVERLAP_STEP_SECONDS, ControlFlags
 from disttrain_runtime.task.data import Batch
 from disttrain_runtime.trainer.loop import TaskTrainer
 from support.scenarios.strategies import build_deterministic_task

@@ -16,9 +16,9 @@ from hypothesis import strategies as st
 
 from disttrain_runtime.checkpoint.memory_file import MAX_ATTEMPTS, Label, StateKey
 from disttrain_runtime.distributed.group import SoloGroup
-from disttrain_runtime.recovery.exchange import list_held_ranks
-from disttrain_runtime.recovery.pod_memory import FetchPlan, PodMemory, plan_fetch
-from disttrain_runtime.recovery.shard_buffer import ShardBuffer
+from disttrain_runtime.recovery.memory.exchange import list_held_ranks
+from disttrain_runtime.recovery.memory.pod import FetchPlan, PodMemory, plan_fetch
+from disttrain_runtime.recovery.memory.shard_buffer import ShardBuffer
 from support.scenarios.pod_memory import Pod, create_pod, keep
 
 pytestmark = pytest.mark.torch

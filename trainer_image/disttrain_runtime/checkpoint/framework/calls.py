@@ -18,7 +18,6 @@ from disttrain_contract.decode import build, parse_object
 from disttrain_contract.paths import CALL_PREFIX
 from disttrain_runtime.serialization.digests import summarize_names
 
-CALL_RECORD = "call.json"
 _RANK_ARGUMENT = re.compile(r"--(local|node|machine)[-_]rank[= ]\d+")
 _TIME = re.compile(r"\d{8,}([-_T]?\d+)*|\d+([-_:T]\d\d+){2,}|\d\d:\d\d")
 

@@ -1,100 +1,22 @@
-"""Reads, links, hashes and verifies the files of framework checkpoints. Functions raise OSError unless noted."""
+"""Reads and verifies the files of framework checkpoints. Functions raise OSError unless noted."""
 
 from __future__ import annotations
 
-import hashlib
-import os
-from collections.abc import Iterator
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
-from typing import BinaryIO
 
-from disttrain_contract.paths import CALL_PREFIX, CHECKPOINTS, MANIFEST
-from disttrain_runtime.checkpoint.framework.calls import CALL_RECORD, CallRecord, decode_call
+from disttrain_contract.paths import CALL_PREFIX, CHECKPOINTS
+from disttrain_runtime.checkpoint.drafts import CALL_RECORD, hash_file
+from disttrain_runtime.checkpoint.framework.calls import CallRecord, decode_call
 from disttrain_runtime.checkpoint.manifest import (
     MAX_BYTES,
     ExpectedCheckpoint,
-    FileEntry,
     RejectedError,
     UnreadableError,
+    VerifiedCheckpoint,
     check,
 )
-from disttrain_runtime.checkpoint.restore import VerifiedCheckpoint
 from disttrain_runtime.checkpoint.volume import CheckpointReader
-from disttrain_runtime.system.durable import CHUNK, sync_directory, write_file
-
-
-class CheckpointOverwrittenError(Exception):
-    """The script overwrote its checkpoint before it was hashed, so the digests may be those of a torn file."""
-
-
-class ScriptCheckpoint:
-    """A checkpoint that the script has just written, and that becomes part of a draft.
-
-    Its files are opened at once, because the script may delete them before the background thread reads them.
-    """
-
-    def __init__(self, source: Path, draft: Path, *, link: bool) -> None:
-        """Open the files of `source` that `draft` lacks. With `link`, hard-link them where the file system can."""
-        self._draft = draft
-        self._files: dict[str, tuple[BinaryIO, tuple[int, int]]] = {}
-        paths = {name: source / name for name in list_files(source)} if source.is_dir() else {source.name: source}
-        try:
-            for name, path in paths.items():
-                if name not in (MANIFEST, CALL_RECORD) and not (draft / name).exists():
-                    file = path.open("rb")
-                    self._files[name] = file, _read_version(file)
-                    (draft / name).parent.mkdir(parents=True, exist_ok=True)
-                    if link:
-                        with suppress(OSError):
-                            os.link(path.resolve(), draft / name)
-        except OSError:
-            self.close()
-            raise
-
-    def copy_unlinked(self) -> list[FileEntry]:
-        """Copy the files that were not linked, and return their entries."""
-        return [
-            FileEntry(name, *write_file(self._draft / name, _read_chunks(file)))
-            for name, (file, _) in self._files.items()
-            if not (self._draft / name).exists()
-        ]
-
-    def check_unchanged(self) -> None:
-        """Raise CheckpointOverwrittenError if a file was written to since it was opened."""
-        for name, (file, version) in self._files.items():
-            if _read_version(file) != version:
-                raise CheckpointOverwrittenError(f"the script overwrote {name} while it was being verified")
-
-    def close(self) -> None:
-        """Close the files."""
-        for file, _ in self._files.values():
-            file.close()
-
-
-def list_files(directory: Path) -> list[str]:
-    """Return the relative paths of all files below a directory."""
-    return sorted(str(path.relative_to(directory)) for path in directory.rglob("*") if path.is_file())
-
-
-def seal_draft(draft: Path, source: ScriptCheckpoint | None) -> tuple[FileEntry, ...]:
-    """Make all files of a draft durable, whichever rank wrote them, and return their entries.
-
-    Raises:
-        CheckpointOverwrittenError: The script overwrote a file of `source`.
-    """
-    entries = {entry.name: entry for entry in source.copy_unlinked()} if source is not None else {}
-    for name in list_files(draft):
-        if name not in entries:
-            with (draft / name).open("rb") as file:
-                entries[name] = FileEntry(name, *_hash_file(file))
-                os.fsync(file.fileno())
-    for directory in {parent for name in entries for parent in Path(name).parents} - {Path()}:
-        sync_directory(draft / directory)
-    if source is not None:
-        source.check_unchanged()
-    return tuple(entries[name] for name in sorted(entries))
 
 
 def verify_checkpoint(path: Path, step: int, expected: ExpectedCheckpoint) -> VerifiedCheckpoint:
@@ -109,7 +31,7 @@ def verify_checkpoint(path: Path, step: int, expected: ExpectedCheckpoint) -> Ve
         for entry in manifest.files:
             with reader.open_files([entry.name]) as (file,):
                 try:
-                    size, digest = _hash_file(file)
+                    size, digest = hash_file(file)
                 except OSError as error:
                     raise UnreadableError(f"{entry.name} cannot be read ({error.strerror})") from error
             if size != entry.bytes:
@@ -137,21 +59,3 @@ def read_call_records(job_dir: Path) -> dict[str, CallRecord]:
                     records[directory.name] = record
                     break
     return records
-
-
-def _hash_file(file: BinaryIO) -> tuple[int, str]:
-    digest = hashlib.sha256()
-    size = 0
-    for chunk in _read_chunks(file):
-        digest.update(chunk)
-        size += len(chunk)
-    return size, digest.hexdigest()
-
-
-def _read_chunks(file: BinaryIO) -> Iterator[bytes]:
-    return iter(partial(file.read, CHUNK), b"")
-
-
-def _read_version(file: BinaryIO) -> tuple[int, int]:
-    status = os.fstat(file.fileno())
-    return status.st_size, status.st_mtime_ns

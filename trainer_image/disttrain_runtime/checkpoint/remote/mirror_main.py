@@ -12,13 +12,13 @@ import signal
 import socket
 from pathlib import Path
 
+from disttrain_runtime.checkpoint.commit import classify_os_error, describe_os_error
 from disttrain_runtime.checkpoint.fence import Fence
 from disttrain_runtime.checkpoint.manifest import RejectedError
 from disttrain_runtime.checkpoint.remote.checkpoints import RemoteCheckpoints
 from disttrain_runtime.checkpoint.remote.mirror_request import MirrorRequest, MirrorResponse, decode_request
 from disttrain_runtime.checkpoint.remote.store import StoreError, connect
 from disttrain_runtime.checkpoint.volume import Volume
-from disttrain_runtime.checkpoint.writer import classify_os_error, describe_os_error
 from disttrain_runtime.errors import FencedError, RunChangedError
 from disttrain_runtime.system import process
 

@@ -33,9 +33,9 @@ from disttrain_runtime.integrations.lightning.resume import ResumePoint
 from disttrain_runtime.integrations.lightning.roots import InitialObjects, find_state_roots
 from disttrain_runtime.integrations.lightning.snapshot import SharedSnapshot
 from disttrain_runtime.rank.features import guard, switch_off
-from disttrain_runtime.recovery.client import Start, SyncPoint, TrainingCall
+from disttrain_runtime.recovery.client import SessionClient, Start, SyncPoint, TrainingCall
+from disttrain_runtime.recovery.load import convert_to_recovery_error
 from disttrain_runtime.recovery.rank_state import capture_rng, export_weights, load_weights, restore_rng
-from disttrain_runtime.recovery.restore import convert_to_recovery_error
 from disttrain_runtime.recovery.session import TrainingSession, connect_for_training
 from disttrain_runtime.system.patching import patch_attribute
 from disttrain_runtime.torch_compat.data import LOADER_ITERATOR
@@ -85,7 +85,7 @@ def run_fit(
         return client.train(start)
 
 
-class FitCall:
+class FitCall(SessionClient):
     """The client of the session. Each of its hooks takes the method that it replaces as its first argument."""
 
     def __init__(

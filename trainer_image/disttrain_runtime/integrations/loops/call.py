@@ -42,13 +42,13 @@ from disttrain_runtime.integrations.loops.variables import (
 )
 from disttrain_runtime.rank.connection import report_fixed_workers
 from disttrain_runtime.recovery import dtensors
-from disttrain_runtime.recovery.client import Start, SyncPoint, TrainingCall
+from disttrain_runtime.recovery.client import SessionClient, Start, SyncPoint, TrainingCall
 from disttrain_runtime.recovery.data.recorder import has_random_workers
+from disttrain_runtime.recovery.keep import StepPhase
+from disttrain_runtime.recovery.load import convert_to_recovery_error
 from disttrain_runtime.recovery.rank_state import RankState, capture_rng, export_weights, restore_rng
-from disttrain_runtime.recovery.restore import convert_to_recovery_error
 from disttrain_runtime.recovery.session import TrainingSession
 from disttrain_runtime.recovery.snapshot.kinds import Kind, add_trainer_package, classify
-from disttrain_runtime.recovery.steps import StepPhase
 from disttrain_runtime.serialization.digests import summarize_names
 from disttrain_runtime.torch_compat import ddp as ddp_compat
 from disttrain_runtime.torch_compat.data import LOADER_ITERATOR
@@ -95,7 +95,7 @@ class _OpenLoop:
     is_on_path: bool = False
 
 
-class LoopCall:
+class LoopCall(SessionClient):
     """Protects a loop and those inside it. The constructor and `open` are collectives.
 
     Attributes:

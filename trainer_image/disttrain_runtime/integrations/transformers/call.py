@@ -48,10 +48,10 @@ from disttrain_runtime.integrations.transformers.loop_state import (
     write_saved_loop,
 )
 from disttrain_runtime.integrations.transformers.roots import find_state_roots, is_custom
-from disttrain_runtime.recovery.client import Start, SyncPoint
+from disttrain_runtime.recovery.client import SessionClient, Start, SyncPoint
 from disttrain_runtime.recovery.data.recorder import DataRecorder, find_length
+from disttrain_runtime.recovery.load import convert_to_recovery_error
 from disttrain_runtime.recovery.rank_state import capture_rng, restore_rng
-from disttrain_runtime.recovery.restore import convert_to_recovery_error
 from disttrain_runtime.recovery.session import TrainingSession
 from disttrain_runtime.serialization.digests import summarize_names
 from disttrain_runtime.system.patching import patch_attribute
@@ -94,7 +94,7 @@ def is_sharded(trainer: Any) -> bool:
     )
 
 
-class TrainerCall:
+class TrainerCall(SessionClient):
     """One call of `Trainer.train`, as the client of a `TrainingSession`. A subclass resumes the loop."""
 
     def __init__(self, trainer: Any, session: TrainingSession, train: Method, arguments: Mapping[str, Any]) -> None:

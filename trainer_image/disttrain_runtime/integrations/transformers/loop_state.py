@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 
 from disttrain_contract.compat import IntEnum
-from disttrain_runtime.checkpoint.framework import StartingPoint
+from disttrain_runtime.checkpoint.manager import StartingPoint
 from disttrain_runtime.integrations.transformers.data import Batching, EpochPosition
 from disttrain_runtime.recovery.data.recorder import DataRecorder
 from disttrain_runtime.recovery.dtensors import get_local_tensor
@@ -30,7 +30,7 @@ from disttrain_runtime.recovery.rank_state import (
     split_parts,
     to_bytes,
 )
-from disttrain_runtime.recovery.saving import read_state_file, write_state_file
+from disttrain_runtime.recovery.save import read_state_file, write_state_file
 from disttrain_runtime.serialization.digests import digest_state, find_differences
 from disttrain_runtime.serialization.host_copy import HostCopy
 from disttrain_runtime.torch_compat.ddp import BucketLayout

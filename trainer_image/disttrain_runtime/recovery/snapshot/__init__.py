@@ -4,7 +4,6 @@ Such state is whatever changes and is reachable from the model, the loss, the tr
 the weights, a teacher, a queue of negatives, a counter. Read from the top down:
 
 - `records`: `CheckedState`, with which the session saves that state and checks what a framework has loaded.
-- `modules`: `ModuleSnapshot`, with which the engine does the same for a `Task`.
 - `optimizers`: `OptimizerState`, which copies optimizers exactly and without their `state_dict` methods.
 - `carried`: `CarriedState`, which knows which values differ between ranks.
 - `tracker`: finds the entries that change, copies them at each sync point and rolls them back.

@@ -139,8 +139,6 @@ class CarriedState:
 
     Attributes:
         tracker: None before `track`, and after an error.
-        rows: The row of each rank for the last sync point, or an empty list.
-        constant_rows: The checksums of each rank's constants, as JSON.
         checksums: Those in the latest row, by key.
         rank_local_keys: The entries that have differed between ranks.
     """
@@ -148,8 +146,6 @@ class CarriedState:
     def __init__(self, device: torch.device) -> None:
         self._device = device
         self.tracker: StateTracker | None = None
-        self.rows: list[bytes] = []
-        self.constant_rows: list[bytes] = []
         self.checksums: dict[str, str] = {}
         self.rank_local_keys: set[str] = set()
         self._problem = "it is not tracked"
@@ -205,7 +201,7 @@ class CarriedState:
         return b""
 
     def pack_constants(self) -> bytes:
-        """Return this rank's item of `constant_rows`."""
+        """Return the checksums of this rank's constants, as JSON."""
         return json.dumps(self._list_constants()).encode()
 
     def pack_row(self, world_size: int) -> bytes:
@@ -251,14 +247,6 @@ class CarriedState:
         self._compared_keys.update(keys)
         self.rank_local_keys.update(differing)
 
-    def set_rows(self, rows: Sequence[bytes]) -> bool:
-        """Keep the rows of a completed step, learn which entries differ between ranks, and return whether any does."""
-        self.rows = list(rows)
-        tables = [json.loads(table) for table in {split_parts(row)[0] for row in rows if row}]
-        for table in tables:
-            self.add_comparison(table, (key for key, _ in table.items() ^ tables[0].items()))
-        return len(tables) > 1
-
     def capture(self) -> None:
         """Make the current state the sync point."""
         if (tracker := self.tracker) is None:
@@ -270,12 +258,6 @@ class CarriedState:
                 self._num_examined = num_local
                 self._updated_keys |= self._find_updated(self._sent, at_sync_point=False)
             self._sent = {}
-
-    def restart_checks(self) -> None:
-        """Capture the state after a rollback, and check the next steps as closely as a new process does."""
-        if self.tracker is not None:
-            with self._guard():
-                self.tracker.restart_checks()
 
     def _find_updated(self, sent: Mapping[str, str], *, at_sync_point: bool) -> set[str]:
         assert self.tracker is not None
@@ -329,12 +311,13 @@ class CarriedState:
                 failures += tracker.list_untracked()
                 checksums = self._list_constants()
                 constants, _ = tracker.encode(at_sync_point=False, keys=self._select_constants(tracker, checksums))
+                model = "a sharded model" if tracker.roots.is_sharded else "the model under this strategy"
                 return Export(
                     entries=entries,
                     checksums=checksums,
                     constants=constants,
                     not_restored=list(dict.fromkeys([*self._inherited, *failures, *(lost if at_sync_point else ())])),
-                    unchecked=["the attributes of a sharded model"] if tracker.roots.is_opaque else [],
+                    unchecked=[f"the attributes of {model}"] if tracker.roots.is_opaque else [],
                 )
         return Export(unchecked=[f"{Check.OTHER_STATE.value} ({self._problem})"])
 
@@ -367,15 +350,6 @@ class CarriedState:
         for size, path in sorted((tracker.count_bytes(path), path) for path in paths.keys() - derived):
             if (room := room - size) >= 0:
                 yield path
-
-    def derive_exports(
-        self, own: Export, own_rank: int, packed: Sequence[bytes], *, at_sync_point: bool
-    ) -> list[Export]:
-        """Return the state of every rank at the last sync point, from this rank's export and the `packed` rows."""
-        updated = self.list_updated(packed[own_rank], at_sync_point=at_sync_point)
-        tables = self.constant_rows if len(self.constant_rows) == len(packed) else [b""] * len(packed)
-        states = [RankState(b"", row, table) for row, table in zip(packed, tables, strict=True)]
-        return [self.derive_export(own, states[own_rank], updated, state) for state in states]
 
     def list_updated(self, row: bytes, *, at_sync_point: bool) -> list[str]:
         """Return the keys of the entries that have changed since this rank has made `row`."""

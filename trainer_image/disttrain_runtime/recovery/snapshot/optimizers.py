@@ -23,7 +23,7 @@ from torch.optim import Optimizer
 from disttrain_runtime.checkpoint.memory_file import Label
 from disttrain_runtime.errors import RecoveryError
 from disttrain_runtime.recovery.dtensors import get_local_tensor
-from disttrain_runtime.recovery.shard_buffer import PackedShard, ShardBuffer
+from disttrain_runtime.recovery.memory.shard_buffer import PackedShard, ShardBuffer
 from disttrain_runtime.recovery.snapshot import kinds
 from disttrain_runtime.recovery.snapshot.encoding import (
     Addresses,

@@ -12,30 +12,33 @@ import json
 import os
 import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from disttrain_contract.checkpoint_files import MODEL_KEY, RECORD_PREFIX
 from disttrain_runtime.checkpoint.memory_file import Label
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.state_transfer import pack_state, unpack_state
 from disttrain_runtime.errors import RecoveryError, StateMismatchError
 from disttrain_runtime.rank.checks import Check, RecoveryChecks
+from disttrain_runtime.recovery.memory.shard_buffer import PackedShard, ShardBuffer
 from disttrain_runtime.recovery.rank_state import RankState, from_bytes, to_bytes
-from disttrain_runtime.recovery.shard_buffer import PackedShard, ShardBuffer
 from disttrain_runtime.recovery.snapshot.carried import CarriedState, Export, checksum_entries
 from disttrain_runtime.recovery.snapshot.optimizers import OptimizerState
 from disttrain_runtime.recovery.snapshot.tracker import StateRoots
 from disttrain_runtime.recovery.snapshot.watchers import compute_checksums
-from disttrain_runtime.serialization.digests import find_differences, list_dense_parts, summarize_names
+from disttrain_runtime.serialization.digests import digest_state, find_differences, list_dense_parts, summarize_names
 from disttrain_runtime.system.buffers import view_bytes
 from disttrain_runtime.torch_compat.pytree import tree_leaves
 
-RECORD_FILE = "disttrain_rank_{}"
-TENSORS_FILE = "disttrain_tensors_{}"
+RECORD_FILE = RECORD_PREFIX + "rank_{}"
+Locate = Callable[[str], Path]
+"""Returns where to write the file of a checkpoint that has the given name."""
+TENSORS_FILE = RECORD_PREFIX + "tensors_{}"
 """The optimizers and any weights that the framework's files lack, of one rank or of "all"."""
 
 
@@ -46,6 +49,7 @@ class StateRecord:
     Attributes:
         weights: The checksums of the parameters and persistent buffers, other than those in `export`.
         optimizer: The checksums of the optimizers' state, by parameter.
+        client: The checksums of the result of `StateRoots.read_state`.
         layout: What the checksums depend on: the type of device and, for a sharded model, the number of ranks.
         are_replicas_equal: Whether all ranks had the same parameters.
         are_optimizers_equal: See `CheckedState`.
@@ -55,6 +59,7 @@ class StateRecord:
     export: Export
     weights: dict[str, str]
     optimizer: dict[str, str]
+    client: dict[str, str] = field(default_factory=dict)
     layout: str
     job_uid: str
     are_replicas_equal: bool
@@ -93,8 +98,15 @@ class CheckedState:
         is_sharded: bool = False,
         *,
         adds_optimizers: bool = False,
+        num_shards: int = 1,
     ) -> None:
-        """Prepare the records. With `adds_optimizers`, each checkpoint gets the optimizers."""
+        """Prepare the records.
+
+        Args:
+            adds_optimizers: Whether each checkpoint gets the optimizers.
+            num_shards: How many ranks, counted from rank zero, save the result of `StateRoots.read_state`.
+        """
+        self._num_shards = num_shards
         self._adds_optimizers = adds_optimizers
         self.is_sharded = is_sharded
         self._device = device
@@ -105,16 +117,20 @@ class CheckedState:
         self.own_state = ""
         self.optimizers: OptimizerState | None = None
         self._roots = StateRoots(models={})
-        self._layout = device.type
+        self._placement = device.type
         self._left: StateRecord | None = None
         """The record that `roll_back` has taken."""
 
     def track(self, roots: StateRoots, world_size: int) -> None:
         """Start tracking objects that are set up and have not been trained."""
         self._roots = roots
-        self._layout = f"{self._device.type}/{world_size}" if roots.is_sharded else self._device.type
+        self._placement = f"{self._device.type}/{world_size}" if roots.is_sharded else self._device.type
         self.carried.track(roots)
         self.optimizers = OptimizerState(roots, self._device)
+
+    @property
+    def _layout(self) -> str:
+        return self._placement + self._roots.describe_layout()
 
     @property
     def is_testable(self) -> bool:
@@ -147,7 +163,9 @@ class CheckedState:
         leaves = tree_leaves([weights or self._roots.list_weights(), optimizers, self.carried.list_tensors()])
         return [part for leaf in leaves if isinstance(leaf, Tensor) for part in list_dense_parts(leaf)]
 
-    def _take_record(self, *, at_sync_point: bool, with_later_entries: bool = False) -> StateRecord:
+    def _take_record(
+        self, *, at_sync_point: bool, with_later_entries: bool = False, with_client: bool = True
+    ) -> StateRecord:
         export = self.carried.export(at_sync_point=at_sync_point, with_later_entries=with_later_entries)
         if self.optimizers is not None and self.is_testable:
             export = replace(export, not_restored=[*export.not_restored, *self.optimizers.find_problems()])
@@ -158,6 +176,7 @@ class CheckedState:
             export=export,
             weights=_checksum_values(weights),
             optimizer=self._checksum_optimizers(),
+            client=digest_state(self._roots.read_state()) if with_client else {},
             layout=self._layout,
             job_uid=self._job_uid,
             are_replicas_equal=self.are_replicas_equal,
@@ -223,12 +242,13 @@ class CheckedState:
         self.optimizers.load_state_dict(packed["optimizers"])
         self._load_record(record, replace(record.export, checksums={}) if is_resized else record.export)
         self._check_weights(record, base)
+        is_optimizer_equal = self._check_client(record, allows_changes=False)
         if names := find_differences(record.optimizer, self._checksum_optimizers()):
             problem = f"the optimizer state of {summarize_names(names)}"
             if can_refuse and not base.export.not_restored:
                 raise StateMismatchError(f"{problem} differs after loading")
             self._checks.add_not_restored(problem)
-        else:
+        elif is_optimizer_equal:
             self._checks.add_passed(Check.OPTIMIZER)
 
     def _load_record(self, record: StateRecord, export: Export) -> None:
@@ -241,20 +261,21 @@ class CheckedState:
 
     # Checkpoints
 
-    def prepare_save(self, group: Group, *, at_sync_point: bool) -> Callable[[Path], None]:
+    def prepare_save(self, group: Group, *, at_sync_point: bool) -> Callable[[Locate], None]:
         """Return a function that writes this rank's record into a checkpoint. Collective."""
-        record = self._take_record(at_sync_point=at_sync_point, with_later_entries=True)
+        with_client = group.rank < self._num_shards
+        record = self._take_record(at_sync_point=at_sync_point, with_later_entries=True, with_client=with_client)
         checksums = checksum_entries(record.export.values)
         first = json.loads(group.broadcast_bytes(json.dumps(checksums).encode()))
         shared = [key for key in checksums if not group.is_rank_zero and checksums[key] == first.get(key)]
         is_plain = not group.all_reduce_max([not self._is_plain])[0]
 
-        def write(directory: Path) -> None:
-            _write_record(directory, group.rank, record, shared)
+        def write(locate: Locate) -> None:
+            _write_record(locate, group.rank, record, shared)
             if self.has_own_tensors or (self.is_sharded and not is_plain):
-                self._write_tensors(directory, group.rank, at_sync_point=at_sync_point)
+                self._write_tensors(locate, group.rank, at_sync_point=at_sync_point)
             elif group.is_rank_zero and not is_plain:
-                self._write_tensors(directory, "all", at_sync_point=at_sync_point)
+                self._write_tensors(locate, "all", at_sync_point=at_sync_point)
 
         return write
 
@@ -269,7 +290,7 @@ class CheckedState:
             self.optimizers is None or not self.is_testable or (not self._adds_optimizers and self.optimizers.is_plain)
         )
 
-    def _write_tensors(self, directory: Path, owner: int | str, *, at_sync_point: bool = False) -> None:
+    def _write_tensors(self, locate: Locate, owner: int | str, *, at_sync_point: bool = False) -> None:
         assert self.optimizers is not None
         weights = {} if self.are_replicas_equal else self._roots.list_weights()
         packed = PackedShard({
@@ -277,7 +298,7 @@ class CheckedState:
             "weights": {name: list_dense_parts(tensor) for name, tensor in weights.items()},
         })  # fmt: skip
         label = Label(0, tensor_bytes=packed.tensor_bytes, total_bytes=packed.total_bytes)
-        ShardBuffer(directory / TENSORS_FILE.format(owner), os.O_WRONLY | os.O_CREAT).write(packed, label, lambda: None)
+        ShardBuffer(locate(TENSORS_FILE.format(owner)), os.O_WRONLY | os.O_CREAT).write(packed, label, lambda: None)
 
     def write_all_ranks(self, directory: Path, states: Sequence[RankState], rank: int, revision: int) -> None:
         """Write the records of all ranks after `roll_back`. Raises RecoveryError if only a lost rank had some value."""
@@ -287,9 +308,10 @@ class CheckedState:
         for owner, record in enumerate(records):
             if record.export.missing:
                 raise RecoveryError(f"only rank {owner} had its value of {summarize_names(record.export.missing)}")
-            _write_record(directory, owner, record, record.export.list_shared(records[0].export) if owner else [])
+            shared = record.export.list_shared(records[0].export) if owner else []
+            _write_record(directory.joinpath, owner, record, shared)
         if not self._is_plain:
-            self._write_tensors(directory, "all")
+            self._write_tensors(directory.joinpath, "all")
 
     def confirm_checkpoint(self, directory: Path, rank: int, *, is_resized: bool, allows_changes: bool) -> None:
         """Restore the tracked state from a checkpoint, and check what the client has loaded from it.
@@ -311,18 +333,19 @@ class CheckedState:
         export = record.export
         if is_resized or record.layout != self._layout or (allows_changes and record.job_uid != self._job_uid):
             export = replace(export, checksums={}, constants={})
-        if (path := find_tensors_file(directory, rank, is_resized=is_resized)) is not None:
+        if self._roots.is_tracked and (path := find_tensors_file(directory, rank, is_resized=is_resized)) is not None:
             self._load_tensors(ShardBuffer(path, os.O_RDONLY).read())
         self._load_record(record, export)
         if record.layout != self._layout:
             self._checks.add_unchecked("the weights and the optimizer state, which were saved in another layout")
             return
         self._check_weights(record, first)
+        is_optimizer_equal = self._check_client(record, allows_changes=allows_changes)
         if names := find_differences(record.optimizer, self._checksum_optimizers()):
             self._checks.add_not_restored(f"the optimizer state of {summarize_names(names)}")
-        elif self._roots.is_opaque and not record.optimizer:
+        elif self._roots.is_tracked and self._roots.is_opaque and not record.optimizer:
             self._checks.add_unchecked("the sharded optimizer state")
-        else:
+        elif is_optimizer_equal:
             self._checks.add_passed(Check.OPTIMIZER)
 
     def _load_tensors(self, saved: Mapping[str, Any]) -> None:
@@ -337,6 +360,16 @@ class CheckedState:
             raise StateMismatchError(
                 f"the optimizers in the checkpoint do not fit those of the script ({error})"
             ) from error
+
+    def _check_client(self, record: StateRecord, *, allows_changes: bool) -> bool:
+        """Compare the state that the client has loaded itself, and return whether its optimizers are equal."""
+        live = digest_state(self._roots.read_state()) if record.client else {}
+        names = [name for name in find_differences(record.client, live) if name in live or not allows_changes]
+        if wrong := [name for name in names if name.startswith(f"{MODEL_KEY}.")]:
+            raise StateMismatchError(f"after loading, the values of {summarize_names(wrong)} are not the saved ones")
+        if names:
+            self._checks.add_not_restored(summarize_names(names))
+        return not any(name.startswith("optimizer.") for name in names)
 
     def _check_weights(self, record: StateRecord, first: StateRecord) -> None:
         live = _checksum_values(self._roots.list_weights())
@@ -368,11 +401,11 @@ def _checksum_values(values: Mapping[str, Tensor]) -> dict[str, str]:
     return dict(zip(values, compute_checksums([list_dense_parts(value) for value in values.values()]), strict=True))
 
 
-def _write_record(directory: Path, rank: int, record: StateRecord, shared: list[str]) -> None:
+def _write_record(locate: Locate, rank: int, record: StateRecord, shared: list[str]) -> None:
     """Write a record without the `shared` values, which are in that of rank zero."""
     packed = pack_state(record.state_dict(shared), sys.maxsize)
     assert packed is not None
-    (directory / RECORD_FILE.format(rank)).write_bytes(view_bytes(packed))
+    locate(RECORD_FILE.format(rank)).write_bytes(view_bytes(packed))
 
 
 def _read_record(directory: Path, rank: int, first: StateRecord | None) -> StateRecord | None:

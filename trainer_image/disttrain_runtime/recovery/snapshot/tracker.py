@@ -92,6 +92,10 @@ class StateRoots:
         is_sharded: Whether the ranks hold different parts of the models or of the optimizers.
         has_modes: Whether `module.training` and `requires_grad` are part of the state.
         is_restored: Returns whether the client restores an iterator.
+        is_tracked: Whether `models` and the optimizers are given. Otherwise the client rolls back all of its state.
+        read_state: Returns nested state that the client itself rolls back, saves and loads, so that it is only
+            compared. A difference under the key "model" rejects the source of the state.
+        describe_layout: Returns what the result of `read_state` depends on, such as the partition of the model.
     """
 
     models: Mapping[str, nn.Module]
@@ -102,11 +106,14 @@ class StateRoots:
     is_sharded: bool = False
     has_modes: bool = True
     is_restored: Callable[[object], bool] = lambda _: False
+    is_tracked: bool = True
+    read_state: Callable[[], Mapping[str, Any]] = dict
+    describe_layout: Callable[[], str] = str
 
     @property
     def is_opaque(self) -> bool:
-        """Whether something other than FSDP2 has sharded the models. They are then not entered."""
-        return self.is_sharded and not any(map(is_fully_sharded, self.models.values()))
+        """Whether the models are not entered, as when something other than FSDP2 has sharded them."""
+        return not self.is_tracked or (self.is_sharded and not any(map(is_fully_sharded, self.models.values())))
 
     def list_weights(self) -> dict[str, Tensor]:
         """Return the parameters, under FSDP2 the sharded ones, and the persistent buffers. No hook runs."""

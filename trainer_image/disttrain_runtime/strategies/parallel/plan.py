@@ -26,7 +26,7 @@ from disttrain_contract.strategy import StrategyConfig
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.mesh import DP_SHARD
 from disttrain_runtime.errors import TaskError
-from disttrain_runtime.recovery.consistency import require_finite
+from disttrain_runtime.recovery.weights import require_finite
 from disttrain_runtime.strategies.batch_norm import BatchNormCheck
 from disttrain_runtime.strategies.hooks import StrategyHooks
 from disttrain_runtime.strategies.materialize.materializer import Materializer
@@ -319,11 +319,6 @@ class ShardedPlan(ParallelPlan):
     @abstractmethod
     def num_shards(self) -> int:
         """The number of ranks of the current group that hold one replica together."""
-
-    @property
-    def needs_lockstep(self) -> bool:
-        """Whether no rank of the current group may commit a step before all ranks can."""
-        return True
 
     @abstractmethod
     def _shard_model(self, model: nn.Module) -> ModelShard:

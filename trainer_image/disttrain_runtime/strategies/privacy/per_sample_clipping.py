@@ -21,7 +21,7 @@ from typing_extensions import override
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.stall import Phase
 from disttrain_runtime.errors import TaskError, classify_failure
-from disttrain_runtime.recovery.consistency import require_finite
+from disttrain_runtime.recovery.weights import require_finite
 from disttrain_runtime.strategies.blocks import is_recomputing
 from disttrain_runtime.strategies.parallel.plan import ParallelPlan
 from disttrain_runtime.strategies.privacy.validation import check_buffers_unchanged

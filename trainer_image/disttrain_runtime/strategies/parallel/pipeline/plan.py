@@ -31,7 +31,7 @@ from disttrain_contract.strategy import NONE
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.mesh import DATA, DP_SHARD, STAGE, TENSOR, Mesh, get_coordinate
 from disttrain_runtime.errors import TaskError
-from disttrain_runtime.recovery.consistency import require_finite
+from disttrain_runtime.recovery.weights import require_finite
 from disttrain_runtime.strategies.blocks import apply_activation_checkpointing
 from disttrain_runtime.strategies.compression import make_half_cast
 from disttrain_runtime.strategies.microbatch import Microbatch, split_batch
@@ -134,13 +134,6 @@ class Pipeline(ShardedPlan):
     def num_shards(self) -> int:
         fsdp_size = self._mesh.get_group(self._fsdp_axes[-1]).size() if self._fsdp_axes else 1
         return fsdp_size * self._options.stages * self._options.tensor
-
-    @property
-    @override
-    def needs_lockstep(self) -> bool:
-        # With one replica, a lost rank sends all ranks back to their buddy copies anyway. Without lockstep, late stages
-        # can update while early ones are still in their backward passes.
-        return self.group.world_size > self.num_shards
 
     @property
     @override

@@ -1,17 +1,16 @@
 """Verifies a checkpoint in the runtime's own format and turns its files into a state dict.
 
-Each file is read once and kept in memory, so the bytes that are loaded are exactly the bytes that were verified. For a
-sharded model, which may not fit into one rank, the tensors stay on the volume instead (see `lazy`). `loading` calls
-this module on rank 0.
+Rank zero verifies the files as streams, so the volume is hashed once and the ranks cannot reach different conclusions.
+The tensors stay on the volume until a rank reads them (see `lazy`).
 """
 
 from __future__ import annotations
 
 import hashlib
 import json
+import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -19,13 +18,14 @@ from torch import Tensor
 
 from disttrain_contract.checkpoint_files import (
     FROZEN_PREFIX,
+    RECORD_PREFIX,
     SHARD_KEY_PREFIX,
     STATIC_PREFIX,
     STRUCTURE_PREFIX,
     name_digests_file,
+    name_frozen_file,
     parse_tensor_file_name,
 )
-from disttrain_runtime.checkpoint.lazy import LazyTensor, VerifiedFile, digest_blocks
 from disttrain_runtime.checkpoint.manifest import (
     ExpectedCheckpoint,
     FileEntry,
@@ -34,33 +34,23 @@ from disttrain_runtime.checkpoint.manifest import (
     Manifest,
     RejectedError,
     UnreadableError,
+    VerifiedCheckpoint,
     check,
 )
-from disttrain_runtime.checkpoint.slices import merge_shards
-from disttrain_runtime.checkpoint.snapshot import STRUCTURE
+from disttrain_runtime.checkpoint.task.lazy import LazyTensor, VerifiedFile, digest_blocks, read_tensors
+from disttrain_runtime.checkpoint.task.slices import merge_shards
 from disttrain_runtime.checkpoint.volume import CheckpointReader
+from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import StorageError
 from disttrain_runtime.serialization.frozen import FrozenTensors, select_equal
 from disttrain_runtime.serialization.structure import unflatten_state
 from disttrain_runtime.serialization.tensor_file import parse
 
-
-@dataclass(frozen=True, slots=True)
-class VerifiedCheckpoint:
-    """The manifest, its digest and the file contents of a checkpoint that passed all checks."""
-
-    manifest: Manifest
-    digest: str
-    files: Mapping[str, bytes]
-    """The contents of the files that were read. For a lazy checkpoint, a tensor file has its block digests instead."""
+logger = logging.getLogger(__name__)
 
 
-def verify(
-    path: Path, step: int, expected: ExpectedCheckpoint, frozen: FrozenTensors | None = None
-) -> VerifiedCheckpoint:
-    """Read and verify one checkpoint. Static files, and files that the manifest does not list, are ignored.
-
-    The file of an entry's frozen parameters is not read if `frozen` has the same values, so it may even be damaged.
+def verify(path: Path, step: int, expected: ExpectedCheckpoint) -> VerifiedCheckpoint:
+    """Verify one checkpoint, and keep the digests of its blocks. Static files and unlisted ones are ignored.
 
     Raises:
         RejectedError: The checkpoint is damaged, unreadable or does not match `expected`.
@@ -69,67 +59,58 @@ def verify(
         manifest, digest = reader.read_manifest()
         check(manifest, expected, step)
         plain, shared = _split_entries(manifest)
-        files = {entry.name: read_entry(reader, entry) for entry in plain}
-        with _convert_content_errors():
-            reused = _select_frozen(files, frozen or {})
-        with _convert_frozen_errors():
-            files |= {e.name: read_entry(reader, e) for e in shared if parse_tensor_file_name(e.name) not in reused}
-    with _convert_content_errors():
-        _check_model_tensors(assemble(files.items(), reused), manifest.fingerprint)
-    return VerifiedCheckpoint(manifest, digest, files)
-
-
-def verify_lazily(path: Path, step: int, expected: ExpectedCheckpoint) -> VerifiedCheckpoint:
-    """Verify one checkpoint for `assemble_lazily`, without keeping its tensors. Raises like `verify`."""
-    with CheckpointReader(path) as reader:
-        manifest, digest = reader.read_manifest()
-        check(manifest, expected, step)
-        plain, shared = _split_entries(manifest)
-        files = {e.name: (digest_blocks if parse_tensor_file_name(e.name) else read_entry)(reader, e) for e in plain}
+        files = {e.name: (read_entry if e.name.endswith(".json") else digest_blocks)(reader, e) for e in plain}
         with _convert_frozen_errors():
             files |= {entry.name: digest_blocks(reader, entry) for entry in shared}
+    files = {name: data for name, data in files.items() if not name.startswith(RECORD_PREFIX)}
     with _convert_content_errors():
         sizes = {entry.name: entry.bytes for entry in manifest.files}
-        _check_model_tensors(assemble_lazily(path, files.items(), sizes), manifest.fingerprint)
+        _check_model_tensors(_assemble_lazily(path, files, sizes, {}), manifest.fingerprint)
     return VerifiedCheckpoint(manifest, digest, files)
 
 
-def _select_frozen(files: Mapping[str, bytes], frozen: FrozenTensors) -> dict[str, dict[str, Tensor]]:
-    """Return the entries of `frozen` that can replace their frozen file in a checkpoint, given its other files.
+def read_checkpoint(
+    path: Path, verified: VerifiedCheckpoint | None, group: Group, frozen: FrozenTensors
+) -> dict[str, Any]:
+    """Return the entries of all ranks, with a `LazyTensor` for each tensor that has dimensions. Collective.
 
-    Raises:
-        ValueError: A file of digests is malformed.
+    Args:
+        path: Where this rank finds the checkpoint.
+        verified: The result of `verify` on rank zero, and None on the others.
+        group: The ranks.
+        frozen: This rank's frozen parameters. They take the place of a file that has the same values.
     """
+    header = verified and [list(verified.files), {entry.name: entry.bytes for entry in verified.manifest.files}]
+    names, sizes = json.loads(group.broadcast_bytes(json.dumps(header).encode()))
+    files = {name: group.broadcast_bytes(verified.files[name] if verified else None) for name in names}
     reused = {}
-    for key, tensors in frozen.items():
-        if name_digests_file(key) in files and (equal := select_equal(tensors, parse_digests(files, key))):
+    for key in (key for key in frozen if name_digests_file(key) in files):
+        if equal := select_equal(frozen[key], json.loads(files[name_digests_file(key)])):
             reused[key] = equal
-    return reused
+            del files[name_frozen_file(key)]
+        elif group.is_rank_zero:
+            logger.warning("The model's frozen parameters differ from those of the checkpoint, which replace them.")
+    return dict(read_tensors(_assemble_lazily(path, files, sizes, reused), only_scalars=True))
 
 
-def parse_digests(files: Mapping[str, bytes], key: str) -> dict[str, str]:
-    """Return the digests of an entry's frozen parameters. Raises ValueError if they are malformed."""
-    try:
-        return dict(json.loads(files[name_digests_file(key)]).items())
-    except (AttributeError, RecursionError) as error:
-        raise ValueError(f"{name_digests_file(key)} is not a JSON object") from error
-
-
-def assemble(files: Iterable[tuple[str, bytes]], frozen: FrozenTensors | None = None) -> dict[str, Any]:
+def assemble(files: Iterable[tuple[str, bytes]]) -> dict[str, Any]:
     """Build the full state dict from the (name, contents) pairs of a sharded or unsharded checkpoint.
 
-    `files` is consumed lazily, so a generator keeps only one raw tensor file in memory at a time. `frozen` takes the
-    place of the frozen files that are not among them.
+    `files` is consumed lazily, so a generator keeps only one raw tensor file in memory at a time.
 
     Raises:
         ValueError: The files are malformed or inconsistent.
     """
-    return _assemble(files, lambda _, data: parse(data), frozen or {})
+    return _assemble(files, lambda _, data: parse(data), {})
 
 
-def assemble_lazily(path: Path, files: Iterable[tuple[str, bytes]], sizes: Mapping[str, int]) -> dict[str, Any]:
-    """Build the full state dict with a `LazyTensor` for each tensor, from the files of `verify_lazily`."""
-    return _assemble(files, lambda name, blocks: VerifiedFile(path / name, sizes[name], blocks).list_tensors(), {})
+def _assemble_lazily(
+    path: Path, files: Mapping[str, bytes], sizes: Mapping[str, int], frozen: FrozenTensors
+) -> dict[str, Any]:
+    def list_tensors(name: str, blocks: bytes) -> dict[str, LazyTensor]:
+        return VerifiedFile(path / name, sizes[name], blocks).list_tensors()
+
+    return _assemble(files.items(), list_tensors, frozen)
 
 
 def _assemble(
@@ -143,7 +124,7 @@ def _assemble(
         elif name.startswith(STRUCTURE_PREFIX):
             structures.append(data)
     if not structures:
-        raise ValueError(f"{STRUCTURE} is missing")
+        raise ValueError(f"{STRUCTURE_PREFIX}.json is missing")
     state = {key: value for data in structures for key, value in unflatten_state(data, tensors).items()}
     shard_keys = sorted((key for key in state if key.startswith(SHARD_KEY_PREFIX)), key=lambda key: (len(key), key))
     return merge_shards([state.pop(key) for key in shard_keys]) | state

@@ -26,13 +26,13 @@ from typing import TYPE_CHECKING, Any
 import torch
 import torch.distributed as dist
 
-from disttrain_runtime.checkpoint.memory_file import FILES_PER_RANK, MAX_ATTEMPTS, Label, RankFile, StateKey
+from disttrain_runtime.checkpoint.memory_file import FILES_PER_RANK, MAX_ATTEMPTS, OWN_SHARD, Label, RankFile, StateKey
 from disttrain_runtime.distributed.background import BackgroundTransfer
 from disttrain_runtime.distributed.group import Group
-from disttrain_runtime.recovery.exchange import list_held_ranks
-from disttrain_runtime.recovery.memory_budget import KEEP_FRACTION, RankMemory, describe_shortage
+from disttrain_runtime.recovery.memory.budget import KEEP_FRACTION, RankMemory, describe_shortage
+from disttrain_runtime.recovery.memory.exchange import list_held_ranks
+from disttrain_runtime.recovery.memory.shard_buffer import PackedShard, ShardBuffer
 from disttrain_runtime.recovery.rank_state import from_bytes, to_bytes
-from disttrain_runtime.recovery.shard_buffer import PackedShard, ShardBuffer
 from disttrain_runtime.system.memory import find_memory_cgroup, read_memory_limits
 
 if TYPE_CHECKING:
@@ -144,10 +144,13 @@ class PodMemory:
             if (label := buffer.label) is not None and (is_rejected or label.attempts >= MAX_ATTEMPTS):
                 buffer.label = None
 
-    def start_fetch(self, group: Group) -> Label | None:
+    def start_fetch(self, group: Group, num_shards: int = 1) -> Label | None:
         """Start fetching the newest complete state, and return its version. Collective.
 
         Further calls in the same process group only return the version. All other copies are dropped.
+
+        Args:
+            num_shards: How many shards a state must have that a group of another size has left.
         """
         world = dist.group.WORLD  # A single rank may have none.
         if world is not None and self._world is not None and self._world() is world:
@@ -156,7 +159,12 @@ class PodMemory:
         if self._transfer is not None:  # The script has replaced its process group.
             self._transfer.cancel()
             self._transfer = None
-        labels = [b.label for b in self.own_buffers if b.label and b.label.world_size in (0, group.world_size)]
+        labels = [
+            label
+            for buffer in self.own_buffers
+            if (label := buffer.label) and label.shard != OWN_SHARD
+            if (label.world_size == group.world_size if label.world_size else label.num_shards == num_shards)
+        ]
         sizes = [[key, len(state)] for key, state in self.rank_file.states.items()]
         new_id = random.SystemRandom().getrandbits(GROUP_ID_BITS)
         own = [bool(self.own_buffers), new_id, list(map(astuple, labels)), sizes]
@@ -169,13 +177,24 @@ class PodMemory:
         self.loss = _describe_loss(inventory, states) if self.is_available and plan is None else ""
         self._version = plan.version if plan is not None else None
         for buffer in self.own_buffers:
-            if buffer.label is None or buffer.label.version != self._version:
+            if not self._is_wanted(buffer.label):
                 buffer.release()
         if plan is not None and plan.state_transfers:
             self._fetch_states(plan, states, group.open_channel())
         if plan is not None and plan.sources:
             self._transfer = BackgroundTransfer(self._list_transfers(plan, group.open_channel()))
         return self._version
+
+    def _is_wanted(self, label: Label | None) -> bool:
+        if label is None or (version := self._version) is None:
+            return False
+        if label.shard == OWN_SHARD:  # It does not change between the sync points of one step.
+            return (label.group, label.step) == (version.group, version.step)
+        return label.version == version
+
+    def read_own_shard(self) -> dict[str, Any]:
+        """Return what the previous process in this place has left as `OWN_SHARD` for the state of `load`, if any."""
+        return next((b.read() for b in self.own_buffers if (x := b.label) and x.shard == OWN_SHARD), {})
 
     def _fetch_states(self, plan: FetchPlan, sizes: Sequence[Mapping[StateKey, int]], channel: Group) -> None:
         """Make this rank's small transfers. All ranks go through them in the same order, so none waits in a cycle."""

@@ -1,7 +1,7 @@
 """Tensors that stay in the files of a checkpoint until a rank reads the region that it holds.
 
-A sharded model may not fit into one rank, so its checkpoint is not broadcast. Rank zero verifies the files as streams,
-and sends the others a digest of each block. They compare what they read with those, so that here too the loaded bytes
+A sharded model may not fit into one rank, so a checkpoint is not broadcast. Rank zero verifies the files as streams,
+and sends the others a digest of each block. They compare what they read with those, so that the loaded bytes
 are exactly the verified ones, even if another node sees a stale or damaged copy of a file.
 """
 

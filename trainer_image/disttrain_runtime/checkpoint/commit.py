@@ -1,7 +1,7 @@
-"""Writes a snapshot to the volume, commits it under the fence and applies retention. Does not import torch.
+"""Commits a draft under the fence and applies retention. Does not import torch.
 
 A commit writes and fsyncs the files and the manifest in a draft directory, and then renames that directory while
-holding the fence's lock. This normally runs in the writer process (`writer_main`).
+holding the fence's lock.
 """
 
 from __future__ import annotations
@@ -18,26 +18,10 @@ from pathlib import Path
 from disttrain_contract.messages import Checkpoint
 from disttrain_contract.paths import MANIFEST
 from disttrain_runtime.checkpoint.fence import Fence
-from disttrain_runtime.checkpoint.manifest import (
-    CheckpointMetadata,
-    FileEntry,
-    Manifest,
-    RejectedError,
-    UnreadableError,
-    encode,
-)
+from disttrain_runtime.checkpoint.manifest import Manifest, RejectedError, UnreadableError, encode
 from disttrain_runtime.checkpoint.read_back import ReadBackVerifier, is_verified
 from disttrain_runtime.checkpoint.retention import select_expired
-from disttrain_runtime.checkpoint.sharded import (
-    ShardError,
-    count_shards,
-    delete_receipts,
-    merge_receipts,
-    write_receipt,
-    write_shard_files,
-)
-from disttrain_runtime.checkpoint.sharing import FileWriter, count_linked_bytes
-from disttrain_runtime.checkpoint.snapshot import Snapshot
+from disttrain_runtime.checkpoint.sharing import count_linked_bytes
 from disttrain_runtime.checkpoint.volume import Volume
 from disttrain_runtime.errors import FencedError, StorageError
 from disttrain_runtime.system.durable import sync_directory, write_file
@@ -65,91 +49,6 @@ class CommittedCheckpoint:
     bytes: int
 
 
-def write_checkpoint(
-    volume: Volume, fence: Fence, snapshot: Snapshot, metadata: CheckpointMetadata, writer: FileWriter | None = None
-) -> CommittedCheckpoint:
-    """Write and commit an unsharded checkpoint. On failure, the draft is removed.
-
-    Raises:
-        OSError: The volume is full, read-only or failing.
-        FencedError: A newer incarnation has claimed the directory.
-        RejectedError: The checkpoint would replace one of the same step, but did not read back correctly.
-    """
-    draft = volume.create_draft(metadata.step)
-    writer = writer or FileWriter()
-    with _discard_on_error(volume, draft):
-        entries = [writer.write(draft, name, file) for name, file in snapshot.files.items()]
-        return commit_draft(volume, fence, draft, _build_manifest(metadata, fence, entries))
-
-
-def write_shard(
-    draft: Path,
-    shard: int,
-    snapshot: Snapshot,
-    metadata: CheckpointMetadata,
-    fence: Fence,
-    writer: FileWriter | None = None,
-) -> int:
-    """Write one shard and its receipt, and return the shard's size in bytes. Raises OSError."""
-    entries = write_shard_files(draft, shard, snapshot, writer or FileWriter())
-    write_receipt(draft, shard, _build_manifest(metadata, fence, entries))
-    return sum(entry.bytes for entry in entries)
-
-
-def commit_sharded(volume: Volume, fence: Fence, draft: Path) -> CommittedCheckpoint:
-    """Commit a sharded draft. Raises ShardError if a shard is missing, and otherwise fails like `write_checkpoint`."""
-    try:
-        return commit_draft(volume, fence, draft, merge_receipts(draft))
-    except Exception:
-        _discard_sharded_draft(volume, fence, draft)
-        raise
-
-
-def commit_orphaned_drafts(volume: Volume, fence: Fence) -> list[CommittedCheckpoint]:
-    """Commit sharded drafts that were written completely but never committed. Call this before a restore.
-
-    Only drafts of this job that are newer than every checkpoint are committed. Other sharded drafts are deleted.
-
-    Raises:
-        OSError: A draft cannot be committed and there is no other checkpoint. The draft is left in place.
-        FencedError: A newer incarnation has claimed the directory.
-    """
-    committed = []
-    for draft in volume.list_drafts():
-        if count_shards(draft) is None:
-            continue
-        try:
-            manifest = merge_receipts(draft)
-            if manifest.job_uid == fence.holder.job_uid and manifest.step > max(volume.steps(), default=-1):
-                committed.append(commit_draft(volume, fence, draft, manifest))
-                continue
-        except ShardError:
-            pass
-        except OSError:
-            if not volume.steps():
-                raise
-            continue  # Training resumes from an older checkpoint. The draft stays until the next commit.
-        _discard_sharded_draft(volume, fence, draft)
-    return committed
-
-
-def _discard_sharded_draft(volume: Volume, fence: Fence, draft: Path) -> None:
-    """Delete a sharded draft, unless the fence was lost: the new holder may be committing it."""
-    with suppress(OSError, FencedError):
-        with fence.locked(write_claim=False):  # A lazy claim may need the space that this frees.
-            trash = volume.move_to_trash(draft)
-        volume.try_discard(trash)
-
-
-@contextmanager
-def _discard_on_error(volume: Volume, draft: Path) -> Iterator[None]:
-    try:
-        yield
-    except Exception:
-        volume.try_discard(draft)
-        raise
-
-
 def make_checkpoint_event(committed: CommittedCheckpoint, incarnation: int, began: float) -> Checkpoint:
     """Return the event that reports a commit. `began` is the start of the save on the monotonic clock."""
     return Checkpoint(
@@ -174,8 +73,6 @@ def commit_draft(volume: Volume, fence: Fence, draft: Path, manifest: Manifest) 
         ReadBackVerifier().try_verify(draft, manifest.step)
     with fence.locked():
         volume.commit(draft, manifest.step)
-    with suppress(OSError):
-        delete_receipts(volume.path(manifest.step))  # Until now, another rank could have needed them to commit.
     return CommittedCheckpoint(manifest.step, digest, volume.path(manifest.step), size)
 
 
@@ -271,22 +168,6 @@ def describe_os_error(error: OSError, volume: Volume) -> str:
             )
         case _:
             return f"the checkpoint volume at {directory} failed ({error.strerror or error}): check {name_storage()}"
-
-
-def _build_manifest(metadata: CheckpointMetadata, fence: Fence, entries: list[FileEntry]) -> Manifest:
-    return Manifest(
-        job=metadata.job,
-        job_uid=fence.holder.job_uid,
-        incarnation=fence.holder.incarnation,
-        step=metadata.step,
-        world_size=metadata.world_size,
-        epoch=metadata.epoch,
-        position=metadata.position,
-        sampling=metadata.sampling,
-        fingerprint=metadata.fingerprint,
-        files=tuple(entries),
-        is_from_survivor=metadata.is_from_survivor,
-    )
 
 
 def _format_free_space(directory: Path) -> str:

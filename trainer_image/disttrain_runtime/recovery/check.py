@@ -1,4 +1,4 @@
-"""`Protection`: finds out what a recovery would restore while there is no failure, and chooses how to keep it.
+"""Check: `Protection` finds out what a recovery would restore while there is no failure, and chooses how to keep it.
 
 The ranks review their state together after the first steps of a process, and then periodically. They test that it can
 be saved and loaded, and compare it between the replicas instead of assuming that it is equal. What differs, and is too
@@ -10,27 +10,29 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, NoReturn
 
 import xxhash
 
 from disttrain_contract.messages import RecoveryMode
-from disttrain_runtime.checkpoint.framework import FrameworkCheckpoints
+from disttrain_runtime.checkpoint.manager import CheckpointManager
 from disttrain_runtime.distributed.group import Group
-from disttrain_runtime.errors import InexactRecoveryError, RecoveryError
+from disttrain_runtime.errors import DivergedError, InexactRecoveryError, NonFiniteError, PeerGoneError, RecoveryError
 from disttrain_runtime.rank.checks import Check
 from disttrain_runtime.rank.runtime import RankRuntime
-from disttrain_runtime.recovery.buddy import COPIES_OFF, BuddyCopies
 from disttrain_runtime.recovery.client import SessionClient, TrainingCall
 from disttrain_runtime.recovery.comparison import start_comparison
-from disttrain_runtime.recovery.consistency import MAX_TIME_FRACTION, digest_tensors
-from disttrain_runtime.recovery.copies import MemoryCopies
 from disttrain_runtime.recovery.history import DIVERGENCE
+from disttrain_runtime.recovery.keep import ROWS_PER_RANK, StepPhase, StepProtocol
+from disttrain_runtime.recovery.memory.buddy import COPIES_OFF, RANK_STATE, BuddyCopies
+from disttrain_runtime.recovery.memory.copies import MemoryCopies
 from disttrain_runtime.recovery.snapshot.records import CheckedState
 from disttrain_runtime.recovery.status import CallStatus
-from disttrain_runtime.recovery.steps import ROWS_PER_RANK, StepPhase, StepProtocol
+from disttrain_runtime.recovery.weights import WeightChanges, digest_tensors, find_minority
 from disttrain_runtime.serialization.digests import digest_state
 
+MAX_TIME_FRACTION = 0.004
+"""The fraction of the time that periodic reviews may take."""
 FIRST_REVIEWS = (1, 2, 4, 8)
 """The steps of a process after which it always reviews its state."""
 _WEIGHTS, _RATES, _OPTIMIZER = "weights", "learning rates", "optimizer state"
@@ -42,6 +44,7 @@ class Protection:
 
     Attributes:
         client: The training call, once it runs.
+        changes: Whether the weights of a `Task` still change.
     """
 
     client: SessionClient
@@ -51,7 +54,7 @@ class Protection:
         runtime: RankRuntime,
         group: Group,
         call: TrainingCall,
-        checkpoints: FrameworkCheckpoints,
+        checkpoints: CheckpointManager,
         state: CheckedState,
         copies: MemoryCopies,
         steps: StepProtocol,
@@ -59,14 +62,18 @@ class Protection:
     ) -> None:
         self._runtime = runtime
         self._group = group
+        self._call = call
         self._is_sharded = call.is_sharded
+        self.changes = WeightChanges()
         self._checkpoints = checkpoints
         self._state = state
         self._copies = copies
         self._steps = steps
         self._status = status
         self._obstacle = call.obstacle
-        self._is_wanted = group.world_size > 1 and runtime.config.run.in_process_recovery
+        # A single rank has no peer whose failure it could survive, but its group may grow.
+        self._may_grow = call.is_task and runtime.config.run.elastic
+        self._is_wanted = (group.world_size > 1 or self._may_grow) and runtime.config.run.recovers_from_memory
         self._num_shards = group.world_size if call.is_sharded else 1
         self._next_review = 0.0
         self._problems: dict[str, None] = {}
@@ -92,9 +99,10 @@ class Protection:
 
     @property
     def waits_for_restart(self) -> bool:
-        """Whether the agent keeps this process after a failure, because it could leave a whole model at any moment."""
-        is_whole = not (self._is_sharded or self._copies.is_active or self._steps.has_early_updates)
-        return is_whole and self.mode is RecoveryMode.MEMORY
+        """Whether the agent keeps this process after a failure, because any group could go on from what it leaves."""
+        is_portable = not self._is_sharded or self._call.num_shards is not None
+        can_leave = is_portable and not (self._copies.is_active or self._steps.has_early_updates)
+        return can_leave and self.mode is RecoveryMode.MEMORY
 
     def announce(self) -> None:
         """Tell the agent the present mode."""
@@ -103,9 +111,12 @@ class Protection:
     def start(self, *, captures_each_step: bool) -> None:
         """Choose what is kept in each step, once the state is tracked. Collective."""
         keeps_snapshots = self._is_wanted and not self._obstacle
+        self._num_shards = self._call.num_shards or self._num_shards
         if (buddies := self._copies.buddies) is not None:
             self._num_shards = self.client.count_shards(self._group.world_size)
-            buddies.join(self._group, self._num_shards)
+            buddies.join(self._group, self._num_shards, may_grow=self._may_grow)
+        elif self._call.is_task and not self._runtime.is_supervised:
+            keeps_snapshots = False  # Without an agent, nothing outlives a failure.
         elif keeps_snapshots:
             self.note_no_memory("the ranks were not started by the agent or by a shell")
         if self._is_sharded:
@@ -143,10 +154,12 @@ class Protection:
         self.announce()
 
     def _list_state(self) -> Mapping[str, Any]:
-        # A framework's whole state may be costly to assemble, but a shard can leave out frozen weights.
-        point = self._steps.sync_point
-        weights = self.client.state_dict(point) if self._is_sharded and point is not None else None
-        return {"state": self._state.list_tensors(weights), "snapshot": point and point.snapshot}
+        # A framework's whole state may be costly to assemble, but a shard and a task can leave out frozen weights.
+        if (point := self._steps.sync_point) is None:
+            return {"state": self._state.list_tensors()}
+        weights = self.client.state_dict(point) if self._is_sharded or self._call.is_task else None
+        own = self.client.rank_state_dict(point)
+        return {"state": self._state.list_tensors(weights), "snapshot": point.snapshot, RANK_STATE: own}
 
     def _keep_as_shards(self, reason: str, buddies: BuddyCopies | None) -> None:
         """Replace the exchange in each step by copies of each rank's whole state. Collective."""
@@ -228,27 +241,36 @@ class Protection:
         state = self._state
         steps = self._steps
         checks = self._runtime.checks
-        weights = self.client.list_weights() if self._num_shards < self._group.world_size else ()
+        has_replicas = self._num_shards < self._group.world_size
+        weights = self.client.list_weights() if has_replicas or self._call.is_task else ()
+        digest, is_finite = digest_tensors(weights)
+        weights = weights if has_replicas else ()
         checksums: dict[str, object] = {}
         if weights and state.optimizers is not None:
             checksums[_RATES] = _hash(digest_state(state.optimizers.list_learning_rates()))
             checksums[_OPTIMIZER] = _hash(state.optimizers.compute_checksums())
         if weights:
-            checksums[_WEIGHTS] = digest_tensors(weights)[0]
-        numbers = [steps.history.has(steps.step, DIVERGENCE), *requests]
+            checksums[_WEIGHTS] = digest
+        numbers = [steps.history.has(steps.step, DIVERGENCE), not is_finite, self.changes.is_new(digest), *requests]
         agreed = start_comparison(self._group, numbers, checksums, self._num_shards)()
-        has_returned, *answers = agreed.numbers
+        has_returned, is_not_finite, is_new, *answers = agreed.numbers
+        self.changes.add(steps.step, is_new=bool(is_new))
+        if self._call.is_task and is_not_finite:
+            raise NonFiniteError(
+                f"parameters are NaN or infinite after step {steps.step}{' on another rank' if is_finite else ''}. "
+                "Lower the learning rate, clip gradients, or inspect the data of this step"
+            )
         if names := " and ".join(sorted(agreed.differing - {_OPTIMIZER})):
             checks.remove_passed(Check.REPLICAS)
             if state.are_replicas_equal:
                 problem = f"the {names} differ between the ranks after step {steps.step}"
-                self._handle_divergence(problem, is_final=is_final, has_returned=bool(has_returned))
+                self._handle_divergence(problem, digest, is_final=is_final, has_returned=bool(has_returned))
             state.are_replicas_equal = False
         elif weights:
             checks.add_passed(Check.REPLICAS)
         return answers, agreed.differing
 
-    def _handle_divergence(self, problem: str, *, is_final: bool, has_returned: bool) -> None:
+    def _handle_divergence(self, problem: str, digest: int, *, is_final: bool, has_returned: bool) -> None:
         """Return to an earlier state once. If the replicas then differ again, that is what the program does."""
         steps = self._steps
         checks = self._runtime.checks
@@ -256,6 +278,8 @@ class Protection:
         if is_first_step and not is_final and checks.is_pending and self._copies.is_from_replica:
             self._copies.forget_step(steps, is_source_kept=True)
             raise RecoveryError(problem)
+        if self._call.is_task:
+            self._fail_minority(digest)
         can_return = self._checkpoints.is_enabled and self._copies.buddies is not None and not has_returned
         if can_return and not is_first_step and not is_final:  # A final hook may change the weights of one rank.
             steps.history.add(steps.step, DIVERGENCE, bool)
@@ -263,6 +287,27 @@ class Protection:
             raise RecoveryError(f"{problem}, so training returns to the last checkpoint")
         if checks.has_restored and not has_returned:
             checks.add_not_restored(f"equal replicas ({problem})")
+
+    def _fail_minority(self, digest: int) -> NoReturn:
+        """Fail the ranks whose weights differ from most of their replicas, so that the others survive. Collective."""
+        group = self._group
+        step = self._steps.step
+        digests = group.all_gather_int(digest)
+        outliers = [find_minority(digests[shard :: self._num_shards]) for shard in range(self._num_shards)]
+        if None in outliers or not any(outliers):
+            self._copies.forget_step(self._steps, is_source_kept=False)
+            raise DivergedError(
+                f"replicas differ after step {step}, and there is no majority, so the group restarts from a checkpoint"
+            )
+        replica, shard = divmod(group.rank, self._num_shards)
+        if replica in (minority := outliers[shard] or ()):
+            agreeing = group.world_size // self._num_shards - len(minority)
+            raise DivergedError(
+                f"the replica of rank {group.rank} differs from the {agreeing} that agree after step {step}. "
+                "The cause is faulty memory or a faulty processor, or code that changes parameters on one rank only"
+            )
+        group.barrier()  # The minority never joins it, so this reports their failure.
+        raise PeerGoneError(f"a replica differs after step {step}")
 
     def _publish_problems(self) -> None:
         self._num_reported = len(self._problems)

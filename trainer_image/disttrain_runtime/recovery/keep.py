@@ -1,16 +1,17 @@
-"""`StepProtocol`: keeps the state of the last completed optimizer step, so that a survivor can return to it.
+"""Keep: `StepProtocol` holds the state of the last completed optimizer step, so that a survivor can return to it.
 
 Until the next update, the weights and the optimizer are still those of that step, and the client has a snapshot of the
-small things. Just before each update, a rank sends what only it has to its buddies (`exchange`). What follows the step,
-such as a save or a stop, has by then been agreed in the background.
+small things. Just before each update, a rank sends what only it has to its buddies (`memory.exchange`). What follows
+the step, such as a save or a stop, has by then been agreed in the background.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from enum import Enum, auto
-from typing import Any
+from typing import Any, cast
 
 import xxhash
 from torch import Tensor
@@ -22,9 +23,9 @@ from disttrain_runtime.errors import PeerGoneError, RecoveryError
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.client import SyncPoint
 from disttrain_runtime.recovery.comparison import Comparison, start_comparison
-from disttrain_runtime.recovery.coordinator import ControlFlags, update_together
-from disttrain_runtime.recovery.exchange import BuddyExchange, Point
+from disttrain_runtime.recovery.flags import ControlFlags
 from disttrain_runtime.recovery.history import StepHistory
+from disttrain_runtime.recovery.memory.exchange import BuddyExchange, Point
 from disttrain_runtime.recovery.rank_state import RankState, capture_rng
 from disttrain_runtime.recovery.snapshot.records import CheckedState
 
@@ -71,8 +72,16 @@ class StepProtocol:
         state: CheckedState,
         history: StepHistory,
         request: Callable[[int], ControlFlags],
+        *,
+        derives_seeds: bool = False,
     ) -> None:
-        """Prepare the protocol. `request` returns what this rank asks for at the sync point after a given step."""
+        """Prepare the protocol.
+
+        Args:
+            request: Returns what this rank asks for at the sync point after a given step.
+            derives_seeds: Whether the client seeds the generators in each step, so that an update may draw from them.
+        """
+        self._capture_rng = bytes if derives_seeds else capture_rng
         self._runtime = runtime
         self._heartbeat = runtime.heartbeat
         self._group = group
@@ -102,9 +111,7 @@ class StepProtocol:
     def configure(self, *, keeps_snapshots: bool, captures_state: bool = False) -> None:
         """Choose what is kept in each step. `captures_state` keeps the tracked state even without snapshots."""
         if keeps_snapshots and self._exchange is None:
-            channel = self._group.open_channel()
-            assert isinstance(channel, LinkedGroup)
-            self._exchange = BuddyExchange(channel)
+            self._exchange = BuddyExchange(cast(LinkedGroup, self._group.open_channel()))  # A single rank has no buddy.
         self.keeps_snapshots = keeps_snapshots
         self._captures_state |= captures_state
         self.sync_point = self.sync_point if keeps_snapshots else None
@@ -115,11 +122,24 @@ class StepProtocol:
         Raises:
             PeerGoneError: The group is superseded.
         """
-        self.raise_if_superseded()
-        if self._agreement is None and self._is_step_short and not self.has_early_updates:
-            self._agreement = self._start_comparison()
+        self.prepare_step()
         self._heartbeat.enter(Phase.LOADING, self.step)
         self._heartbeat.enter(Phase.SYNCHRONIZING)  # Frameworks communicate while they load data.
+
+    def prepare_step(self, *, has_sync_point: bool = True) -> None:
+        """Do as `begin_step` for a client that records the phases itself, and whose replicas may train on their own.
+
+        Args:
+            has_sync_point: If False, `end_local_step` takes the place of `before_update` and `end_step`.
+        """
+        self.raise_if_superseded()
+        if has_sync_point and self._agreement is None and self._is_step_short and not self.has_early_updates:
+            self._agreement = self._start_comparison()
+
+    def end_local_step(self, step: int) -> None:
+        """Count a step in which the ranks have not waited for each other. The client keeps the last sync point."""
+        self.step = step
+        self._heartbeat.announce_step(step)
 
     def _start_comparison(self) -> Callable[[], Comparison]:
         local = self._state.carried.rank_local_keys
@@ -179,12 +199,12 @@ class StepProtocol:
         exchange = self._exchange if self.keeps_snapshots else None
         if exchange is not None:
             self._constants = self._constants or carried.pack_constants()
-            self._rng = capture_rng()
+            self._rng = self._capture_rng()
             exchange.send((self.step + 1, 0), RankState(local, row, self._constants).encode())
         wait, self._agreement = self._agreement or self._start_comparison(), None
         if exchange is not None:
             exchange.receive((self.step + 1, 0))
-        with update_together(group, is_needed=self._state.is_sharded and self.keeps_snapshots):
+        with _update_together(group, is_needed=self._state.is_sharded and self.keeps_snapshots):
             agreed = wait()
         self.flags = ControlFlags.from_ints(agreed.numbers)
         self._must_compare |= bool(agreed.differing)
@@ -240,7 +260,7 @@ class StepProtocol:
             self._state.capture()
         if self.keeps_snapshots:
             self._compared = self._state.carried.checksums
-            self.has_random_updates |= capture_rng() != self._rng
+            self.has_random_updates |= self._capture_rng() != self._rng
             self.rank_states[step, 0] = {} if self.has_random_updates else states
             self.sync_point = None if self.has_random_updates else SyncPoint(step=step, snapshot=snapshot, locals={})
         self._heartbeat.enter(Phase.COORDINATING, step)
@@ -254,6 +274,11 @@ class StepProtocol:
         if (point := self.sync_point) is not None and self._state.carried.can_move_sync_point():
             self._state.capture()
             self.sync_point = replace(point, snapshot=snapshot, revision=point.revision + 1)
+
+    def keep_hyperparameters(self) -> None:
+        """Make the present learning rates part of the sync point, after a schedule has reacted to an evaluation."""
+        if self._state.optimizers is not None:
+            self._state.optimizers.capture()
 
     def advance_sync_point(self, read_local: Callable[[], bytes]) -> bytes:
         """Make the present moment the sync point of the last step, after code that differs between ranks. Collective.
@@ -298,3 +323,18 @@ class StepProtocol:
         """Give up the sync point after the last step."""
         self.phase = StepPhase.FINISHED
         self.configure(keeps_snapshots=False)
+
+
+@contextmanager
+def _update_together(group: Group, *, is_needed: bool) -> Iterator[None]:
+    """Make it unlikely that only a part of a sharded replica completes the last exchange before an update. Collective.
+
+    A rank that dies while it waits for slower ones has not sent anything yet, and one that dies in its update has seen
+    all others complete the block. Ranks that are a step apart nevertheless are never mixed.
+    """
+    if is_needed:
+        group.barrier()
+    yield
+    if is_needed:
+        with suppress(RuntimeError, PeerGoneError):  # The next collective fails too.
+            group.barrier()

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from disttrain_contract.checkpoint_files import is_tiling
-from disttrain_runtime.checkpoint.lazy import LazyTensor
+from disttrain_runtime.checkpoint.task.lazy import LazyTensor
 from disttrain_runtime.serialization.structure import TensorSlice
 
 

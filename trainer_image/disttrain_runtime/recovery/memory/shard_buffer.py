@@ -21,9 +21,7 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor
 
-from disttrain_runtime.checkpoint.buffers import ExistingCopy
 from disttrain_runtime.checkpoint.memory_file import Label, read_label, write_label
-from disttrain_runtime.checkpoint.snapshot import SharedMemory
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.state_transfer import CHUNK, MAX_IN_FLIGHT, recv_chunks, send_chunks
 from disttrain_runtime.serialization.digests import flatten_to_bytes, split_into_chunks
@@ -99,11 +97,6 @@ class ShardBuffer:
             written += os.pwrite(self._fd, data[written:], mmap.PAGESIZE + offset + written)
         return written
 
-    def share(self, packed: PackedShard) -> ExistingCopy:
-        """Return the contents for the checkpoint writer, right after `write(packed)`."""
-        memory = SharedMemory.attach(os.dup(self._fd), mmap.PAGESIZE + packed.total_bytes)
-        return ExistingCopy(memory, [(mmap.PAGESIZE + offset, tensor) for offset, tensor in packed.tensors])
-
     def read(self) -> dict[str, Any]:
         """Return the shard. Its tensors are contiguous views, which are valid until the buffer changes.
 
@@ -114,6 +107,7 @@ class ShardBuffer:
         data = memoryview(mmap.mmap(self._fd, label.total_bytes, mmap.MAP_PRIVATE, offset=mmap.PAGESIZE))
         structure, entries = json.loads(bytes(data[label.tensor_bytes :]))
         tensors: dict[str, dict[str, Tensor]] = {}
+        self._views[:] = [view for view in self._views if view() is not None]
         for key, name, dtype_name, shape, offset in entries:
             dtype = DTYPES_BY_NAME[dtype_name]
             # Each view has a storage of its own, because `deepcopy` and `torch.save` copy the whole storage.

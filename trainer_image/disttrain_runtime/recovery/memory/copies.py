@@ -13,25 +13,24 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from disttrain_contract import paths
 from disttrain_contract.stall import Phase
-from disttrain_runtime.checkpoint.framework import FrameworkCheckpoints
+from disttrain_runtime.checkpoint.manager import CheckpointManager
 from disttrain_runtime.checkpoint.memory_file import RankFile, StateKey, read_stored_state, store_states
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import RecoveryError
 from disttrain_runtime.rank.runtime import RankRuntime
-from disttrain_runtime.recovery.buddy import BuddyCopies
-from disttrain_runtime.recovery.client import MemoryState, SessionClient, SyncPoint
-from disttrain_runtime.recovery.consistency import digest_tensors
+from disttrain_runtime.recovery.client import MemoryState, SessionClient, SyncPoint, TrainingCall
 from disttrain_runtime.recovery.dtensors import clone_state
 from disttrain_runtime.recovery.history import StepHistory
-from disttrain_runtime.recovery.pod_memory import GROUP_ID_BITS, PodMemory
+from disttrain_runtime.recovery.memory.buddy import RANK_STATE, BuddyCopies
+from disttrain_runtime.recovery.memory.pod import GROUP_ID_BITS, PodMemory
+from disttrain_runtime.recovery.memory.shard_buffer import ShardBuffer
 from disttrain_runtime.recovery.rank_state import RankState, to_bytes
-from disttrain_runtime.recovery.shard_buffer import ShardBuffer
 from disttrain_runtime.recovery.snapshot.records import CheckedState, StateRecord
+from disttrain_runtime.recovery.weights import digest_tensors
 
 if TYPE_CHECKING:
-    from disttrain_runtime.recovery.steps import StepProtocol
+    from disttrain_runtime.recovery.keep import StepProtocol
 
 logger = logging.getLogger(__name__)
 
@@ -53,19 +52,21 @@ class MemoryCopies:
         self,
         runtime: RankRuntime,
         group: Group,
-        checkpoints: FrameworkCheckpoints,
+        call: TrainingCall,
+        checkpoints: CheckpointManager,
         state: CheckedState,
         memory: PodMemory | None,
     ) -> None:
         self._runtime = runtime
         self._group = group
+        self._call = call
         self._checkpoints = checkpoints
         self._state = state
         self._memory = memory
         self.buddies: BuddyCopies | None = None
         self.is_from_replica = False
         self._loaded: tuple[Mapping[str, Any], RankState | None, bool] | None = None
-        self._version = memory.start_fetch(group) if memory is not None else None
+        self._version = memory.start_fetch(group, call.num_shards or 1) if memory is not None else None
         self._group_id = memory.group_id if memory is not None else int(group.broadcast_bytes(_create_group_id()))
         if memory is not None and memory.is_available:
             self.buddies = self._open_copies(memory)
@@ -83,7 +84,7 @@ class MemoryCopies:
         runtime = self._runtime
         name = checkpoints.identify_call(by_position=not checkpoints.is_enabled and not self._state.is_sharded)
         name = group.broadcast_bytes(f"{runtime.heartbeat.ended_calls} {name}".encode()).decode()
-        copies = BuddyCopies(runtime.config.run.buddy_every_steps, runtime.clock, memory, name)
+        copies = BuddyCopies(runtime.config.run.buddy_every_steps, runtime.clock, memory, name, self._call.num_shards)
         if (version := self._version) is not None and version.owner != copies.owner and version.call:
             recorded = group.all_gather_int(checkpoints.find_recorded_call() if group.is_rank_zero else 0)[0]
             copies.owner = version.owner if recorded == version.call else copies.owner
@@ -144,12 +145,22 @@ class MemoryCopies:
             self._checkpoints.call_name = shard["call"]
             if group.is_rank_zero:
                 self._checkpoints.resume(self._version.step, self._version.source, shard["schedule"])
+        # A copy has the state of the rank that made it, which a further replica must not continue as well.
+        own = shard if group.rank < label.num_shards and RANK_STATE in shard else self._memory.read_own_shard()
         return MemoryState(
             state=shard["state"],
             snapshot=clone_state(shard["snapshot"]),
             local=(state or RankState.decode(to_bytes(checked["own"]))).local,
             world_size=shard["world_size"],
+            rank_state=own.get(RANK_STATE, {}),
         )
+
+    def read_own_copy(self, step: int) -> MemoryState | None:
+        """Return the client's part of the copy that `replicate` has made of `step`, if it has made one."""
+        if self.buddies is None or (shard := self.buddies.read_own_copy(step)) is None:
+            return None
+        size = self._group.world_size
+        return MemoryState(state=shard["state"], snapshot={}, local=b"", world_size=size, rank_state=shard[RANK_STATE])
 
     def confirm(self) -> None:
         """Load the optimizers and the tracked state after the client has used the result of `load`, and check all."""
@@ -215,7 +226,7 @@ class MemoryCopies:
         if self._memory is not None and self.buddies is not None:
             file = self._memory.rank_file
             file.states |= self._list_states(steps) if with_states else {}
-            file.call = paths.parse_call_number(self._checkpoints.call_name) or file.call
+            file.call = self._checkpoints.call_number or file.call
             file.author = self._author
             file.history = steps.history.export()
             self._memory.write_rank_file()
@@ -259,9 +270,10 @@ class MemoryCopies:
 
     def _pack(self, client: SessionClient, point: SyncPoint, own: RankState) -> Mapping[str, Any]:
         assert self.buddies is not None
-        self.buddies.call = paths.parse_call_number(self._checkpoints.call_name)
+        self.buddies.call = self._checkpoints.call_number
         return {
             "state": client.state_dict(point),
+            RANK_STATE: client.rank_state_dict(point),
             "snapshot": point.snapshot,
             "checked": self._state.pack(own, point.revision),
             "world_size": self._group.world_size,

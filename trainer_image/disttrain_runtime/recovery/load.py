@@ -1,22 +1,22 @@
-"""`StateRestorer`: finds the newest state of a training call, in memory or in a checkpoint, and checks its load."""
+"""Load: `StateRestorer` is the one place where state is restored, and compared with what was live when it was kept.
+
+The client puts its own part in place: that of `load_state` from memory, or that of its files in a checkpoint.
+`confirm_restore` adds the optimizers and the tracked state, and checks all of it.
+"""
 
 from __future__ import annotations
 
-import json
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import asdict, replace
-from pathlib import Path
 
 from disttrain_contract.env import ResumePolicy
 from disttrain_contract.stall import Phase
-from disttrain_runtime.checkpoint.framework import FrameworkCheckpoints, StartingPoint
+from disttrain_runtime.checkpoint.manager import StartingPoint
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import RecoveryError, is_device_failure, is_peer_failure
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.client import MemoryState, Start
-from disttrain_runtime.recovery.copies import MemoryCopies
-from disttrain_runtime.recovery.saving import CheckpointSaver
+from disttrain_runtime.recovery.memory.copies import MemoryCopies
 from disttrain_runtime.recovery.snapshot.records import CheckedState, StateRecord, find_tensors_file, read_record
 
 
@@ -24,73 +24,29 @@ class StateRestorer:
     """The start of one training call.
 
     Attributes:
-        start: The result of `find_start`.
+        start: Where training begins, after `set_start`.
         is_confirmed: Whether the client has called `confirm_restore`.
     """
 
-    def __init__(
-        self,
-        runtime: RankRuntime,
-        group: Group,
-        checkpoints: FrameworkCheckpoints,
-        state: CheckedState,
-        copies: MemoryCopies,
-        saver: CheckpointSaver,
-    ) -> None:
+    def __init__(self, runtime: RankRuntime, group: Group, state: CheckedState, copies: MemoryCopies) -> None:
         self._runtime = runtime
         self._group = group
-        self._checkpoints = checkpoints
         self._state = state
         self._copies = copies
-        self._saver = saver
         self._stored_copy = ""
         self._loaded: MemoryState | None = None
         self.start = Start(step=0)
         self.is_confirmed = False
 
-    def find_start(self, named_checkpoint: Path | None, read_step: Callable[[Path], int], own_step: int = 0) -> Start:
-        """Choose the nearest source: memory, a verified checkpoint, or the one that the script names. Collective.
-
-        Args:
-            named_checkpoint: See `TrainingSession.protect`.
-            read_step: Likewise.
-            own_step: Likewise.
-        """
-        own_step = -self._group.all_reduce_max([-own_step])[0]
-        if (step := self._copies.find_step()) is not None and step >= own_step:
-            self.start = Start(step=step)
+    def set_start(self, found: StartingPoint | int) -> Start:
+        """Prepare to load the result of `StateFinder.find`."""
+        if isinstance(found, int):
+            self.start = Start(step=found)
         else:
-            checkpoint = self._find_checkpoint(named_checkpoint, read_step, own_step)
-            self._stored_copy = checkpoint.stored_copy
-            self.start = Start(step=checkpoint.step, checkpoint=None if checkpoint.stored_copy else checkpoint)
+            self._stored_copy = found.stored_copy
+            self.start = Start(step=found.step, checkpoint=None if found.stored_copy else found)
         self._runtime.checks.set_restored_step(self.start.step)
         return self.start
-
-    def _find_checkpoint(
-        self, named_checkpoint: Path | None, read_step: Callable[[Path], int], own_step: int
-    ) -> StartingPoint:
-        group = self._group
-        message = None
-        if group.is_rank_zero:
-            found = self._checkpoints.restore(
-                named_checkpoint,
-                read_step,
-                own_step=own_step,
-                has_later_call=self._copies.has_other_call,
-                loads_copies=self._copies.buddies is not None and not self._state.is_sharded,
-            )
-            message = json.dumps([asdict(found), self._checkpoints.find_call_name()], default=str).encode()
-        fields, call_name = json.loads(group.broadcast_bytes(message))
-        self._checkpoints.call_name = call_name
-        checkpoint = StartingPoint(**{**fields, "path": fields["path"] and Path(fields["path"])})
-        if checkpoint.is_verified and checkpoint.path is not None:
-            checkpoint = replace(checkpoint, path=self._saver.share_directory(checkpoint.path))
-            if self._runtime.config.identity.uses_plain_resume and not checkpoint.is_finished:
-                checkpoint = StartingPoint(path=checkpoint.path, step=checkpoint.step, is_plain=True)
-                self._runtime.checks.add_not_restored("whatever the framework's own resume leaves out")
-        if changed := checkpoint.changed_settings:
-            self._runtime.checks.add_unchecked(f"the effect of settings that have changed ({changed})")
-        return checkpoint
 
     @property
     def loads_optimizers(self) -> bool:

@@ -1,0 +1,616 @@
+"""`CheckpointManager`: restores, schedules and commits the checkpoints of a training call, in any format.
+
+The ranks write their files into a draft. Rank zero then commits it: a background thread makes the files durable, adds
+the manifest and renames the draft under the fence. Nothing here is collective. `recovery.save` and `recovery.find`
+broadcast what rank zero returns.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import threading
+import time
+import uuid
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from concurrent import futures
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from disttrain_contract import paths
+from disttrain_contract.messages import Checkpoint, CheckpointProblem, Restore
+from disttrain_runtime.checkpoint import space
+from disttrain_runtime.checkpoint.commit import (
+    apply_retention,
+    classify_os_error,
+    commit_draft,
+    convert_os_errors,
+    describe_os_error,
+    make_checkpoint_event,
+)
+from disttrain_runtime.checkpoint.drafts import CheckpointOverwrittenError, ScriptCheckpoint, seal_draft
+from disttrain_runtime.checkpoint.fence import Fence
+from disttrain_runtime.checkpoint.interval import choose_interval, read_history, write_history
+from disttrain_runtime.checkpoint.manifest import NO_FINGERPRINT, NO_SAMPLING, FileEntry, Manifest, RejectedError
+from disttrain_runtime.checkpoint.memory_file import delete_stored_copies, take_stored_copy
+from disttrain_runtime.checkpoint.read_back import ReadBackVerifier
+from disttrain_runtime.checkpoint.sharing import FileWriter, SnapshotFile
+from disttrain_runtime.checkpoint.store import CheckpointStore
+from disttrain_runtime.checkpoint.volume import REMOVING, Volume
+from disttrain_runtime.config import WorkerConfig
+from disttrain_runtime.rank.reporting import Reporter
+from disttrain_runtime.system.schedule import StepTime
+from disttrain_runtime.system.wording import name_storage
+
+logger = logging.getLogger(__name__)
+
+MAX_PENDING_COMMITS = 2
+"""A script that saves faster than the volume can make its files durable waits, so that drafts do not pile up."""
+SLOW_SAVE_SECONDS = 600.0
+"""A save that takes this long, and three times as long as the last one, is reported. A hung volume raises no error."""
+NICENESS = 10
+"""Training takes priority when cores are scarce. A rank that waits for a save leaves its own core free."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StartingPoint:
+    """Where a call starts.
+
+    Attributes:
+        path: The directory of a verified checkpoint, or the checkpoint that the script named, or None.
+        step: The number of completed steps.
+        is_verified: Whether `path` is a verified checkpoint of this call.
+        world_size: The size of the group that wrote a verified checkpoint.
+        is_finished: Whether the checkpoint is the result of the call, so that nothing is left to train.
+        digest: The digest of a verified checkpoint's manifest.
+        stored_copy: A file with the state of `step` that an agent has stored. It takes the place of `path`.
+        changed_settings: The names of the settings that differ from those of the checkpoint, for a message.
+        is_plain: Whether `path` is the directory of a verified checkpoint that only the framework may load.
+        needs_repair: Whether the ranks must replace damaged files that they have too, and then search again.
+    """
+
+    path: Path | None = None
+    step: int = 0
+    is_verified: bool = False
+    world_size: int | None = None
+    is_finished: bool = False
+    digest: str = ""
+    stored_copy: str = ""
+    changed_settings: str = ""
+    is_plain: bool = False
+    needs_repair: bool = False
+
+
+class CheckpointManager(ABC):
+    """The checkpoints of one process. Without a volume it saves nothing. A subclass adds a format.
+
+    Use it from the main thread. Call `join` and, on rank zero, `restore` or `resume`. Rank zero saves with
+    `create_draft` and `commit`, and ends the call with `finish`.
+
+    Attributes:
+        call_name: The directory that rank zero has chosen for the call, which depends on what the volume held then.
+        committed_step: The latest step of the current call that this rank has committed or restored.
+    """
+
+    def __init__(
+        self,
+        config: WorkerConfig,
+        reporter: Reporter,
+        clock: Callable[[], float] = time.monotonic,
+        is_cancelled: Callable[[], bool] = lambda: False,
+    ) -> None:
+        self._config = config
+        self._reporter = reporter
+        self._clock = clock
+        self._store = CheckpointStore(config, reporter, is_cancelled)
+        self._executor = ThreadPoolExecutor(1, "disttrain-checkpoint", _lower_thread_priority)
+        self._verifier = ReadBackVerifier(is_urgent=lambda: self._is_waiting)
+        self._is_waiting = False
+        self._is_alone = False
+        self._pending: deque[Future[Checkpoint | CheckpointProblem | None]] = deque()
+        self._drafts: dict[Path, float] = {}
+        """When each draft of this process was created. Any other draft is a leftover."""
+        self._writer = FileWriter()
+        self._num_results = 0
+        self._latest: dict[str, int] = {}
+        """The step that this process has last committed or restored, by the directory of its call."""
+        self._known_steps: set[int] | None = None
+        """The steps that have been on the volume, or None if that is unknown. The best of them is still there."""
+        self._last_draft = StepTime(0, 0.0)
+        self._slow_seconds = SLOW_SAVE_SECONDS
+        self._adapts_interval = False
+        self._history_at = 0.0
+        self._logged_interval = 0.0
+        self._stalled_seconds = 0.0
+        self._reset_call()
+
+    def _reset_call(self) -> None:
+        self._volume: Volume | None = None
+        self._rejected: set[int] = set()
+        self._store.last_save = StepTime(0, self._clock())
+        self._store.history = None
+        self._has_failed = False
+        self.call_name = ""
+        self.committed_step: int | None = None
+
+    @property
+    def is_enabled(self) -> bool:
+        """Whether the job has a volume."""
+        return self._config.job_dir is not None
+
+    @property
+    def is_committing(self) -> bool:
+        """Whether a draft is open or the background thread is at work."""
+        return bool(self._drafts) or not all(commit.done() for commit in self._pending)
+
+    @property
+    def problem(self) -> CheckpointProblem | None:
+        """Why the last save has failed, or None if it has not."""
+        return self._store.problem
+
+    @property
+    def is_writing(self) -> bool:
+        """Whether a commit or an upload may be outstanding. Any thread may read this."""
+        pending = self._pending.copy()
+        if pending and self._config.run.checkpoint.remote:  # An upload starts only when `poll` collects the commit.
+            return True
+        return not all(commit.done() for commit in pending) or self._store.is_uploading
+
+    def join(self, config: WorkerConfig) -> None:
+        """Prepare for a training call. Drafts that were not committed are given up."""
+        self._config = config
+        self._stalled_seconds = 0.0
+        if not self._pending:
+            self._drafts.clear()
+        self._store.join(config.identity)
+
+    def restore(
+        self,
+        named: Path | None = None,
+        read_step: Callable[[Path], int] = lambda _: 0,
+        *,
+        own_step: int = 0,
+        has_later_call: bool = False,
+        loads_copies: bool = False,
+    ) -> StartingPoint:
+        """Claim the volume, apply the resume policy, and choose and report where the call starts. Rank zero only.
+
+        The newest verified checkpoint of this call wins. Without one, the call starts where it first started.
+
+        Args:
+            named: The checkpoint from which the script asks to resume.
+            read_step: Returns the step of a checkpoint that the script names, for the report.
+            own_step: The step whose state the script has already loaded. It wins if it is the newer one.
+            has_later_call: Whether the state of another call is in memory, so that a finished one is only passed.
+            loads_copies: Whether the ranks can load the state that an agent has stored from its memory.
+
+        Raises:
+            RunChangedError: The checkpoints are from a different run.
+            EntrypointError: The checkpoint from which the call first started is needed and is gone.
+            InexactRecoveryError: This job has failed to restore each of the checkpoints.
+            StorageError: The volume or remote storage cannot be used.
+            FencedError: A newer incarnation has claimed the volume.
+        """
+        self.wait()
+        if self.is_enabled:
+            with convert_os_errors(self._store.volume):
+                start, message = self._find_starting_point(self._store.claim(), named)
+            if start.needs_repair:
+                return start
+        else:
+            start = StartingPoint(path=named)
+            message = Restore(step=0, source="none")
+        if not start.is_verified and start.path is not None:
+            start = replace(start, step=read_step(start.path))
+            message = replace(message, step=start.step, source="script" if start.step else "none")
+        self.committed_step = start.step if start.is_verified else None
+        self._store.last_save = StepTime(start.step, self._clock())
+        can_load = loads_copies and not (start.is_finished or self._config.identity.rejects_survivors_since)
+        world_size = self._config.rank_info.world_size
+        if can_load and self._volume and (stored := take_stored_copy(self._volume, start.step, world_size)):
+            start = StartingPoint(stored_copy=str(stored[0]), step=stored[1])
+            message = replace(message, step=start.step, source="volume", digest="")
+            self._store.last_save = StepTime(start.step - 1, -math.inf)
+        if own_step > start.step:
+            start = StartingPoint(step=own_step)
+            message = replace(message, step=own_step, source="script", digest="")
+            self._store.last_save = StepTime(own_step, self._clock())
+        self._reporter.report_restore(replace(message, is_earlier_call=has_later_call and start.is_finished))
+        return start
+
+    @abstractmethod
+    def _find_starting_point(self, fence: Fence, named: Path | None) -> tuple[StartingPoint, Restore]:
+        """Return the newest usable checkpoint, and the report about it."""
+
+    @abstractmethod
+    def _describe_checkpoint(self, manifest: Manifest, *, is_finished: bool) -> Callable[[Path], Manifest]:
+        """Return a function for the background thread that adds the format's own files and fields to a draft."""
+
+    def _record_commit(self, volume: Volume, fence: Fence, step: int, *, is_finished: bool) -> None:  # noqa: B027
+        """Act after a commit and its retention, in the background thread."""
+
+    def reject(self, start: StartingPoint, reason: str) -> None:
+        """Make this job skip the checkpoint of `start`, if it has one. See `CheckpointStore.reject`. Any rank."""
+        if start.path is not None:
+            self._store.reject(start.digest, reason)
+
+    def resume(self, step: int, source: str = "survivor", schedule: tuple[int, float] | None = None) -> None:
+        """Continue with state from memory, and fence older incarnations. Rank zero only.
+
+        This does not wait for the volume, because a full or hanging disk is no reason to lose that state.
+
+        Args:
+            step: The number of completed steps.
+            source: The value for `Restore.source`.
+            schedule: The `export_schedule` of an earlier process. Without it, a save is due at once.
+        """
+        if self._config.job_dir is not None:
+            self._pending.append(self._executor.submit(self._claim, self._store.inherit(step)))
+        self._store.last_save = StepTime(max(step - 1, 0), -math.inf)
+        if schedule is not None:
+            self._store.last_save = StepTime(schedule[0], self._clock() - schedule[1])
+        call = paths.parse_call_number(self.call_name)
+        self._reporter.report_restore(Restore(step=step, source=source, call=call, is_restarted=True))
+
+    def _claim(self, fence: Fence) -> None:
+        """Fence older incarnations, in the background thread. If the volume fails, the next save reports that."""
+        with suppress(OSError):
+            fence.claim(allow_takeover=False)
+            self._sweep(self._store.volume, fence)
+            self._known_steps = None if self._store.is_remote_only else {*self._store.volume.steps()}
+
+    def export_schedule(self) -> tuple[int, float] | None:
+        """Return the step and the age in seconds of the last save, or None unless this rank knows that it succeeded."""
+        last = self._store.last_save
+        if self._store.fence is None or self._drafts or self._pending or self._has_failed or math.isinf(last.at):
+            return None
+        return last.step, self._clock() - last.at
+
+    def is_due(self, step: int) -> bool:
+        """Report finished saves, and return whether `spec.checkpoint` asks for one after `step`. Rank zero only.
+
+        Raises:
+            FencedError: A newer incarnation has claimed the volume.
+        """
+        if not self.is_enabled:
+            return False
+        self.poll()
+        if self._store.history is None and self._adapts_interval and self._config.run.checkpoint.has_default_interval:
+            self._store.history = read_history(self._store.volume.job_dir, self._store.holder.job_uid)
+            self._history_at = self._clock()
+            self._update_history()
+        if self._pending and self._config.run.checkpoint.every_steps is None:
+            return False
+        return self._store.is_due(step, self._clock())
+
+    def _update_history(self, save_seconds: float = 0.0, *, is_training: bool = True) -> None:
+        """Store the time trained and the duration of a new save, and log the interval if it has changed much."""
+        if (history := self._store.history) is None:
+            return
+        now = self._clock()
+        history = replace(
+            history,
+            trained_seconds=history.trained_seconds + now - self._history_at,
+            save_seconds=save_seconds or history.save_seconds,
+            is_training=is_training,
+        )
+        self._store.history = history
+        self._history_at = now
+        write_history(self._store.volume.job_dir, history)
+        interval = choose_interval(history)
+        if history.save_seconds and not math.isclose(interval, self._logged_interval, rel_tol=0.25):
+            self._logged_interval = interval
+            logger.info(
+                "saving every %.0f s, because a save takes %.2f s and a failure is expected every %.0f min (%d so far)",
+                interval,
+                history.save_seconds,
+                history.seconds_between_failures / 60,
+                history.failures,
+            )
+
+    def is_saving(self, step: int) -> bool:
+        """Return whether the save of `step` is in progress."""
+        return bool(self._drafts) and step == self._last_draft.step
+
+    def has_checkpoint(self, step: int) -> bool:
+        """Return whether `step` is on the volume or being written. Without a volume, every step counts."""
+        return self._known_steps is None or step in self._known_steps or self.is_saving(step)
+
+    def protect_best(self, best: Sequence[int], step: int) -> None:
+        """Keep retention from deleting the checkpoint with the best evaluation.
+
+        Args:
+            best: Steps from best to worst. The first one that is on the volume is kept.
+            step: The current step, which may be about to be saved. If that fails, the next best stays.
+        """
+        self._store.best_steps = tuple(each for each in best if each == step or self.has_checkpoint(each))
+
+    def name_draft(self, step: int) -> str:
+        """Begin the save of `step`, and return the name of its draft. This does not write to the volume."""
+        self._store.last_save = self._last_draft = StepTime(step, self._clock())
+        name = f"{step:08d}-{uuid.uuid4().hex[:8]}"
+        self._drafts[self.open_call().draft_path(name)] = time.monotonic()
+        return name
+
+    def write_files(self, draft: Path, files: Mapping[str, SnapshotFile]) -> Future[list[FileEntry]]:
+        """Start writing this rank's files into a draft, in the background thread. The result raises OSError."""
+
+        def write() -> list[FileEntry]:
+            draft.mkdir(parents=True, exist_ok=True)
+            return [self._writer.write(draft, name, file) for name, file in files.items()]
+
+        return self._executor.submit(write)
+
+    def create_draft(self, step: int) -> Path | None:
+        """Return an empty directory on the volume for the checkpoint of `step`, into which any rank may write.
+
+        For a checkpoint that the script writes elsewhere, call this before the script's save. If that is interrupted,
+        the draft shows it. A rank other than zero may save only when it must stop while there is no process group.
+
+        Returns:
+            None if there is no volume, or if it has failed, which is then reported.
+        """
+        if not self.is_enabled:
+            return None
+        self._wait_for_commits(MAX_PENDING_COMMITS - 1)
+        self._store.last_save = StepTime(step, self._clock())
+        try:
+            return self.open_call().open_draft(self.name_draft(step))
+        except OSError as error:
+            self._report(self._describe_problem(step, error))
+            return None
+
+    def commit(
+        self,
+        draft: Path,
+        step: int,
+        *,
+        source: Path | None = None,
+        is_finished: bool = False,
+        written: Callable[[], Sequence[FileEntry]] | None = None,
+        stalled_seconds: float | None = None,
+    ) -> None:
+        """Start committing a draft, once every rank has closed its files. `poll` or `wait` reports the outcome.
+
+        Args:
+            draft: What `create_draft` returned.
+            step: The number of completed steps.
+            source: A file or directory that the script has just written. Its files are added to those of the draft.
+            is_finished: Whether this is the result of the call. It never shares files with `source`, which the next
+                call may overwrite.
+            written: Returns the results of `write_files` on all ranks. Without it, the files are read and hashed.
+            stalled_seconds: How long training has waited for this save, if that is less than the age of the draft.
+        """
+        try:
+            fence = self._store.fence or Fence(self.open_call().job_dir, self._store.holder).adopt_claim()
+            script = ScriptCheckpoint(source, draft, link=not is_finished) if source is not None else None
+        except OSError as error:
+            self.abandon(draft, step, error)
+            return
+        seconds = time.monotonic() - self._drafts[draft] if stalled_seconds is None else stalled_seconds
+        self._update_history(seconds)
+        if source is None:  # The script would have waited for its own save anyway.
+            self._store.save_seconds = seconds
+            self._stalled_seconds += seconds
+        manifest = Manifest(
+            job=self._config.identity.job,
+            job_uid=fence.holder.job_uid,
+            incarnation=fence.holder.incarnation,
+            step=step,
+            world_size=self._config.rank_info.world_size,
+            epoch=0,
+            position=0,
+            sampling=NO_SAMPLING,
+            fingerprint=NO_FINGERPRINT,
+            files=(),
+            is_from_survivor=self._is_alone,
+        )
+        describe = self._describe_checkpoint(manifest, is_finished=is_finished)
+
+        volume = self.open_call()
+
+        def seal() -> Manifest:
+            try:
+                if self._is_owner:
+                    self._sweep(volume, fence)
+                return replace(describe(draft), files=tuple(written()) if written else seal_draft(draft, script))
+            finally:
+                if script is not None:
+                    script.close()
+
+        self._pending.append(self._executor.submit(self._commit, volume, fence, draft, step, seal, is_finished))
+
+    def save_without_group(self, step: int, write: Callable[[Path], None]) -> None:
+        """Save `step` on a rank that is about to exit, unless another rank has. No checkpoint is deleted.
+
+        Args:
+            step: The number of completed steps.
+            write: Fills a draft, and passes it to `commit`, `abandon` or `discard`.
+        """
+
+        def save() -> None:
+            if (draft := self.create_draft(step)) is not None:
+                write(draft)
+                self.wait()
+
+        self.wait()
+        self._is_alone = True
+        if self.is_enabled:
+            self._store.save_without_group(self.open_call(), step, save)
+
+    def abandon(self, draft: Path, step: int, error: BaseException | str) -> None:
+        """Delete a draft that could not be written, and report why. Training continues."""
+        problem = self._describe_problem(step, error)
+        self.discard(draft)
+        self._report(problem)
+
+    def discard(self, draft: Path) -> None:
+        """Delete a draft without reporting a problem."""
+        self._drafts.pop(draft, None)
+        self.open_call().try_discard(draft)
+
+    def poll(self) -> None:
+        """Report the commits and uploads that have ended. Raises FencedError."""
+        while self._pending and self._pending[0].done():
+            self._report(self._pending.popleft().result())
+        self._store.poll_uploads()
+        if self._drafts and (waited := self._clock() - self._last_draft.at) > self._slow_seconds:
+            self._slow_seconds = math.inf
+            message = f"the save has not finished after {waited:.0f} s: the volume hangs or is too slow for this model"
+            self._report(CheckpointProblem(step=self._last_draft.step, reason="IOError", message=message))
+
+    def wait(self) -> bool:
+        """Wait for all commits, and return whether the last save succeeded. Raises FencedError."""
+        self._wait_for_commits(0)
+        return not self._has_failed
+
+    def wait_briefly(self, seconds: float) -> None:
+        """Wait for all commits, but for no longer than `seconds`, and report those that have ended."""
+        self._is_waiting = True
+        futures.wait(self._pending, seconds)
+        self._is_waiting = False
+        self.poll()
+
+    def finish(self, *, is_result: bool = True) -> bool:
+        """Wait as `wait` does, and also for the copy to remote storage. See `CheckpointStore.wait_for_uploads`."""
+        is_saved = self.wait()
+        self._num_results += is_result and is_saved
+        self._update_history(is_training=False)
+        # After a failed save the result is only in memory, and an error would keep the script from saving it.
+        self._store.wait_for_uploads(is_result=is_result and is_saved)
+        return is_saved
+
+    def _wait_for_commits(self, remaining: int) -> None:
+        self._is_waiting = len(self._pending) > remaining
+        try:
+            while len(self._pending) > remaining:
+                self._report(self._pending.popleft().result())
+        finally:
+            self._is_waiting = False
+
+    @property
+    def _is_owner(self) -> bool:
+        """Whether this rank may delete checkpoints and drafts."""
+        return self._config.rank_info.rank == 0 and not self._is_alone
+
+    def _commit(
+        self, volume: Volume, fence: Fence, draft: Path, step: int, seal: Callable[[], Manifest], is_finished: bool
+    ) -> Checkpoint | CheckpointProblem:
+        """Commit a draft and apply retention. Runs in the background thread."""
+        try:
+            committed = commit_draft(volume, fence, draft, seal())
+            began = self._drafts.get(draft, time.monotonic())
+            event = make_checkpoint_event(committed, fence.holder.incarnation, began)
+            self._rejected.discard(step)
+            if self._is_owner:
+                keep = self._config.run.checkpoint.keep
+                apply_retention(volume, fence, step, self._rejected, keep, self._store.best_steps or (), self._verifier)
+                delete_stored_copies(volume)
+                self._latest[volume.call] = step
+            if self._known_steps is not None:
+                self._known_steps.add(step)
+            self._record_commit(volume, fence, step, is_finished=is_finished)
+            self._make_room(committed.bytes)
+            return replace(event, stalled_seconds=round(self._stalled_seconds, 3))
+        except (OSError, RejectedError, CheckpointOverwrittenError) as error:
+            return self._describe_problem(step, error)
+        finally:
+            volume.try_discard(draft)
+            self._drafts.pop(draft, None)
+
+    def _make_room(self, size: int | None = None) -> None:
+        """Delete older checkpoints of all calls. See `space.make_room`. Runs in the background thread."""
+        if (fence := self._store.fence) is not None and not self._is_alone:
+            best = [step for step in self._store.best_steps or () if step not in self._rejected]
+            for call, step in list(self._latest.items()):
+                space.make_room(Volume(self._store.volume.job_dir, call), fence, step, best, size)
+
+    def _make_room_after_commits(self) -> None:
+        with suppress(RuntimeError):  # The thread has ended if the script saves at exit.
+            self._executor.submit(self._make_room).result()
+
+    def _sweep(self, volume: Volume, fence: Fence) -> None:
+        """Delete the drafts of failed groups, under the fence so that a newer holder's draft is never deleted."""
+        with fence.locked(write_claim=False):
+            for path in (*volume.list_drafts(), *volume.checkpoints.glob(f"{REMOVING}*")):
+                if path not in self._drafts:
+                    volume.try_discard(path)
+
+    def _report(self, event: Checkpoint | CheckpointProblem | None) -> None:
+        if event is None:
+            return
+        self._store.report_save(event, self._volume.call if self._volume is not None else "")
+        self._has_failed = isinstance(event, CheckpointProblem)
+        if isinstance(event, CheckpointProblem) and event.reason == "DiskFull":
+            self._make_room_after_commits()
+        if isinstance(event, Checkpoint):
+            self.committed_step = event.step
+            self._slow_seconds = max(SLOW_SAVE_SECONDS, 3 * event.seconds)
+
+    def _describe_problem(self, step: int, error: BaseException | str) -> CheckpointProblem:
+        assert self._config.job_dir is not None
+        if isinstance(error, OSError):
+            message = describe_os_error(error, Volume(self._config.job_dir))
+            return CheckpointProblem(step=step, reason=classify_os_error(error), message=message)
+        if isinstance(error, RejectedError):
+            error = RejectedError(
+                f"the checkpoint read back differently than it was written ({error}), so the previous one is kept: "
+                f"check {name_storage()}"
+            )
+        reason = "NotVerified" if isinstance(error, RejectedError | CheckpointOverwrittenError) else "IOError"
+        return CheckpointProblem(step=step, reason=reason, message=str(error))
+
+    # The identity of the call
+
+    @abstractmethod
+    def identify_call(self, *, by_position: bool = False) -> str:
+        """Return a text that is the same for the current call in each start of a program that repeats itself.
+
+        Args:
+            by_position: Whether to leave out the settings, the data and the directory, which a script may generate.
+        """
+
+    def open_call(self) -> Volume:
+        """Return the directory of the current call."""
+        self._volume = self._store.volume
+        return self._volume
+
+    def find_call_name(self) -> str:
+        """Return the name of the current call's directory, or an empty string if there is no usable volume."""
+        with suppress(OSError):
+            return self.open_call().call if self.is_enabled else ""
+        return ""
+
+    @property
+    def call_number(self) -> int:
+        """The value for `Label.call`."""
+        return paths.parse_call_number(self.call_name)
+
+    def find_recorded_call(self) -> int:
+        """Return the number of the directory that the current call continues, or 0 if the volume has none."""
+        return 0
+
+    @property
+    def settings(self) -> dict[str, str]:
+        """The settings of the current call."""
+        return {}
+
+    def describe_changed_settings(self, earlier: dict[str, str]) -> str:
+        """Return the names of the settings that differ from the `settings` of an earlier process."""
+        return ""
+
+    @property
+    def has_unsaved_call(self) -> bool:
+        """Whether an earlier call has no result on the volume, so that a restart would train it again."""
+        return False
+
+
+def _lower_thread_priority() -> None:
+    """Let training take priority when cores are scarce. On Linux, each thread has its own priority."""
+    with suppress(OSError):
+        os.setpriority(os.PRIO_PROCESS, threading.get_native_id(), NICENESS)

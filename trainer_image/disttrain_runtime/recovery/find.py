@@ -1,0 +1,74 @@
+"""Find: `StateFinder` chooses the newest state of a training call, from the nearest source that has it.
+
+The order is the memory of the pods, then the volume, then remote storage, and last what the script has named or loaded
+itself. `memory.pod` knows which state in memory is complete, and `checkpoint.search` which checkpoint is intact.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from dataclasses import asdict, replace
+from pathlib import Path
+
+from disttrain_runtime.checkpoint.manager import CheckpointManager, StartingPoint
+from disttrain_runtime.distributed.group import Group
+from disttrain_runtime.rank.runtime import RankRuntime
+from disttrain_runtime.recovery.client import SessionClient, TrainingCall
+from disttrain_runtime.recovery.memory.copies import MemoryCopies
+
+
+class StateFinder:
+    """The search of one training call. `share_directory` returns where this rank can read a directory of rank zero."""
+
+    def __init__(
+        self,
+        runtime: RankRuntime,
+        group: Group,
+        call: TrainingCall,
+        checkpoints: CheckpointManager,
+        copies: MemoryCopies,
+        share_directory: Callable[[Path], Path],
+    ) -> None:
+        self._runtime = runtime
+        self._group = group
+        self._call = call
+        self._checkpoints = checkpoints
+        self._copies = copies
+        self._share_directory = share_directory
+
+    def find(
+        self, client: SessionClient, named: Path | None, read_step: Callable[[Path], int], own_step: int
+    ) -> StartingPoint | int:
+        """Return the step in memory, or else the checkpoint or the beginning. Collective.
+
+        See `TrainingSession.protect` for the arguments.
+        """
+        own_step = -self._group.all_reduce_max([-own_step])[0]
+        if (step := self._copies.find_step()) is not None and step >= own_step:
+            return step
+        while (checkpoint := self._ask_rank_zero(named, read_step, own_step)).needs_repair:
+            client.repair_checkpoints()
+            self._group.barrier()
+        if checkpoint.is_verified and checkpoint.path is not None:
+            checkpoint = replace(checkpoint, path=self._share_directory(checkpoint.path))
+            if self._runtime.config.identity.uses_plain_resume and not (checkpoint.is_finished or self._call.is_task):
+                checkpoint = StartingPoint(path=checkpoint.path, step=checkpoint.step, is_plain=True)
+                self._runtime.checks.add_not_restored("whatever the framework's own resume leaves out")
+        if changed := checkpoint.changed_settings:
+            self._runtime.checks.add_unchecked(f"the effect of settings that have changed ({changed})")
+        return checkpoint
+
+    def _ask_rank_zero(self, named: Path | None, read_step: Callable[[Path], int], own_step: int) -> StartingPoint:
+        message = None
+        if self._group.is_rank_zero:
+            found = self._checkpoints.restore(
+                named,
+                read_step,
+                own_step=own_step,
+                has_later_call=self._copies.has_other_call,
+                loads_copies=self._copies.buddies is not None and not self._call.is_sharded,
+            )
+            message = json.dumps([asdict(found), self._checkpoints.find_call_name()], default=str).encode()
+        fields, self._checkpoints.call_name = json.loads(self._group.broadcast_bytes(message))
+        return StartingPoint(**{**fields, "path": fields["path"] and Path(fields["path"])})

@@ -1,0 +1,108 @@
+"""Finds out whether weights are finite, equal on their replicas, and still changing."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor
+
+from disttrain_contract.messages import UNCHANGED_STEPS_THRESHOLD
+from disttrain_runtime.errors import NonFiniteError
+from disttrain_runtime.serialization.digests import split_into_chunks
+from disttrain_runtime.serialization.host_copy import HostCopy
+
+_PRIME = (1 << 61) - 1
+"""The modulus of digests. Their negatives fit into 64 bits, and every input bit still affects them."""
+_INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+
+
+class WeightChanges:
+    """When the weights of any rank have changed, as far as the comparisons of the replicas have seen.
+
+    Attributes:
+        have_changed: Whether they differed between any two comparisons.
+    """
+
+    def __init__(self) -> None:
+        self.have_changed = False
+        self._digest: int | None = None
+        self._changed_step = self._checked_step = 0
+
+    def is_new(self, digest: int) -> bool:
+        """Return whether this rank's weights differ from those of the last call."""
+        is_new, self._digest = digest != self._digest, digest
+        return is_new
+
+    def add(self, step: int, *, is_new: bool) -> None:
+        """Record the result of `is_new` on any rank."""
+        self.have_changed |= is_new and self._checked_step > 0
+        self._changed_step = step if is_new else self._changed_step
+        self._checked_step = step
+
+    @property
+    def unchanged_since(self) -> int | None:
+        """The step since which they have not changed, or None if they change or it is too early to tell."""
+        return self._changed_step if self._checked_step - self._changed_step >= UNCHANGED_STEPS_THRESHOLD else None
+
+
+def digest_tensors(tensors: Sequence[Tensor]) -> tuple[int, bool]:
+    """Return a digest that depends on every bit of the tensors, and whether all their values are finite.
+
+    Each tensor is summed twice: as integers for the digest, and as floats, where one NaN or infinity spoils the sum.
+    The second pass reads from the cache.
+    """
+    sums: list[Tensor] = []
+    totals: list[Tensor] = []
+    for tensor in tensors:
+        for chunk in split_into_chunks(tensor.detach()) if tensor.numel() else ():
+            flat = _flatten_to_real(chunk)
+            sums.append(_sum_bits(flat))
+            if flat.is_floating_point():
+                flat = flat.bfloat16() if flat.element_size() == 1 else flat  # float8 has no sum.
+                totals.append(flat.sum(dtype=torch.promote_types(flat.dtype, torch.float32)))
+    values = [value.item() for value in HostCopy([*sums, *totals]).read()]
+    digest = sum((i + 1) * int(value) for i, value in enumerate(values[: len(sums)])) % _PRIME
+    return digest, all(map(math.isfinite, values[len(sums) :]))
+
+
+def find_minority(digests: Sequence[int]) -> frozenset[int] | None:
+    """Return the ranks whose digest differs from that of an absolute majority, or None if there is no majority."""
+    (common, votes), *_ = Counter(digests).most_common(1)
+    if 2 * votes <= len(digests):
+        return None
+    return frozenset(rank for rank, value in enumerate(digests) if value != common)
+
+
+def require_finite(loss: Tensor, step: int, rank: int) -> None:
+    """Raise `NonFiniteError` if the loss is not finite. Call this before gradients are reduced.
+
+    No replica is then affected. On a GPU this does nothing, because it would synchronize in every step, and
+    the comparison of the replicas catches the problem in the parameters instead.
+    """
+    if loss.device.type == "cpu" and not math.isfinite(value := loss.item()):
+        raise NonFiniteError(
+            f"the loss of rank {rank} is {value} in step {step}. Lower the learning rate, clip gradients, or inspect "
+            "the data of this step. If a batch can consist of padding only, set Task.weight"
+        )
+
+
+def _flatten_to_real(tensor: Tensor) -> Tensor:
+    """Return the tensor as a one-dimensional tensor of real numbers."""
+    flat = tensor.contiguous().view(-1)
+    return torch.view_as_real(flat).view(-1) if flat.is_complex() else flat
+
+
+def _sum_bits(flat: Tensor) -> Tensor:
+    """Sum the bit patterns, in 64-bit words if the length allows. Overflow wraps around and loses no bit.
+
+    The result does not depend on alignment, which can differ on a rank that received its state from a peer.
+    """
+    size = flat.element_size()
+    words = flat.view(_INTEGERS[size])
+    if words.numel() * size % 8:
+        return words.sum(dtype=words.dtype).to(torch.int64)
+    aligned = words if words.storage_offset() * size % 8 == 0 else words.clone()
+    return aligned.view(torch.int64).sum()
