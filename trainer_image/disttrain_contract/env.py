@@ -202,8 +202,8 @@ class RunConfig:
     """Whether the number of workers may change during training."""
     grace_seconds: float = 30.0
     """The pod's termination grace period. Ranks get slightly less time to save a checkpoint and exit."""
-    in_process_recovery: bool = True
-    """Whether surviving ranks may keep their process. Each rank reports whether it is able to."""
+    recovers_from_memory: bool = True
+    """Whether surviving ranks may leave their state in memory. Each rank reports whether it is able to."""
     require_exact: bool = False
     """Whether the job fails if a recovery leaves state unrestored."""
     resume_loops: bool = False
@@ -211,7 +211,7 @@ class RunConfig:
     preflight: bool = False
     """Whether a preflight check may need GPU memory while the ranks wait for their next group."""
     spares: bool = True
-    """Whether the agent starts processes in advance to replace ranks that recover in process."""
+    """Whether the agent starts processes in advance, so that the ranks restart quickly."""
     instrumentation: str = InstrumentationLevel.FULL
     fails_on_hang: bool = False
     """Whether a recovery rule makes a hang of an observed script a failure. By default it is only reported."""

@@ -245,8 +245,6 @@ def merge_findings(*lists: tuple[str, ...]) -> tuple[str, ...]:
 class RecoveryMode(StrEnum):
     """What happens to the surviving ranks when another rank fails. A recovery tries these methods in this order."""
 
-    IN_PROCESS = "InProcess"
-    """They keep their process and state, and wait for a `Reconfigure` message."""
     MEMORY = "Memory"
     """All restart, and load their state from the memory of the surviving pods."""
     SURVIVOR_CHECKPOINT = "SurvivorCheckpoint"
@@ -275,8 +273,8 @@ class Instrumentation:
 
     @property
     def outlives_group(self) -> bool:
-        """Whether a survivor has the whole state, and waits until the next group is ready to start."""
-        return self.recovery is RecoveryMode.IN_PROCESS or (self.recovery is RecoveryMode.MEMORY and self.can_resize)
+        """Whether a survivor can leave its state at any moment, and waits until the next group is ready to start."""
+        return self.recovery is RecoveryMode.MEMORY and self.can_resize
 
 
 def merge_not_recoverable(reported: Iterable[Instrumentation]) -> tuple[str, ...] | None:
@@ -319,7 +317,7 @@ class Failure:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GroupAborted:
-    """A rank's notice that its process group failed, and that it is alive and waiting for a new one."""
+    """A rank's notice that its process group failed, and that it is alive and waiting for the restart."""
 
     incarnation: int
     """The incarnation of the failed group. It is no failure if the agent has already announced a newer one."""
@@ -403,7 +401,7 @@ class Report:
     """The fork server is starting, so a group would have to wait for this pod."""
     instrumentation: Instrumentation | None = None
     """The latest message of the lowest local rank that has sent one."""
-    in_process_ranks: int = 0
+    surviving_ranks: int = 0
     """The number of ranks that would wait for the next group with their state if the group failed now."""
     ranks_with_state: int = 0
     """The number of ranks that may write a checkpoint before they restart. New ranks must wait for them."""
@@ -462,16 +460,14 @@ class Assignment:
     group_rank: int | None = None
     """The pod's position in the group. None if it equals the worker index, or if the pod is not a member."""
     planned: bool = False
-    """The previous incarnation ended in an orderly way (a resize, an eviction): its commands get the grace period."""
+    """The previous incarnation ended in an orderly way (a resize, an eviction): its ranks get the grace period."""
     joins_survivors: bool = False
     """The group continues with the state of waiting ranks. See `Instrumentation.outlives_group`.
 
-    Those in mode InProcess join it, and those in mode Memory restart. Otherwise all ranks of a command are stopped.
+    They leave it in memory, and exit when the group is complete. Otherwise all ranks are stopped at once.
     """
-    restarts_task: bool = False
-    """The ranks of a task restart, because a recovery has failed. Otherwise they join every group."""
     replaces_failed_rank: bool = False
-    """The rank whose failure this pod has reported is restarted, even if it waits for the next group with its state."""
+    """The rank whose failure this pod has reported is killed, even if it waits for the next group with its state."""
     stop_ranks: bool = False
     """Another pod is terminating: stop the ranks with the full grace period, then wait for the next incarnation."""
     handover_seconds: int = 0
@@ -487,11 +483,11 @@ class Assignment:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Reconfigure:
-    """An agent's message that moves a rank to a new incarnation and ends its group of any older one."""
+    """An agent's message that ends a rank's group of an older incarnation, or that turns a spare into a rank."""
 
     incarnation: int
     environment: Mapping[str, str] | None = None
-    """The rank's environment variables in the new group. If None, the rank waits for a message that has them."""
+    """Only for a spare: its environment variables in the new group."""
     must_restart: bool = False
     """The new group consists of new processes, so the rank saves its state and exits."""
     restores_memory: bool = False

@@ -82,20 +82,20 @@ class Budget(ApiModel):
 class Recovery(ApiModel):
     """How the job responds to worker failures."""
 
-    in_process: bool | None = Field(
+    from_memory: bool | None = Field(
         None,
         description="Whether training continues from the memory of the survivors when a rank fails. The default is "
-        "true: a Task recovers in process, and Hugging Face Trainer, Lightning and resumable loops restart from "
-        "memory. If false, all ranks of a command restart from the newest verified checkpoint, and no survivor writes "
+        "true, with which a Task, Hugging Face Trainer, Lightning and resumable loops restart from memory. "
+        "If false, all ranks restart from the newest verified checkpoint, and no survivor writes "
         "one. See status.instrumentation for what applies to the job.",
         json_schema_extra=immutable(),
     )
-    in_process_timeout_seconds: int | None = Field(
+    timeout_seconds: int | None = Field(
         None,
         ge=1,
         le=MAX_SECONDS,
-        description="Seconds in which the ranks of a command must make a new step from a survivor's state, in process "
-        "or after a restart from memory. After that, the next method of recovery is tried. Ranks that have the state "
+        description="Seconds in which the ranks must make a new step from a survivor's state. "
+        "After that, the next method of recovery is tried. Ranks that have the state "
         "and still compute get more time. The default is 120 s plus twice the time that the "
         "program took to reach its first step. Can be changed at any time.",
     )
@@ -117,8 +117,8 @@ class Recovery(ApiModel):
     spares: bool | None = Field(
         None,
         description="Whether each pod starts its next ranks in advance, if there is memory for them. This applies to "
-        "recovery in process, and to the restart from memory of a model that is not sharded. The default is true. "
-        "A spare runs the script until that would write a file, open a connection, start a process or use a GPU. "
+        "a Task, and to a script that restarts from memory and whose model is not sharded. The default is true. "
+        "A script's spare runs it until that would write a file, open a connection, start a process or use a GPU. "
         "Set this to false if the script does such things from native code "
         "before training. Existing pods keep their value.",
     )

@@ -390,11 +390,6 @@ SPEC_RULES = (
         "Choose another mountPath.",
     ),
     Rule(
-        "!has(self.entrypoint) || !has(self.recovery) || !has(self.recovery.inProcess) || self.recovery.inProcess",
-        "spec.recovery.inProcess cannot be false, because a job with an entrypoint always recovers in process. "
-        "Remove the field.",
-    ),
-    Rule(
         "!has(self.entrypoint) || !has(self.instrumentation) || self.instrumentation == 'Full'",
         "spec.instrumentation applies only to a command, because a job with an entrypoint always runs in the "
         "runtime's own loop. Remove the field.",

@@ -125,8 +125,8 @@ class InstrumentationStatus(ApiModel):
         "only observed."
     )
     recovery: Annotated[str, Field(max_length=64)] = Field(
-        description="What surviving ranks do after a failure during training. InProcess: they keep their process and "
-        "state. Memory: all restart, and load their state from the memory of the surviving pods. "
+        description="What surviving ranks do after a failure during training. "
+        "Memory: all restart, and load their state from the memory of the surviving pods. "
         "SurvivorCheckpoint: one of them saves the last completed step, and all restart from it. "
         "Checkpoint: they restart from the newest verified checkpoint. Restart: they restart, and the program "
         "resumes with its own code, if it has any."
@@ -222,7 +222,7 @@ class RecoveryEvent(ApiModel):
     lost_steps: int | None = Field(None, description="Completed steps that had to be repeated. Absent if unknown.")
     method: Annotated[str, Field(max_length=64)] | None = Field(
         None,
-        description="How training continued. InProcess: the surviving ranks kept their process and state. "
+        description="How training continued. "
         "Memory: all ranks restarted from the memory of the surviving pods. "
         "SurvivorCheckpoint: all ranks restarted from a checkpoint that a survivor wrote after the failure. "
         "Checkpoint: they continued from the newest verified checkpoint. Restart: the program started again, and "

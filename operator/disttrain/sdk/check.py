@@ -19,6 +19,10 @@ from disttrain.sdk.errors import FieldError
 Schema = Mapping[str, Any]
 RULES = "x-kubernetes-validations"
 UNKNOWN = "unknown field"
+_RENAMED_FIELDS = {
+    "spec.recovery.inProcess": "spec.recovery.fromMemory",
+    "spec.recovery.inProcessTimeoutSeconds": "spec.recovery.timeoutSeconds",
+}
 _DNS_LABEL = "[a-z0-9]([-a-z0-9]*[a-z0-9])?"
 _KEY = re.compile(rf"((?=.{{1,253}}/){_DNS_LABEL}(\.{_DNS_LABEL})*/)?[A-Za-z0-9]([-A-Za-z0-9_.]{{0,61}}[A-Za-z0-9])?")
 
@@ -190,6 +194,8 @@ def add_suggestion(error: FieldError) -> FieldError:
     """Name the most similar valid field for an unknown one, and the replacement of a removed value."""
     if error.field == "spec.strategy.compression.method" and re.search("['\"]sign['\"]", error.message):
         return FieldError(error.field, "sign was removed. Use topK instead")
+    if error.message == UNKNOWN and error.field in _RENAMED_FIELDS:
+        return FieldError(error.field, f"the field was renamed. Use {_RENAMED_FIELDS[error.field]} instead")
     closest = _find_similar_field(error.field) if error.message == UNKNOWN else ""
     return FieldError(error.field, f"{UNKNOWN}, did you mean {closest}?") if closest else error
 

@@ -12,7 +12,7 @@ from datetime import datetime, timedelta
 from math import inf
 
 from disttrain_contract.messages import AgentState
-from disttrain_operator.core import conditions, group, in_process, membership, program, progress, timing
+from disttrain_operator.core import conditions, group, membership, program, progress, survivors, timing
 from disttrain_operator.core.actions import Plan
 from disttrain_operator.core.conditions import ConditionType
 from disttrain_operator.core.members import member_indices
@@ -22,7 +22,7 @@ from disttrain_operator.core.status import set_job_condition
 GROW_AFTER = timedelta(seconds=10)
 """How long a group runs before it may grow, which limits the cost of a flapping pod.
 
-Reconfiguring takes as long as a few steps, and a pod that has just returned is the most likely to fail again.
+A resize takes as long as a few steps, and a pod that has just returned is the most likely to fail again.
 """
 GROW_PARTLY_AFTER = timedelta(seconds=60)
 """How long a group waits for all missing workers before it grows by those that are ready."""
@@ -61,11 +61,13 @@ def start_resize(snapshot: JobSnapshot, status: Status, members: tuple[int, ...]
     message = f"resized{membership.describe_change(snapshot, members)}; incarnation {incarnation} starts"
     status = set_job_condition(snapshot, status, ConditionType.RUNNING, False, "Resized", message, now)
     step = status.progress.step if status.progress is not None else None
+    # If the memory is not used, the ranks must save together, because a survivor cannot save a shard alone.
+    joins_survivors = not group.drops_memory(snapshot.job) and survivors.can_join_survivors(snapshot, status, members)
     status = replace(
         status,
         incarnation=incarnation,
         members=members,
-        joins_survivors=in_process.can_join_survivors(snapshot, status, members),
+        joins_survivors=joins_survivors,
         replacing=membership.extend_replacing(snapshot, members),
         resized_at_step=max((s for s in (step, status.resized_at_step) if s is not None), default=None),
         lost_steps=None,
@@ -79,6 +81,8 @@ def _propose_shrink(snapshot: JobSnapshot, status: Status, running: bool, now: d
     members = member_indices(snapshot.job)
     can_save = progress.find_checkpoint_problem(snapshot) is None
     if running and spec.resize_needs_checkpoint and can_save and not _has_just_committed(snapshot, status):
+        return None
+    if running and survivors.would_stop_lose_state(snapshot):
         return None
     if running and spec.syncs_periodically and not _has_just_synced(snapshot, status):
         return None

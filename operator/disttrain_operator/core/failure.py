@@ -17,7 +17,7 @@ from disttrain_contract.failures import NEVER_CHARGED, NEVER_RETRIED, SECONDARY_
 from disttrain_contract.messages import AgentState, Failure
 from disttrain_contract.names import pod_name
 from disttrain_contract.stall import HANG_TIMEOUT_HINT, Stall, blame_key, describe_absence, is_deadlocked
-from disttrain_operator.core import budget, graceful_stop, group, in_process
+from disttrain_operator.core import budget, graceful_stop, group, survivors
 from disttrain_operator.core.conditions import ConditionType, is_true
 from disttrain_operator.core.members import all_member_pods, member_indices
 from disttrain_operator.core.model import AgentView, ContainerExit, Job, JobSnapshot, Pod, RuleAction
@@ -224,7 +224,7 @@ def find_replaceable_terminating_members(snapshot: JobSnapshot) -> tuple[MemberF
     alive = [pod for pod in group.member_pods(snapshot).values() if pod.exit is None]
     ready = sum(group.is_ready(pod) for pod in alive)
     is_replicated = (
-        in_process.has_in_process_ranks(snapshot) and spec.ranks_per_replica == 1 and not spec.resize_needs_checkpoint
+        survivors.has_survivors(snapshot) and spec.ranks_per_replica == 1 and not spec.resize_needs_checkpoint
     )
     can_shrink = spec.min_workers is not None and ready >= spec.min_workers
     if not (is_replicated and ready and (can_shrink or group.ready_standbys(snapshot))):

@@ -37,7 +37,7 @@ _EXTERNAL_SIGNAL_CODES = (137, 143)
 _FRAMEWORKS = ("Trainer", "Lightning", "Loop")
 """The integrations whose program can also resume by itself, without the state that the runtime adds."""
 _OUTAGES = ("RemoteUnreachable", "RemoteSlow")
-_SURVIVOR_METHODS = (RecoveryMode.IN_PROCESS, RecoveryMode.SURVIVOR_CHECKPOINT, RecoveryMode.MEMORY)
+_SURVIVOR_METHODS = (RecoveryMode.SURVIVOR_CHECKPOINT, RecoveryMode.MEMORY)
 
 
 def find_pending_method(snapshot: JobSnapshot, status: Status) -> RecoveryMode | None:
@@ -53,14 +53,11 @@ def find_pending_method(snapshot: JobSnapshot, status: Status) -> RecoveryMode |
     report = _get_first_report(snapshot)
     if snapshot.job.status.finished or (report is not None and _has_new_step(report, status)):
         return None
-    first_method = RecoveryMode.IN_PROCESS if snapshot.job.spec.runs_task else RecoveryMode.MEMORY
     if last is None or last.recover_seconds is not None:  # A resize also joins survivors.
         is_known = report is not None or not is_true(status.conditions, ConditionType.RUNNING)
-        return first_method if is_known else None
+        return RecoveryMode.MEMORY if is_known else None
     if status.joins_survivors:
-        return first_method
-    if last.method is None and snapshot.job.spec.runs_task and not group.must_restart_ranks(status):
-        return RecoveryMode.IN_PROCESS
+        return RecoveryMode.MEMORY
     return next((method for method in _SURVIVOR_METHODS if method == last.method), RecoveryMode.CHECKPOINT)
 
 
@@ -78,10 +75,6 @@ def find_failed_method(snapshot: JobSnapshot, status: Status, cause: MemberFailu
         return method if has_attempts and last.failure_class is not FailureClass.RECOVERY else None
     if method is RecoveryMode.CHECKPOINT and cause.failure_class is FailureClass.CODE:
         return method if _has_loaded_additions(status) and not snapshot.job.run.require_exact else None
-    if cause.failure_class is FailureClass.DEVICE:  # Replacing the ranks one by one would lose the last copy.
-        return method if method is RecoveryMode.IN_PROCESS else None
-    if snapshot.job.spec.runs_task and method is RecoveryMode.IN_PROCESS:
-        return None  # A task's rank starts in the same way with any method, so it is enough to replace that rank.
     is_crash = cause.failure_class is FailureClass.SIGNAL and cause.exit_code not in _EXTERNAL_SIGNAL_CODES
     return method if method in _SURVIVOR_METHODS and (is_crash or cause.failure_class in _METHOD_ERRORS) else None
 
@@ -106,7 +99,7 @@ def _has_loaded_additions(status: Status) -> bool:
 def describe_obstacle(snapshot: JobSnapshot, status: Status, now: datetime) -> str | None:
     """Return why the pending method will not lead to a step although no rank has failed, or None if it still may."""
     method = find_pending_method(snapshot, status)
-    if snapshot.job.spec.runs_task or method not in _SURVIVOR_METHODS:
+    if method not in _SURVIVOR_METHODS:
         return None
     report = _get_first_report(snapshot)
     pods = group.member_pods(snapshot).values()
@@ -124,12 +117,12 @@ def describe_obstacle(snapshot: JobSnapshot, status: Status, now: datetime) -> s
     if awaits_bucket or (deadline := _find_deadline(snapshot, status, timeout, now)) is None or deadline > now:
         return None
     problem = "the ranks made no new step" if is_restored else "the state was not restored"
-    return f"{problem} within {timeout.total_seconds():.0f} s (spec.recovery.inProcessTimeoutSeconds)"
+    return f"{problem} within {timeout.total_seconds():.0f} s (spec.recovery.timeoutSeconds)"
 
 
 def next_timeout_check(snapshot: JobSnapshot, status: Status, now: datetime) -> datetime | None:
     """Return when the pending method may time out."""
-    if snapshot.job.spec.runs_task or find_pending_method(snapshot, status) not in _SURVIVOR_METHODS:
+    if find_pending_method(snapshot, status) not in _SURVIVOR_METHODS:
         return None
     deadline = _find_deadline(snapshot, status, _compute_timeout(snapshot), now)
     return deadline if deadline is None or deadline > now else now + timedelta(seconds=HEARTBEAT_SECONDS)
@@ -155,7 +148,7 @@ def _has_outage(snapshot: JobSnapshot, status: Status) -> bool:
 def _compute_timeout(snapshot: JobSnapshot) -> timedelta:
     job = snapshot.job
     default = BASE_TIMEOUT_SECONDS + STARTUP_FACTOR * (job.status.startup_seconds or 0.0)
-    return job.spec.in_process_timeout or timedelta(seconds=default)
+    return job.spec.recovery_timeout or timedelta(seconds=default)
 
 
 def _get_first_report(snapshot: JobSnapshot) -> Report | None:

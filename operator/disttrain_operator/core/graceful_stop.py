@@ -1,7 +1,7 @@
 """Orderly stops: every rank gets the grace period, and the next incarnation waits until all of them have exited.
 
 Ranks that restart keep their state only in what they save, and any rank may be the one that saves. So when one pod
-terminates, the ranks of all pods are stopped. Ranks in mode InProcess keep their state in memory and are not stopped.
+terminates, the ranks of all pods are stopped. Ranks that can leave their state in memory are not stopped.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from disttrain_contract.messages import AgentState, Assignment
-from disttrain_operator.core import group, in_process
+from disttrain_operator.core import group, survivors
 from disttrain_operator.core.actions import Assign
 from disttrain_operator.core.conditions import ConditionType, find
 from disttrain_operator.core.members import member_indices
@@ -21,7 +21,10 @@ _MAY_HAVE_RANKS = (AgentState.RUNNING, AgentState.FAILED)
 
 def find_terminating_members(snapshot: JobSnapshot) -> tuple[Pod, ...]:
     """Return the members that were asked to stop in this incarnation, unless other ranks will survive them."""
-    return () if in_process.has_in_process_ranks(snapshot) else list_stopping_members(snapshot)
+    stopping = list_stopping_members(snapshot)
+    if stopping and (survivors.has_survivors(snapshot) or survivors.would_stop_lose_state(snapshot)):
+        return ()
+    return stopping
 
 
 def list_stopping_members(snapshot: JobSnapshot) -> tuple[Pod, ...]:
@@ -55,7 +58,7 @@ def is_restart_graceful(snapshot: JobSnapshot) -> bool:
     A member that disappeared while no operator was watching counts as evicted, because one drain often takes both
     the operator and a worker. A member that the operator saw disappear without terminating was deleted by force.
     """
-    if in_process.has_in_process_ranks(snapshot):
+    if survivors.has_survivors(snapshot):
         return False
     expected = set(member_indices(snapshot.job)) - set(snapshot.job.status.finished)
     return bool(find_terminating_members(snapshot) or find_saving_pods(snapshot) or expected & snapshot.never_seen)
@@ -67,12 +70,12 @@ def find_saving_pods(snapshot: JobSnapshot) -> tuple[Pod, ...]:
     Ranks that started now would load the previous checkpoint. The agents end a save that makes no progress.
     """
     status = snapshot.job.status
-    keeps_ranks = not group.must_restart_ranks(status) if snapshot.job.spec.runs_task else status.joins_survivors
     alive = (pod for pod in snapshot.pods if not pod.foreign and pod.exit is None and pod.lost is None)
     old = (pod for pod in alive if _may_have_old_ranks(pod, status.incarnation))
-    if _is_resuming(status) or (group.is_planned_restart(status) and not keeps_ranks):
+    if _is_resuming(status) or (group.is_planned_restart(status) and not status.joins_survivors):
         return tuple(old)
-    return () if keeps_ranks else tuple(pod for pod in old if pod.report is not None and pod.report.ranks_with_state)
+    with_state = (pod for pod in old if pod.report is not None and pod.report.ranks_with_state)
+    return () if status.joins_survivors else tuple(with_state)
 
 
 def _is_resuming(status: Status) -> bool:

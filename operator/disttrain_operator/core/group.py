@@ -226,20 +226,14 @@ def is_planned_restart(status: Status) -> bool:
     return running is not None and running.status == "False" and running.reason in orderly
 
 
-def must_restart_ranks(status: Status) -> bool:
-    """Return whether a method of recovery has just failed, so that even the ranks of a task must restart."""
-    last = status.last_recovery
-    if last is None or last.restored_step is not None or last.recover_seconds is not None:
-        return False
-    return last.fallback is not None or last.failure_class is FailureClass.RECOVERY
-
-
 def _find_rejected_incarnation(status: Status) -> int:
     """Return the incarnation that failed if its survivors' checkpoints have been given up, or else 0."""
     last = status.last_recovery
-    if last is None or last.method != RecoveryMode.CHECKPOINT or not must_restart_ranks(status):
+    if last is None or last.method != RecoveryMode.CHECKPOINT:
         return 0
-    return last.incarnation
+    is_pending = last.restored_step is None and last.recover_seconds is None
+    has_given_up = last.fallback is not None or last.failure_class is FailureClass.RECOVERY
+    return last.incarnation if is_pending and has_given_up else 0
 
 
 def _has_oom_kill(status: Status) -> bool:
@@ -251,10 +245,15 @@ def _has_oom_kill(status: Status) -> bool:
     )
 
 
-def _has_only_memory(job: Job) -> bool:
+def drops_memory(job: Job) -> bool:
+    """Return whether the agents clear the state in their memory before the ranks start, to leave them more room."""
+    return _has_oom_kill(job.status) and not has_only_memory(job)
+
+
+def has_only_memory(job: Job) -> bool:
     """Return whether a replicated model would have to start over without the copy that a survivor leaves."""
     attached = job.status.instrumentation
-    is_replicated = attached is not None and attached.recovery is RecoveryMode.MEMORY and attached.outlives_group
+    is_replicated = attached is not None and attached.outlives_group
     return is_replicated and not job.spec.has_storage
 
 
@@ -312,7 +311,7 @@ def build_membership(snapshot: JobSnapshot, completed_launches: int = 0) -> Memb
         joins_survivors=job.status.joins_survivors,
         rejects_survivors_since=_find_rejected_incarnation(job.status),
         uses_plain_resume=job.status.last_recovery is not None and job.status.last_recovery.uses_plain_resume,
-        was_oom_killed=_has_oom_kill(job.status) and not _has_only_memory(job),
+        was_oom_killed=drops_memory(job),
         uses_secret=all(pod.report.version >= FIRST_VERSION_WITH_SECRET for pod in members.values() if pod.report),
     )
 
@@ -375,7 +374,6 @@ def assign_agents(snapshot: JobSnapshot, membership: Membership | None) -> Itera
         incarnation=job.status.incarnation,
         planned=is_planned_restart(job.status),
         joins_survivors=job.status.joins_survivors,
-        restarts_task=job.spec.runs_task and must_restart_ranks(job.status),
     )
     for group_rank, pod in member_pods(snapshot).items():
         if is_ready(pod) and not is_active(pod, wait.incarnation):
@@ -409,7 +407,7 @@ def _has_broken_rank(snapshot: JobSnapshot, pod: Pod) -> bool:
     last = snapshot.job.status.last_recovery
     if last is None or last.failure_class is not FailureClass.DEVICE or last.pod != pod.name:
         return False
-    survivors = sum(p.report.in_process_ranks for p in member_pods(snapshot).values() if p.report is not None)
+    survivors = sum(p.report.surviving_ranks for p in member_pods(snapshot).values() if p.report is not None)
     return survivors > 1 and has_state(pod, last.incarnation, AgentState.FAILED)
 
 

@@ -142,7 +142,7 @@ def _can_move(snapshot: JobSnapshot, status: Status, evicted: Pod | None = None)
     is_starting = program.is_managed(spec, status) and progress.find_progress(snapshot) is None
     if evicted is None and (is_starting or not program.has_resumed(spec, status)):
         return False
-    is_in_loop = all(pod.report is not None and pod.report.in_process_ranks for pod in pods)
+    is_in_loop = all(pod.report is not None and pod.report.surviving_ranks for pod in pods)
     return is_in_loop or status.instrumentation is None or not status.instrumentation.outlives_group
 
 

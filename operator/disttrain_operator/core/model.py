@@ -184,8 +184,8 @@ class Spec:
     """The name of Kueue's LocalQueue, from `spec.queueName` or else from the job's label."""
     avoid_unhealthy_nodes: bool = True
     runs_task: bool = True
-    """Whether the job has an entrypoint. What a command can do is known only from `Status.instrumentation`."""
-    in_process_timeout: timedelta | None = None
+    """Whether the job has an entrypoint, which is known to report steps and checkpoints before any rank says so."""
+    recovery_timeout: timedelta | None = None
     recovers_from_hangs: bool = False
     """Whether `spec.recovery.hangTimeoutSeconds` is set, which makes a hang of any program a failure."""
     syncs_periodically: bool = False
@@ -393,7 +393,7 @@ class Status:
     runtime: Runtime | None = None
     """The job's copy of the runtime in `spec.runtimeRef`."""
     joins_survivors: bool = False
-    """Whether the new ranks of a command join surviving ones in this incarnation. See `in_process`."""
+    """Whether this incarnation continues with the state of surviving ranks. See `survivors`."""
     startup_seconds: float | None = None
     """How long the program took from its start to its first step, when that was last measured."""
     recoveries: int = 0

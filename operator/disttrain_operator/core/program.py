@@ -1,6 +1,6 @@
-"""What the job's program can do: report steps, resume from verified checkpoints, and recover in process.
+"""What the job's program can do: report steps, resume from verified checkpoints, and recover from memory.
 
-That is fixed for a task. The ranks of a command report it while they run, and `Status.instrumentation` keeps it.
+The ranks report it while they run, and `Status.instrumentation` keeps it.
 """
 
 from __future__ import annotations
@@ -14,11 +14,10 @@ from disttrain_contract.paths import parse_call_number
 from disttrain_operator.core.conditions import ConditionType, is_true
 from disttrain_operator.core.model import Spec, Status
 
-TASK = Instrumentation(integration="Task", recovery=RecoveryMode.IN_PROCESS)
 _STRENGTH = {mode: strength for strength, mode in enumerate(reversed(RecoveryMode))}
 
 
-def merge_instrumentation(spec: Spec, status: Status, reports: Iterable[Report]) -> Instrumentation | None:
+def merge_instrumentation(status: Status, reports: Iterable[Report]) -> Instrumentation | None:
     """Return what is attached to the program while it trains.
 
     A rank reports a weaker mode before and after its training loop, and so does every replacement while it starts. A
@@ -26,8 +25,6 @@ def merge_instrumentation(spec: Spec, status: Status, reports: Iterable[Report])
     """
     known = status.instrumentation
     reported = [report.instrumentation for report in reports if report.instrumentation is not None]
-    if spec.runs_task:
-        return replace(TASK, message=reported[0].message) if reported else known or TASK
     if not reported:
         return known
     sizes = (attached.fixed_workers for attached in (*reported, known) if attached is not None)
@@ -57,7 +54,7 @@ def is_managed(spec: Spec, status: Status) -> bool:
 
 def has_state_source(spec: Spec, status: Status) -> bool:
     """Return whether the runtime has a place from which to restore the state, which is storage or a pod's memory."""
-    is_in_memory = (status.instrumentation or TASK).recovery in (RecoveryMode.IN_PROCESS, RecoveryMode.MEMORY)
+    is_in_memory = status.instrumentation is not None and status.instrumentation.recovery is RecoveryMode.MEMORY
     return is_managed(spec, status) and (spec.has_storage or is_in_memory)
 
 
@@ -86,6 +83,4 @@ def is_earlier_call(restore: Restore, status: Status) -> bool:
 
 def expects_survivor_checkpoint(status: Status) -> bool:
     """Return whether survivors were asked to save their state after the last failure."""
-    if status.last_recovery is not None and (status.last_recovery.fallback or "").startswith(RecoveryMode.IN_PROCESS):
-        return True
     return status.instrumentation is not None and status.instrumentation.recovery is RecoveryMode.SURVIVOR_CHECKPOINT

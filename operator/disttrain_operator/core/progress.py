@@ -45,7 +45,7 @@ def apply_reports(snapshot: JobSnapshot, now: datetime) -> Status:
         finished=finished,
         workers=_count_workers(snapshot, succeeded=len(finished)),
         progress=_merge_progress(status.progress, reported),
-        instrumentation=program.merge_instrumentation(job.spec, status, reports),
+        instrumentation=program.merge_instrumentation(status, reports),
         source=status.source or next((report.source for report in reports if report.source is not None), None),
         checkpoint=_find_newest_checkpoint(snapshot),
     )
@@ -180,11 +180,11 @@ def _get_inherited_path(status: Status, restores: tuple[Restore, ...]) -> str | 
 
 
 def _track_startup(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
-    """Record how long a command took to reach the first step of the job."""
+    """Record how long the program took to reach the first step of the job."""
     job = snapshot.job
     running = find(status.conditions, ConditionType.RUNNING)
     is_first_step = job.status.progress is None and status.progress is not None
-    if job.spec.runs_task or not is_first_step or running is None or running.status != "True":
+    if not is_first_step or running is None or running.status != "True":
         return status
     return replace(status, startup_seconds=round(max(0.0, (now - running.since).total_seconds()), 1))
 
@@ -226,7 +226,7 @@ def _track_recovery(
         last = _apply_method(status, _apply_restore(spec, status, last, restore), restore)
     if program.is_managed(spec, status):
         is_in_next_call = reported is not None and reported.step < (last.restored_step or 0)
-        has_resumed = _has_passed(reported, last.step or 0) or (is_in_next_call and not spec.runs_task)
+        has_resumed = _has_passed(reported, last.step or 0) or is_in_next_call
     else:
         has_resumed = reported is not None
     if has_resumed:
@@ -237,8 +237,7 @@ def _track_recovery(
 
 def _apply_method(status: Status, last: Recovery, restore: Restore) -> Recovery:
     if last.source in ("survivor", "buddy"):
-        method = RecoveryMode.MEMORY if restore.is_restarted else RecoveryMode.IN_PROCESS
-        return replace(last, method=method.value)
+        return replace(last, method=RecoveryMode.MEMORY.value)
     method = RecoveryMode.SURVIVOR_CHECKPOINT
     if last.method is None:  # Otherwise that method has been given up.
         attached = status.instrumentation

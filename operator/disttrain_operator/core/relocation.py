@@ -75,4 +75,4 @@ def _has_surviving_replica(snapshot: JobSnapshot) -> bool:
     spec = snapshot.job.spec
     status = snapshot.job.status
     is_replicated = len(status.members) > 1 and spec.ranks_per_replica == 1 and not spec.resize_needs_checkpoint
-    return is_replicated and (status.instrumentation or program.TASK).outlives_group
+    return is_replicated and status.instrumentation is not None and status.instrumentation.outlives_group

@@ -21,12 +21,12 @@ from disttrain_operator.core import (
     goodput,
     graceful_stop,
     group,
-    in_process,
     membership,
     node_health,
     program,
     progress,
     relocation,
+    survivors,
     timing,
 )
 from disttrain_operator.core.actions import Event, Plan
@@ -158,8 +158,7 @@ def fall_back(
     why = why[:MAX_CAUSE_LENGTH]
     if (last := status.last_recovery) is not None and last.recover_seconds is None:
         # What the survivors have left is known only when the next incarnation has restored its state.
-        is_first = method is RecoveryMode.IN_PROCESS or status.joins_survivors
-        next_method = None if is_first else RecoveryMode.CHECKPOINT.value
+        next_method = None if status.joins_survivors else RecoveryMode.CHECKPOINT.value
         last = replace(last, method=next_method, restored_step=None, source=None, lost_steps=None)
         status = replace(status, last_recovery=last.add_fallback(method, why))
     message = f"recovery with the method {method} did not complete, so all ranks restart: {why}"
@@ -240,7 +239,7 @@ def _start_next_incarnation(
     message += f"{membership.describe_change(snapshot, members)}; incarnation {incarnation} starts{when}"
     is_state_usable = failure_class is not FailureClass.NON_FINITE
     may_join = is_state_usable and failure_class is not FailureClass.RECOVERY
-    joins_survivors = may_join and in_process.can_join_survivors(snapshot, status, members, pods_to_replace)
+    joins_survivors = may_join and survivors.can_join_survivors(snapshot, status, members, pods_to_replace)
     if failure_class is FailureClass.HARDWARE:
         status = replace(status, conditions=remove_condition(status.conditions, ConditionType.PREFLIGHT_PASSED))
     reason = "GracefulRestart" if graceful_stop.is_restart_graceful(snapshot) else "Restarting"
@@ -303,7 +302,7 @@ def _find_pods_to_move(snapshot: JobSnapshot, cause: MemberFailure, *, progresse
     job = admission.apply_claim_access_modes(snapshot.job, snapshot.claim)
     pods = [pod for pod in snapshot.pods if pod.uid == cause.pod_uid]
     is_only_copy = len(member_indices(job)) == 1 and not job.spec.has_storage
-    if progressed and is_only_copy and any(pod.report is not None and pod.report.in_process_ranks for pod in pods):
+    if progressed and is_only_copy and any(pod.report is not None and pod.report.ranks_with_state for pod in pods):
         return ()
     if not progressed and admission.is_kept_on_one_node(job) and not snapshot.is_local:
         pods = [pod for pod in snapshot.pods if not pod.foreign]  # The volume can follow only all of them.

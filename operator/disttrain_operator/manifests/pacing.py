@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 
-from disttrain_operator.core import program, waiting
+from disttrain_operator.core import waiting
 from disttrain_operator.core.conditions import ConditionType, find
 from disttrain_operator.core.model import GangStatus, Status
 from disttrain_operator.manifests.status import to_wire
@@ -63,8 +63,6 @@ def _strip_volatile_fields(status: Status) -> Status:
     stripped = replace(
         status, progress=None, checkpoint=None, inherited_step=None, lost_steps=None, resized_at_step=None
     )
-    if status.instrumentation == program.TASK:  # That of a command is written at once, because it may not last.
-        stripped = replace(stripped, instrumentation=None)
     return replace(
         stripped,
         image=None,

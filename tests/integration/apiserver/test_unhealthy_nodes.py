@@ -20,7 +20,7 @@ TRAINING = Report(
     incarnation=1,
     state=AgentState.RUNNING,
     progress=Progress(step=2),
-    in_process_ranks=1,
+    surviving_ranks=1,
     instrumentation=Instrumentation(integration="Trainer", recovery=RecoveryMode.IN_PROCESS),
 )
 

@@ -40,7 +40,7 @@ def test_rank_with_stuck_device_is_replaced(gpus, program, is_recorded):
 @pytest.mark.more
 def test_timeout_of_script_ends_wait_for_stuck_device(gpus):
     """The job has not opted in to hang recovery, and torch's own error handling is off."""
-    run = gpus.run("hf_trainer", "stuck-device short-timeout", recovery={"inProcessTimeoutSeconds": 30}, timeout=170)
+    run = gpus.run("hf_trainer", "stuck-device short-timeout", recovery={"timeoutSeconds": 30}, timeout=170)
     assert run.status["recovery"]["last"]["lostSteps"] == 0
     assert parse_results(run.log) == parse_results(gpus.run_undisturbed("hf_trainer"))
 

@@ -94,7 +94,7 @@ def test_methods_are_tried_in_order(tmp_path: Path) -> None:
 @pytest.mark.more
 def test_stall_restarts_from_memory_again(tmp_path: Path) -> None:
     faults = {(1, 1, 7): "kill", (2, 0, 7): "receive"}
-    with start(tmp_path, faults, recovery={"inProcessTimeoutSeconds": 15}) as run:
+    with start(tmp_path, faults, recovery={"timeoutSeconds": 15}) as run:
         (last,) = wait_for_recoveries(run)
     assert (last["method"], last["lostSteps"]) == ("Memory", 0)
     assert "no new step within 15 s" in last["fallback"]

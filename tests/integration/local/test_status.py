@@ -62,7 +62,7 @@ def test_restart_that_times_out_is_repeated_from_memory(tmp_path: Path) -> None:
     """The pod is lost, because a spare in the same pod would already be past the delay."""
     (tmp_path / "slow.py").write_text(SLOW_TO_JOIN)
     command = ["python", str(tmp_path / "slow.py"), *with_fault("none", 0, 0, "hf_trainer.py")[1:]]
-    recovery, env = {"inProcessTimeoutSeconds": 2}, {"STEP_SECONDS": "0.2"}
+    recovery, env = {"timeoutSeconds": 2}, {"STEP_SECONDS": "0.2"}
     with LocalRun(tmp_path, command, workers=2, recovery=recovery, env=env) as run:
         run.wait_until(lambda: run.status.get("checkpoint"))
         run.kill_worker(1)

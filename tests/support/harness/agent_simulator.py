@@ -50,6 +50,11 @@ def assign_resize(incarnation: int, **kwargs: int) -> Assigned:
     return Assigned(replace(assign(incarnation, **kwargs).assignment, planned=True))
 
 
+def join(event: Assigned) -> Assigned:
+    """Return the same assignment for a group that continues with the state of survivors."""
+    return Assigned(replace(event.assignment, joins_survivors=True))
+
+
 def assign_stop(incarnation: int) -> Assigned:
     return Assigned(Assignment(job_uid="job", incarnation=incarnation, stop="suspended"))
 
@@ -74,9 +79,7 @@ class AgentSimulator:
         self.agent, actions = transition(self.config, self.agent, event, self.now)
         for action in actions:
             if isinstance(action, StartRanks):
-                self.agent = record_live_ranks(
-                    self.config, self.agent, frozenset(range(action.members.processes_per_worker))
-                )
+                self.agent = record_live_ranks(self.agent, frozenset(range(action.members.processes_per_worker)))
                 self.killed = False
             self.killed |= action == KillRanks()
         return actions

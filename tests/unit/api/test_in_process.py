@@ -26,10 +26,10 @@ def test_command_accepts_runtime_features(spec: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize(
-    ("recovery", "expected"), [({}, True), ({"inProcess": True}, True), ({"inProcess": False}, False)]
+    ("recovery", "expected"), [({}, True), ({"fromMemory": True}, True), ({"fromMemory": False}, False)]
 )
 def test_in_process_recovery_is_an_opt_out(recovery: dict[str, Any], expected: bool) -> None:
-    assert parse_job(job(recovery=recovery)).run.in_process_recovery is expected
+    assert parse_job(job(recovery=recovery)).run.recovers_from_memory is expected
 
 
 def test_rules_opt_in_to_failing_on_hangs_and_nan() -> None:

@@ -130,8 +130,8 @@ class App:
             worker_index=worker.worker_index,
             stop_seconds=compute_stop_seconds(worker.run.grace_seconds),
             standalone=not worker.operator_url,
-            runs_task=worker.run.entrypoint is not None,
         )
+        self._runs_task = worker.run.entrypoint is not None
         self._agent = sm.AgentSnapshot()
         self._rank_reports = RankReports()
         self._exited_step = 0
@@ -147,7 +147,7 @@ class App:
 
         self._output = PodOutput(get_job_directory(worker), worker.worker_index, self._on_output_drained)
         self._output.capture_logging()
-        self._history = HistoryWriter(get_job_directory(worker), worker.job_uid, runs_task=self._config.runs_task)
+        self._history = HistoryWriter(get_job_directory(worker), worker.job_uid, runs_task=self._runs_task)
         gpus = count_visible_gpus(environment)
         self._processes = resolve_processes_per_worker(worker.run.processes_per_worker, gpus)
         self._memory = MemoryMonitor(find_memory_cgroup())
@@ -274,7 +274,7 @@ class App:
             incarnation=held.incarnation,
             group_rank=held.group_rank or 0,
             workers=held.membership.workers,
-            keeps_ranks=not held.restarts_task if self._config.runs_task else held.joins_survivors,
+            keeps_ranks=held.joins_survivors,
             run=self._describe_run(held.membership),
         )
         if self._file_sync.ready_incarnation == held.incarnation:
@@ -352,7 +352,7 @@ class App:
         failure = self._agent.failure
         if failure is not None and failure != before.failure:
             log_failure(failure)
-        self._supervisor.wait_for_descendants = self._agent.graceful and not self._config.runs_task
+        self._supervisor.wait_for_descendants = self._agent.graceful and not self._runs_task
         if self._agent.graceful and not self._agent.killed and self._agent.stop_reason is sm.StopReason.STOP:
             self._stop_deadline = self._agent.kill_at or 0.0
         for action in actions:
@@ -383,8 +383,7 @@ class App:
             case sm.StartRanks(members, group_rank):
                 self._exited_step = 0
                 self._protect_previous_logs(members)
-                members = self._command.begin_incarnation(members, group_rank, keeps_ranks=bool(self._agent.live))
-                self._starter.reassign_live_ranks(members, group_rank, self._agent.live)
+                members = self._command.begin_incarnation(members, group_rank)
                 self._start_when_ready(members, group_rank)
             case sm.AbortGroup():
                 self._supervisor.broadcast(Reconfigure(**asdict(action)))
@@ -393,7 +392,7 @@ class App:
                 logger.info("sending SIGTERM to the ranks")
                 self._supervisor.terminate(skip)
             case sm.KillRanks(only):
-                logger.warning("killing the ranks that have neither exited nor can join the next group")
+                logger.warning("killing the ranks that have neither exited nor have state to leave")
                 self._supervisor.kill(only)
             case sm.ExitAgent(code):
                 if not self._exit_code.done():
@@ -440,7 +439,7 @@ class App:
         self._starter = RankStarter(program.worker, program.environment, self._supervisor, fork_server)
 
     def _start_launched_ranks(self, members: Membership, group_rank: int) -> None:
-        self._agent = sm.record_handover(self._agent, frozenset())
+        self._agent = sm.record_live_ranks(self._agent, frozenset())
         self._start_when_ready(members, group_rank)
 
     def _fail_ranks(self, failure: Failure) -> None:
@@ -463,46 +462,47 @@ class App:
         return build_record(self._worker.job_uid, self._worker.run, environment)
 
     def _start_when_ready(self, members: Membership, group_rank: int) -> None:
-        if (prerequisite := self._starter.find_prerequisite(members, self._agent.live)) is not None:
+        if (prerequisite := self._starter.find_prerequisite(members)) is not None:
             prerequisite.add_done_callback(lambda _: self._start_when_ready(members, group_rank))
             return
         agent = self._agent
         if self._is_stopping() or not members.incarnation == agent.started_incarnation == agent.incarnation:
             return  # The start was superseded during the wait.
-        if agent.failure is not None and not agent.live:
+        if agent.failure is not None:
             return
         if refusal := self._command.refusal or (self._file_sync.failure if self._file_sync is not None else None):
             self._fail_ranks(refusal)
             return
         self._watchdog.is_whole_group = members.workers == 1
-        if not agent.live:
-            self._supervisor.kill_orphans()
-            if members.was_oom_killed:  # The script's set-up may not fit beside the copies.
-                self._shard_memory.clear()
+        self._supervisor.kill_orphans()
+        if members.was_oom_killed:  # The program's set-up may not fit beside the copies.
+            self._shard_memory.clear()
         self._memory.reset()  # Earlier OOM kills have been diagnosed by now.
-        live, failure = self._starter.start_missing_ranks(members, group_rank, agent.live)
-        self._agent = sm.record_live_ranks(self._config, self._agent, live)
+        live, failure = self._starter.start_ranks(members, group_rank)
+        self._agent = sm.record_live_ranks(self._agent, live)
         if failure is not None:
             self._handle(sm.RankExited(failure.local_rank, failure))
             return
-        kept = f", kept {len(agent.live)}" if agent.live else ""
-        started = len(live) - len(agent.live)
-        logger.info("incarnation %d: started %d of the group's ranks%s", members.incarnation, started, kept)
+        logger.info("incarnation %d: started %d of the group's ranks", members.incarnation, len(live))
         self._notify_operator()
-        self._maintain_spares(1)
+        self._maintain_spares()
 
     def _prepare_standby(self) -> None:
         """Start a spare for every rank, so that the group does not wait for this pod when it becomes a member."""
         if self._fork_server is not None:
-            self._fork_server.startup.add_done_callback(lambda _: self._maintain_spares(self._processes))
+            self._fork_server.startup.add_done_callback(lambda _: self._maintain_spares())
 
-    def _maintain_spares(self, count: int) -> None:
-        """Keep `count` spares for a task, or one for each rank of a script while those have state to recover."""
-        if self._config.standalone or not self._worker.run.spares:
+    def _maintain_spares(self) -> None:
+        """Keep a spare for each rank: always for a task, and for a script while its ranks have state to recover."""
+        run = self._worker.run
+        if self._config.standalone or not run.spares or not run.recovers_from_memory:
             return
-        if self._config.runs_task:
-            self._spares.maintain([build_spare_spec(self._worker, self._processes, self._environment)] * count)
-        elif self._agent.in_process:
+        if self._runs_task:
+            self._shard_memory.reserve(self._processes)  # These spares have no position that would tell the number.
+            self._spares.maintain(
+                [build_spare_spec(self._worker, self._processes, self._environment)] * self._processes
+            )
+        elif self._agent.can_wait:
             self._spares.maintain([build_script_spare_spec(rank.spec) for rank in self._supervisor.ranks])
 
     # Callbacks
@@ -510,7 +510,7 @@ class App:
     def _on_sigterm(self) -> None:
         self._is_terminating = True
         modes = {attached.recovery for attached in self._rank_reports.instrumentation.values()}
-        is_managed = self._config.runs_task or bool(modes - {RecoveryMode.RESTART})
+        is_managed = bool(modes - {RecoveryMode.RESTART})
         self._handle(sm.SigtermReceived(may_hand_over=is_managed and not self._watchdog.is_whole_group))
 
     def _on_rank_lines(self, spec: RankSpec, lines: list[bytes]) -> None:
@@ -535,9 +535,8 @@ class App:
         if spec.rank == SPARE:
             return  # A spare is not part of the job yet.
         reports = self._rank_reports
-        is_kept = spec.local_rank in self._agent.kept
-        if isinstance(body, Progress | LoggedMetrics) and is_kept and reports.restore is None and spec.rank == 0:
-            return  # It belongs to the previous group, because a new group first reports what it has restored.
+        if isinstance(body, Progress | LoggedMetrics) and spec.local_rank in self._agent.kept:
+            return  # It belongs to the previous group.
         if isinstance(body, Instrumentation):
             body = apply_opt_out(body, self._command.program.worker.run)
         self._rank_reports = reports.with_message(spec.local_rank, body)
@@ -562,16 +561,16 @@ class App:
             self._history.record(body, self._agent.incarnation)
 
     def _on_rank_mode(self, local_rank: int, attached: Instrumentation) -> None:
-        had_survivors = bool(self._agent.in_process)
+        had_survivors = bool(self._agent.can_wait)
         self._record_mode(local_rank, attached)
-        if attached.outlives_group and not self._config.runs_task:
-            self._maintain_spares(self._processes)
-        elif had_survivors and not self._agent.in_process and self._is_running():
+        if self._runs_task:  # Its spares do not depend on what the ranks do.
+            return
+        if attached.outlives_group:
+            self._maintain_spares()
+        elif had_survivors and not self._agent.can_wait and self._is_running():
             self._spares.maintain([])  # What the script does after this call may change the files that they have read.
 
     def _record_mode(self, local_rank: int, attached: Instrumentation) -> None:
-        if self._config.runs_task:  # Its mode is fixed, and it only reports features that are off.
-            return
         can_save = attached.recovery in (RecoveryMode.SURVIVOR_CHECKPOINT, RecoveryMode.MEMORY)
         self._handle(sm.RankModeChanged(local_rank, attached.outlives_group, can_save))
 
@@ -608,7 +607,7 @@ class App:
         if self._is_running():
             failure = self._command.judge_exit(failure, is_last=is_last)
             if failure is None and is_last and self._command.resume_command():
-                self._agent = sm.record_handover(self._agent, frozenset({0}))
+                self._agent = sm.record_live_ranks(self._agent, frozenset({0}))
                 return
         self._handle(sm.RankExited(rank.spec.local_rank, failure))
 

@@ -183,8 +183,8 @@ def build_rank_specs(
 
 def _build_pod_spec(worker: WorkerEnv, members: Membership, group_rank: int, base: Mapping[str, str]) -> RankSpec:
     """Return the spec of a command that runs once in each pod. As in a PyTorchJob, RANK and WORLD_SIZE count pods."""
-    # The agent can replace only the processes that it has started itself.
-    worker = replace(worker, run=replace(worker.run, in_process_recovery=False))
+    # The agent can restart only the processes that it has started itself.
+    worker = replace(worker, run=replace(worker.run, recovers_from_memory=False))
     environment = _build_rank_environment(worker, members, group_rank, 0, base)
     # These variables would tell a library that a launcher has already started the ranks.
     for name in ("LOCAL_RANK", "LOCAL_WORLD_SIZE", "TORCHELASTIC_RUN_ID"):
@@ -230,7 +230,7 @@ def build_position_environment(
     incarnation[env.PLAIN_RESUME] = str(int(members.uses_plain_resume))
     if members.was_oom_killed:
         incarnation[env.WAS_OOM_KILLED] = "1"
-    secret = {env.JOB_SECRET: members.secret}  # Even an empty one must replace a survivor's.
+    secret = {env.JOB_SECRET: members.secret}  # Even an empty one must replace a spare's.
     return position | digest | incarnation | secret | {env.ASSIGNED_ADDRESS: members.master_addr}
 
 

@@ -32,7 +32,7 @@ class RunningRank:
 def identify_rank(name: str, environment: Mapping[str, str]) -> int | None:
     """Return the rank of a process with this name and environment, or None if it is not a rank.
 
-    The name takes precedence, because a reconfigured rank keeps the environment that it was executed with.
+    The name takes precedence, because a promoted spare keeps the environment that it was executed with.
     """
     if match := _RANK_NAME.fullmatch(name):
         return int(match[1])

@@ -1,7 +1,7 @@
 """Gives the pod the rank processes that a new incarnation needs.
 
-`App` uses this to perform a `StartRanks` action. Each local rank comes from the fastest available source: a rank that
-is still running, a spare, the fork server, or a newly executed program.
+`App` uses this to perform a `StartRanks` action. Each local rank comes from the fastest available source: a spare,
+the fork server, or a newly executed program.
 """
 
 from __future__ import annotations
@@ -19,7 +19,6 @@ from disttrain_runtime.agent.diagnosis.classify import classify_start_error
 from disttrain_runtime.agent.forkserver.client import ForkServerClient
 from disttrain_runtime.agent.launch import (
     SCRIPT_PRELOAD,
-    RankSpec,
     build_base_environment,
     build_position_environment,
     build_rank_specs,
@@ -54,10 +53,9 @@ def create_fork_server(
 
 
 class RankStarter:
-    """Reassigns running ranks and starts missing ones. Runs on the event loop.
+    """Starts the pod's ranks. Runs on the event loop.
 
-    In all methods, `members` is the new group, `group_rank` is this pod's position in it, and `live` contains the
-    local ranks that already have a process.
+    In all methods, `members` is the new group, and `group_rank` is this pod's position in it.
     """
 
     def __init__(
@@ -73,36 +71,29 @@ class RankStarter:
         self._fork_server = fork_server
         self._volume_ready = asyncio.ensure_future(_create_job_directory(get_job_directory(worker)))
 
-    def reassign_live_ranks(self, members: Membership, group_rank: int, live: frozenset[int]) -> None:
-        """Send the running ranks their new positions at once, without waiting for the missing ranks."""
-        for spec in build_rank_specs(self._worker, members, group_rank, self._environment):
-            if spec.local_rank in live:
-                self._supervisor.reassign(spec, self._build_reconfigure(members, group_rank, spec))
-
-    def find_prerequisite(self, members: Membership, live: frozenset[int]) -> asyncio.Future[None] | None:
+    def find_prerequisite(self, members: Membership) -> asyncio.Future[None] | None:
         """Return what new ranks still have to wait for: the job's directory or the fork server. None means nothing."""
         if not self._volume_ready.done():
             return self._volume_ready
         # A fork server that is being replaced must not delay a recovery that needs no new process.
-        needs_fork = members.processes_per_worker > len(live) + self._supervisor.spare_count
+        needs_fork = members.processes_per_worker > self._supervisor.spare_count
         if needs_fork and self._fork_server is not None and not self._fork_server.startup.done():
             return self._fork_server.startup
         return None
 
-    def start_missing_ranks(
-        self, members: Membership, group_rank: int, live: frozenset[int]
-    ) -> tuple[frozenset[int], Failure | None]:
-        """Promote a spare or start a process for each missing rank, and stop at the first error.
+    def start_ranks(self, members: Membership, group_rank: int) -> tuple[frozenset[int], Failure | None]:
+        """Promote a spare or start a process for each rank, and stop at the first error.
 
         Returns:
             The local ranks that now have a process, and the failure of the rank that could not be started, if any.
         """
         if not members.joins_survivors:  # The script resumes from files that have changed since its spare read them.
             self._supervisor.kill_spares(is_script_spare)
+        live: frozenset[int] = frozenset()
         for spec in build_rank_specs(self._worker, members, group_rank, self._environment):
-            if spec.local_rank in live:
-                continue
-            if not self._supervisor.promote_spare(spec, self._build_reconfigure(members, group_rank, spec)):
+            position = build_position_environment(self._worker, members, group_rank, spec.local_rank)
+            promotion = Reconfigure(incarnation=members.incarnation, environment=position)
+            if not self._supervisor.promote_spare(spec, promotion):
                 try:
                     self._supervisor.start(spec)
                 except (OSError, ValueError) as error:
@@ -110,10 +101,6 @@ class RankStarter:
                     return live, classify_start_error(spec.rank, spec.local_rank, program, error)
             live |= {spec.local_rank}
         return live, None
-
-    def _build_reconfigure(self, members: Membership, group_rank: int, spec: RankSpec) -> Reconfigure:
-        position = build_position_environment(self._worker, members, group_rank, spec.local_rank)
-        return Reconfigure(incarnation=members.incarnation, environment=position)
 
 
 async def _create_job_directory(directory: PurePosixPath | None) -> None:

@@ -139,7 +139,7 @@ def _keep_findings(earlier: RecoveryReport | None, report: RecoveryReport) -> Re
 
 def apply_opt_out(body: Instrumentation, run: RunConfig) -> Instrumentation:
     """Return a rank's instrumentation with the mode that `spec.launch` permits."""
-    if run.launch == LaunchMode.PER_POD and run.in_process_recovery and body.recovery is not RecoveryMode.RESTART:
+    if run.launch == LaunchMode.PER_POD and run.recovers_from_memory and body.recovery is not RecoveryMode.RESTART:
         message = "the command starts its own ranks; recovery from memory needs torchrun or spec.launch: PerRank"
         return replace(body, recovery=RecoveryMode.CHECKPOINT, message=message)
     return body
@@ -187,7 +187,7 @@ def build_report(
         stall=stall if state is AgentState.RUNNING else None,
         waiting=waiting if state is AgentState.RUNNING else None,
         instrumentation=replace(attached[0], not_recoverable=not_recoverable) if attached else None,
-        in_process_ranks=len(agent.survivors),
+        surviving_ranks=len(agent.survivors),
         ranks_with_state=len(agent.ranks_with_state),
         terminating=agent.stop_reason is StopReason.STOP,
         holds_sigterm=agent.hold_until is not None,

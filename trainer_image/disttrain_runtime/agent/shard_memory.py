@@ -1,4 +1,4 @@
-"""The in-memory files in which the ranks of a script leave their state. They outlive the ranks."""
+"""The in-memory files in which the ranks leave their state. They outlive the ranks."""
 
 from __future__ import annotations
 
@@ -18,10 +18,14 @@ class ShardMemory:
     def __init__(self) -> None:
         self._files: list[int] = []
 
-    def get_paths(self, processes: int) -> str:
-        """Return the value of `env.SHARD_FILES` for a pod with this many ranks."""
+    def reserve(self, processes: int) -> None:
+        """Create the files for a pod with this many ranks, unless they exist."""
         while len(self._files) < FILES_PER_RANK * processes:
             self._files.append(syscalls.memfd_create("disttrain-shard"))
+
+    def get_paths(self, processes: int) -> str:
+        """Return the value of `env.SHARD_FILES` for a pod with at least this many ranks."""
+        self.reserve(processes)
         return os.pathsep.join(f"/proc/{os.getpid()}/fd/{fd}" for fd in self._files)
 
     @property

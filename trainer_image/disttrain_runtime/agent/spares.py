@@ -1,9 +1,9 @@
-"""Keeps spares: rank processes that are started in advance, so that a failed rank is replaced without a cold start.
+"""Keeps spares: rank processes that are started in advance, so that the ranks restart without a cold start.
 
 A spare is only useful while there is memory for it. When a container runs out of memory, the kernel kills all its
-processes at once, regardless of their OOM scores (cgroup v2, since Kubernetes 1.28). Under a memory limit, a spare is
-therefore started only after the ranks have allocated their training state, and it is killed before the limit is
-reached.
+processes at once, regardless of their OOM scores (cgroup v2, since Kubernetes 1.28). A spare is therefore started only
+after the ranks have allocated their training state, which also keeps it from slowing down a recovery, and it is killed
+before the limit is reached.
 
 A task's spare can become any rank. A script's spare has the position of one running rank (see `instrumentation.spare`).
 """
@@ -14,7 +14,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Sequence
 
-from disttrain_runtime.agent.launch import RankSpec, can_replace, is_script_spare
+from disttrain_runtime.agent.launch import RankSpec, can_replace
 from disttrain_runtime.agent.rank_process import RankProcess
 from disttrain_runtime.agent.supervisor import Supervisor
 from disttrain_runtime.system import procfs
@@ -31,7 +31,7 @@ START_THRESHOLD, KILL_THRESHOLD = 0.8, 0.9
 No spare is started if it could exceed the first; spares are killed above the second.
 """
 NODE_MEMORY_SHARE = 0.5
-"""The share of the node's available memory that a script's spares may take in a container without a limit."""
+"""The share of the node's available memory that spares may take in a container without a limit."""
 
 
 class SparePool:
@@ -76,20 +76,18 @@ class SparePool:
                 missing.remove(match)
         if self._is_stopping() or self._disabled or not missing:
             return
+        ranks = self._supervisor.ranks
+        if not all(map(_has_stepped, ranks)):
+            self._schedule(POLL_SECONDS)
+            return
         limit = self._memory.limit_bytes()
-        is_script = is_script_spare(missing[0])
-        if limit is not None or is_script:
-            ranks = self._supervisor.ranks
-            if not all(map(_has_stepped if is_script else _has_trained, ranks)):
-                self._schedule(POLL_SECONDS)
-                return
-            needed = len(missing) * max((procfs.read_anonymous_bytes(rank.pid) for rank in ranks), default=0)
-            if limit is None and needed > NODE_MEMORY_SHARE * procfs.read_available_bytes():
-                logger.debug("no spare rank is started: the node has too little free memory")
-                return
-            if limit is not None and self._memory.unreclaimable_bytes() + needed > START_THRESHOLD * limit:
-                logger.debug("no spare rank is started: it would not fit within the container's memory limit")
-                return
+        needed = len(missing) * max((procfs.read_anonymous_bytes(rank.pid) for rank in ranks), default=0)
+        if limit is None and needed > NODE_MEMORY_SHARE * procfs.read_available_bytes():
+            logger.debug("no spare rank is started: the node has too little free memory")
+            return
+        if limit is not None and self._memory.unreclaimable_bytes() + needed > START_THRESHOLD * limit:
+            logger.debug("no spare rank is started: it would not fit within the container's memory limit")
+            return
         if limit is not None and not self._monitoring:
             self._monitoring = True
             self._loop.call_later(POLL_SECONDS, self._check_memory, limit)
@@ -106,12 +104,6 @@ class SparePool:
             self._supervisor.kill_spares()
         elif self._monitoring:
             self._loop.call_later(POLL_SECONDS, self._check_memory, limit)
-
-
-def _has_trained(rank: RankProcess) -> bool:
-    """Return whether the rank has completed two steps, so that its gradients and optimizer state are allocated."""
-    heartbeat = rank.heartbeat_page.read()
-    return heartbeat is not None and heartbeat.timed > 0
 
 
 def _has_stepped(rank: RankProcess) -> bool:

@@ -3,10 +3,10 @@
 `App` passes every event to `transition` and performs the actions that it returns. Assignments are level-triggered: one
 that is stale, repeated or meant for another job changes nothing, and no incarnation is started twice.
 
-What happens when a process group fails depends on the mode that each rank has reported. Ranks with the whole state keep
-running if the operator has decided that the next group joins survivors. When that group is complete, those in mode
-InProcess receive their position in it, and those in mode Memory exit and are started again. All other ranks are
-stopped at once. Those that have the state of a completed step first get the time to save it.
+What happens when a process group fails depends on the mode that each rank has reported. Ranks that can leave their
+state in memory keep running if the operator has decided that the next group joins survivors. When that group is
+complete, they exit and all ranks are started again. All other ranks are stopped at once. Those that have the state of a
+completed step first get the time to save it.
 """
 
 from __future__ import annotations
@@ -54,8 +54,6 @@ class AgentConfig:
     """The time from SIGTERM to SIGKILL in an orderly stop, in which the ranks may save a checkpoint."""
     standalone: bool = False
     """There is no operator, so there will be no further incarnation."""
-    runs_task: bool = False
-    """The ranks are in mode InProcess for their whole life, and can join any group."""
 
 
 class StopReason(Enum):
@@ -82,11 +80,11 @@ class AgentSnapshot:
     live: frozenset[int] = frozenset()
     """Local ranks that have a process."""
     failing: frozenset[int] = frozenset()
-    """Live ranks that have reported a failure. They exit by themselves and join no further group."""
-    in_process: frozenset[int] = frozenset()
-    """Live ranks that can leave a failed process group and wait for the next one."""
+    """Live ranks that have reported a failure. They exit by themselves."""
     can_save: frozenset[int] = frozenset()
-    """Live ranks in mode Memory or SurvivorCheckpoint. Even if they wait for the next group, they do not join it."""
+    """Live ranks in mode Memory or SurvivorCheckpoint."""
+    can_wait: frozenset[int] = frozenset()
+    """Those of `can_save` that outlive a failed process group, and exit when the next one is complete."""
     kept: frozenset[int] = frozenset()
     """Live ranks that were started in an earlier incarnation."""
     stop_reason: StopReason | None = None
@@ -130,12 +128,12 @@ class AgentSnapshot:
     @property
     def survivors(self) -> frozenset[int]:
         """The local ranks that would keep running if the next group joined survivors."""
-        return self.in_process - self.failing if self.stop_reason is None else frozenset()
+        return self.can_wait - self.failing if self.stop_reason is None else frozenset()
 
     @property
     def ranks_with_state(self) -> frozenset[int]:
         """The local ranks that may write a checkpoint without their group."""
-        return (self.in_process | self.can_save) - self.failing
+        return self.can_save - self.failing
 
     @property
     def hold_until(self) -> float | None:
@@ -178,7 +176,7 @@ class RankModeChanged:
     """A rank has changed what it would do after a failure. See the attributes of `AgentSnapshot`."""
 
     local_rank: int
-    in_process: bool
+    can_wait: bool
     can_save: bool = False
 
 
@@ -220,7 +218,7 @@ AgentEvent = (
 
 @dataclass(frozen=True, slots=True)
 class StartRanks:
-    """Join this group: send the running ranks their new positions, and start the missing ranks."""
+    """Start all ranks of the pod in this group. No rank is running."""
 
     members: Membership
     group_rank: int
@@ -303,8 +301,8 @@ def _on_rank_mode_changed(agent: AgentSnapshot, event: RankModeChanged) -> Agent
     rank = agent.live & {event.local_rank}
     return replace(
         agent,
-        in_process=agent.in_process | rank if event.in_process else agent.in_process - rank,
-        can_save=agent.can_save | rank if event.can_save else agent.can_save - rank,
+        can_wait=agent.can_wait | rank if event.can_wait else agent.can_wait - rank,
+        can_save=agent.can_save | rank if event.can_save or event.can_wait else agent.can_save - rank,
     )
 
 
@@ -325,9 +323,9 @@ def _shorten_deadline(agent: AgentSnapshot, now: float) -> AgentSnapshot:
     return replace(agent, kill_at=min(agent.kill_at, now + ABANDON_SECONDS))
 
 
-def _can_reconfigure(config: AgentConfig, agent: AgentSnapshot) -> bool:
+def _awaits_decision(config: AgentConfig, agent: AgentSnapshot) -> bool:
     """Return whether the ranks keep running when their process group fails, until the operator has decided."""
-    return not config.standalone and (config.runs_task or bool(agent.in_process | agent.can_save))
+    return not config.standalone and bool(agent.can_save)
 
 
 def _mark_reported(agent: AgentSnapshot, local_rank: int) -> AgentSnapshot:
@@ -365,14 +363,9 @@ def _explains(failure: Failure, earlier: Failure | None) -> bool:
     return _is_secondary(earlier) and not _is_secondary(failure)
 
 
-def record_live_ranks(config: AgentConfig, agent: AgentSnapshot, local_ranks: frozenset[int]) -> AgentSnapshot:
-    """Record which local ranks have a process after a `StartRanks` action."""
-    return replace(agent, live=local_ranks, in_process=local_ranks if config.runs_task else agent.in_process)
-
-
-def record_handover(agent: AgentSnapshot, local_ranks: frozenset[int]) -> AgentSnapshot:
-    """Record that the command has given way to a launcher's ranks, or the reverse, leaving `local_ranks` live."""
-    return replace(agent, live=local_ranks, in_process=frozenset(), can_save=frozenset(), kept=frozenset())
+def record_live_ranks(agent: AgentSnapshot, local_ranks: frozenset[int]) -> AgentSnapshot:
+    """Record that new ranks have started, or that a command and the ranks of its launcher have changed places."""
+    return replace(agent, live=local_ranks, can_wait=frozenset(), can_save=frozenset(), kept=frozenset())
 
 
 def _on_assignment(config: AgentConfig, agent: AgentSnapshot, new: Assignment, now: float) -> Transition:
@@ -401,8 +394,8 @@ def _reconcile(config: AgentConfig, agent: AgentSnapshot, now: float) -> Transit
     if assignment.incarnation > agent.incarnation:
         # A pod that becomes a standby stops its ranks too, because their state would be stale when it rejoins.
         is_excluded = group_rank >= members.workers if members is not None else assignment.group_rank is None
-        joins_survivors = not assignment.restarts_task if config.runs_task else assignment.joins_survivors
-        keeps_ranks = joins_survivors and _can_reconfigure(config, agent)
+        joins_survivors = assignment.joins_survivors
+        keeps_ranks = joins_survivors and _awaits_decision(config, agent)
         if agent.live and (is_excluded or agent.stop_reason is not None or not keeps_ranks):
             if assignment.planned and not joins_survivors:  # The ranks lose whatever they do not save now.
                 return _stop_ranks_gracefully(config, agent, StopReason.ABANDON, now)
@@ -412,7 +405,7 @@ def _reconcile(config: AgentConfig, agent: AgentSnapshot, now: float) -> Transit
                 return agent, (AbortGroup(assignment.incarnation, must_restart=True), *actions)
             return _stop_ranks(agent, StopReason.ABANDON, now + ABANDON_SECONDS)
         if assignment.replaces_failed_rank and agent.failure is not None:
-            agent = replace(agent, in_process=agent.in_process - {agent.failure.local_rank})
+            agent = replace(agent, can_wait=agent.can_wait - {agent.failure.local_rank})
         abort = (AbortGroup(assignment.incarnation),) if agent.live else ()
         agent = replace(
             agent,
@@ -423,9 +416,9 @@ def _reconcile(config: AgentConfig, agent: AgentSnapshot, now: float) -> Transit
             stop_reason=None,
             kept=agent.survivors,
         )
-    unable = agent.live - agent.in_process - agent.failing if agent.stop_reason is None else frozenset()
+    unable = agent.live - agent.can_wait - agent.failing if agent.stop_reason is None else frozenset()
     if agent.incarnation > agent.started_incarnation and unable:
-        # These ranks are broken or outside their training loop, so only a new process can join the survivors.
+        # These ranks are broken or outside their training loop, so they have no state to leave.
         agent = replace(agent, failing=agent.failing | unable, kept=agent.kept - unable)
         agent = replace(agent, kill_at=now + UNKILLABLE_SECONDS, killed=True)
         return agent, (*abort, KillRanks(agent.failing))
@@ -440,8 +433,8 @@ def _reconcile(config: AgentConfig, agent: AgentSnapshot, now: float) -> Transit
 def _start_ranks(
     config: AgentConfig, agent: AgentSnapshot, members: Membership, group_rank: int, now: float
 ) -> Transition:
-    """Join the group, once the survivors that cannot do so have left their state and exited."""
-    if not agent.live & agent.can_save:
+    """Start the ranks of the group, once the survivors have left their state and exited."""
+    if not agent.live:
         agent = replace(agent, state=AgentState.RUNNING, started_incarnation=members.incarnation)
         return agent, (StartRanks(members, group_rank),)
     # SIGTERM would make the ranks write a checkpoint. After an OOM kill they must, because the memory is cleared.
@@ -484,7 +477,7 @@ def _on_rank_failed(
     config: AgentConfig, agent: AgentSnapshot, local_rank: int, failure: Failure, now: float
 ) -> Transition:
     """Handle a failure that a rank has reported, and set a deadline for that rank to exit by itself."""
-    if not _can_reconfigure(config, agent):
+    if not _awaits_decision(config, agent):
         return _record_failure(config, agent, failure, now, skip=local_rank)
     agent, actions = _record_failure(config, agent, failure, now)
     if agent.stop_reason is None:
@@ -503,7 +496,7 @@ def _record_failure(
     """Record a failure. The first one counts, unless it is secondary and the root cause follows."""
     if agent.stop_reason is None and agent.state is AgentState.RUNNING:
         agent = replace(agent, state=AgentState.FAILED, failure=failure, failed_at=now)
-        if _can_reconfigure(config, agent):
+        if _awaits_decision(config, agent):
             return agent, ()
         return _stop_ranks(agent, StopReason.FAILURE, now + ABANDON_SECONDS, skip)
     is_awaited = agent.state is AgentState.IDLE and agent.stop_reason is StopReason.ABANDON
@@ -511,7 +504,7 @@ def _record_failure(
         # This shows which rank has made the previous group hang. The operator answers with a further incarnation.
         agent = replace(agent, state=AgentState.FAILED, failure=failure, failed_at=now)
         return replace(agent, started_incarnation=agent.incarnation), ()
-    is_undecided = agent.stop_reason is None or _can_reconfigure(config, agent)
+    is_undecided = agent.stop_reason is None or _awaits_decision(config, agent)
     is_failed = agent.stop_reason is StopReason.FAILURE or (is_undecided and agent.state is AgentState.FAILED)
     if is_failed and _explains(failure, agent.failure):
         return replace(agent, failure=failure), ()
@@ -526,7 +519,7 @@ def _on_rank_exited(
         agent,
         live=agent.live - exited,
         failing=agent.failing - exited,
-        in_process=agent.in_process - exited,
+        can_wait=agent.can_wait - exited,
         can_save=agent.can_save - exited,
         kept=agent.kept - exited,
     )

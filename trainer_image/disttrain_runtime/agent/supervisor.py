@@ -150,13 +150,6 @@ class Supervisor:
         for rank in self._ranks.values():
             rank.send_reconfigure(message)
 
-    def reassign(self, spec: RankSpec, message: Reconfigure) -> None:
-        """Give the running rank with the local rank of `spec` its position in a new group."""
-        for rank in self._ranks.values():
-            if rank.spec.local_rank == spec.local_rank:
-                rank.spec = spec
-                rank.send_reconfigure(message)
-
     def kill_spares(self, select: Callable[[RankSpec], bool] = lambda _: True) -> None:
         """Kill the selected spares, by default all of them."""
         for spare in self._spares.values():

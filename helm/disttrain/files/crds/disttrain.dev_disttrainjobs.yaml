@@ -208,9 +208,6 @@ spec:
             - message: spec.volumeMounts cannot use mountPath /checkpoints, because the job directory is mounted there. Choose
                 another mountPath.
               rule: '!has(self.checkpoint) || !has(self.volumeMounts) || self.volumeMounts.all(v, v.mountPath != ''/checkpoints'')'
-            - message: spec.recovery.inProcess cannot be false, because a job with an entrypoint always recovers in process.
-                Remove the field.
-              rule: '!has(self.entrypoint) || !has(self.recovery) || !has(self.recovery.inProcess) || self.recovery.inProcess'
             - message: spec.instrumentation applies only to a command, because a job with an entrypoint always runs in the
                 runtime's own loop. Remove the field.
               rule: '!has(self.entrypoint) || !has(self.instrumentation) || self.instrumentation == ''Full'''
@@ -359,9 +356,9 @@ spec:
               message: spec.checkpoint cannot be changed after creation. Delete the job and apply it again; its checkpoints
                 are kept (see spec.checkpoint.resume).
               fieldPath: .checkpoint
-            - rule: has(self.recovery) == has(oldSelf.recovery) || (has(self.recovery) && has(self.recovery.inProcess)) ==
-                (has(oldSelf.recovery) && has(oldSelf.recovery.inProcess))
-              message: spec.recovery.inProcess cannot be changed after creation. Delete the job and apply it again; its checkpoints
+            - rule: has(self.recovery) == has(oldSelf.recovery) || (has(self.recovery) && has(self.recovery.fromMemory)) ==
+                (has(oldSelf.recovery) && has(oldSelf.recovery.fromMemory))
+              message: spec.recovery.fromMemory cannot be changed after creation. Delete the job and apply it again; its checkpoints
                 are kept (see spec.checkpoint.resume).
               fieldPath: .recovery
             - rule: has(self.recovery) == has(oldSelf.recovery) || (has(self.recovery) && has(self.recovery.resumeLoops))
@@ -1632,20 +1629,19 @@ spec:
                 description: How the job responds to worker failures.
                 type: object
                 properties:
-                  inProcess:
+                  fromMemory:
                     type: boolean
-                    description: 'Whether training continues from the memory of the survivors when a rank fails. The default
-                      is true: a Task recovers in process, and Hugging Face Trainer, Lightning and resumable loops restart
-                      from memory. If false, all ranks of a command restart from the newest verified checkpoint, and no survivor
-                      writes one. See status.instrumentation for what applies to the job.'
-                  inProcessTimeoutSeconds:
+                    description: Whether training continues from the memory of the survivors when a rank fails. The default
+                      is true, with which a Task, Hugging Face Trainer, Lightning and resumable loops restart from memory.
+                      If false, all ranks restart from the newest verified checkpoint, and no survivor writes one. See status.instrumentation
+                      for what applies to the job.
+                  timeoutSeconds:
                     maximum: 2147483647
                     minimum: 1
                     type: integer
-                    description: Seconds in which the ranks of a command must make a new step from a survivor's state, in
-                      process or after a restart from memory. After that, the next method of recovery is tried. Ranks that
-                      have the state and still compute get more time. The default is 120 s plus twice the time that the program
-                      took to reach its first step. Can be changed at any time.
+                    description: Seconds in which the ranks must make a new step from a survivor's state. After that, the
+                      next method of recovery is tried. Ranks that have the state and still compute get more time. The default
+                      is 120 s plus twice the time that the program took to reach its first step. Can be changed at any time.
                   resumeLoops:
                     type: boolean
                     description: If true, the runtime finds the training loops of an unchanged script, saves their state,
@@ -1661,10 +1657,10 @@ spec:
                   spares:
                     type: boolean
                     description: Whether each pod starts its next ranks in advance, if there is memory for them. This applies
-                      to recovery in process, and to the restart from memory of a model that is not sharded. The default is
-                      true. A spare runs the script until that would write a file, open a connection, start a process or use
-                      a GPU. Set this to false if the script does such things from native code before training. Existing pods
-                      keep their value.
+                      to a Task, and to a script that restarts from memory and whose model is not sharded. The default is
+                      true. A script's spare runs it until that would write a file, open a connection, start a process or
+                      use a GPU. Set this to false if the script does such things from native code before training. Existing
+                      pods keep their value.
                   rules:
                     maxItems: 32
                     type: array
@@ -1766,10 +1762,10 @@ spec:
                       from the volume after a failure. Copies take twice the size of a rank's shard, and are turned off if
                       they do not fit into memory (see status.instrumentation.message). Existing pods keep their value.
                 x-kubernetes-validations:
-                - rule: has(self.inProcess) == has(oldSelf.inProcess) && (!has(self.inProcess) || self.inProcess == oldSelf.inProcess)
-                  message: spec.recovery.inProcess cannot be changed after creation. Delete the job and apply it again; its
+                - rule: has(self.fromMemory) == has(oldSelf.fromMemory) && (!has(self.fromMemory) || self.fromMemory == oldSelf.fromMemory)
+                  message: spec.recovery.fromMemory cannot be changed after creation. Delete the job and apply it again; its
                     checkpoints are kept (see spec.checkpoint.resume).
-                  fieldPath: .inProcess
+                  fieldPath: .fromMemory
                 - rule: has(self.resumeLoops) == has(oldSelf.resumeLoops) && (!has(self.resumeLoops) || self.resumeLoops ==
                     oldSelf.resumeLoops)
                   message: spec.recovery.resumeLoops cannot be changed after creation. Delete the job and apply it again;
@@ -2172,11 +2168,10 @@ spec:
                     maxLength: 64
                     type: string
                   recovery:
-                    description: 'What surviving ranks do after a failure during training. InProcess: they keep their process
-                      and state. Memory: all restart, and load their state from the memory of the surviving pods. SurvivorCheckpoint:
-                      one of them saves the last completed step, and all restart from it. Checkpoint: they restart from the
-                      newest verified checkpoint. Restart: they restart, and the program resumes with its own code, if it
-                      has any.'
+                    description: 'What surviving ranks do after a failure during training. Memory: all restart, and load their
+                      state from the memory of the surviving pods. SurvivorCheckpoint: one of them saves the last completed
+                      step, and all restart from it. Checkpoint: they restart from the newest verified checkpoint. Restart:
+                      they restart, and the program resumes with its own code, if it has any.'
                     maxLength: 64
                     type: string
                   message:
@@ -2312,11 +2307,10 @@ spec:
                       method:
                         maxLength: 64
                         type: string
-                        description: 'How training continued. InProcess: the surviving ranks kept their process and state.
-                          Memory: all ranks restarted from the memory of the surviving pods. SurvivorCheckpoint: all ranks
-                          restarted from a checkpoint that a survivor wrote after the failure. Checkpoint: they continued
-                          from the newest verified checkpoint. Restart: the program started again, and resumed with its own
-                          code if it has any. Absent until it is known.'
+                        description: 'How training continued. Memory: all ranks restarted from the memory of the surviving
+                          pods. SurvivorCheckpoint: all ranks restarted from a checkpoint that a survivor wrote after the
+                          failure. Checkpoint: they continued from the newest verified checkpoint. Restart: the program started
+                          again, and resumed with its own code if it has any. Absent until it is known.'
                       fallback:
                         maxLength: 32768
                         type: string
@@ -2384,11 +2378,10 @@ spec:
                         method:
                           maxLength: 64
                           type: string
-                          description: 'How training continued. InProcess: the surviving ranks kept their process and state.
-                            Memory: all ranks restarted from the memory of the surviving pods. SurvivorCheckpoint: all ranks
-                            restarted from a checkpoint that a survivor wrote after the failure. Checkpoint: they continued
-                            from the newest verified checkpoint. Restart: the program started again, and resumed with its
-                            own code if it has any. Absent until it is known.'
+                          description: 'How training continued. Memory: all ranks restarted from the memory of the surviving
+                            pods. SurvivorCheckpoint: all ranks restarted from a checkpoint that a survivor wrote after the
+                            failure. Checkpoint: they continued from the newest verified checkpoint. Restart: the program
+                            started again, and resumed with its own code if it has any. Absent until it is known.'
                         fallback:
                           maxLength: 32768
                           type: string

@@ -12,7 +12,6 @@ from disttrain_contract.sizes import format_size
 
 NONE = "-"
 RECOVERY_TEXT = {
-    "InProcess": "surviving ranks keep their process and state after a failure",
     "Memory": "all ranks restart after a failure, and load their state from the memory of the surviving pods",
     "SurvivorCheckpoint": "a surviving rank saves its state after a failure, and all ranks restart from it",
     "Checkpoint": "all ranks restart from the newest verified checkpoint after a failure",

@@ -35,8 +35,8 @@ FROM_SURVIVOR = Restore(step=25, source="survivor")
 
 
 def survivor(index: int, incarnation: int = 1, state: AgentState = AgentState.RUNNING, **fields: Any) -> Pod:
-    fields = {"instrumentation": LOOP, "in_process_ranks": 1, **fields}
-    fields.setdefault("ranks_with_state", fields["in_process_ranks"])
+    fields = {"instrumentation": LOOP, "surviving_ranks": 1, **fields}
+    fields.setdefault("ranks_with_state", fields["surviving_ranks"])
     return make_pod(index, make_report(incarnation, state, **fields))
 
 
@@ -96,9 +96,9 @@ def test_terminating_pod_has_no_survivors() -> None:
 
 
 def test_eviction_does_not_stop_survivors() -> None:
-    evicted = replace(survivor(1, in_process_ranks=0, terminating=True), deleting=True)
+    evicted = replace(survivor(1, surviving_ranks=0, terminating=True), deleting=True)
     assert get_assignments(CommandJob().plan(10, survivor(0), evicted)) == {}
-    restarting = survivor(0, in_process_ranks=0, instrumentation=OUTSIDE_TRAINING)
+    restarting = survivor(0, surviving_ranks=0, instrumentation=OUTSIDE_TRAINING)
     assert get_assignments(CommandJob().plan(10, restarting, evicted))["uid-0"].stop_ranks
 
 
@@ -114,7 +114,7 @@ def test_failure_of_last_survivor_restarts_all_ranks() -> None:
     assert (job.status.incarnation, job.status.joins_survivors, job.status.recoveries) == (3, False, 2)
 
 
-@pytest.mark.parametrize(("spec", "seconds"), [({}, 140), ({"in_process_timeout": timedelta(seconds=5)}, 5)])
+@pytest.mark.parametrize(("spec", "seconds"), [({}, 140), ({"recovery_timeout": timedelta(seconds=5)}, 5)])
 def test_fallback_after_timeout(spec: dict[str, Any], seconds: int) -> None:
     job, pods = start_joining(**spec), (survivor(0, 2), replacement(1))
     assert job.plan(22, *pods).requeue_at == later(21 + seconds)

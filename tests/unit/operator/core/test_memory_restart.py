@@ -37,7 +37,7 @@ MODELS = pytest.mark.parametrize(
 
 
 def training(index: int, incarnation: int = 1, attached: Instrumentation = REPLICATED, **fields: Any) -> Pod:
-    counts: dict[str, Any] = {"in_process_ranks": int(attached.outlives_group), "ranks_with_state": 1}
+    counts: dict[str, Any] = {"surviving_ranks": int(attached.outlives_group), "ranks_with_state": 1}
     return make_pod(index, make_report(incarnation, instrumentation=attached, **counts | fields))
 
 
@@ -163,7 +163,7 @@ def test_worker_leaves_unhealthy_node_without_volume(attached: Instrumentation, 
 
 
 def test_worker_stays_until_all_ranks_have_state() -> None:
-    pod = replace(training(1, in_process_ranks=0), node="bad")
+    pod = replace(training(1, surviving_ranks=0), node="bad")
     decision = plan_without_volume(REPLICATED, pod, idle(2), unhealthy_nodes={"bad": "the condition GPUMissing"})
     assert DeletePod(pod.name, pod.uid) not in decision.actions
 

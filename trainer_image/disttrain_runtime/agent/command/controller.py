@@ -143,22 +143,22 @@ class CommandController:
         """The failure of a command that must not be started."""
         return self._build_failure(self._command.problem) if self._command.problem else None
 
-    def begin_incarnation(self, members: Membership, group_rank: int, *, keeps_ranks: bool) -> Membership:
+    def begin_incarnation(self, members: Membership, group_rank: int) -> Membership:
         """Choose between the active launcher's ranks and a new start of the command, and return the group to start."""
         self._group = (members, group_rank)
         self._first_callers.clear()
         self._killed.clear()
         self._has_absent_rank = False
         is_elsewhere = members.completed_launches != len(self._completed)
-        if self._launch and not keeps_ranks and (is_elsewhere or (self._must_rerun and not members.joins_survivors)):
+        if self._launch and (is_elsewhere or (self._must_rerun and not members.joins_survivors)):
             logger.info("the command starts again from the top")
             self._end_launch()
-        if self._launch is None and not keeps_ranks:
+        if self._launch is None:
             self._release_launcher(ExitCode.STOPPED)
             self._completed = []
             self._skipped = members.completed_launches
             self._use_command()
-        self._begin_check(has_trained=keeps_ranks)
+        self._begin_check(has_trained=False)
         return self._resize(members)
 
     def on_assignment(self, assignment: Assignment) -> None:

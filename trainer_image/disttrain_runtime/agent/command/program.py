@@ -178,9 +178,9 @@ def decide_launch(
     name = name_script(request.argv)
     # A command that reads state may skip a finished launcher, so the first one that it reaches is not always the same.
     if completed or (command.reads_state and command.has_several_launchers):
-        can_join = run.in_process_recovery and not (completed and command.reads_state)
+        can_join = run.recovers_from_memory and not (completed and command.reads_state)
         stage = f"stages/{name}-{completed.count(name) + 1}"
-        worker = replace(worker, run=replace(run, stage=stage, in_process_recovery=can_join))
+        worker = replace(worker, run=replace(run, stage=stage, recovers_from_memory=can_join))
     return _replace_command(worker, request.argv, _clean_environment(command, request.environment), processes)
 
 
