@@ -12,7 +12,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from disttrain_runtime.checkpoint.sharded import ShardedTarget, make_draft_name
+
 from disttrain_contract.messages import Checkpoint, CheckpointProblem
+from disttrain_runtime.checkpoint.commit import commit_sharded, write_checkpoint, write_shard
 from disttrain_runtime.checkpoint.fence import LOCK, Fence, FenceHolder
 from disttrain_runtime.checkpoint.manifest import (
     CheckpointMetadata,
@@ -21,9 +24,7 @@ from disttrain_runtime.checkpoint.manifest import (
     ParameterShape,
     Sampling,
 )
-from disttrain_runtime.checkpoint.sharded import ShardedTarget, make_draft_name
 from disttrain_runtime.checkpoint.volume import Volume
-from disttrain_runtime.checkpoint.commit import commit_sharded, write_checkpoint, write_shard
 
 if TYPE_CHECKING:
     from disttrain_runtime.checkpoint.saver import Saver

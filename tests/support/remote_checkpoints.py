@@ -5,14 +5,14 @@ from __future__ import annotations
 import uuid
 from pathlib import Path
 
+from disttrain_runtime.checkpoint.snapshot import SharedMemory, Snapshot, SnapshotFile
 from obstore.store import MemoryStore
 
+from disttrain_runtime.checkpoint.commit import write_checkpoint
 from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
 from disttrain_runtime.checkpoint.remote.claim import parse_step
 from disttrain_runtime.checkpoint.remote.store import Store
-from disttrain_runtime.checkpoint.snapshot import SharedMemory, Snapshot, SnapshotFile
 from disttrain_runtime.checkpoint.volume import Volume
-from disttrain_runtime.checkpoint.commit import write_checkpoint
 from support.checkpoints import CheckpointDir
 
 

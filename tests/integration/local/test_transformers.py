@@ -92,7 +92,9 @@ def test_killed_rank_loses_no_step(tmp_path, step, arguments):
 def test_kill_during_a_save(tmp_path, in_process):
     """The row `kill-save 0 5 hf_trainer.py --resume`. The script itself names the torn checkpoint-20."""
     command = with_fault("kill-save", 0, 5, "hf_trainer.py", "--resume")
-    with LocalRun(tmp_path, command, workers=2, recovery={"fromMemory": in_process}, env={"STEP_SECONDS": "0.1"}) as run:
+    with LocalRun(
+        tmp_path, command, workers=2, recovery={"fromMemory": in_process}, env={"STEP_SECONDS": "0.1"}
+    ) as run:
         status = run.wait()["status"]
 
     assert status["state"] == "Succeeded"

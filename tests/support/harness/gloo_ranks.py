@@ -13,6 +13,7 @@ import signal
 import sys
 import threading
 import time
+from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
@@ -23,7 +24,7 @@ from typing import Any
 from dev.ports import allocate_port
 from dev.tun import enter_network
 from disttrain_contract import env as contract
-from disttrain_contract.checkpoint_files import SHARD_KEY_PREFIX
+from disttrain_contract.checkpoint_files import RECORD_PREFIX, SHARD_KEY_PREFIX
 from disttrain_contract.env import RunConfig
 from disttrain_contract.messages import (
     Checkpoint,
@@ -39,8 +40,8 @@ from disttrain_contract.messages import (
     encode_reconfigure,
 )
 from disttrain_contract.paths import CHECKPOINTS, MANIFEST
+from disttrain_runtime.agent.shard_memory import ShardMemory
 from disttrain_runtime.checkpoint.fence import LOCK
-from support.command_lines import command_line
 from support.harness import faulty_network
 from support.harness.faulty_network import FaultyNetwork
 
@@ -108,19 +109,20 @@ class Ranks:
         job_dir: Path | None = None,
         incarnation: int = 1,
         uid: str = "uid-1",
-        reconfigurable: bool = False,
+        supervised: bool = False,
         env: dict[str, str] | None = None,
         network: FaultyNetwork | None = None,
     ):
         """Start the ranks.
 
-        With `reconfigurable`, they accept `Reconfigure` messages and outlive their group. With `network`, each runs
-        in its own namespace of that network instead of on loopback.
+        With `supervised`, each is alone in a pod whose memory outlives it, and `restart` recovers from there. With
+        `network`, each runs in its own namespace of that network instead of on loopback.
         """
         self.reports, self.world = RankMessages(), world
         self._events: queue.Queue[tuple[int, Any]] = queue.Queue()
-        self._logs, self._closed, self._reconfigurable = logs, 0, reconfigurable
+        self._logs, self._closed, self._supervised = logs, 0, supervised
         self._started = 0
+        self._memory: defaultdict[int, ShardMemory] = defaultdict(ShardMemory)
         self._sockets: dict[int, Connection] = {}
         env = {
             "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(allocate_port()),
@@ -139,6 +141,8 @@ class Ranks:
         for process in self.processes:
             process.kill()
             process.join()
+        for memory in self._memory.values():
+            memory.clear()
 
     def wait_for(self, predicate: Callable[[int, Any], bool]) -> Any:
         """Return the next message for which `predicate` is true."""
@@ -155,27 +159,32 @@ class Ranks:
             self.wait_for(lambda rank, body: isinstance(body, GroupAborted))
 
     def kill(self, rank: int, number: int = signal.SIGKILL) -> None:
-        """Send a signal to one rank. After SIGKILL, wait until it has exited."""
+        """Send a signal to one rank. SIGKILL also takes the memory of its pod, and waits for the exit."""
         pid = self.processes[rank].pid
         assert pid is not None
         os.kill(pid, number)
         if number == signal.SIGKILL:
             self.processes[rank].join()
+            self._memory[rank].clear()
 
-    def reconfigure(self, incarnation: int, world: int | None = None, members: Sequence[int] = ()) -> None:
-        """Start a new incarnation: assign ranks to the living processes and replace the others.
+    def restart(self, incarnation: int, world: int | None = None, members: Sequence[int] = ()) -> None:
+        """Start a new incarnation as the agents would: let the survivors leave their state, and start all ranks again.
 
-        If `members` is given, only those processes take part, in rank order.
+        If `members` is given, only those pods take part, in rank order.
         """
         self.announce_incarnation(incarnation, *members)
         self._env |= {contract.INCARNATION: str(incarnation), "MASTER_PORT": str(allocate_port())}
         self.world = world or len(members) or self.world
-        for rank, number in enumerate(members or range(self.world)):
-            environment = self._environment(rank, number, leader=members[0] if members else 0)
-            if number < len(self.processes) and self.processes[number].is_alive():
-                self._send(number, Reconfigure(incarnation=incarnation, environment=environment))
-            else:
-                self.processes[number : number + 1] = [self._start(number, environment)]
+        numbers = members or range(self.world)
+        survivors = [number for number in numbers if number < len(self.processes)]
+        for number in survivors:
+            self._send(number, Reconfigure(incarnation=incarnation, must_restart=True, restores_memory=True))
+        for number in survivors:
+            self.processes[number].join(DEADLINE)
+            assert not self.processes[number].is_alive(), f"process {number} has not left\n{self.stacks()}"
+        for rank, number in enumerate(numbers):
+            environment = self._environment(rank, number, leader=numbers[0])
+            self.processes[number : number + 1] = [self._start(number, environment)]
 
     def announce_incarnation(self, incarnation: int, *recipients: int) -> None:
         """Announce a new incarnation to all living processes, or to those in `recipients`."""
@@ -186,10 +195,13 @@ class Ranks:
     def _environment(self, rank: int, number: int, leader: int) -> dict[str, str]:
         """Return the environment of process `number` as `rank`."""
         network_env = self._network.environment(number, leader) if self._network is not None else {}
-        return self._env | rank_variables(rank, self.world) | network_env
+        pod = {"LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1"} if self._supervised else {}
+        pod |= {contract.SHARD_FILES: self._memory[number].get_paths(1)} if self._supervised else {}
+        return self._env | rank_variables(rank, self.world) | pod | network_env
 
     def _send(self, rank: int, message: Reconfigure) -> None:
-        os.write(self._sockets[rank].fileno(), encode_reconfigure(message))
+        with suppress(ConnectionError):  # The process has exited.
+            os.write(self._sockets[rank].fileno(), encode_reconfigure(message))
 
     def wait_for_exit(self) -> list[int | None]:
         """Wait for all processes and return their exit codes, which are negative for a signal."""
@@ -226,7 +238,7 @@ class Ranks:
         return "\n".join(f"--- rank {r}\n{self.output(r)}" for r in range(self.world))
 
     def _start(self, rank: int, env: dict[str, str]) -> Any:
-        reader, writer = MP_CONTEXT.Pipe(duplex=self._reconfigurable)
+        reader, writer = MP_CONTEXT.Pipe(duplex=self._supervised)
         self._sockets[rank] = reader
         self._logs.mkdir(parents=True, exist_ok=True)
         process = MP_CONTEXT.Process(target=rank_main, args=(env, writer, str(self._logs / f"rank-{rank}.log")))
@@ -271,27 +283,10 @@ def rank_variables(rank: int, world: int) -> dict[str, str]:
     return {"RANK": str(rank), "LOCAL_RANK": str(rank), "WORLD_SIZE": str(world)}
 
 
-def find_writers(pid: int) -> list[int]:
-    """Return the PIDs of a rank's checkpoint writers."""
-    tasks = Path(f"/proc/{pid}/task").iterdir()
-    children = [int(child) for task in tasks for child in (task / "children").read_text().split()]
-    return [child for child in children if b"checkpoint-writer" in command_line(child)]
-
-
-def wait_for_writer(pid: int) -> int:
-    """Wait for a rank's only checkpoint writer and return its PID."""
-    deadline = time.monotonic() + DEADLINE
-    while not (result := find_writers(pid)):
-        assert time.monotonic() < deadline, "the rank has no writer"
-        time.sleep(0.005)
-    (writer,) = result
-    return writer
-
-
 class StepGate:
     """Pauses a rank at one step until the test opens the gate.
 
-    A replacement counts its own steps, and therefore reaches the same gate again.
+    After a restart, the rank counts its steps from 0, and can therefore reach the same gate again.
     """
 
     def __init__(self, folder: Path, step: int) -> None:
@@ -352,6 +347,6 @@ def checkpoint_digests(job_dir: Path, step: int) -> dict[str, str]:
 
 
 def checkpoint_files(job_dir: Path, step: int) -> dict[str, str]:
-    """Return the digest of each file of a checkpoint."""
+    """Return the digest of each file of a checkpoint, other than the records of its ranks."""
     manifest = json.loads((job_dir / "checkpoints" / f"step-{step:08d}" / "manifest.json").read_text())
-    return {entry["name"]: entry["sha256"] for entry in manifest["files"]}
+    return {file["name"]: file["sha256"] for file in manifest["files"] if not file["name"].startswith(RECORD_PREFIX)}

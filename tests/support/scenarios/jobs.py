@@ -81,7 +81,7 @@ def start_paused(
     if rank is None:
         rank = 0 if config.strategy.parallelism.schedule == "zeroBubble" else world - 1
     config = with_gates(config, folder, calls, rank)
-    ranks = Ranks(folder / "logs", config, world, job_dir=folder / "job", reconfigurable=True, **options)
+    ranks = Ranks(folder / "logs", config, world, job_dir=folder / "job", supervised=True, **options)
     gate.wait_for_rank()
     if not config.strategy.is_replicated:
         time.sleep(1)
@@ -107,7 +107,7 @@ def kill_and_recover(ranks: Ranks, gate: StepGate, *victims: int) -> None:
     with ranks:
         pids = {rank: process.pid for rank, process in enumerate(ranks.processes) if rank not in victims}
         kill_ranks(ranks, gate, *victims)
-        ranks.reconfigure(incarnation=2)
+        ranks.restart(incarnation=2)
         assert_succeeds(ranks)
         assert {rank: ranks.processes[rank].pid for rank in pids} == pids
 

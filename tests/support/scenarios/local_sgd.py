@@ -54,7 +54,7 @@ def weights(folder: Path, name: str, step: int = STEPS) -> Tensor:
 def kill_rank_before_step_13(folder: Path, config: RunConfig) -> Ranks:
     """Start a job, kill rank 1 before step 13, and return once the survivors wait for a new group."""
     gate = StepGate(folder, 13)
-    ranks = Ranks(folder / "logs", with_pause(config, folder, 13), WORLD, job_dir=folder / "job", reconfigurable=True)
+    ranks = Ranks(folder / "logs", with_pause(config, folder, 13), WORLD, job_dir=folder / "job", supervised=True)
     gate.wait_for_rank()
     ranks.kill(1)
     running = {0, 2}

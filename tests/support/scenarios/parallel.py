@@ -10,13 +10,14 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from disttrain_runtime.checkpoint.checkpointer import Checkpointer
+from disttrain_runtime.trainer.strategy_state import StrategyState
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 
 from disttrain_contract.env import RunConfig
 from disttrain_contract.strategy import Parallelism, StrategyConfig, Synchronization
 from disttrain_runtime.checkpoint import writer_process
-from disttrain_runtime.checkpoint.checkpointer import Checkpointer
 from disttrain_runtime.checkpoint.volume import Volume
 from disttrain_runtime.config import JobIdentity, RankInfo, WorkerConfig
 from disttrain_runtime.distributed.group import Group, leave_group
@@ -27,7 +28,6 @@ from disttrain_runtime.recovery.memory.buddy import BuddyCopies, BuddyReplicatio
 from disttrain_runtime.strategies import StrategyHooks, make_strategy
 from disttrain_runtime.task.data import training_batches
 from disttrain_runtime.task.sampler import SampleOrder
-from disttrain_runtime.trainer.strategy_state import StrategyState
 from support.faulty_writer import WriterFault
 from support.scenarios.strategies import InjectedAbort, JoinGroup, RankTrainer, build_deterministic_task
 from support.tasks.parallel import build

@@ -85,11 +85,11 @@ def assert_recovery_is_exact(
     """Kill a rank in `fault_step`, and assert that checkpoint, ledger and epsilon match an undisturbed run."""
     config, gate = with_gate(config, folder, fault_step)
     run_through_gate(folder, config, world, gate, "baseline", kill=False)
-    with start_private_job(folder, config, world, reconfigurable=True) as ranks:
+    with start_private_job(folder, config, world, supervised=True) as ranks:
         gate.wait_for_rank()
         ranks.kill(victim)
         gate.open()
-        ranks.reconfigure(incarnation=2)
+        ranks.restart(incarnation=2)
         assert_succeeds(ranks)
     assert ranks.reports.of(Restore)[-1] == Restore(step=back_to, source="survivor")
     assert_bitwise_equal(folder, steps)

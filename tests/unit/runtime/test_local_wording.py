@@ -12,9 +12,9 @@ import pytest
 from disttrain_contract import env
 from disttrain_contract.messages import Failure
 from disttrain_runtime.agent.diagnosis.classify import RankExit, classify_exit, classify_start_error
+from disttrain_runtime.checkpoint.commit import describe_os_error
 from disttrain_runtime.checkpoint.remote.store import to_store_error
 from disttrain_runtime.checkpoint.volume import Volume
-from disttrain_runtime.checkpoint.commit import describe_os_error
 from disttrain_runtime.system.versions import describe_old_torch
 
 CLUSTER_TERMS = re.compile(r"(?i)image|kubectl|\bpod|\bclaim|container|resources\.limits|StorageClass")

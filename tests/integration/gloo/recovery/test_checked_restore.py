@@ -78,7 +78,7 @@ def test_replacement_refuses_wrong_state(tmp_path: Path, fault: str, strategy: S
     ranks, gate = start_paused(tmp_path, replace(with_args(LOSSY, f"--fault={fault}"), strategy=strategy), 2, 6)
     with ranks:
         kill_ranks(ranks, gate, 1)
-        ranks.reconfigure(incarnation=2)
+        ranks.restart(incarnation=2)
         failure = ranks.wait_for(lambda rank, body: rank == 1 and isinstance(body, Failure))
     assert failure.failure_class == FailureClass.RECOVERY
     assert words in failure.message
@@ -112,7 +112,7 @@ def test_report_names_what_is_not_exact(
     ranks, gate = start_paused(tmp_path, config, 2, 18, rank=victim)
     with ranks:
         kill_ranks(ranks, gate, victim)
-        ranks.reconfigure(incarnation=2, world=world)
+        ranks.restart(incarnation=2, world=world)
         assert ranks.wait_for_exit()[:world] == [0] * world, ranks.output(0)
     report = ranks.reports.of(RecoveryReport)[-1]
     assert "weights and buffers" in report.checked

@@ -110,11 +110,11 @@ def test_missing_evaluation_is_repeated_after_restart(tmp_path: Path, undisturbe
 def test_new_rank_zero_continues_history(tmp_path: Path, undisturbed: dict[str, list[Point]]) -> None:
     gate = StepGate(tmp_path, 13)
     config = replace(TASK, args=(*TASK.args, f"--gate_dir={tmp_path}", "--trigger_steps=[13]"))
-    with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", reconfigurable=True) as ranks:
+    with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", supervised=True) as ranks:
         gate.wait_for_rank()
         ranks.kill(0)
         gate.open()
-        ranks.reconfigure(incarnation=2)
+        ranks.restart(incarnation=2)
         assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(0)
     assert ranks.reports.of(Restore)[-1].source == "survivor"
     assert build_history(ranks.reports) == undisturbed
@@ -157,10 +157,10 @@ def test_early_stop_is_unchanged_by_recovery(tmp_path: Path, shard: str, source:
     else:
         gate = StepGate(tmp_path, 14)
         config = replace(config, args=(*config.args, f"--gate_dir={tmp_path}", "--trigger_steps=[14]"))
-        with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", reconfigurable=True) as ranks:
+        with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", supervised=True) as ranks:
             with gate:
                 ranks.kill(0)
-            ranks.reconfigure(incarnation=2)
+            ranks.restart(incarnation=2)
             assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(0)
         first = reports = ranks.reports
     assert reports.restores[-1].source == source
@@ -220,7 +220,7 @@ def test_sigterm_cancels_evaluation_and_saves(tmp_path: Path) -> None:
         TASK, args=(*TASK.args, f"--eval_wait_file={trigger}"), evaluation=EvaluationConfig(every_steps=10),
         checkpoint=CheckpointConfig(every_steps=100),
     )  # fmt: skip
-    with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", reconfigurable=True) as ranks:
+    with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", supervised=True) as ranks:
         deadline = time.monotonic() + DEADLINE
         while not trigger.with_suffix(".awaited").exists():
             assert time.monotonic() < deadline, ranks.stacks()

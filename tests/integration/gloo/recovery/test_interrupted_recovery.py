@@ -38,13 +38,13 @@ def pause_in_transfer(folder: Path, world: int) -> Iterator[tuple[Ranks, StepGat
     """Kill rank 1 in step 13, and pause rank 0 after it has sent part of 7 MB of state to the replacement."""
     dying, sending = StepGate(folder, 13), StepGate(folder, SEND_GATE)
     config = make_config(folder, "--width=40000", "--src_rank=0", "--rank=1", "--trigger_step=13")
-    with Ranks(folder / "logs", config, world, job_dir=folder / "job", reconfigurable=True) as ranks:
+    with Ranks(folder / "logs", config, world, job_dir=folder / "job", supervised=True) as ranks:
         dying.wait_for_rank()
         ranks.kill(1)
         dying.open()
         ranks.wait_for_abort(*({0, 2} & set(range(world))))
         ranks.reports.messages.clear()
-        ranks.reconfigure(incarnation=2)
+        ranks.restart(incarnation=2)
         sending.wait_for_rank()
         yield ranks, sending, dying
 
@@ -59,9 +59,9 @@ def test_another_rank_sends_state_when_source_dies(tmp_path: Path) -> None:
     with pause_in_transfer(tmp_path, WORLD) as (ranks, _, _):
         ranks.kill(0)
         ranks.wait_for_abort(1, 2)
-        ranks.reconfigure(incarnation=3)
+        ranks.restart(incarnation=3)
         assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(1)
-    assert ranks.reports.restores == [Restore(step=13, source="survivor")]
+    assert ranks.reports.restores == [Restore(step=13, source="survivor", is_restarted=True)]
     assert checkpoint_digests(tmp_path / "job", STEPS) == train_large_model_undisturbed(tmp_path)
 
 
@@ -71,7 +71,7 @@ def test_checkpoint_is_used_when_only_source_dies(tmp_path: Path) -> None:
     with pause_in_transfer(tmp_path, 2) as (ranks, _, gate):
         ranks.kill(0)
         ranks.wait_for_abort(1)
-        ranks.reconfigure(incarnation=3)
+        ranks.restart(incarnation=3)
         gate.wait_for_rank()  # The replacement counts its own steps.
         gate.open()
         assert ranks.wait_for_exit() == [0, 0], ranks.output(1)
@@ -86,9 +86,9 @@ def test_transfer_is_repeated_when_destination_dies(tmp_path: Path) -> None:
         gate.open()  # The send races with the death, so gloo may lose it (design record 0018).
         ranks.announce_incarnation(3, 0, 2)
         ranks.wait_for_abort(0, 2)
-        ranks.reconfigure(incarnation=3)
+        ranks.restart(incarnation=3)
         assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(0)
-    assert ranks.reports.restores[-1] == Restore(step=13, source="survivor")
+    assert ranks.reports.restores[-1] == Restore(step=13, source="survivor", is_restarted=True)
     assert checkpoint_digests(tmp_path / "job", STEPS) == train_large_model_undisturbed(tmp_path)
 
 
@@ -98,7 +98,7 @@ def test_aborted_backward_pass_changes_no_bit(tmp_path: Path) -> None:
     config = replace(TASK, args=(*TASK.args, "--width=40000"))
     gates = StepGate(tmp_path, 13), StepGate(tmp_path, 14)
     waiting = replace(config, args=(*config.args, f"--gate_dir={tmp_path}", "--trigger_steps=[13, 14]", "--rank=2"))
-    with Ranks(tmp_path / "logs", waiting, WORLD, job_dir=tmp_path / "job", reconfigurable=True) as ranks:
+    with Ranks(tmp_path / "logs", waiting, WORLD, job_dir=tmp_path / "job", supervised=True) as ranks:
         for incarnation, gate in enumerate(gates, start=2):
             with gate:
                 ranks.reports.messages.clear()
@@ -106,7 +106,7 @@ def test_aborted_backward_pass_changes_no_bit(tmp_path: Path) -> None:
                 # Rank 0 may be waiting only for rank 2, and then learns of the failure only from its agent.
                 ranks.announce_incarnation(incarnation, 0)
                 ranks.wait_for_abort(0)
-                ranks.reconfigure(incarnation=incarnation)
+                ranks.restart(incarnation=incarnation)
                 time.sleep(1)  # This gives its control thread time to abort.
             ranks.wait_for_abort(2)
             assert "aborted during a backward pass" in ranks.reports.of(GroupAborted, 2)[0].failure.message
@@ -123,7 +123,7 @@ def test_rank_that_is_one_step_behind_catches_up(tmp_path: Path, ahead: int, beh
     """
     gates = StepGate(tmp_path, 13), StepGate(tmp_path, 14)
     config = make_config(tmp_path, f"--ahead={ahead}", f"--behind={behind}", "--dead=2", "--trigger_step=13")
-    with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", reconfigurable=True) as ranks:
+    with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", supervised=True) as ranks:
         for gate in gates:
             gate.wait_for_rank()
         ranks.kill(2)
@@ -132,9 +132,9 @@ def test_rank_that_is_one_step_behind_catches_up(tmp_path: Path, ahead: int, beh
         ranks.wait_for_abort(0, 1)
         steps = {rank: aborted.failure.step for rank in (0, 1) for aborted in ranks.reports.of(GroupAborted, rank)}
         assert steps == {ahead: 14, behind: 13}
-        ranks.reconfigure(incarnation=2)
+        ranks.restart(incarnation=2)
         assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(behind)
-    assert ranks.reports.restores[-1] == Restore(step=14, source="survivor")
+    assert ranks.reports.restores[-1] == Restore(step=14, source="survivor", is_restarted=True)
     assert checkpoint_digests(tmp_path / "job", STEPS) == run_undisturbed(tmp_path, make_config(tmp_path))
 
 
@@ -143,11 +143,11 @@ def test_rank_that_is_one_step_behind_catches_up(tmp_path: Path, ahead: int, beh
 def test_death_before_update_keeps_survivors_step(tmp_path: Path, dead: int) -> None:
     gate = StepGate(tmp_path, 13)
     config = make_config(tmp_path, f"--behind={dead}", "--trigger_step=13")
-    with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", reconfigurable=True) as ranks:
+    with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", supervised=True) as ranks:
         gate.wait_for_rank()
         ranks.kill(dead)
         ranks.wait_for_abort(*({0, 1, 2} - {dead}))
-        ranks.reconfigure(incarnation=2)
+        ranks.restart(incarnation=2)
         assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(2)
-    assert ranks.reports.restores[-1] == Restore(step=14, source="survivor")
+    assert ranks.reports.restores[-1] == Restore(step=14, source="survivor", is_restarted=True)
     assert checkpoint_digests(tmp_path / "job", STEPS) == run_undisturbed(tmp_path, make_config(tmp_path))

@@ -24,7 +24,7 @@ def test_replacement_with_wrong_secret_gets_no_state(tmp_path: Path, victim: int
     config, gate = replace(TASK, args=(*TASK.args, "--norm=false")), StepGate(tmp_path, 13)
     paused = replace(config, args=(*config.args, f"--gate_dir={tmp_path}", "--trigger_steps=[13]", f"--rank={victim}"))
     survivors, secret = set(range(WORLD)) - {victim}, {JOB_SECRET: "secret"}
-    with Ranks(tmp_path / "logs", paused, WORLD, job_dir=tmp_path / "job", reconfigurable=True, env=secret) as ranks:
+    with Ranks(tmp_path / "logs", paused, WORLD, job_dir=tmp_path / "job", supervised=True, env=secret) as ranks:
         gate.wait_for_rank()
         ranks.kill(victim)
         ranks.wait_for_abort(*survivors)
@@ -33,7 +33,7 @@ def test_replacement_with_wrong_secret_gets_no_state(tmp_path: Path, victim: int
         del ranks._env[JOB_SECRET]  # The survivors keep theirs.
         start = ranks._start
         ranks._start = lambda rank, env: start(rank, env | {JOB_SECRET: "guess"})
-        ranks.reconfigure(incarnation=2)
+        ranks.restart(incarnation=2)
         refusals = {}
         while len(refusals) < WORLD:
             aborted = ranks.wait_for(lambda _, body: isinstance(body, GroupAborted) and body.incarnation == 2)
@@ -45,7 +45,7 @@ def test_replacement_with_wrong_secret_gets_no_state(tmp_path: Path, victim: int
         ranks.kill(victim)
         ranks._env |= secret
         ranks._start = start
-        ranks.reconfigure(incarnation=3)
+        ranks.restart(incarnation=3)
         assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(0)
-    assert ranks.reports.restores[-1] == Restore(step=13, source="survivor")
+    assert ranks.reports.restores[-1] == Restore(step=13, source="survivor", is_restarted=True)
     assert checkpoint_digests(tmp_path / "job", STEPS) == run_undisturbed(tmp_path, config)

@@ -66,14 +66,14 @@ def test_group_continues_without_partitioned_rank(
     config = replace(
         TASK, entrypoint="support.tasks.basic:build_ledger", args=(f"--gate_dir={tmp_path}", "--trigger_steps=[7]")
     )
-    with Ranks(
-        tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", reconfigurable=True, network=network
-    ) as ranks:
+    with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", supervised=True, network=network) as ranks:
         gate.wait_for_rank()
         network.partition(*directions)
         gate.open()
-        ranks.reconfigure(incarnation=2, members=(0, 1))
-        ranks.wait_for(lambda _, body: isinstance(body, Restore) and body == Restore(step=7, source="survivor"))
+        ranks.restart(incarnation=2, members=(0, 1))
+        ranks.wait_for(
+            lambda _, body: isinstance(body, Restore) and body == Restore(step=7, source="survivor", is_restarted=True)
+        )
         ranks.processes[0].join(60)
         assert ranks.processes[0].exitcode == 0, ranks.output(0)
         assert ranks.processes[2].is_alive(), "it waits for a group that is gone"
@@ -91,22 +91,20 @@ def test_partitioned_rank_zero_rejoins_as_another_rank(tmp_path: Path, network: 
     config = replace(
         TASK, entrypoint="support.tasks.basic:build_ledger", args=(f"--gate_dir={tmp_path}", "--trigger_steps=[7,12]")
     )
-    with Ranks(
-        tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", reconfigurable=True, network=network
-    ) as ranks:
+    with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", supervised=True, network=network) as ranks:
         gates[0].wait_for_rank()
         network.partition((0, 1), (0, 2), (1, 0), (2, 0))
         gates[0].open()
-        ranks.reconfigure(incarnation=2, members=(1, 2))
+        ranks.restart(incarnation=2, members=(1, 2))
         gates[1].wait_for_rank()  # They have trained in the meantime.
         network.partition()
         ranks.wait_for_abort(0)
         ranks.announce_incarnation(incarnation=3)
         gates[1].open()
-        ranks.reconfigure(incarnation=3, members=(1, 2, 0))
+        ranks.restart(incarnation=3, members=(1, 2, 0))
         assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(1)
     none, second, third = ranks.reports.restores
-    assert (none.source, second) == ("none", Restore(step=7, source="survivor"))
+    assert (none.source, second) == ("none", Restore(step=7, source="survivor", is_restarted=True))
     assert third.source == "survivor" and third.step in (11, 12)  # The gate counts step 7 twice if it was repeated.
     assert [(c.step, c.incarnation) for c in ranks.reports.checkpoints] == [(18, 3)]
     seen = load_file(tmp_path / "job" / "checkpoints" / "step-00000018" / "model.safetensors")["seen"]

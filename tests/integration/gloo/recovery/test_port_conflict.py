@@ -64,7 +64,7 @@ def test_port_conflict_is_reported_and_next_group_forms(
             TASK,
             WORLD,
             job_dir=tmp_path / "job",
-            reconfigurable=True,
+            supervised=True,
             env={"MASTER_PORT": str(port)},
         ) as ranks,
     ):
@@ -72,6 +72,6 @@ def test_port_conflict_is_reported_and_next_group_forms(
         (aborted,) = ranks.reports.of(GroupAborted, 0)
         assert aborted.failure.failure_class is FailureClass.NETWORK
         assert "address already in use" in aborted.failure.message.lower() and str(port) in aborted.failure.message
-        ranks.reconfigure(incarnation=2)
+        ranks.restart(incarnation=2)
         assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(1)
     assert checkpoint_digests(tmp_path / "job", STEPS) == run_undisturbed(tmp_path)

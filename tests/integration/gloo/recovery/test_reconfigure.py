@@ -37,7 +37,7 @@ def start_paused(folder: Path, pause_step: int, rank: int = 1, config: RunConfig
     config = replace(
         config, args=(*config.args, f"--gate_dir={folder}", f"--trigger_steps=[{pause_step}]", f"--rank={rank}")
     )
-    ranks = Ranks(folder / "logs", config, WORLD, job_dir=folder / "job", reconfigurable=True)
+    ranks = Ranks(folder / "logs", config, WORLD, job_dir=folder / "job", supervised=True)
     gate.wait_for_rank()
     return ranks, gate
 
@@ -47,7 +47,7 @@ def lose_rank_1(ranks: Ranks) -> None:
     with ranks:
         ranks.kill(1)
         ranks.wait_for_abort(0, 2)
-        ranks.reconfigure(incarnation=2)
+        ranks.restart(incarnation=2)
         assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(0)
 
 
@@ -60,9 +60,9 @@ def test_killed_rank_loses_no_step_and_changes_no_bit(tmp_path: Path, victim: in
     with ranks:
         ranks.kill(victim)
         ranks.wait_for_abort(*({0, 1, 2} - {victim}))
-        ranks.reconfigure(incarnation=2)
+        ranks.restart(incarnation=2)
         assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(0)
-    assert ranks.reports.restores[-1] == Restore(step=13, source="survivor")
+    assert ranks.reports.restores[-1] == Restore(step=13, source="survivor", is_restarted=True)
     assert checkpoint_digests(tmp_path / "job", STEPS) == run_undisturbed(tmp_path, config)
 
 
@@ -72,7 +72,7 @@ def test_resized_cache_buffer_does_not_break_rollback(tmp_path: Path) -> None:
     config = replace(TASK, args=(*TASK.args, "--cached=true"))
     ranks, _ = start_paused(tmp_path, pause_step=16, config=config)
     lose_rank_1(ranks)
-    assert ranks.reports.restores[-1] == Restore(step=16, source="survivor")
+    assert ranks.reports.restores[-1] == Restore(step=16, source="survivor", is_restarted=True)
     assert checkpoint_digests(tmp_path / "job", STEPS) == run_undisturbed(tmp_path, config)
 
 
@@ -82,7 +82,7 @@ def test_kill_between_microbatches_changes_no_bit(tmp_path: Path) -> None:
     config = replace(TASK, strategy=StrategyConfig(accumulate=2))
     ranks, _ = start_paused(tmp_path, pause_step=2 * 13 + 1, config=config)
     lose_rank_1(ranks)
-    assert ranks.reports.restores[-1] == Restore(step=13, source="survivor")
+    assert ranks.reports.restores[-1] == Restore(step=13, source="survivor", is_restarted=True)
     assert checkpoint_digests(tmp_path / "job", STEPS) == run_undisturbed(tmp_path, config)
 
 
@@ -95,7 +95,7 @@ def test_survivors_keep_process_and_report_network_failure(tmp_path: Path) -> No
         ranks.wait_for_abort(0, 2)
         assert {h.failure.failure_class for h in ranks.reports.of(GroupAborted)} == {FailureClass.NETWORK}
         assert {h.failure.step for h in ranks.reports.of(GroupAborted)} == {15}
-        ranks.reconfigure(incarnation=2)
+        ranks.restart(incarnation=2)
         assert ranks.wait_for_exit() == [0] * WORLD
         assert [p.pid for p in ranks.processes][::2] == pids[::2] and ranks.processes[1].pid != pids[1]
 
@@ -109,7 +109,7 @@ def test_reconfigure_ends_wait_for_stopped_rank(tmp_path: Path) -> None:
         ranks.announce_incarnation(incarnation=2)
         ranks.wait_for_abort(0, 2)
         ranks.kill(1)
-        ranks.reconfigure(incarnation=2)
+        ranks.restart(incarnation=2)
         assert ranks.wait_for_exit() == [0] * WORLD
     assert checkpoint_digests(tmp_path / "job", STEPS) == run_undisturbed(tmp_path)
 
@@ -119,19 +119,19 @@ def test_three_deaths_in_a_row(tmp_path: Path) -> None:
     """One rank dies during the rendezvous, so the third incarnation supersedes the second."""
     early, dying = StepGate(tmp_path, 3), StepGate(tmp_path, 14)
     config = replace(TASK, args=(*TASK.args, f"--gate_dir={tmp_path}", "--trigger_steps=[3,14]", "--rank=1"))
-    with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", reconfigurable=True) as ranks:
+    with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", supervised=True) as ranks:
         with early:
             pass
         dying.wait_for_rank()
         ranks.kill(1)
         ranks.wait_for_abort(0, 2)
-        ranks.reconfigure(incarnation=2)
+        ranks.restart(incarnation=2)
         ranks.kill(1)
-        ranks.reconfigure(incarnation=3)
+        ranks.restart(incarnation=3)
         ranks.wait_for(lambda _, body: isinstance(body, Restore) and body.source == "survivor")
         with early:  # The replacement counts its own steps.
             ranks.kill(2)
-        ranks.reconfigure(incarnation=4)
+        ranks.restart(incarnation=4)
         assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(0)
     assert checkpoint_digests(tmp_path / "job", STEPS) == run_undisturbed(tmp_path)
 
@@ -143,7 +143,7 @@ def test_all_but_one_die(tmp_path: Path) -> None:
         for rank in (1, 2):
             ranks.kill(rank)
         ranks.wait_for_abort(0)
-        ranks.reconfigure(incarnation=2)
+        ranks.restart(incarnation=2)
         assert ranks.wait_for_exit() == [0] * WORLD
     assert checkpoint_digests(tmp_path / "job", STEPS) == run_undisturbed(tmp_path)
 
@@ -182,12 +182,12 @@ def test_sigterm_after_recovery_saves_checkpoint(tmp_path: Path) -> None:
     """The control thread keeps polling after the first message, and must not abort the group that has to save."""
     config = replace(TASK, args=(*TASK.args, f"--gate_dir={tmp_path}", "--trigger_steps=[9,15]", "--rank=0"))
     first, slow = StepGate(tmp_path, 9), StepGate(tmp_path, 15)
-    with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", reconfigurable=True) as ranks:
+    with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", supervised=True) as ranks:
         first.wait_for_rank()
         ranks.kill(1)
         first.open()
         ranks.wait_for_abort(0, 2)
-        ranks.reconfigure(incarnation=2)
+        ranks.restart(incarnation=2)
         with slow:  # This is the 16th call of the loss, in step 14, because the 10th was repeated.
             for rank in range(WORLD):
                 ranks.kill(rank, signal.SIGTERM)
@@ -213,16 +213,16 @@ def test_shrinking_and_growing_uses_each_sample_once(tmp_path: Path) -> None:
         TASK, entrypoint="support.tasks.basic:build_ledger", args=(f"--gate_dir={tmp_path}", "--trigger_steps=[7,12]")
     )
     gates = StepGate(tmp_path, 7), StepGate(tmp_path, 12)
-    with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", reconfigurable=True) as ranks:
+    with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", supervised=True) as ranks:
         gates[0].wait_for_rank()
         ranks.kill(2)
         gates[0].open()
         ranks.wait_for_abort(0, 1)
-        ranks.reconfigure(incarnation=2, world=2)
+        ranks.restart(incarnation=2, world=2)
         gates[1].wait_for_rank()
         ranks.announce_incarnation(incarnation=3)
         gates[1].open()
-        ranks.reconfigure(incarnation=3, world=3)
+        ranks.restart(incarnation=3, world=3)
         assert ranks.wait_for_exit() == [0] * 3, ranks.output(0)
     assert [r.source for r in ranks.reports.restores] == ["none", "survivor", "survivor"]
     seen = load_file(tmp_path / "job" / "checkpoints" / "step-00000018" / "model.safetensors")["seen"]

@@ -33,7 +33,7 @@ def test_save_in_progress_survives_recovery(tmp_path: Path) -> None:
     """Rank 1 dies while step 10 is being written. The group continues at once, and step 10 is still committed."""
     before, dying = StepGate(tmp_path, 5), StepGate(tmp_path, 13)
     config = replace(SAVING, args=(*SAVING.args, f"--gate_dir={tmp_path}", "--trigger_steps=[5,13]", "--rank=1"))
-    with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", reconfigurable=True) as ranks:
+    with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", supervised=True) as ranks:
         before.wait_for_rank()
         writer = wait_for_writer(ranks.processes[0].pid)
         os.kill(writer, signal.SIGSTOP)
@@ -41,7 +41,7 @@ def test_save_in_progress_survives_recovery(tmp_path: Path) -> None:
         dying.wait_for_rank()
         ranks.kill(1)
         ranks.wait_for_abort(0, 2)
-        ranks.reconfigure(incarnation=2)
+        ranks.restart(incarnation=2)
         ranks.wait_for(lambda _, body: isinstance(body, Restore) and body.source == "survivor")
         assert ranks.reports.checkpoints == []
         os.kill(writer, signal.SIGCONT)
@@ -62,7 +62,7 @@ def test_new_rank_zero_continues_saving(tmp_path: Path) -> None:
     config = replace(
         SAVING, args=(*SAVING.args, "--norm=false", f"--gate_dir={tmp_path}", "--trigger_steps=[7,13]", "--rank=0")
     )
-    with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", reconfigurable=True) as ranks:
+    with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", supervised=True) as ranks:
         before.wait_for_rank()
         writer = wait_for_writer(ranks.processes[0].pid)
         os.kill(writer, signal.SIGSTOP)
@@ -70,7 +70,7 @@ def test_new_rank_zero_continues_saving(tmp_path: Path) -> None:
         dying.wait_for_rank()
         ranks.kill(0)
         ranks.wait_for_abort(1, 2)
-        ranks.reconfigure(incarnation=2)
+        ranks.restart(incarnation=2)
         before.wait_for_rank()
         assert not command_line(writer)
         before.open()
@@ -86,7 +86,7 @@ def test_peer_sigterm_does_not_block_on_checkpoint(tmp_path: Path) -> None:
     """When a pod is drained, rank 0 saves the last step in the background while the next group trains."""
     before = StepGate(tmp_path, 7)
     config = replace(SAVING, args=(*SAVING.args, f"--gate_dir={tmp_path}", "--trigger_steps=[7]", "--rank=1"))
-    with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", reconfigurable=True) as ranks:
+    with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", supervised=True) as ranks:
         before.wait_for_rank()
         writer = wait_for_writer(ranks.processes[0].pid)
         os.kill(writer, signal.SIGSTOP)
@@ -94,7 +94,7 @@ def test_peer_sigterm_does_not_block_on_checkpoint(tmp_path: Path) -> None:
         before.open()
         ranks.wait_for_abort(0, 2)  # The writer is still stopped.
         ranks.processes[1].join()
-        ranks.reconfigure(incarnation=2)
+        ranks.restart(incarnation=2)
         ranks.wait_for(lambda _, body: isinstance(body, Restore) and body.source == "survivor")
         os.kill(writer, signal.SIGCONT)
         before.wait_for_rank()  # The replacement counts its own steps.

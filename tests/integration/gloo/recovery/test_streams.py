@@ -61,10 +61,10 @@ def assert_trained_on(folder: Path, batches: Sequence[Sequence[int]]) -> None:
 def run_with_failure(folder: Path, job: RunConfig, sample: int, victim: int, world: int = 2, to: int = 2) -> Ranks:
     """Let the rank that gets this sample die, and finish the job on `to` ranks."""
     job = with_args(job, f"--kill_at={sample}", f"--marker={folder / 'killed'}")
-    with Ranks(folder / "logs", job, world, job_dir=folder / "job", reconfigurable=True) as ranks:
+    with Ranks(folder / "logs", job, world, job_dir=folder / "job", supervised=True) as ranks:
         ranks.wait_for_abort(*(rank for rank in range(world) if rank != victim))
         ranks.processes[victim].join()
-        ranks.reconfigure(incarnation=2, world=to)
+        ranks.restart(incarnation=2, world=to)
         assert ranks.wait_for_exit()[:to] == [0] * to, ranks.output(0) + ranks.output(1)
     return ranks
 

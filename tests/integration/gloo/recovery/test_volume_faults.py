@@ -119,7 +119,7 @@ def start_with_gates(
     """Start two ranks that pause at each of these steps until the test opens its gate."""
     gates = [StepGate(folder, step=step) for step in steps]
     config = replace(VOLUME_TASK, args=(*VOLUME_TASK.args, f"--gate_dir={folder}", f"--trigger_steps={list(steps)}"))
-    with Ranks(folder / "logs", config, 2, job_dir=job_dir, reconfigurable=reconfigurable) as ranks:
+    with Ranks(folder / "logs", config, 2, job_dir=job_dir, supervised=reconfigurable) as ranks:
         yield ranks, gates
 
 
@@ -150,17 +150,17 @@ def test_saving_resumes_after_disk_was_full(
 @pytest.mark.more
 @pytest.mark.parametrize("trouble", ["full", "read-only"])
 def test_new_rank_zero_continues_on_unwritable_volume(tmp_path: Path, disk: SmallDisk, trouble: str) -> None:
-    with start_with_gates(tmp_path, disk.path / "job", 7, 9, 12, reconfigurable=True) as (ranks, (bad, death, good)):
+    with start_with_gates(tmp_path, disk.path / "job", 7, 9, 12, supervised=True) as (ranks, (bad, death, good)):
         with bad:
             disk.fill() if trouble == "full" else disk.read_only()
         with death:
             ranks.kill(0)
         ranks.wait_for_abort(1)
-        ranks.reconfigure(incarnation=2)
+        ranks.restart(incarnation=2)
         with good:
             disk.make_room() if trouble == "full" else disk.writable()
         assert ranks.wait_for_exit() == [0, 0], ranks.output()
-    assert ranks.reports.restores[-1] == Restore(step=9, source="survivor")
+    assert ranks.reports.restores[-1] == Restore(step=9, source="survivor", is_restarted=True)
     assert [c.step for c in ranks.reports.checkpoints] == [5, 15, 20, 24]
     assert ranks.reports.checkpoints[-1].incarnation == 2
 

@@ -77,7 +77,7 @@ def freeze_during_training(folder: Path, disk: HangingDisk, *later: int) -> Iter
         VOLUME_TASK, args=(*VOLUME_TASK.args, "--norm=false", f"--gate_dir={folder}", f"--trigger_steps={[7, *later]}"),
         checkpoint=CheckpointConfig(every_steps=5, keep=2),
     )  # fmt: skip
-    with Ranks(folder / "logs", config, 2, job_dir=disk.path / "job", reconfigurable=True) as ranks:
+    with Ranks(folder / "logs", config, 2, job_dir=disk.path / "job", supervised=True) as ranks:
         try:
             with gate:
                 # Otherwise the writer would block while it holds the fence, and rank 0 behind it.
@@ -106,7 +106,7 @@ def test_group_recovers_after_unkillable_rank_dies(tmp_path: Path, disk: Hanging
     second = StepGate(tmp_path, step=9)
     with freeze_during_training(tmp_path, disk, 8, 9) as ranks:
         with StepGate(tmp_path, step=8):
-            ranks.reconfigure(incarnation=2)
+            ranks.restart(incarnation=2)
         second.wait_for_rank()
         wait_until_blocked(ranks)  # Rank 0 claims the volume for the new incarnation.
         rank = ranks.processes[0]
@@ -116,9 +116,9 @@ def test_group_recovers_after_unkillable_rank_dies(tmp_path: Path, disk: Hanging
         disk.thaw()
         rank.join(DEADLINE)
         second.open()
-        ranks.reconfigure(incarnation=3)
+        ranks.restart(incarnation=3)
         assert ranks.wait_for_exit() == [0, 0], ranks.output(1)
-    assert ranks.reports.restores[-1] == Restore(step=9, source="survivor")
+    assert ranks.reports.restores[-1] == Restore(step=9, source="survivor", is_restarted=True)
     assert [c.step for c in ranks.reports.checkpoints][-1] == 24
     assert list(ranks.reports.training_metrics) == list(range(1, 25))
 
@@ -130,7 +130,7 @@ def test_recovery_does_not_wait_for_hanging_volume(tmp_path: Path, disk: Hanging
         with second:
             ranks.kill(1)
         ranks.wait_for_abort(0)
-        ranks.reconfigure(incarnation=2)
+        ranks.restart(incarnation=2)
         with StepGate(tmp_path, step=7):  # The replacement has taken seven steps.
             disk.thaw()
         with second:

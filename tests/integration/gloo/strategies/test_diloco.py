@@ -35,7 +35,7 @@ def test_matches_formula(
 def test_killed_rank_loses_only_its_unsynced_fragments(tmp_path: Path) -> None:
     """All ranks roll back to step 12, where the second fragment was exchanged. The first was exchanged at step 10."""
     with kill_rank_before_step_13(tmp_path, config("diLoCo", every_steps=4, fragments=2)) as ranks:
-        ranks.reconfigure(incarnation=2)
+        ranks.restart(incarnation=2)
         assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(0)
     expected = simulate_diloco(WORLD, 4, 2, 0.7, 0.9, died=12)
     torch.testing.assert_close(weights(tmp_path, "job"), expected, rtol=1e-4, atol=2e-5)

@@ -46,9 +46,9 @@ def test_recovery_is_bit_exact_without_rank_local_state(tmp_path: Path, method: 
     job = make_job(method, "--optimizer=adamw" if method == "modelAveraging" else "--optimizer=sgd", **overrides)
     run(tmp_path, "undisturbed", job)
     with kill_rank_before_step_13(tmp_path, job) as ranks:
-        ranks.reconfigure(incarnation=2)
+        ranks.restart(incarnation=2)
         assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(0)
-    assert ranks.reports.restores[-1] == Restore(step=12, source="survivor")
+    assert ranks.reports.restores[-1] == Restore(step=12, source="survivor", is_restarted=True)
     assert checkpoint_digests(tmp_path / "job", STEPS) == checkpoint_digests(tmp_path / "undisturbed", STEPS)
 
 
@@ -60,9 +60,9 @@ def test_training_continues_without_dead_ranks_local_state(tmp_path: Path, metho
     with kill_rank_before_step_13(tmp_path, make_job(method)) as ranks:
         if world < WORLD:
             ranks.kill(2)
-        ranks.reconfigure(incarnation=2, world=world)
+        ranks.restart(incarnation=2, world=world)
         assert ranks.wait_for_exit()[:world] == [0] * world, ranks.output(0)
-    assert ranks.reports.restores[-1] == Restore(step=12, source="survivor")
+    assert ranks.reports.restores[-1] == Restore(step=12, source="survivor", is_restarted=True)
     assert ranks.reports.progress.metrics["accuracy"] > 0.6
 
 
@@ -117,7 +117,7 @@ def test_rank_notices_abort_between_sync_points(tmp_path: Path) -> None:
     job = with_pause(config("modelAveraging", "--steps=3000", every_steps=3000), tmp_path, 5, rank=0)
     job = replace(job, args=tuple(a for a in job.args if a != f"--steps={STEPS}"))
     gate = StepGate(tmp_path, 5)
-    with Ranks(tmp_path / "logs", job, 2, job_dir=tmp_path / "job", reconfigurable=True) as ranks:
+    with Ranks(tmp_path / "logs", job, 2, job_dir=tmp_path / "job", supervised=True) as ranks:
         gate.wait_for_rank()
         ranks.announce_incarnation(incarnation=2)
         gate.open()

@@ -196,14 +196,14 @@ def test_survivor_recovers_without_buddy(
         checkpoint=CheckpointConfig(every_steps=every_steps, asynchronous=False),
         buddy_every_steps=0,
     )
-    with Ranks(tmp_path / "logs", config, 2, job_dir=tmp_path / "job", reconfigurable=True) as ranks:
+    with Ranks(tmp_path / "logs", config, 2, job_dir=tmp_path / "job", supervised=True) as ranks:
         gate.wait_for_rank()
         ranks.kill(1)
         gate.open()
         gate.path.unlink()
         gate.path.touch()  # The replacement of the rank passes the gate.
         ranks.wait_for_abort(0)
-        ranks.reconfigure(incarnation=2, world=world)
+        ranks.restart(incarnation=2, world=world)
         assert ranks.wait_for_exit()[:world] == [0] * world, ranks.output(0)
     assert [restore.source for restore in ranks.reports.restores] == ["none", restored]
     saved = load_file(tmp_path / "job/checkpoints/step-00000008/model.safetensors")

@@ -71,7 +71,7 @@ def test_survivors_restart_from_initial_model_without_any_copy(tmp_path: Path) -
     with ranks:
         ranks.kill(1)
         gate.open()
-        ranks.reconfigure(incarnation=2)
+        ranks.restart(incarnation=2)
         gate.wait_for_rank()  # The replacement reaches the gate too.
         gate.open()
         assert_succeeds(ranks)

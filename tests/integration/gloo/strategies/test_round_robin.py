@@ -30,7 +30,7 @@ def test_matches_formula(tmp_path: Path, world: int, every: int, accumulate: int
 def test_killed_rank_loses_only_progress_since_its_turn(tmp_path: Path) -> None:
     """All ranks roll back to step 12. The killed rank's last turn was after step 10."""
     with kill_rank_before_step_13(tmp_path, config("roundRobin", every_steps=2)) as ranks:
-        ranks.reconfigure(incarnation=2)
+        ranks.restart(incarnation=2)
         assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(0)
     torch.testing.assert_close(weights(tmp_path, "job"), simulate_round_robin(WORLD, 2, died=12), rtol=1e-4, atol=1e-5)
 

@@ -53,10 +53,10 @@ def test_single_pipeline_updates_in_lockstep_only_if_elastic(
     )
     run_job(tmp_path, "baseline", config, 2)
     config = replace(config, args=("--trigger_step=7",))
-    with Ranks(tmp_path / "logs", config, 2, job_dir=tmp_path / "job", reconfigurable=True) as ranks:
+    with Ranks(tmp_path / "logs", config, 2, job_dir=tmp_path / "job", supervised=True) as ranks:
         wait_for_abort(ranks, 0, 1)
         assert [ranks.reports.of(GroupAborted, rank)[0].failure.step for rank in (0, 1)] == aborted_steps
-        ranks.reconfigure(incarnation=2)
+        ranks.restart(incarnation=2)
         assert_succeeds(ranks)
     assert [step for step, _ in list_restores(ranks)] == [0, restored_step]
     assert_bitwise_equal(tmp_path)
@@ -67,7 +67,7 @@ def test_removing_a_replica_loses_no_step(tmp_path: Path) -> None:
     ranks, gate = start_paused(tmp_path, with_pipeline(BUDDY_JOB), 4, 7 * 4)
     with ranks:
         kill_ranks(ranks, gate, 2, 3)
-        ranks.reconfigure(incarnation=2, world=2)
+        ranks.restart(incarnation=2, world=2)
         assert ranks.wait_for_exit()[:2] == [0, 0], ranks.output(0)
     assert list_restores(ranks) == [(0, "none"), (8, "survivor")]
 
@@ -81,7 +81,7 @@ def test_renumbered_ranks_swap_shards(tmp_path: Path) -> None:
     ranks, gate = start_paused(tmp_path, config, 4, 7 * 4)
     with ranks:
         kill_ranks(ranks, gate, 0)
-        ranks.reconfigure(incarnation=2, members=(1, 2))
+        ranks.restart(incarnation=2, members=(1, 2))
         ranks.kill(3)
         assert ranks.wait_for_exit()[1:3] == [0, 0], ranks.output(1)
     assert list_restores(ranks)[1] == (8, "survivor")
@@ -93,9 +93,9 @@ def test_tensor_parallel_replica_leaves_and_rejoins(tmp_path: Path) -> None:
     ranks, gate = start_paused(tmp_path, with_parallelism(BUDDY_JOB, tensor=2), 4, 7)
     with ranks:
         kill_ranks(ranks, gate, 0, 1)
-        ranks.reconfigure(incarnation=2, members=(2, 3))
+        ranks.restart(incarnation=2, members=(2, 3))
         ranks.wait_for(lambda _, body: getattr(body, "source", "") == "survivor")
-        ranks.reconfigure(incarnation=3, members=(2, 3, 0, 1))
+        ranks.restart(incarnation=3, members=(2, 3, 0, 1))
         assert_succeeds(ranks)
     assert [source for _, source in list_restores(ranks)] == ["none", "survivor", "survivor"]
 
@@ -105,7 +105,7 @@ def test_buddy_copies_of_another_layout_are_ignored(tmp_path: Path) -> None:
     ranks, gate = start_paused(tmp_path, FULL, 3, 7)
     with ranks:
         kill_ranks(ranks, gate, 2)
-        ranks.reconfigure(incarnation=2, world=2)
+        ranks.restart(incarnation=2, world=2)
         assert ranks.wait_for_exit()[:2] == [0, 0], ranks.output(0)
     assert list_restores(ranks) == [(0, "none"), (5, "volume")]
 
@@ -118,11 +118,11 @@ def test_second_failure_before_new_buddy_copies(tmp_path: Path) -> None:
     ranks, gate = start_paused(tmp_path, FULL, 3, 7, 8)
     with ranks:
         kill_ranks(ranks, gate, 1)
-        ranks.reconfigure(incarnation=2)
+        ranks.restart(incarnation=2)
         ranks.wait_for(lambda _, body: getattr(body, "source", "") == "buddy")
         with second_gate:  # Rank 2 is in its first step since the recovery.
             ranks.kill(1)
-        ranks.reconfigure(incarnation=3)
+        ranks.restart(incarnation=3)
         assert_succeeds(ranks)
     assert list_restores(ranks)[0:2] == [(0, "none"), (6, "buddy")]
     assert {source for _, source in list_restores(ranks)[1:]} <= {"buddy", "survivor"}

@@ -86,7 +86,7 @@ def test_failure_during_shard_write_loses_only_that_checkpoint(tmp_path: Path) -
         gate.wait_for_rank()
         assert not ranks.reports.checkpoints
         kill_ranks(ranks, gate, 1)
-        ranks.reconfigure(incarnation=2)
+        ranks.restart(incarnation=2)
         assert_succeeds(ranks)
     assert list_restores(ranks) == [(0, "none"), (5, "buddy")]  # The copy of step 6 waits for the writer.
     (problem,) = ranks.reports.of(CheckpointProblem)
@@ -103,7 +103,7 @@ def test_recovery_waits_for_save_in_progress(tmp_path: Path) -> None:
     # An evaluation would call the loss, and reach the gates too.
     config = replace(JOB, checkpoint=frequent, evaluation=EvaluationConfig(), buddy_every_steps=0)
     config = with_gates(with_parallelism(config, shard="full"), tmp_path, [3, 4, 6], 1)
-    with Ranks(tmp_path / "logs", config, 2, job_dir=tmp_path / "job", reconfigurable=True) as ranks:
+    with Ranks(tmp_path / "logs", config, 2, job_dir=tmp_path / "job", supervised=True) as ranks:
         saved.wait_for_rank()
         writer = wait_for_writer(ranks.processes[0].pid)  # The committing process starts only at the next sync point.
         while len(list((tmp_path / "job" / "checkpoints").glob(".writing-*/written_*"))) < 2:
@@ -118,7 +118,7 @@ def test_recovery_waits_for_save_in_progress(tmp_path: Path) -> None:
         while not list((tmp_path / "job" / "checkpoints").glob(".writing-*/written_1*")):
             time.sleep(0.01)  # Rank 1 must have written its shard of step 6 before it dies.
         ranks.kill(1)
-        ranks.reconfigure(incarnation=2)
+        ranks.restart(incarnation=2)
         time.sleep(3)  # The new group must form before the write finishes.
         os.kill(writer, signal.SIGCONT)
         for gate in (saved, stuck):  # The replacement counts its calls from the beginning.

@@ -12,13 +12,14 @@ import pytest
 pytest.importorskip("torch")
 
 import torch
+from disttrain_runtime.checkpoint.checkpointer import Checkpointer
+from disttrain_runtime.trainer.strategy_state import StrategyState
 from safetensors.torch import load_file
 
 from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.messages import Checkpoint, CheckpointProblem
 from disttrain_contract.strategy import Compression, StrategyConfig
 from disttrain_runtime.checkpoint import buffers, checkpointer, saver, writer_process
-from disttrain_runtime.checkpoint.checkpointer import Checkpointer
 from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
 from disttrain_runtime.checkpoint.interval import MAX_SAVE_FRACTION
 from disttrain_runtime.checkpoint.read_back import is_verified
@@ -32,7 +33,6 @@ from disttrain_runtime.strategies import make_strategy
 from disttrain_runtime.strategies.strategy import Strategy
 from disttrain_runtime.task.data import training_batches
 from disttrain_runtime.task.sampler import SampleOrder
-from disttrain_runtime.trainer.strategy_state import StrategyState
 from support.checkpoints import CheckpointDir, block_commits
 from support.faulty_writer import WriterFault
 from support.tasks.basic import build

@@ -12,12 +12,13 @@ import pytest
 
 pytest.importorskip("torch")
 
+from disttrain_runtime.checkpoint.saver import Saver
+
 from disttrain_contract.messages import Checkpoint, CheckpointProblem
 from disttrain_runtime.checkpoint import read_back, writer, writer_process
+from disttrain_runtime.checkpoint.commit import apply_retention
 from disttrain_runtime.checkpoint.manifest import RejectedError
 from disttrain_runtime.checkpoint.read_back import ReadBackVerifier, is_verified, mark_verified
-from disttrain_runtime.checkpoint.saver import Saver
-from disttrain_runtime.checkpoint.commit import apply_retention
 from support.checkpoints import CheckpointDir, block_commits, state_of, wait_for_draft
 
 pytestmark = pytest.mark.torch

@@ -15,13 +15,13 @@ import pytest
 pytest.importorskip("torch")
 
 import torch
+from disttrain_runtime.checkpoint.saver import Saver
 
 from disttrain_contract.messages import Checkpoint, CheckpointProblem
 from disttrain_runtime.checkpoint import helper_process, writer_process
 from disttrain_runtime.checkpoint import saver as saver_module
 from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
 from disttrain_runtime.checkpoint.task.restore import assemble, verify
-from disttrain_runtime.checkpoint.saver import Saver
 from disttrain_runtime.errors import FencedError
 from support.checkpoints import (
     CheckpointDir,

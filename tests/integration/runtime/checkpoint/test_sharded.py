@@ -10,16 +10,16 @@ import pytest
 pytest.importorskip("torch")
 
 import torch
+from disttrain_runtime.checkpoint.saver import Saver
+from disttrain_runtime.checkpoint.sharded import ShardedTarget, ShardError, make_draft_name
 
 from disttrain_contract.messages import Checkpoint, CheckpointProblem
 from disttrain_runtime.checkpoint import writer
-from disttrain_runtime.checkpoint.task.snapshot import SnapshotBuffers
-from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
-from disttrain_runtime.checkpoint.task.restore import assemble, verify
-from disttrain_runtime.checkpoint.saver import Saver
-from disttrain_runtime.checkpoint.search import find_latest
-from disttrain_runtime.checkpoint.sharded import ShardedTarget, ShardError, make_draft_name
 from disttrain_runtime.checkpoint.commit import commit_orphaned_drafts, commit_sharded
+from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
+from disttrain_runtime.checkpoint.search import find_latest
+from disttrain_runtime.checkpoint.task.restore import assemble, verify
+from disttrain_runtime.checkpoint.task.snapshot import SnapshotBuffers
 from disttrain_runtime.errors import FencedError
 from support.checkpoints import DRAFT_NAME, CheckpointDir, write_half
 

@@ -13,13 +13,14 @@ import pytest
 
 pytest.importorskip("torch")
 
+from disttrain_runtime.checkpoint.saver import Saver
+
 from disttrain_contract.messages import Checkpoint, CheckpointProblem
 from disttrain_contract.paths import FENCE
 from disttrain_runtime.checkpoint.fence import LOCK, Fence, FenceHolder
-from disttrain_runtime.checkpoint.task.restore import verify
-from disttrain_runtime.checkpoint.saver import Saver
 from disttrain_runtime.checkpoint.search import find_latest
 from disttrain_runtime.checkpoint.store import open_volume
+from disttrain_runtime.checkpoint.task.restore import verify
 from disttrain_runtime.errors import FencedError, StorageError
 from support.checkpoints import CheckpointDir, block_commits, kill_rank_zero_during_save, state_of, wait_for_draft
 

@@ -12,20 +12,20 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-
-from disttrain_contract.messages import Checkpoint, CheckpointProblem
-from disttrain_runtime.checkpoint import writer_main, writer_process
-from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
-from disttrain_runtime.checkpoint.helper_process import HelperDiedError
-from disttrain_runtime.checkpoint.manifest import RejectedError, decode
 from disttrain_runtime.checkpoint.save_request import SaveRequest, receive
 from disttrain_runtime.checkpoint.sharded import ShardedTarget, make_draft_name
 from disttrain_runtime.checkpoint.snapshot import SharedMemory, Snapshot, SnapshotFile
-from disttrain_runtime.checkpoint.store import open_volume
-from disttrain_runtime.checkpoint.volume import CheckpointReader, Volume
-from disttrain_runtime.checkpoint.commit import commit_orphaned_drafts, write_checkpoint
 from disttrain_runtime.checkpoint.writer_main import attempt
 from disttrain_runtime.checkpoint.writer_process import WriterProcess
+
+from disttrain_contract.messages import Checkpoint, CheckpointProblem
+from disttrain_runtime.checkpoint import writer_main, writer_process
+from disttrain_runtime.checkpoint.commit import commit_orphaned_drafts, write_checkpoint
+from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
+from disttrain_runtime.checkpoint.helper_process import HelperDiedError
+from disttrain_runtime.checkpoint.manifest import RejectedError, decode
+from disttrain_runtime.checkpoint.store import open_volume
+from disttrain_runtime.checkpoint.volume import CheckpointReader, Volume
 from support.checkpoints import CheckpointDir
 from support.faulty_writer import WriterFault
 

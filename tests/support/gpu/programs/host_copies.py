@@ -8,10 +8,10 @@ import torch
 import xxhash
 
 from disttrain_runtime.checkpoint.task.snapshot import SnapshotBuffers
-from disttrain_runtime.recovery.weights import digest_tensors
 from disttrain_runtime.recovery.data.digests import BatchDigests
 from disttrain_runtime.recovery.rank_state import to_bytes
 from disttrain_runtime.recovery.snapshot.watchers import compute_checksum_as_on, compute_checksums
+from disttrain_runtime.recovery.weights import digest_tensors
 from disttrain_runtime.serialization.digests import digest_tensor, split_into_chunks
 from disttrain_runtime.serialization.host_copy import HostCopy
 from disttrain_runtime.task.data import load_items

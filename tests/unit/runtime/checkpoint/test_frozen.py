@@ -15,21 +15,21 @@ import pytest
 pytest.importorskip("torch")
 
 import torch
+from disttrain_runtime.checkpoint.saver import Saver
 
 from disttrain_contract.checkpoint_files import StoredCheckpoint
 from disttrain_contract.messages import Checkpoint
 from disttrain_runtime.checkpoint import emergency
-from disttrain_runtime.checkpoint.task.snapshot import Constants, SnapshotBuffers
+from disttrain_runtime.checkpoint.commit import write_checkpoint
 from disttrain_runtime.checkpoint.fence import FenceHolder
 from disttrain_runtime.checkpoint.manifest import ExpectedCheckpoint, Fingerprint, ParameterShape, RejectedError
 from disttrain_runtime.checkpoint.read_back import ReadBackVerifier
 from disttrain_runtime.checkpoint.remote.checkpoints import RemoteCheckpoints
 from disttrain_runtime.checkpoint.remote.store import Store
-from disttrain_runtime.checkpoint.task.restore import assemble, verify
-from disttrain_runtime.checkpoint.saver import Saver
 from disttrain_runtime.checkpoint.search import find_latest
 from disttrain_runtime.checkpoint.sharing import FileWriter
-from disttrain_runtime.checkpoint.commit import write_checkpoint
+from disttrain_runtime.checkpoint.task.restore import assemble, verify
+from disttrain_runtime.checkpoint.task.snapshot import Constants, SnapshotBuffers
 from disttrain_runtime.strategies.snapshot import StateSnapshot
 from support.checkpoints import SAMPLING, CheckpointDir, flip_last_bit
 from support.remote_checkpoints import memory_store, new_volume

@@ -10,15 +10,15 @@ import pytest
 pytest.importorskip("torch")
 
 import torch
+from disttrain_runtime.checkpoint.loading import LazyLoader
+from disttrain_runtime.checkpoint.sharded import make_draft_name
 
 from disttrain_contract.checkpoint_files import StoredCheckpoint
 from disttrain_runtime.checkpoint import lazy
-from disttrain_runtime.checkpoint.task.snapshot import SnapshotBuffers
-from disttrain_runtime.checkpoint.loading import LazyLoader
-from disttrain_runtime.checkpoint.manifest import ExpectedCheckpoint, Fingerprint, ParameterShape
-from disttrain_runtime.checkpoint.sharded import make_draft_name
-from disttrain_runtime.checkpoint.task.slices import DimSplit, compute_slice_bounds
 from disttrain_runtime.checkpoint.commit import commit_sharded, write_shard
+from disttrain_runtime.checkpoint.manifest import ExpectedCheckpoint, Fingerprint, ParameterShape
+from disttrain_runtime.checkpoint.task.slices import DimSplit, compute_slice_bounds
+from disttrain_runtime.checkpoint.task.snapshot import SnapshotBuffers
 from disttrain_runtime.errors import StorageError
 from disttrain_runtime.serialization.structure import TensorSlice
 from support.checkpoints import SAMPLING, CheckpointDir, flip_last_bit

@@ -18,8 +18,8 @@ pytest.importorskip("torch")
 
 from disttrain_runtime.checkpoint.manifest import FileEntry, Fingerprint, decode, encode
 from disttrain_runtime.checkpoint.remote.mirror_request import MirrorResponse
-from disttrain_runtime.checkpoint.task.restore import assemble
 from disttrain_runtime.checkpoint.search import find_latest, search
+from disttrain_runtime.checkpoint.task.restore import assemble
 from disttrain_runtime.errors import ForeignCheckpointError, StorageError
 from support.checkpoints import SAMPLING, CheckpointDir, flip_last_bit
 

@@ -6,7 +6,6 @@ import gc
 import os
 
 import pytest
-
 from disttrain_runtime.checkpoint.snapshot import SharedMemory
 
 

@@ -10,8 +10,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from disttrain_runtime.checkpoint.snapshot import SharedMemory, Snapshot, SnapshotFile
 
 from disttrain_contract.paths import MANIFEST
+from disttrain_runtime.checkpoint.commit import apply_retention, classify_os_error, describe_os_error, write_checkpoint
 from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
 from disttrain_runtime.checkpoint.manifest import (
     CheckpointMetadata,
@@ -21,9 +23,7 @@ from disttrain_runtime.checkpoint.manifest import (
     Sampling,
     decode,
 )
-from disttrain_runtime.checkpoint.snapshot import SharedMemory, Snapshot, SnapshotFile
 from disttrain_runtime.checkpoint.volume import CheckpointReader, Volume
-from disttrain_runtime.checkpoint.commit import apply_retention, classify_os_error, describe_os_error, write_checkpoint
 from disttrain_runtime.errors import FencedError
 
 DISK_CALLS = ("write", "fsync", "mkdir", "rename", "replace", "rmdir", "unlink")

@@ -12,8 +12,8 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from disttrain_runtime.checkpoint.task.snapshot import Constants, SnapshotBuffers
 from disttrain_runtime.checkpoint.memory_file import Label
+from disttrain_runtime.checkpoint.task.snapshot import Constants, SnapshotBuffers
 from disttrain_runtime.distributed.state_transfer import NO_STATE, TransferPlan
 from disttrain_runtime.recovery.memory.buddy import (
     RankInventory,

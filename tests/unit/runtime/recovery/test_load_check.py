@@ -7,9 +7,8 @@ import pytest
 pytest.importorskip("torch")
 
 import torch
-from torch import nn
-
 from disttrain_runtime.recovery.load_check import LoadCheck
+from torch import nn
 
 pytestmark = pytest.mark.torch
 

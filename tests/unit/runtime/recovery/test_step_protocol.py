@@ -32,14 +32,14 @@ from disttrain_runtime.errors import PeerGoneError
 from disttrain_runtime.rank.heartbeat import Heartbeat
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.flags import ControlFlags
-from disttrain_runtime.recovery.memory.exchange import list_held_ranks
 from disttrain_runtime.recovery.history import StepHistory
+from disttrain_runtime.recovery.keep import MAX_OVERLAP_SECONDS, StepProtocol
+from disttrain_runtime.recovery.memory.exchange import list_held_ranks
 from disttrain_runtime.recovery.memory.pod import PodMemory
-from disttrain_runtime.recovery.rank_state import RankState
 from disttrain_runtime.recovery.memory.shard_buffer import PackedShard
+from disttrain_runtime.recovery.rank_state import RankState
 from disttrain_runtime.recovery.snapshot.records import CheckedState
 from disttrain_runtime.recovery.snapshot.tracker import StateRoots
-from disttrain_runtime.recovery.keep import MAX_OVERLAP_SECONDS, StepProtocol
 from disttrain_runtime.system.syscalls import memfd_create
 from support.harness.linked_ranks import link_threads, run_ranks
 
