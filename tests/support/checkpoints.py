@@ -3,33 +3,19 @@
 from __future__ import annotations
 
 import fcntl
-import os
-import signal
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from disttrain_runtime.checkpoint.sharded import ShardedTarget, make_draft_name
-
-from disttrain_contract.messages import Checkpoint, CheckpointProblem
-from disttrain_runtime.checkpoint.commit import commit_sharded, write_checkpoint, write_shard
+from disttrain_runtime.checkpoint.commit import commit_draft
 from disttrain_runtime.checkpoint.fence import LOCK, Fence, FenceHolder
-from disttrain_runtime.checkpoint.manifest import (
-    CheckpointMetadata,
-    ExpectedCheckpoint,
-    Fingerprint,
-    ParameterShape,
-    Sampling,
-)
+from disttrain_runtime.checkpoint.manifest import ExpectedCheckpoint, Fingerprint, Manifest, ParameterShape, Sampling
+from disttrain_runtime.checkpoint.sharing import FileWriter, SnapshotFile
 from disttrain_runtime.checkpoint.volume import Volume
 
-if TYPE_CHECKING:
-    from disttrain_runtime.checkpoint.saver import Saver
-
-DRAFT_NAME = make_draft_name(20, 7, num_shards=2)
 SAMPLING = Sampling(seed=0, randomness="splitmix64-1", samples=100, batch_size=10)
 FINGERPRINT = Fingerprint(parameters=(ParameterShape("w", "float32", (64,)),), optimizer="torch.optim.adamw.AdamW")
 
@@ -45,37 +31,39 @@ class CheckpointDir:
     def expected(self) -> ExpectedCheckpoint:
         return ExpectedCheckpoint(job="mnist", sampling=SAMPLING, fingerprint=FINGERPRINT)
 
-    def metadata(self, step: int, **changes: Any) -> CheckpointMetadata:
-        defaults: dict[str, Any] = {"job": "mnist", "step": step, "world_size": 1, "epoch": 0, "position": 0}
-        return CheckpointMetadata(**(defaults | {"sampling": SAMPLING, "fingerprint": FINGERPRINT} | changes))
+    def commit(
+        self, step: int, files: Mapping[str, SnapshotFile], writer: FileWriter | None = None, **changes: Any
+    ) -> Path:
+        """Commit a checkpoint with these files. `changes` are fields of its manifest."""
+        draft, holder, writer = self.volume.create_draft(step), self.fence.holder, writer or FileWriter()
+        try:
+            manifest = Manifest(
+                job="mnist", job_uid=holder.job_uid, incarnation=holder.incarnation, step=step, world_size=1, epoch=0,
+                position=0, sampling=SAMPLING, fingerprint=FINGERPRINT,
+                files=tuple(writer.write(draft, name, file) for name, file in files.items()),
+            )  # fmt: skip
+            return commit_draft(self.volume, self.fence, draft, replace(manifest, **changes)).path
+        finally:
+            self.volume.try_discard(draft)
 
     def save(self, step: int, **changes: Any) -> Path:
         """Commit a checkpoint whose weights all equal `step`."""
         import torch
 
-        from disttrain_runtime.checkpoint.task.snapshot import SnapshotBuffers
-
-        state = {
-            "model": {"w": torch.full((64,), float(step))},
-            "optimizer": {"state": {0: {"step": torch.tensor(1.0)}}, "lr": 0.1},
-        }
-        return write_checkpoint(
-            self.volume, self.fence, SnapshotBuffers().capture(state).finish(), self.metadata(step, **changes)
-        ).path
+        optimizer = {"state": {0: {"step": torch.tensor(1.0)}}, "lr": 0.1}
+        return self.commit(step, capture(state_of(step) | {"optimizer": optimizer}), **changes)
 
     def save_sharded(self, step: int) -> Path:
         """Commit the same weights as `save`, in two shards."""
         import torch
 
-        from disttrain_runtime.checkpoint.task.snapshot import SnapshotBuffers
         from disttrain_runtime.serialization.structure import TensorSlice
 
-        draft = self.volume.open_sharded_draft(make_draft_name(step, step, num_shards=2))
+        files = {}
         for shard in (0, 1):
             half = TensorSlice(torch.full((32,), float(step)), (32 * shard,), (64,))
-            snapshot = SnapshotBuffers().capture({f"part_{shard}": {"model": {"w": half}}}).finish()
-            write_shard(draft, shard, snapshot, self.metadata(step), self.fence)
-        return commit_sharded(self.volume, self.fence, draft).path
+            files |= capture({f"part_{shard}": {"model": {"w": half}}}, shard)
+        return self.commit(step, files)
 
 
 def make_checkpoint_dir(job_dir: Path) -> CheckpointDir:
@@ -86,17 +74,11 @@ def make_checkpoint_dir(job_dir: Path) -> CheckpointDir:
     return CheckpointDir(volume, fence)
 
 
-def write_half(
-    saver: Saver, job: CheckpointDir, rank: int, draft_name: str = DRAFT_NAME
-) -> list[Checkpoint | CheckpointProblem]:
-    """Write the shard of rank 0 or 1 for step 20, with half of the weights, and return the result."""
-    import torch
+def capture(state: Mapping[str, Any], shard: int | None = None) -> dict[str, SnapshotFile]:
+    """Return the files of a state without frozen parameters."""
+    from disttrain_runtime.checkpoint.task.snapshot import SnapshotBuffers
 
-    from disttrain_runtime.serialization.structure import TensorSlice
-
-    half = TensorSlice(torch.full((32,), 20.0 + rank), (32 * rank,), (64,))
-    saver.save({f"part_{rank}": {"model": {"w": half}}}, job.metadata(20), sharded=ShardedTarget(draft_name, rank))
-    return saver.finish()
+    return SnapshotBuffers().capture(state, {}, shard=shard)
 
 
 def state_of(value: float) -> dict[str, Any]:
@@ -135,42 +117,3 @@ def running(pid: int) -> bool:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
     except FileNotFoundError:
         return False
-
-
-def kill_rank_zero_during_save(job: CheckpointDir) -> None:
-    """Fork a rank that commits step 1, kill it just before it commits step 2, and wait for its writer to exit."""
-    from_child, to_parent = os.pipe()
-    from_parent, to_child = os.pipe()
-    pid = os.fork()
-    if pid == 0:
-        try:
-            _run_rank_zero(job, from_parent, to_parent)
-        finally:
-            os._exit(1)
-    os.read(from_child, 1)
-    with block_commits(job):
-        os.write(to_child, b".")
-        writer = int(os.read(from_child, 20))
-        assert running(writer)
-        os.kill(pid, signal.SIGKILL)
-        os.waitpid(pid, 0)
-        deadline = time.monotonic() + 60
-        while running(writer):
-            assert time.monotonic() < deadline
-            time.sleep(0.001)
-    for fd in (from_child, to_parent, from_parent, to_child):
-        os.close(fd)
-
-
-def _run_rank_zero(job: CheckpointDir, from_parent: int, to_parent: int) -> None:
-    from disttrain_runtime.checkpoint.saver import Saver
-
-    saver = Saver(job.volume, job.fence, keep=2, asynchronous=True, committed=None, rejected=())
-    saver.save(state_of(1), job.metadata(1))
-    saver.finish()
-    os.write(to_parent, b".")
-    os.read(from_parent, 1)
-    saver.save(state_of(2), job.metadata(2))
-    wait_for_draft(job)
-    os.write(to_parent, str(saver.writer_pid).encode())
-    signal.pause()

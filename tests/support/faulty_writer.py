@@ -1,19 +1,18 @@
-"""Runs the real checkpoint writer process with a fault injected at its n-th file system call.
-
-Tests set `writer_process.PROGRAM` to `WriterFault(...).program()`.
-"""
+"""Injects a fault at the n-th file system call of the thread that writes checkpoints."""
 
 from __future__ import annotations
 
-import json
 import os
 import signal
-import sys
+import threading
 import time
-from collections.abc import Callable
-from dataclasses import asdict, dataclass
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+
+import pytest
 
 CHANGES = ("open", "write", "fsync", "close", "mkdir", "rename", "replace", "rmdir", "unlink")
 """The `os` functions through which a commit changes the disk or learns of an error."""
@@ -32,42 +31,27 @@ class WriterFault:
     persistent: bool = False
     """Whether all later calls fail as well."""
 
-    def program(self) -> str:
-        """Return the Python program that replaces `writer_process.PROGRAM`."""
-        directory, text = str(Path(__file__).parent), json.dumps(asdict(self))
-        return f"import sys; sys.path.insert(0, {directory!r}); import faulty_writer; faulty_writer.main({text!r})"
-
-
-def main(text: str) -> None:
-    """Patch `os` as the JSON-encoded `WriterFault` describes, and run the writer."""
-    spec = WriterFault(**json.loads(text))
-    sys.path.insert(0, sys.argv[1])
-    from disttrain_runtime.checkpoint import writer_main
-
-    injector = _Injector(spec)
-    receive = writer_main.receive
-    writer_main.receive = lambda line: injector.arm(receive(line))  # Calls made before the first request do not count.
-    for name in spec.calls:
-        setattr(os, name, injector.wrap(getattr(os, name)))
-    writer_main.main(int(sys.argv[2]), int(sys.argv[3]))
+    @contextmanager
+    def injected(self) -> Iterator[None]:
+        """Patch `os` inside the block. `kill` and `power` end this process, so use them in a child."""
+        injector = _Injector(self)
+        with pytest.MonkeyPatch.context() as patch:
+            for name in self.calls:
+                patch.setattr(os, name, injector.wrap(getattr(os, name)))
+            yield
 
 
 class _Injector:
     def __init__(self, spec: WriterFault) -> None:
-        self.spec, self.count, self.is_armed = spec, 0, False
+        self.spec, self.count = spec, 0
         self._unflushed: dict[int, int] = {}
         """Maps the inode of each unsynced file to a descriptor, which stays valid across renames."""
         self._unflushed_names: list[tuple[Path, Path]] = []
         """(source, target) of each rename whose directory has not been synced."""
 
-    def arm(self, request: Any) -> Any:
-        """Start counting calls, and pass the request through."""
-        self.is_armed = True
-        return request
-
     def wrap(self, real: Callable[..., Any]) -> Callable[..., Any]:
         def call(*args: Any, **kwargs: Any) -> Any:
-            if not self.is_armed:
+            if not threading.current_thread().name.startswith("disttrain-checkpoint"):
                 return real(*args, **kwargs)
             self.count += 1
             hit = self.count == self.spec.at or (self.spec.persistent and self.count > self.spec.at)

@@ -5,13 +5,12 @@ from __future__ import annotations
 import uuid
 from pathlib import Path
 
-from disttrain_runtime.checkpoint.snapshot import SharedMemory, Snapshot, SnapshotFile
 from obstore.store import MemoryStore
 
-from disttrain_runtime.checkpoint.commit import write_checkpoint
 from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
 from disttrain_runtime.checkpoint.remote.claim import parse_step
 from disttrain_runtime.checkpoint.remote.store import Store
+from disttrain_runtime.checkpoint.sharing import SnapshotFile
 from disttrain_runtime.checkpoint.volume import Volume
 from support.checkpoints import CheckpointDir
 
@@ -23,10 +22,8 @@ def memory_store() -> Store:
 
 def commit_fake_checkpoint(job: CheckpointDir, step: int, header: bytes = b"header") -> Path:
     """Commit a checkpoint with valid digests but fake tensor data."""
-    memory = SharedMemory.create(100_000)
-    memory.map[:] = bytes([step % 256]) * 100_000
-    files = {"structure.json": SnapshotFile(b"{}"), "model.safetensors": SnapshotFile(header, memory)}
-    return write_checkpoint(job.volume, job.fence, Snapshot(files), job.metadata(step)).path
+    model = SnapshotFile([header, bytes([step % 256]) * 100_000])
+    return job.commit(step, {"structure.json": SnapshotFile([b"{}"]), "model.safetensors": model})
 
 
 def fence_of(job: CheckpointDir, holder: FenceHolder) -> Fence:

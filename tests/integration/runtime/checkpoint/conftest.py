@@ -1,5 +1,5 @@
 """Fixtures for the checkpoint tests."""
 
-from support.fixtures.checkpoint import job, saver_of
+from support.fixtures.checkpoint import job
 
-__all__ = ["job", "saver_of"]
+__all__ = ["job"]
