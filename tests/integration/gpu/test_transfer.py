@@ -1,4 +1,4 @@
-"""State travels once per pod, over the training backend or between the pods' memory, and returns to its device."""
+"""State travels once per pod, between the pods' memory, and returns to its device."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from tests.support.gpu.jobs import DEVICE_TYPE, parse_results
+from tests.support.gpu.jobs import parse_results
 
 pytestmark = pytest.mark.torch
 
@@ -24,16 +24,12 @@ def test_custom_state_returns_to_its_device(gpus):
 
 
 @pytest.mark.more
-@pytest.mark.parametrize(
-    ("program", "device", "expected"),
-    [("task", DEVICE_TYPE, "2:0 3:2"), ("hf_trainer", "cpu", "2:[01]")],
-    ids=["task", "hf_trainer"],
-)
-def test_replaced_pod_receives_one_copy(gpus, program, device, expected):
+@pytest.mark.parametrize("program", ["task", "hf_trainer"])
+def test_replaced_pod_receives_one_copy(gpus, program):
     """After a restart from memory, all ranks of a pod read the same copy."""
     run = gpus.run(program, "transfers ecc:3:6", processesPerWorker=2)
-    pairs = set(re.findall(rf"CHUNK destination (\d) peer (\d) on {device}", run.log))
-    assert re.fullmatch(expected, " ".join(sorted(map(":".join, pairs))))
+    pairs = set(re.findall(r"CHUNK destination (\d) peer (\d) on cpu", run.log))
+    assert re.fullmatch("2:[01]", " ".join(sorted(map(":".join, pairs))))
     assert "UNMONITORED" not in run.log, "the death of the peer would not abort the transfer"
     assert parse_results(run.log) == parse_results(gpus.run_undisturbed(program, processesPerWorker=2))
 
@@ -53,5 +49,5 @@ def test_destination_dies_during_transfer(gpus, program):
 def test_partly_received_state_is_discarded(gpus, program):
     run = gpus.run(program, "transfers kill-in-transfer:0:3:source")
     assert not (run.job_dir / "kill-source").exists()
-    assert program == "task" or run.status["recovery"]["last"]["restoredStep"] == 3, "the source's pod had it"
+    assert run.status["recovery"]["last"]["restoredStep"] == 3, "the source's pod had it"
     assert parse_results(run.log) == parse_results(gpus.run_undisturbed(program))

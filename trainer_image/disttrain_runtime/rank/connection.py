@@ -86,7 +86,7 @@ class TaskConnection(Connection):
         self._runtime = runtime
 
     @property
-    def runtime(self) -> RankRuntime:
+    def runtime(self) -> RankRuntime:  # type: ignore[explicit-override]  # Scripts would import typing_extensions.
         return self._runtime
 
 
@@ -109,7 +109,7 @@ class AgentConnection(Connection):
         self._send_instrumentation()
 
     @cached_property
-    def runtime(self) -> RankRuntime:
+    def runtime(self) -> RankRuntime:  # type: ignore[explicit-override]
         """The process's only `RankRuntime`. The first access imports torch and starts reading the control socket."""
         from disttrain_runtime.config import from_env
         from disttrain_runtime.rank.runtime import RankRuntime

@@ -7,13 +7,11 @@ each placeholder in their result tells which tensor of the checkpoint belongs th
 
 from __future__ import annotations
 
-import copy
 import json
 import logging
 import os
 import sys
-import tempfile
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -21,14 +19,21 @@ import torch
 from torch import Tensor, nn
 
 from disttrain_contract.export import ADAPTER_WEIGHTS, BASE_FOLDER, MODEL_WEIGHTS, PLAN_FILE, ExportPlan
+from disttrain_runtime.serialization.hub_files import (
+    GENERATION_CONFIG,
+    MODELING,
+    capture_config_files,
+    capture_files,
+    encode_adapter_config,
+    is_instance,
+    remove_tied_weights,
+)
 from disttrain_runtime.strategies.parallel.shard import unwrap_compiled
 from disttrain_runtime.task import Task
 from disttrain_runtime.torch_compat.modules import COMPILED_MODULE
 
 logger = logging.getLogger(__name__)
 
-_MODELING = "transformers.modeling_utils"
-_GENERATION_CONFIG = "generation_config.json"
 _ADAPTER_CONFIG = "adapter_config.json"
 _PEFT_PREFIX = "base_model.model."
 _WRAPPED_LAYERS = ("base_layer", "original_module", "token_adapter")
@@ -69,8 +74,8 @@ def _apply_initial_values(plan: ExportPlan, task: Task) -> None:
     if task.pretrained is None:
         return
     # from_pretrained would have read this file. Whisper cannot generate without the settings in it.
-    if (file := Path(task.pretrained, _GENERATION_CONFIG)).is_file():
-        for path in plan.files.keys() & {_GENERATION_CONFIG, BASE_FOLDER + _GENERATION_CONFIG}:
+    if (file := Path(task.pretrained, GENERATION_CONFIG)).is_file():
+        for path in plan.files.keys() & {GENERATION_CONFIG, BASE_FOLDER + GENERATION_CONFIG}:
             own = json.loads(plan.files[path])
             if own.pop("_from_model_config", False):
                 plan.files[path] = json.dumps(own | json.loads(file.read_bytes()), indent=2).encode()
@@ -95,13 +100,13 @@ def _is_same_source(name: str | None, pretrained: str | os.PathLike[str] | None)
 
 def _plan_model(model: nn.Module) -> ExportPlan:
     """Describe the outermost transformers or peft model that has all tensors, such as one inside a thin wrapper."""
-    if _MODELING not in sys.modules and "peft" not in sys.modules:
+    if MODELING not in sys.modules and "peft" not in sys.modules:
         return ExportPlan()
     names = list(model.state_dict())
     for path, module in model.named_modules():
         prefix = f"{path}." if path else ""
         is_peft = is_instance(module, "peft", "PeftModel") or getattr(module, "_hf_peft_config_loaded", False)
-        is_hub_model = is_instance(module, _MODELING, "PreTrainedModel")
+        is_hub_model = is_instance(module, MODELING, "PreTrainedModel")
         # torch.compile forwards attributes to the model that it wraps.
         if (
             (is_peft or is_hub_model)
@@ -123,7 +128,7 @@ def _plan_pretrained(model: Any, names: Mapping[str, str]) -> ExportPlan:
     placeholders = _make_placeholders(tensors)
     # Some models have other names on the hub than in memory. Where their values differ too, as for fused experts,
     # the names in memory are kept, as by save_pretrained(save_original_format=False).
-    revert = getattr(sys.modules[_MODELING], "revert_weight_conversion", None)
+    revert = getattr(sys.modules[MODELING], "revert_weight_conversion", None)
     renamed = _find_sources(revert(model, dict(placeholders)), placeholders) if revert else None
     if renamed is None or len(renamed) != len(tensors):
         renamed = {name: name for name in tensors}
@@ -131,31 +136,6 @@ def _plan_pretrained(model: Any, names: Mapping[str, str]) -> ExportPlan:
     return ExportPlan(
         files=capture_config_files(model), weights={MODEL_WEIGHTS: {k: names[v] for k, v in renamed.items()}}
     )
-
-
-def remove_tied_weights(model: Any, tensors: dict[str, Any]) -> None:
-    """Remove the entries of a state dict that `from_pretrained` ties again."""
-    for target, source in (getattr(model, "all_tied_weights_keys", None) or {}).items():
-        if target != source and source in tensors and tensors.get(target) is tensors[source]:
-            del tensors[target]
-
-
-def capture_config_files(model: Any) -> dict[str, bytes]:
-    """Return the files that `save_pretrained` of a transformers model writes besides the weights."""
-    config = copy.deepcopy(model.config)
-    config.architectures = [type(model).__name__.removeprefix("FSDP")]
-    config.dtype = str(model.dtype).removeprefix("torch.")
-
-    def save(folder: str) -> None:
-        if getattr(model, "_auto_class", None) is not None:  # The model's code comes with its weights.
-            sys.modules[_MODELING].custom_object_save(model, folder, config=config)
-        config.save_pretrained(folder)
-        if model.can_generate():  # Its save_pretrained refuses unused settings, which many hub models have.
-            generation = copy.copy(model.generation_config)
-            generation.compile_config = None
-            generation.to_json_file(Path(folder, _GENERATION_CONFIG))
-
-    return capture_files(save)
 
 
 def _plan_adapters(model: Any) -> ExportPlan:
@@ -176,7 +156,7 @@ def _plan_adapters(model: Any) -> ExportPlan:
         plan.weights[folder + ADAPTER_WEIGHTS] = {("" if is_wrapped else _PEFT_PREFIX) + k: v for k, v in names.items()}
         plan.files[folder + _ADAPTER_CONFIG] = encode_adapter_config(model.peft_config[adapter], base, origin)
 
-    if is_instance(base, _MODELING, "PreTrainedModel"):
+    if is_instance(base, MODELING, "PreTrainedModel"):
         if getattr(base, "hf_quantizer", None) is not None:
             return plan  # Only the quantizer can serialize these weights.
         inner = _plan_pretrained(base, base_names)
@@ -249,17 +229,6 @@ def _may_be_resized(base: Any, origin: str) -> bool:
         return True
 
 
-def encode_adapter_config(config: Any, base: nn.Module, origin: str | None) -> bytes:
-    """Return adapter_config.json. `origin` is the name from which the base model was loaded."""
-    config = copy.deepcopy(config)
-    config.inference_mode = True
-    config.base_model_name_or_path = config.base_model_name_or_path or origin
-    fields = config.to_dict()
-    if config.task_type is None:  # AutoPeftModel then needs the class.
-        fields["auto_mapping"] = {"base_model_class": type(base).__name__, "parent_library": type(base).__module__}
-    return json.dumps(fields, indent=2, sort_keys=True, default=sorted).encode()  # The order of a set varies.
-
-
 def _make_placeholders(tensors: Mapping[str, Any]) -> dict[str, Tensor]:
     return {
         name: torch.empty(tensor.shape, dtype=tensor.dtype, device="meta")
@@ -274,15 +243,3 @@ def _find_sources(result: Mapping[str, Tensor], placeholders: Mapping[str, Tenso
     if any(id(tensor) not in sources for tensor in result.values()):
         return None
     return {name: sources[id(tensor)] for name, tensor in result.items()}
-
-
-def capture_files(save: Callable[[str], object]) -> dict[str, bytes]:
-    """Return the files that a function writes to a folder."""
-    with tempfile.TemporaryDirectory() as folder:
-        save(folder)
-        return {p.relative_to(folder).as_posix(): p.read_bytes() for p in Path(folder).rglob("*") if p.is_file()}
-
-
-def is_instance(value: object, module: str, name: str) -> bool:
-    """Check the type without importing its library. If the user's code has not imported it, nothing has that type."""
-    return module in sys.modules and isinstance(value, getattr(sys.modules[module], name))

@@ -210,7 +210,7 @@ def _omit(state: Mapping[Any, Any], *keys: object) -> dict[Any, Any]:
     return {key: value for key, value in state.items() if key not in omitted}
 
 
-def _to_plain(state: Mapping[str, Any]) -> Any:
+def _to_plain(state: Mapping[str, Any]) -> dict[str, Any]:
     """Convert quantized tensors as a checkpoint does. The comparison after the load reports the difference."""
 
     def convert(tensor: Tensor) -> Tensor:
@@ -218,4 +218,4 @@ def _to_plain(state: Mapping[str, Any]) -> Any:
             return tensor
         return torch.empty(tensor.shape, dtype=tensor.dtype, device=tensor.device).copy_(tensor.detach())
 
-    return tree_map_only(Tensor, convert, state)
+    return dict(tree_map_only(Tensor, convert, state))

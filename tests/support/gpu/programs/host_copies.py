@@ -40,10 +40,8 @@ def check_unpinned():
         values.pin_memory()
     assert torch.equal(HostCopy([values.to(DEVICE)]).read()[0], values)
     assert [item.item() for item in load_items(values, [3, 1], 1, DEVICE)] == [3, 1]
-    buffers = SnapshotBuffers()
-    snapshot = buffers.capture({"model": {"weight": values.to(DEVICE)}}).finish()
-    assert [bytes(file.body.map) for file in snapshot.files.values() if file.body] == [to_bytes(values)]
-    buffers.release()
+    files = SnapshotBuffers().capture({"model": {"weight": values.to(DEVICE)}}, {})
+    assert bytes(files["model.safetensors"].parts[1]) == to_bytes(values)
 
 
 if __name__ == "__main__":

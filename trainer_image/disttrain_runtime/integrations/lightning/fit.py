@@ -24,6 +24,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from typing_extensions import override
 
 from disttrain_runtime.errors import PeerGoneError, RecoveryError, StateMismatchError
 from disttrain_runtime.integrations.lightning import files, resume, snapshot, support
@@ -165,14 +166,17 @@ class FitCall(SessionClient):
                 _hook(patches, trainer._checkpoint_connector, "restore_datamodule", self._restore_datamodule)
             return self._run(ckpt_path and str(ckpt_path), **self._options)
 
+    @override
     def list_weights(self) -> Sequence[Tensor]:
         """Return the parameters."""
         return list(self._model.parameters())
 
+    @override
     def count_shards(self, world_size: int) -> int:
         """Return 1, because only a replicated model is kept in memory."""
         return 1
 
+    @override
     def state_dict(self, point: SyncPoint) -> Mapping[str, Any]:
         """Return what `write_checkpoint` would write without the optimizers, and all weights of the module."""
         with patch_attribute(self._trainer.strategy, "optimizer_state", lambda _: {"state": {}, "param_groups": []}):
@@ -181,6 +185,7 @@ class FitCall(SessionClient):
             checkpoint=checkpoint, shared=shared, gradients=gradients, weights=export_weights(self._model)
         )
 
+    @override
     def write_checkpoint(self, directory: Path, point: SyncPoint) -> None:
         """Write the files of all ranks."""
         checkpoint, shared, gradients = self._dump_last_step(point)

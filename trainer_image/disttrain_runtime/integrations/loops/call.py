@@ -22,6 +22,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
+from typing_extensions import override
 
 from disttrain_contract.stall import Phase
 from disttrain_runtime.checkpoint.framework import CallIdentity, hash_description
@@ -140,20 +141,24 @@ class LoopCall(SessionClient):
 
     # The interface of a `SessionClient`
 
+    @override
     def list_weights(self) -> list[Tensor]:
         """Return this rank's part of each parameter."""
         return list(map(dtensors.get_local_tensor, self._objects.parameters))
 
+    @override
     def count_shards(self, world_size: int) -> int:
         """Return 1 for a replicated model. The replicas of a shard are not used."""
         return world_size if self._objects.is_sharded else 1
 
+    @override
     def state_dict(self, point: SyncPoint) -> dict[str, Any]:
         """Return this rank's part of the weights."""
         if not all(point.locals.values()):
             raise RecoveryError("the rest of the interrupted iteration cannot be repeated")
         return {"weights": self._list_local_weights()}
 
+    @override
     def write_checkpoint(self, directory: Path, point: SyncPoint) -> None:
         """Write the files of all ranks."""
         files.write_weights(directory, None, self.state_dict(point)["weights"])

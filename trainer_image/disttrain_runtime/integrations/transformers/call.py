@@ -28,6 +28,7 @@ from torch import Tensor
 from transformers import TrainerCallback
 from transformers.trainer import OPTIMIZER_NAME, SCHEDULER_NAME
 from transformers.trainer_utils import get_last_checkpoint
+from typing_extensions import override
 
 from disttrain_contract.stall import Phase
 from disttrain_runtime.distributed.results import RESULTS
@@ -191,14 +192,17 @@ class TrainerCall(SessionClient):
     def _train_from(self, path: Path | None) -> Any:
         return self._train(self._trainer, **self._arguments | {"resume_from_checkpoint": path and str(path)})
 
+    @override
     def list_weights(self) -> list[Tensor]:
         """Return this rank's part of each parameter."""
         return self._live.list_weights()
 
+    @override
     def count_shards(self, world_size: int) -> int:
         """Return the n for which rank r holds shard r modulo n."""
         return self._live.count_shards(world_size)
 
+    @override
     def state_dict(self, point: SyncPoint) -> dict[str, Any]:
         """Return the live weights and DDP's buckets."""
         return self._live.state_dict() | {"layout": self._layout}
@@ -654,6 +658,7 @@ class TrainerCall(SessionClient):
                 if self._trainer.is_fsdp_enabled or self._trainer.is_deepspeed_enabled:
                     self._export.write_plan(draft)
 
+    @override
     def write_checkpoint(self, directory: Path, point: SyncPoint) -> None:
         """Write the checkpoint that the ranks would have written when the snapshot was taken."""
         trainer = self._trainer

@@ -20,6 +20,7 @@ from disttrain_contract.export import (
     find_shards,
 )
 from disttrain_runtime.checkpoint.join_shards import join_shards, remove_wrapper_names
+from disttrain_runtime.serialization import hub_files
 from disttrain_runtime.system.memory import find_memory_cgroup, read_memory_limits
 from disttrain_runtime.torch_compat.modules import FLAT_PARAMETER_SUFFIX, FSDP1_MODULE, get_non_persistent_names
 
@@ -70,19 +71,15 @@ class ShardedExport:
 
 
 def _make_plan(trainer: Any) -> ExportPlan:
-    from disttrain_runtime.trainer import export_plan  # It imports the strategies, which other scripts do not need.
-
     model = [module for path, module in trainer.model.named_modules() if not remove_wrapper_names(path)][-1]
     if not getattr(model, "peft_config", None):
-        is_hub_model = export_plan.is_instance(model, "transformers.modeling_utils", "PreTrainedModel")
-        files = export_plan.capture_config_files(model) if is_hub_model else {}
+        is_hub_model = hub_files.is_instance(model, hub_files.MODELING, "PreTrainedModel")
+        files = hub_files.capture_config_files(model) if is_hub_model else {}
         weights = {MODEL_WEIGHTS: {name: name for name in _list_weights(model)}}
-    elif (
-        trainer.is_fsdp_enabled and export_plan.is_instance(model, "peft", "PeftModel") and len(model.peft_config) == 1
-    ):
+    elif trainer.is_fsdp_enabled and hub_files.is_instance(model, "peft", "PeftModel") and len(model.peft_config) == 1:
         base = model.get_base_model()
         origin = getattr(base, "name_or_path", None) or None
-        files = {"adapter_config.json": export_plan.encode_adapter_config(model.active_peft_config, base, origin)}
+        files = {"adapter_config.json": hub_files.encode_adapter_config(model.active_peft_config, base, origin)}
         weights = {ADAPTER_WEIGHTS: {}}  # Accelerate has saved only the adapter, under the names that peft loads.
     else:
         raise ValueError("adapters can be joined only for a PeftModel with one adapter under FSDP")
@@ -90,14 +87,12 @@ def _make_plan(trainer: Any) -> ExportPlan:
     if processor is None:
         processor = getattr(trainer.data_collator, "tokenizer", None)
     if processor is not None:
-        files = export_plan.capture_files(processor.save_pretrained) | files
+        files = hub_files.capture_files(processor.save_pretrained) | files
     return ExportPlan(files=files, weights=weights)
 
 
 def _list_weights(model: Any) -> list[str]:
     """Return the keys of the state dict, except those that `from_pretrained` ties again."""
-    from disttrain_runtime.trainer import export_plan
-
     tensors = dict(model.named_parameters(remove_duplicate=False))
     for name, buffer in model.named_buffers(remove_duplicate=False):
         path, _, leaf = name.rpartition(".")
@@ -106,5 +101,5 @@ def _list_weights(model: Any) -> list[str]:
     if any(name.endswith(FLAT_PARAMETER_SUFFIX) for name in tensors):
         return []  # FSDP1 hides the names, so all saved tensors are exported.
     tensors = {remove_wrapper_names(name): tensor for name, tensor in tensors.items()}
-    export_plan.remove_tied_weights(model, tensors)
+    hub_files.remove_tied_weights(model, tensors)
     return list(tensors)
