@@ -27,7 +27,6 @@ from disttrain_runtime.rank.reporting import configure_logging
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.rng import RngStream, reseed
 from disttrain_runtime.system.process import process_name, set_process_name
-from disttrain_runtime.task import Task
 from disttrain_runtime.trainer.entrypoint import build_task
 from disttrain_runtime.trainer.loop import TaskTrainer
 
@@ -80,12 +79,8 @@ def _build_trainer(runtime: RankRuntime) -> TaskTrainer:
     device = select_device(runtime.config.rank_info)
     if device.type == "cuda":
         torch.cuda.set_device(device)  # A plain "cuda" in the task's code or kernels then means this device.
-
-    def build() -> Task:
-        reseed(run.seed, RngStream.BUILD, 0, 0)
-        return build_task(run.entrypoint or "", run.args)
-
-    trainer = TaskTrainer(build(), runtime, device, rebuild_model=lambda: build().model)
+    reseed(run.seed, RngStream.BUILD, 0, 0)
+    trainer = TaskTrainer(build_task(run.entrypoint or "", run.args), runtime, device)
     _KEEP_ALIVE.append(trainer)
     return trainer
 

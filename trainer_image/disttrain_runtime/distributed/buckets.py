@@ -38,8 +38,7 @@ class Bucket:
 class BufferPool:
     """Bucket memory that is reused, because faulting in new pages takes longer than filling them.
 
-    The contents are valid until the pool is used again. An aborted collective may still write to the buffers, so
-    each process group needs a new pool.
+    The contents are valid until the pool is used again.
     """
 
     def __init__(self) -> None:

@@ -1,7 +1,6 @@
 """A thread-safe pool of reference-counted message buffers in CPU memory, used by the parameter server.
 
 Faulting in new pages takes longer than filling them, so a buffer is reused once all its users have released it.
-Buffers that are in flight when a group fails are never released; the next group starts with a new pool.
 """
 
 from __future__ import annotations

@@ -46,8 +46,6 @@ class Group:
     """The number of ranks in one pod."""
     channel: dist.ProcessGroup | None = None
     """A separate process group for sends and receives, or None to use the default group."""
-    collectives: dist.ProcessGroup | None = None
-    """The process group for collectives, or None to use the default group. It must support CPU tensors."""
     _row_bytes: dict[str, int] = field(default_factory=dict, init=False, repr=False, compare=False)
     """The room that `all_gather_bytes` provides for each kind of message."""
 
@@ -69,7 +67,7 @@ class Group:
 
     def all_reduce_max_async(self, values: Sequence[int]) -> Callable[[], list[int]]:
         """Start `all_reduce_max`, and return a function that waits for the result. Collective."""
-        rows, work = all_gather_async(torch.tensor(values, dtype=torch.int64), self.collectives)
+        rows, work = all_gather_async(torch.tensor(values, dtype=torch.int64))
 
         def wait() -> list[int]:
             work.wait()
@@ -88,7 +86,7 @@ class Group:
 
     def all_gather(self, row: Tensor) -> Tensor:
         """Return a small CPU tensor of shape (n,) from each rank, as one of shape (world_size, n). Collective."""
-        rows, work = all_gather_async(row, self.collectives)
+        rows, work = all_gather_async(row)
         work.wait()
         return rows
 
@@ -125,8 +123,8 @@ class Group:
         dist.recv(tensor, src=src_rank, group=self.channel)
 
     def start_send(self, tensor: Tensor, to: int) -> dist.Work:
-        """Start sending a tensor, which must not change until the work completes."""
-        return require_work(dist.isend(tensor, dst=to, group=self.channel if tensor.is_cpu else None))
+        """Start sending a CPU tensor, which must not change until the work completes."""
+        return require_work(dist.isend(tensor, dst=to, group=self.channel))
 
     def wait_for_send(self, work: dist.Work) -> None:
         """Wait for a send of a CPU tensor.
@@ -155,14 +153,9 @@ class Group:
         if errors:
             raise errors.pop()
 
-    def find_transport_device(self) -> torch.device:
-        """Return the device between whose memory the training backend sends."""
-        has_nccl = self.device.type == "cuda" and "cuda:nccl" in dist.get_backend_config()
-        return self.device if has_nccl else torch.device("cpu")
-
     def start_receive(self, tensor: Tensor, src_rank: int) -> dist.Work:
-        """Start receiving into a tensor."""
-        return require_work(dist.irecv(tensor, src=src_rank, group=self.channel if tensor.is_cpu else None))
+        """Start receiving into a CPU tensor."""
+        return require_work(dist.irecv(tensor, src=src_rank, group=self.channel))
 
     def sum_floats(self, values: Sequence[float] | Tensor) -> list[float]:
         """Return the sum of each value over all ranks, in double precision. Collective."""
@@ -175,12 +168,12 @@ class Group:
     def broadcast_bytes(self, data: bytes | None, src_rank: int = 0) -> bytes:
         """Return the bytes of `src_rank` on every rank. Collective."""
         length = torch.tensor([len(data) if data is not None else 0], dtype=torch.int64)
-        dist.broadcast(length, src=src_rank, group=self.collectives)
+        dist.broadcast(length, src=src_rank)
         buffer = bytearray(data) if self.rank == src_rank and data is not None else bytearray(int(length.item()))
         if buffer:
             flat = torch.frombuffer(buffer, dtype=torch.uint8)
             for start in range(0, len(buffer), CHUNK):
-                dist.broadcast(flat[start : start + CHUNK], src=src_rank, group=self.collectives)
+                dist.broadcast(flat[start : start + CHUNK], src=src_rank)
         return bytes(buffer)
 
     def broadcast_tensors(self, tensors: Iterable[Tensor], src_rank: int = 0) -> None:
@@ -193,7 +186,7 @@ class Group:
             if flat.is_cuda and self.rank != src_rank:
                 flat = torch.empty_like(flat)  # An aborted broadcast must not overwrite the tensor.
             if flat.numel():
-                dist.broadcast(flat.view(-1).view(torch.uint8), src=src_rank, group=self.collectives)
+                dist.broadcast(flat.view(-1).view(torch.uint8), src=src_rank)
             if flat.data_ptr() != tensor.data_ptr():
                 self.confirm_collectives()
                 tensor.detach().copy_(flat)
@@ -337,7 +330,8 @@ def _abort(group: dist.ProcessGroup) -> None:
 
 
 _left_groups: list[dist.ProcessGroup] = []
-"""The groups that this rank has left and that `destroy_groups` has not released yet."""
+"""The groups that this rank has left. They are never released, because gloo's destructor waits for pending work, and
+work whose completion was lost with a connection never ends (docs/design/0018)."""
 
 
 def is_group_aborted() -> bool:
@@ -346,7 +340,7 @@ def is_group_aborted() -> bool:
 
 
 def leave_group() -> None:
-    """Unregister all process groups, but keep the objects alive until `destroy_groups`.
+    """Unregister all process groups, but keep the objects alive until the process ends.
 
     The group must have been aborted, or have no pending collective.
     """
@@ -359,15 +353,3 @@ def leave_group() -> None:
         _left_groups.extend(list_process_groups())
         dist.destroy_process_group()
     RESULTS.reset()
-
-
-def destroy_groups() -> None:
-    """Release the groups that were left. Call this once nothing else refers to them.
-
-    A thread does it, because gloo's destructor waits for pending work, and work whose completion was lost with a
-    connection never ends (docs/design/0018). In that rare case the thread stays blocked.
-    """
-    if _left_groups:
-        groups = _left_groups.copy()
-        _left_groups.clear()
-        threading.Thread(target=groups.clear, name="destroy-groups", daemon=True).start()

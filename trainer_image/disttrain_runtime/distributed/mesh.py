@@ -16,7 +16,6 @@ from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import EntrypointError
 from disttrain_runtime.system.gloo_threads import batch_scheduled_threads
-from disttrain_runtime.torch_compat.groups import distinguish_mesh
 
 DATA = "data"
 STAGE = "stage"
@@ -68,16 +67,6 @@ def get_coordinate(rank: int, world_size: int, num_stages: int, tp_size: int, dp
     return MeshCoordinate(replica * dp_shard_size + dp_shard_rank, stage, tp_rank, dp_size, num_stages, tp_size)
 
 
-def bind_to_rank(mesh: DeviceMesh) -> DeviceMesh:
-    """Make a mesh compare unequal to the meshes that this process used with other groups or ranks, and return it.
-
-    DTensor caches the result of each operation together with the first equal mesh that it saw. A process whose rank
-    or whose layout has changed would therefore use process groups that it has left.
-    """
-    distinguish_mesh(mesh)
-    return mesh
-
-
 def make_device_mesh(group: Group, axes: Mapping[str, int]) -> DeviceMesh:
     """Create the process groups for axes with these names and sizes, outermost first. Collective."""
     with batch_scheduled_threads():
@@ -96,7 +85,7 @@ class Mesh:
 
     def submesh(self, *axes: str) -> DeviceMesh:
         """Return the mesh of the ranks that differ from this one on these axes only."""
-        return bind_to_rank(self._mesh[axes])
+        return self._mesh[axes]
 
     def get_group(self, axis: str) -> dist.ProcessGroup:
         """Return the process group of the ranks that differ from this one on this axis only."""

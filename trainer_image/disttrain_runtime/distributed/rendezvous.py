@@ -116,7 +116,7 @@ def single_rank_group() -> Iterator[None]:
     try:
         yield
     finally:
-        leave_group()  # The destructor waits 10 ms for gloo's event loop, which must not happen during a recovery.
+        leave_group()
 
 
 def _rendezvous(rank_info: RankInfo, is_cancelled: Callable[[], bool]) -> Store:

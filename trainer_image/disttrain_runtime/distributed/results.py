@@ -151,7 +151,7 @@ class ResultGuard:
                     tensor.data.copy_(saved)
 
     def reset(self) -> None:
-        """Prepare for the next group."""
+        """Forget the group that was left, so that the state can be read again."""
         self.abort_reason = ""
         self._is_pending = False
         self._confirmed_count = 0

@@ -13,11 +13,9 @@ A `Strategy` is composed of independent parts, each chosen by a section of `spec
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from pkgutil import resolve_name
 
 import torch
-from torch import nn
 
 from disttrain_contract.combinations import validation_errors
 from disttrain_contract.strategy import METHODS, SAMPLE, StrategyConfig
@@ -36,11 +34,7 @@ __all__ = ["Strategy", "StrategyHooks", "make_strategy"]
 
 
 def make_strategy(
-    config: StrategyConfig,
-    task: Task,
-    device: torch.device,
-    hooks: StrategyHooks | None = None,
-    rebuild_model: Callable[[], nn.Module] | None = None,
+    config: StrategyConfig, task: Task, device: torch.device, hooks: StrategyHooks | None = None
 ) -> Strategy:
     """Build the strategy that a job asks for around its task.
 
@@ -49,7 +43,6 @@ def make_strategy(
         task: The model, data, loss and optimizer to train.
         device: The device of this rank.
         hooks: Connects the strategy to the training loop.
-        rebuild_model: Builds the task's model again. It lets a sharded rank free the weights that it was built with.
 
     Raises:
         EntrypointError: The API server would have rejected the configuration.
@@ -72,7 +65,7 @@ def make_strategy(
         discard_copied_values(task.extra_state.values(), unwrap_compiled(task.model))
     materializer = None
     if not config.is_replicated or needs_values(task):
-        materializer = Materializer(task, rebuild_model)
+        materializer = Materializer(task)
         task = materializer.task
         if config.is_replicated:
             materializer.materialize_whole_model()

@@ -56,7 +56,7 @@ class ExtraState:
         return bool(self._objects)
 
     def register(self, name: str, value: Stateful) -> None:
-        """Add an object. Call this before the first process group.
+        """Add an object. Call this before the state is loaded.
 
         Raises:
             TaskError: Its state cannot be saved, or is a part or a copy of a partitioned model.

@@ -1,4 +1,4 @@
-"""`StateSnapshot`: an in-memory copy of the state at the last sync point, to which a rank can roll back.
+"""`StateSnapshot`: an in-memory copy of the state at the last sync point, which a survivor leaves behind.
 
 Snapshots are taken at every sync point, so they avoid allocations and copies. Buffers are reused from one snapshot to
 the next, and a caller that already has a copy of a tensor can hand it over instead of having it copied again.
@@ -84,15 +84,8 @@ class StateSnapshot:
         """Return the snapshot without copying its tensors. They are read-only and valid until the next `save`."""
         return dict(_map_leaves(self._state or {}, None, lambda value, _: value))
 
-    def copy(self) -> dict[str, Any]:
-        """Return the snapshot with cloned tensors, which the caller may keep and change."""
-        return dict(_map_leaves(self._state or {}, None, lambda v, _: v.clone() if isinstance(v, Tensor) else v))
-
     def _can_reuse(self, buffer: Any, value: Tensor) -> bool:
-        if not isinstance(buffer, Tensor) or id(buffer) in self._borrowed:
-            return False
-        # The value itself lives in the buffer if an optimizer was loaded from `view()`.
-        return _is_compatible(buffer, value) and buffer.data_ptr() != value.data_ptr()
+        return isinstance(buffer, Tensor) and id(buffer) not in self._borrowed and _is_compatible(buffer, value)
 
 
 def storage_key(tensor: Tensor) -> StorageKey:

@@ -81,7 +81,7 @@ class Strategy:
     def __init__(
         self, plan: ParallelPlan, synchronizer: type[Synchronizer], privacy: PrivacyMechanism | None = None
     ) -> None:
-        """Compose a strategy. The synchronizer is given as a class because each new shard needs its own instance."""
+        """Compose a strategy. The synchronizer is given as a class because each shard needs its own instance."""
         self.plan = plan
         self.privacy = privacy
         self._synchronizer_class = synchronizer
@@ -95,7 +95,6 @@ class Strategy:
         self.extra_state = ExtraState(plan.shard, plan.device)
         self._finished = 0
         self._overflowed = False
-        self._initial_loss_scale = self.precision.state_dict()
         self._state_names = list(unwrap_compiled(plan.model).state_dict())
         self._snapshot = StateSnapshot()
         self._rank_local_snapshot = StateSnapshot()
@@ -136,7 +135,7 @@ class Strategy:
 
     @property
     def group(self) -> Group:
-        """The current process group."""
+        """The process group."""
         return self.plan.group
 
     @property
@@ -184,34 +183,34 @@ class Strategy:
         self.optimizer.zero_grad(set_to_none=True)
 
     def join(self, group: Group) -> None:
-        """Attach to the process group. Collective."""
+        """Attach to the only process group in which this process trains. Collective."""
         self.plan.join(group)
-        # An abort closes only the connections that exist when `join` returns, and a shard's synchronizer comes later.
         self._channel = new_p2p_group() if self._synchronizer_class.uses_channel else None
         if self.privacy is not None:
             self.privacy.join(group)
         if not self.is_sharded:
-            self.optimizer.zero_grad(set_to_none=True)
             self.sync.channel = self._channel
             self.sync.join(group)
 
-    def broadcast_initial_state(self) -> None:
-        """Start all ranks from rank zero's initial weights. Collective."""
+    def broadcast_initial_state(self, *, is_provisional: bool = False) -> None:
+        """Start all ranks from rank zero's initial weights. Collective.
+
+        Args:
+            is_provisional: Whether training may not start from here, so that a later call needs these weights again.
+        """
         if isinstance(self.plan, ShardedPlan):
             shard = self.plan.apply()
-            self.plan.broadcast_initial_weights()
-            self._activate(self._join_shard(shard))
-            self.plan.release_memory()
+            self.plan.materializer.load_initial_values(self.group, keeps_built_values=is_provisional)
+            self._join_shard(shard)
         else:
-            self.plan.broadcast_initial_weights()
+            self.group.broadcast_tensors(t for t in self.task.model.state_dict().values() if isinstance(t, Tensor))
         self.extra_state.reset(self.group)
-        self._finished = 0
         with torch.no_grad():
             self.sync.reset()
         self._take_snapshot()
 
     def begin(self, config: WorkerConfig, step: int) -> StepLimit | None:
-        """Prepare to train in the current group, once the state of this step is loaded. Collective.
+        """Prepare to train, once the state of this step is loaded. Collective.
 
         Returns:
             The step at which training must end, if that is before the task's last step.
@@ -229,12 +228,7 @@ class Strategy:
                 "The task's arguments differ from those of the run that wrote the checkpoint. "
                 "The learning rate follows the current arguments."
             )
-            if self._snapshot:
-                self._take_snapshot()
-                # This makes the synchronizer start from the new values.
-                self._load_shared_state(self._snapshot.copy())
-                self._load_rank_local_state([self._rank_local_snapshot.copy()], 0, 1)
-                self._take_snapshot()
+            self._take_snapshot()
 
     def _make_synchronizer(self, shard: ModelShard) -> Synchronizer:
         is_reduced = self.plan.reduces_gradients
@@ -251,24 +245,24 @@ class Strategy:
         )
         return self._synchronizer_class(ctx)
 
-    def _reshard(self) -> Synchronizer:
-        """Partition the model anew, and return its synchronizer. The caller must load a state into it. Collective."""
+    def _partition_for_load(self) -> None:
+        """Partition the model without giving it values. Collective."""
         assert isinstance(self.plan, ShardedPlan)
         self.plan.materializer.discard_built_values()
-        return self._join_shard(self.plan.apply())
+        self._join_shard(self.plan.apply())
 
-    def _join_shard(self, shard: ModelShard) -> Synchronizer:
+    def _join_shard(self, shard: ModelShard) -> None:
+        assert isinstance(self.plan, ShardedPlan)
         sync = self._make_synchronizer(shard)
         sync.channel = self._channel
         sync.join(self.group)
-        return sync
+        self._activate(sync)
+        self.plan.release_memory()
 
     def _activate(self, sync: Synchronizer) -> None:
         """Train with this synchronizer and its shard from now on."""
         self.sync = sync
         self.state = sync.state
-        self._stashed_params = []
-        self.precision.load_state_dict(self._initial_loss_scale)
         if (hook := sync.grad_hook()) is not None:
             self.plan.set_grad_hook(hook)
         if self.privacy is not None:
@@ -495,7 +489,7 @@ class Strategy:
 
     @torch.no_grad()
     def load_state_dict(self, state: Mapping[str, Any], rank_local: Mapping[str, Any]) -> None:
-        """Load what another process has had, and copy its tensors. Collective.
+        """Load what another process has had, and copy its tensors. Call this before the first step. Collective.
 
         Args:
             state: The `state_dict` of this shard. Without its optimizer, that of this rank stays as it is.
@@ -508,7 +502,7 @@ class Strategy:
         )
         if isinstance(self.plan, ShardedPlan):
             self.plan.adopt_layout(state[_LAYOUT])
-            self._activate(self._reshard())
+            self._partition_for_load()
         usable = self._select_for_shard([rank_local], self.state.shard) if rank_local else []
         if self.is_sharded and self.sync.uses_snapshot and self.has_rank_local_state:
             # The ranks of a replica hold some tensors in common, so they must continue the same replica, or else all
@@ -578,8 +572,7 @@ class Strategy:
             if rank_local and _LAYOUT in rank_local[0]:
                 # Rank-local state fits only its own shard, and a pipeline might measure another partition this time.
                 self.plan.suggest_layout(rank_local[0][_LAYOUT])
-            self._activate(self._reshard())
-            self.plan.release_memory()
+            self._partition_for_load()
             # The synchronizer's shared state is only usable if it was saved for this very shard.
             state = {key: value for key, value in state.items() if key not in self.sync.state_dict()}
             state |= self.extra_state.select_registered(state)
@@ -628,8 +621,6 @@ class Strategy:
         if not self.sync.shares_optimizer_state:
             moments = self.state.optimizer_state_dict()["state"]
             state = {**state, OPTIMIZER: {**state[OPTIMIZER], "state": moments}}
-        self.plan.saved_buffers = {}
-        self._stashed_params = []
         self._finished = state.get(_STEPS, 0)
         self.state.load_state_dict(state, copy=copy)
         if missing := self.extra_state.load_state_dict(state):

@@ -1,4 +1,4 @@
-"""Moves a `DistributedDataParallel` wrapper to a new process group, or gives it the buckets of an earlier one.
+"""Moves a `DistributedDataParallel` wrapper out of the group of its warm-up, or gives it an earlier run's buckets.
 
 Both keep the wrapper object, so references to it and its hooks stay valid.
 
@@ -81,7 +81,7 @@ def skip_equal_broadcast(are_equal: Callable[[list[Tensor]], bool]) -> Iterator[
 
 
 def release_ddp(ddp: DistributedDataParallel) -> None:
-    """Remove a wrapper's autograd hooks, and drop the references that would keep its failed process group alive."""
+    """Remove a wrapper's autograd hooks, and drop its reducer."""
     if ddp.reducer is not None:
         ddp._remove_autograd_hooks()  # type: ignore[no-untyped-call]
     vars(ddp).update(reducer=None, logger=None, process_group=None)
@@ -132,7 +132,7 @@ def has_hook_state(model: nn.Module) -> bool:
 
 
 def find_attach_obstacle(ddp: DistributedDataParallel) -> str | None:
-    """Return what keeps a wrapper from being released and attached to another process group, or None."""
+    """Return what keeps a wrapper from being given a new reducer, or None."""
     obstacles = {
         "uses mixed_precision": ddp.mixed_precision is not None,
         "uses delay_all_reduce_named_params": bool(ddp._delay_all_reduce_params),

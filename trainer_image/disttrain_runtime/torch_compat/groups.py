@@ -53,9 +53,3 @@ def load_backend_plugins() -> dict[str, Any]:
     if torch.cuda.is_available() and hasattr(dist.Backend, "_ensure_backend_registered"):
         dist.Backend._ensure_backend_registered("nccl")
     return dist.Backend._plugins
-
-
-def distinguish_mesh(mesh: Any) -> None:
-    """Make a device mesh unequal to those of other ranks and groups. torch compares `_thread_id` too."""
-    mesh._thread_id = hash((dist.get_rank(), *mesh._dim_group_names))
-    mesh._hash = None

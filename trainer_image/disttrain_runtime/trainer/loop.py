@@ -59,13 +59,7 @@ class TaskTrainer:
     _saver: TaskSaver
     monitor: TaskMonitor
 
-    def __init__(
-        self,
-        task: Task,
-        runtime: RankRuntime,
-        device: torch.device,
-        rebuild_model: Callable[[], nn.Module] | None = None,
-    ) -> None:
+    def __init__(self, task: Task, runtime: RankRuntime, device: torch.device) -> None:
         """Build the strategy and warm it up. This needs no other rank, so a spare can do it ahead of time."""
         run = runtime.config.run
         self._runtime = runtime
@@ -87,7 +81,7 @@ class TaskTrainer:
             after_update=lambda step: self._callbacks.after_update(step),
         )
         export_files = make_export_files(task) if runtime.config.job_dir is not None else {}
-        self.strategy = make_strategy(run.strategy, task, device, hooks, rebuild_model)
+        self.strategy = make_strategy(run.strategy, task, device, hooks)
         check_metric(task, run.evaluation.metric)
         steps_per_epoch = self._order.steps_per_epoch if isinstance(self._order, SampleOrder) else None
         self._callbacks: TaskCallbacks = TaskCallbacks(task, self.strategy, run.evaluation, steps_per_epoch)

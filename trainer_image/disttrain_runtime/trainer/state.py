@@ -155,7 +155,7 @@ class TaskState(SessionClient):
     def repair_checkpoints(self) -> None:
         strategy = self._strategy
         if strategy.is_sharded:  # Only then does a shard have its frozen parameters.
-            strategy.broadcast_initial_state()
+            strategy.broadcast_initial_state(is_provisional=True)
         self.checkpoints.repair(strategy.checkpoint_state(), strategy.frozen_tensors())
 
     # Checkpoints

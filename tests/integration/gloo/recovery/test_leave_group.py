@@ -21,7 +21,7 @@ from torch.distributed.device_mesh import init_device_mesh
 
 from disttrain_runtime.distributed import group as groups
 from disttrain_runtime.distributed.abort import GroupSockets
-from disttrain_runtime.distributed.group import Group, abort_group, destroy_groups, leave_group
+from disttrain_runtime.distributed.group import Group, abort_group, leave_group
 from disttrain_runtime.errors import PeerGoneError
 from support.harness.gloo_group import run_on_ranks
 
@@ -39,7 +39,6 @@ def leave_with_pending_collective(join_group: Any) -> list[int]:
         dist.all_reduce(torch.zeros(1), async_op=True)
     leave_group()
     group, _ = join_group()
-    destroy_groups()
     return group.all_gather_int(group.rank + 10 * (1 + len(kept_groups)))
 
 

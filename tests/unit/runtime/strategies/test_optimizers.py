@@ -62,7 +62,7 @@ def test_restored_cosine_follows_current_length(steps: int) -> None:
         return build_strategy(schedule=partial(lr_scheduler.CosineAnnealingLR, T_max=length))
 
     restored, expected = cosine(steps), advance(cosine(steps), 4)
-    restored.load_state_dict(advance(cosine(4), 4).state_dict())
+    restored.load_state_dict(advance(cosine(4), 4).state_dict(), {})
     restored.reapply_hyperparameters(4)
     assert restored.learning_rate == expected.learning_rate
     assert advance(restored, 2).learning_rate == advance(expected, 2).learning_rate
@@ -73,14 +73,14 @@ def test_restored_cycle_follows_current_bounds() -> None:
         return build_strategy(schedule=partial(lr_scheduler.OneCycleLR, max_lr=max_lr, total_steps=20))
 
     restored = cycle(0.01)
-    restored.load_state_dict(advance(cycle(0.1), 4).state_dict())
+    restored.load_state_dict(advance(cycle(0.1), 4).state_dict(), {})
     restored.reapply_hyperparameters(4)
     assert advance(restored, 2).learning_rate == pytest.approx(advance(cycle(0.01), 6).learning_rate)
 
 
 def test_restored_optimizer_follows_current_learning_rate() -> None:
     restored = build_strategy(optimizer=partial(SGD, lr=0.01))
-    restored.load_state_dict(build_strategy(optimizer=partial(SGD, lr=0.1)).state_dict())
+    restored.load_state_dict(build_strategy(optimizer=partial(SGD, lr=0.1)).state_dict(), {})
     restored.reapply_hyperparameters(4)
     assert restored.learning_rate == 0.01
 

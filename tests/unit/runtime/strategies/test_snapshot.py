@@ -16,16 +16,14 @@ from disttrain_runtime.strategies.snapshot import StateSnapshot, storage_key
 pytestmark = pytest.mark.torch
 
 
-def test_snapshot_is_independent_of_original_and_of_copies() -> None:
+def test_snapshot_is_independent_of_original() -> None:
     snapshot, weight = StateSnapshot(), torch.arange(4.0)
     for value in (1.0, 2.0):
         weight.fill_(value)
         snapshot.save({"model": {"weight": weight, "step": 3}})
     weight.fill_(7.0)
-    copy = snapshot.copy()["model"]
+    copy = snapshot.view()["model"]
     assert copy["weight"].tolist() == [2.0] * 4 and copy["step"] == 3
-    copy["weight"].zero_()
-    assert snapshot.copy()["model"]["weight"].tolist() == [2.0] * 4
 
 
 def test_unserializable_state_is_rejected() -> None:
@@ -33,7 +31,7 @@ def test_unserializable_state_is_rejected() -> None:
     with pytest.raises(TaskError, match="key of type float"):
         snapshot.save({"schedule": {"milestones": Counter([0.5])}})
     snapshot.save({"schedule": {"milestones": Counter([5])}})
-    assert type(snapshot.copy()["schedule"]["milestones"]) is Counter
+    assert type(snapshot.view()["schedule"]["milestones"]) is Counter
     with pytest.raises(TaskError, match="schedule.later"):
         snapshot.save({"schedule": {"later": {1, 2}}})
 
@@ -44,7 +42,7 @@ def test_existing_copy_is_borrowed_only_for_same_view() -> None:
     snapshot.save({"model": {"w": weight, "transposed": weight.T}}, {storage_key(weight): existing})
     weight.zero_()
     existing[0, 0] = 5.0
-    saved = snapshot.copy()["model"]
+    saved = snapshot.view()["model"]
     assert saved["w"][0].tolist() == [5.0, 1.0, 2.0]
     assert saved["transposed"][0].tolist() == [0.0, 3.0, 6.0]
 

@@ -28,7 +28,6 @@ from disttrain_contract import env
 from disttrain_runtime.checkpoint.memory_file import OWN_SHARD, Label
 from disttrain_runtime.distributed.background import BackgroundTransfer
 from disttrain_runtime.distributed.group import Group
-from disttrain_runtime.distributed.state_transfer import NO_STATE
 from disttrain_runtime.errors import RecoveryError, is_device_failure, is_peer_failure
 from disttrain_runtime.recovery.client import SyncPoint
 from disttrain_runtime.recovery.memory.budget import (
@@ -52,6 +51,7 @@ SYNCHRONOUS_BYTES = 4 * 1024 * 1024
 COPIES_OFF = "buddy copies are off, so a failure returns to the last checkpoint"
 RANK_STATE = "rank_state"
 """The key of a shard under which it has the result of `SessionClient.rank_state_dict`."""
+_NO_COPY = -1
 
 
 class BuddyCopies:
@@ -94,7 +94,7 @@ class BuddyCopies:
         self._channel: Group | None = None
         """The connections for copies, or None if this group makes none."""
         self.num_shards = 0
-        self._last_step = NO_STATE
+        self._last_step = _NO_COPY
         self._num_copies = 0
         self._cost = 0.0
         self._ended = 0.0
@@ -129,7 +129,7 @@ class BuddyCopies:
         self._group = group
         self.num_shards = num_shards
         self._channel = None
-        self._last_step = NO_STATE
+        self._last_step = _NO_COPY
         self._num_checks = 0
         self.obstacle = ""
         if group.world_size == num_shards > 1:

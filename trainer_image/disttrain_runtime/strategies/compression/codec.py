@@ -73,8 +73,7 @@ class Codec(ABC):
             flat: The bucket, of shape (n,), with the residual already added.
             segments: The parameters in the bucket.
             group: The ranks to average over; None for the default group.
-            feedback: Receives the compression error. It must be staged before this rank's last message is sent, since
-                from then on peers can finish the step without this rank.
+            feedback: Receives the compression error.
             is_loss_scaled: The values carry a loss scale, so an overflow must stay visible.
 
         Returns:

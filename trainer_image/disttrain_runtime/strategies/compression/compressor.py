@@ -71,8 +71,6 @@ class Compressor:
         self._payload_segments = [self._make_segments(names) for names in buckets]
         self._feedback = ErrorFeedback() if error_feedback else None
         self._pool = BufferPool()
-        self._names_in_flight: set[str] = set()
-        """Parameters passed to a sum since the last commit. Empty stands for all parameters."""
 
     def __contains__(self, name: str) -> bool:
         """Return whether this parameter is compressed."""
@@ -111,7 +109,6 @@ class Compressor:
 
         A rank that is alone in its group compresses nothing, and adds any remaining residual to the tensors once.
         """
-        self._names_in_flight.update(tensors)
         ranks = dist.get_world_size(self.group)
         if ranks == 1:
             if self._feedback is not None:
@@ -153,7 +150,6 @@ class Compressor:
         sums = dict(zip(plain, weighted_sum(values, weight, minus=offsets, group=self.group), strict=True))
 
         compressed = [name for name in tensors if name in self]
-        self._names_in_flight.update(compressed)
         values, offsets = select(compressed)
         buckets = pack(values, pool, minus=offsets)
         for bucket in buckets:
@@ -192,14 +188,12 @@ class Compressor:
 
     def commit(self) -> None:
         """Keep the effects of everything sent since the last commit."""
-        self._names_in_flight.clear()
         self.codec.commit()
         if self._feedback is not None:
             self._feedback.commit()
 
     def rollback(self) -> None:
         """Discard the effects of everything sent since the last commit."""
-        self._names_in_flight.clear()
         self.codec.rollback()
         if self._feedback is not None:
             self._feedback.rollback()
@@ -209,17 +203,7 @@ class Compressor:
         return self.codec.state_dict()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Load the state of a peer that is ahead of this rank.
-
-        A peer can finish a step only after this rank has sent everything for it. In that case the staged residual is
-        complete and belongs to the loaded state, so it is committed. To return to an earlier state instead, call
-        `rollback` first.
-
-        A replacement rank has no residual. Losing its predecessor's costs one step's compression error, once.
-        """
-        if self._feedback is not None and self._feedback.has_staged(self._names_in_flight or self._shapes):
-            self.commit()
-        self.rollback()
+        """Load the entries of `state_dict` from a larger state."""
         self.codec.load_state_dict(state, self._shapes)
 
     def rank_local_state_dict(self) -> dict[str, Any]:
@@ -232,7 +216,6 @@ class Compressor:
         If `states` has another length than `world_size`, each rank takes their mean; if it is empty, the residuals
         become zero. Entries that do not match a local parameter's size come from another sharding and are ignored.
         """
-        self.rollback()
         if self._feedback is None:
             return
         sizes = {name: shape.numel() for name, shape in self._shapes.items()}

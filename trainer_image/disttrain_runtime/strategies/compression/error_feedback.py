@@ -14,7 +14,7 @@ aborted or skipped leaves it unchanged. Residuals are stored by parameter name a
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 import torch
 from torch import Tensor
@@ -77,10 +77,6 @@ class ErrorFeedback:
                 # The committed buffer is overwritten in the next step.
                 self._staged[name] = self.residuals[name].clone()
 
-    def has_staged(self, names: Collection[str]) -> bool:
-        """Return whether a new residual is staged for each of these parameters."""
-        return all(name in self._staged for name in names)
-
     def commit(self) -> None:
         """Make the staged residuals current."""
         self.residuals |= self._staged
@@ -101,7 +97,6 @@ class ErrorFeedback:
         If the number of ranks has changed, every rank takes the mean of the saved residuals. This preserves their mean
         over the ranks, which is what the next step adds to the gradient.
         """
-        self.rollback()
         if len(saved) == world_size:
             self.residuals = dict(saved[rank])
             return

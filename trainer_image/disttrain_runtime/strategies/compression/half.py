@@ -74,7 +74,7 @@ class HalfCodec(Codec):
 
     @override
     def rollback(self) -> None:
-        # An aborted collective may still write to its buffer.
+        # The buckets of DDP's warm-up are not used again.
         self._send_buffers = {}
 
 

@@ -1,8 +1,8 @@
-"""`Materializer`: lets a plan partition the task's own model, once per process group, without a copy of its values.
+"""`Materializer`: lets a plan partition the task's own model without a copy of its values.
 
-For each group, `reset` returns the model to the structure that it was built with, with all tensors on the meta device.
-The plan partitions it, and `materialize` allocates what this rank holds. The values come last: from a checkpoint, from
-another rank's memory or, through `load_initial_values`, from what the task specifies.
+`reset` gives the model the structure that it was built with, with all tensors on the meta device. The plan partitions
+it, and `materialize` allocates what this rank holds. The values come last: from a checkpoint, from a pod's memory or,
+through `load_initial_values`, from what the task specifies. This happens once, unless a checkpoint is repaired first.
 
 Buffers are small and some are in no checkpoint, so every rank keeps the initial values of all of them.
 """
@@ -23,7 +23,7 @@ from torch.distributed.fsdp import FSDPModule
 from torch.optim import Optimizer
 
 from disttrain_runtime.distributed.group import Group
-from disttrain_runtime.errors import RecoveryError, TaskError
+from disttrain_runtime.errors import TaskError
 from disttrain_runtime.strategies.materialize.initializer import initialize_tensors
 from disttrain_runtime.strategies.materialize.pretrained import PretrainedTensor, match_pretrained
 from disttrain_runtime.strategies.materialize.tensors import (
@@ -53,19 +53,17 @@ class Materializer:
         task: The task to train. Its optimizer factory may select parameters by the identity that they were built with.
     """
 
-    def __init__(self, task: Task, rebuild_model: Callable[[], nn.Module] | None = None) -> None:
+    def __init__(self, task: Task) -> None:
         """Check the task's sources of values, and give the model's buffers theirs.
 
         Args:
             task: The task, right after the entrypoint has returned it.
-            rebuild_model: Builds the model again. Without it, the values that the model was built with are never freed.
 
         Raises:
             TaskError: A buffer gets no values, or the pretrained files do not fit the model.
         """
         self._model = task.model
         self._initializer = task.initializer
-        self._rebuild_model = rebuild_model
         self.task = replace(task, optimizer=partial(self._build_optimizer, task.optimizer))
         self._tensors = list_model_tensors(task.model)
         self._rng_state = torch.get_rng_state()
@@ -102,7 +100,6 @@ class Materializer:
         self.reset()
         self.materialize(self._model.modules(), cpu)
         self.load_initial_values(Group(0, 1, cpu))
-        self._built_values = {}
         for tensor in self._tensors:
             with DisableTorchFunctionSubclass():
                 hooks = get_gradient_hooks(tensor.original)
@@ -146,17 +143,20 @@ class Materializer:
                 convert_own_tensors(module, lambda tensor: tensor)
 
     @torch.no_grad()
-    def load_initial_values(self, group: Group) -> None:
+    def load_initial_values(self, group: Group, *, keeps_built_values: bool = False) -> None:
         """Give this rank's tensors the values with which training starts, equal on all ranks. Collective.
+
+        The values that the model was built with are freed one by one, unless `keeps_built_values` is set.
 
         Raises:
             TaskError: A parameter gets no values.
-            RecoveryError: No rank has the values that the model was built with, and they cannot be built again.
         """
-        self._load_built_values(group)
+        built = dict(self._built_values) if keeps_built_values else self._built_values
+        for tensor in self._built:
+            _distribute(tensor, built.pop(tensor), group)
         for tensor, (_, initial) in self._buffers.items():
             if tensor.is_persistent:
-                _distribute(tensor, initial.clone(), group, 0)
+                _distribute(tensor, initial.clone(), group)
         self._load_pretrained(tensor for tensor in self._tensors if tensor.is_parameter)
         if self._uninitialized:
             rng_state = self._rng_state.clone()
@@ -166,8 +166,7 @@ class Materializer:
 
     def discard_built_values(self) -> None:
         """Free the values that the model was built with, because training continues from a later state."""
-        if self._rebuild_model is not None:
-            self._built_values = {}
+        self._built_values = {}
 
     def _release_originals(self) -> None:
         """Take the values out of the parameters that the task has built, and make those stand for their successors."""
@@ -198,30 +197,6 @@ class Materializer:
         for tensor in tensors:
             for local in tensor.list_local() if tensor in self._pretrained else ():
                 copy_from_full(local, self._pretrained[tensor].read())
-
-    def _load_built_values(self, group: Group) -> None:
-        """Distribute the values that the model was built with, and free each tensor as soon as that is done."""
-        if not self._built:
-            return
-        has_values = int(bool(self._built_values))
-        holders = group.all_gather_int(has_values) if group.world_size > 1 else [has_values]
-        # The group has failed before its first checkpoint if no rank has them.
-        values = dict(self._built_values) if any(holders) else self._rebuild_values()
-        self.discard_built_values()
-        for tensor in self._built:
-            full = values.pop(tensor) if values else torch.empty_like(tensor.template, device="cpu")
-            _distribute(tensor, full, group, holders.index(max(holders)))
-
-    def _rebuild_values(self) -> dict[ModelTensor, Tensor]:
-        assert self._rebuild_model is not None and self._snapshot is not None, "the values were discarded"
-        model = self._rebuild_model()
-        parameters = dict(model.named_parameters(remove_duplicate=False))
-        if not set(self._snapshot.modules).isdisjoint(model.modules()):
-            raise RecoveryError("the entrypoint does not build a new model, so only a new process has initial weights")
-        values = {tensor: parameters[tensor.names[0]].detach() for tensor in self._built}
-        for parameter in parameters.values():  # The second task may be kept alive by a reference cycle.
-            parameter.data = parameter.new_empty(0)
-        return values
 
     def _initialize(self, wanted: Collection[ModelTensor], rng_state: Tensor, group: Group) -> None:
         with self._unpartitioned(), torch.random.fork_rng(devices=[]):
@@ -278,10 +253,10 @@ def needs_values(task: Task) -> bool:
     return task.pretrained is not None or task.initializer is not None or any(tensor.is_meta for tensor in tensors)
 
 
-def _distribute(tensor: ModelTensor, full: Tensor, group: Group, src_rank: int) -> None:
-    """Give every rank its part of the full values that `src_rank` has. Collective."""
+def _distribute(tensor: ModelTensor, full: Tensor, group: Group) -> None:
+    """Give every rank its part of the full values that rank zero has. Collective."""
     if group.world_size > 1:
-        group.broadcast_tensors([full], src_rank)
+        group.broadcast_tensors([full])
     for local in tensor.list_local():
         copy_from_full(local, full)
 

@@ -30,14 +30,7 @@ from typing_extensions import override
 
 from disttrain_contract.strategy import NONE
 from disttrain_runtime.distributed.group import Group
-from disttrain_runtime.distributed.mesh import (
-    DP_REPLICATE,
-    DP_SHARD,
-    TENSOR,
-    bind_to_rank,
-    get_coordinate,
-    make_device_mesh,
-)
+from disttrain_runtime.distributed.mesh import DP_REPLICATE, DP_SHARD, TENSOR, get_coordinate, make_device_mesh
 from disttrain_runtime.errors import EntrypointError, TaskError
 from disttrain_runtime.strategies.blocks import apply_activation_checkpointing, find_blocks
 from disttrain_runtime.strategies.compression import HalfCast, make_half_cast
@@ -103,7 +96,7 @@ class FSDP(ShardedPlan):
     @override
     def _shard_model(self, model: nn.Module) -> ModelShard:
         if self.tensor_sharder is not None:
-            self.tensor_sharder.shard(model, bind_to_rank(self._mesh[TENSOR]))
+            self.tensor_sharder.shard(model, self._mesh[TENSOR])
         if self.config.activation_checkpointing:
             apply_activation_checkpointing([block for block in find_blocks(model) if block is not model] or [model])
         # An evaluation gets 16-bit parameters from FSDP too, so it needs autocast as well.

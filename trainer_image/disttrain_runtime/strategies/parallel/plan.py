@@ -135,7 +135,7 @@ class ParallelPlan(metaclass=ABCMeta):
     @property
     @abstractmethod
     def dp_info(self) -> DataParallelInfo:
-        """This rank's position on the data-parallel axis of the current group."""
+        """This rank's position on the data-parallel axis."""
 
     @property
     @abstractmethod
@@ -163,7 +163,7 @@ class ParallelPlan(metaclass=ABCMeta):
         """Do the one-time work that needs no peers. Called inside `single_rank_group()`; must not change any state."""
 
     def join(self, group: Group) -> None:
-        """Switch to a new process group. Collective.
+        """Attach to the process group. Collective.
 
         Raises:
             TaskError: A batch normalization layer would get a single sample in some step.
@@ -174,10 +174,6 @@ class ParallelPlan(metaclass=ABCMeta):
         if self._batch_norm_check.has_local_statistics and is_split and group.is_rank_zero:
             logger.info("batch normalization uses the statistics of each replica and microbatch, not of a whole batch")
         self.group = group
-
-    def broadcast_initial_weights(self) -> None:
-        """Overwrite the task's model with rank zero's. Collective."""
-        self.group.broadcast_tensors(t for t in self.task.model.state_dict().values() if isinstance(t, Tensor))
 
     def verify(self) -> None:  # noqa: B027 - Optional.
         """Check that the loaded model computes what the task's model does, or raise `TaskError`. Collective."""
@@ -293,10 +289,9 @@ class ParallelPlan(metaclass=ABCMeta):
 class ShardedPlan(ParallelPlan):
     """A plan in which no rank holds the whole model.
 
-    Each group partitions the task's own model anew, on the meta device, and then allocates this rank's piece. Tensors
-    of other pipeline stages stay on the meta device: they get no gradients and the optimizer skips them. Parameter
-    names and optimizer indices are therefore the same under every layout, and a checkpoint can be loaded under another
-    one.
+    It partitions the task's own model on the meta device, and then allocates this rank's piece. Tensors of other
+    pipeline stages stay on the meta device: they get no gradients and the optimizer skips them. Parameter names and
+    optimizer indices are therefore the same under every layout, and a checkpoint can be loaded under another one.
     """
 
     def __init__(self, ctx: PlanContext) -> None:
@@ -318,7 +313,7 @@ class ShardedPlan(ParallelPlan):
     @property
     @abstractmethod
     def num_shards(self) -> int:
-        """The number of ranks of the current group that hold one replica together."""
+        """The number of ranks that hold one replica together."""
 
     @abstractmethod
     def _shard_model(self, model: nn.Module) -> ModelShard:
@@ -351,24 +346,18 @@ class ShardedPlan(ParallelPlan):
         """Call `adopt_layout` if the job's settings allow this layout, which may come from a run with other ones."""
 
     def apply(self) -> ModelShard:
-        """Partition the task's model for the current group. Its parameters lose their values. Collective."""
+        """Partition the task's model. Its parameters lose their values. Collective."""
         self.materializer.reset()
-        self.saved_buffers = {}
         self.shard = self._shard_model(self.task.model)
         self.shard.model.train()
         self._guard.mark_remote(self._find_remote_modules())
         return self.shard
 
     def release_memory(self) -> None:
-        """Free what is left of the previous partition. For a small model that is not worth the time."""
+        """Free what is left of the model as it was built. For a small model that is not worth the time."""
         if self._is_large:
             gc.collect()
             release_free_memory()
-
-    @override
-    def broadcast_initial_weights(self) -> None:
-        """Give the shard from the last `apply` the values that training starts with. Collective."""
-        self.materializer.load_initial_values(self.group)
 
     @override
     def watch_task_code(self) -> AbstractContextManager[None]:

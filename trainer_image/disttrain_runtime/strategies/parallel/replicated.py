@@ -2,7 +2,7 @@
 
 If the synchronizer is all-reduce, the model is wrapped in `DistributedDataParallel` (DDP), which reduces gradients
 while the backward pass is still running. The wrapper is built once, in a group of this process alone, and is then moved
-from group to group. What it has learned about the order of the gradients therefore survives a failure.
+to the real group. It therefore knows the order of the gradients in the first step, also after a restart.
 
 A model that leaves parameters unused in the warm-up gets DDP's `find_unused_parameters`. For any other model,
 `GradientCompleter` handles the steps that do.
@@ -109,7 +109,6 @@ class Replicated(ParallelPlan):
         self._run_trial_pass(batch)
         if self.config.synchronization.static_graph:
             # With a static graph DDP records the model's order first, and the true order only in its next group.
-            # Survivors would then have other buckets than a replacement, and sum values that do not belong together.
             attach_ddp(self.ddp)
             self._run_trial_pass(batch)
 
@@ -134,8 +133,8 @@ class Replicated(ParallelPlan):
     def finish_backward(self) -> None:
         if self._completer is not None:
             self._completer.complete()
-            # DDP would rebuild its buckets in the order of this step, which may not be the order of the warm-up. A
-            # rank that joins later would then have other buckets, and sum values that do not belong together.
+            # DDP would rebuild its buckets in the order of this step, which may not be the order of the warm-up. The
+            # ranks would then sum in another order after a restart.
             discard_gradient_order(self.ddp)
 
     def _wrap_in_ddp(self) -> None:

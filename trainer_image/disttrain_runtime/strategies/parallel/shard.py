@@ -37,7 +37,7 @@ class ModelShard:
             the meta device.
         group: All ranks of the job. Rank `r` holds shard `r % count` of replica `r // count`.
         is_sharded: Whether the model was produced by a sharded plan.
-        is_placeholder: Whether this is the empty shard that a sharded plan has before it joins its first group.
+        is_placeholder: Whether this is the empty shard that a sharded plan has before it partitions the model.
         count: Number of shards, which is the number of ranks in a replica.
         layout: JSON-compatible description of how the model is divided. It is equal on all ranks.
         replica_group: The ranks that hold this shard. None stands for the default process group. It must not be used

@@ -67,7 +67,7 @@ def run_trial_pass(shard: ModelShard, precision: Precision, batch: Batch) -> Tri
         if isinstance(model, FSDPModule):
             model.reset_iter_state()
         raise TrialPassError(f"{type(error).__name__}: {error}".splitlines()[0]) from error
-    finally:  # If the group fails here, the survivors continue with this state.
+    finally:
         for param in zeros:
             param.zero_()
         for trainable in shard.trainable.values():

@@ -70,7 +70,6 @@ class DPFedAvg(GaussianMechanism):
                 f"the data, but batch_size is {self.task.batch_size} and the number of samples is {samples}. "
                 f"Both must be at least {partitions}."
             )
-        self._pool = BufferPool()  # An aborted collective may still write to the old one.
 
     @override
     def select_samples(self, order: SampleOrder, step: int) -> BatchSlice:

@@ -19,10 +19,10 @@ LINEAGE_KEY = "lineage"
 
 
 class GaussianMechanism(PrivacyMechanism):
-    """Opens the budget for each group, reports epsilon, and keeps the lineage in the training state.
+    """Opens the budget, reports epsilon, and keeps the lineage in the training state.
 
     Attributes:
-        budget: The budget of the current group. It exists once `begin` has been called.
+        budget: The budget of this group. It exists once `begin` has been called.
         noise_std: Standard deviation σC of the noise that hides one clipped contribution in a sum.
     """
 

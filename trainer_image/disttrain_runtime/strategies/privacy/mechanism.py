@@ -42,7 +42,7 @@ class PrivacyMechanism(metaclass=ABCMeta):
         self.sync = sync
 
     def join(self, group: Group) -> None:  # noqa: B027 - Optional.
-        """Check that training is possible in a new group. Called after `plan.join`."""
+        """Check that training is possible in this group. Called after `plan.join`."""
 
     def warm_up(self, batch: Batch) -> None:
         """Take the place of `plan.warm_up`."""

@@ -74,11 +74,8 @@ class AllReduce(Synchronizer):
 
     @override
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        if self.compressor is None:
-            return
-        if self.state.precision.scale < self.compressor.loss_scale:
-            self.compressor.rollback()  # The step that this rank did not finish has overflowed on its peers.
-        self.compressor.load_state_dict(state)
+        if self.compressor is not None:
+            self.compressor.load_state_dict(state)
 
     @override
     def rank_local_state_dict(self) -> Mapping[str, Any]:

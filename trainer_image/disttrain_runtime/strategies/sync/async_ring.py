@@ -155,22 +155,12 @@ class AsyncRing(LocalSynchronizer):
 
     @override
     def commit(self) -> None:
-        self._clear_rounds()
-
-    @override
-    def rollback(self) -> None:
-        self._clear_rounds()
+        self._round_samples = SampleCount()
+        self._weight_unit = 0.0
 
     @override
     def reset(self) -> None:
-        super().reset()
-        self._clear_rounds()
         copy_all(self.params, self._global)
-
-    def _clear_rounds(self) -> None:
-        self._in_flight.clear()
-        self._round_samples = SampleCount()
-        self._weight_unit = 0.0
 
     @override
     def metrics(self) -> Mapping[str, float]:

@@ -16,7 +16,7 @@ overlap). There is still only one sync point in H steps, because a snapshot take
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
 from typing import Any
@@ -100,7 +100,6 @@ class DiLoCo(LocalSynchronizer):
         self.fragments = [[names[i] for i in group if names[i] in params] for group in groups]
         self.unsynced = [SampleCount() for _ in self.fragments]
         self.replicas_drift = len(self.fragments) > 1
-        self._last_merged: list[int] = []
         self.compressor = make_compressor(
             self.config.compression, self.shard.exclusive_params, self.shard.replica_group
         )
@@ -138,8 +137,7 @@ class DiLoCo(LocalSynchronizer):
     @override
     @torch.no_grad()
     def merge_replicas(self, step: StepInfo) -> None:
-        self._last_merged = self.get_due_fragments(step.finished)
-        for fragment in self._last_merged:
+        for fragment in self.get_due_fragments(step.finished):
             for name, delta in zip(self.fragments[fragment], self._average_deltas(fragment, step), strict=True):
                 old = self.global_params[name], self.velocity[name]
                 self._outer.step(*old, delta, out=self._spare[name])
@@ -168,29 +166,8 @@ class DiLoCo(LocalSynchronizer):
             self.compressor.commit()
 
     @override
-    def rollback(self) -> None:
-        if self.compressor is not None:
-            self.compressor.rollback()
-
-    @override
     def reset(self) -> None:
-        super().reset()
         copy_all(self.params, list(self.global_params.values()))
-        self.unsynced = [SampleCount() for _ in self.fragments]
-
-    @override
-    def prepare_catch_up(self) -> Callable[[], None]:
-        """Keep the progress in the fragments that were not due."""
-        others = {f: count for f, count in enumerate(self.unsynced) if f not in self._last_merged}
-        params = [self.shard.params[name] for fragment in others for name in self.fragments[fragment]]
-        values = [param.detach().clone() for param in params]
-
-        def restore() -> None:
-            copy_all(values, params)
-            for fragment, count in others.items():
-                self.unsynced[fragment] = count
-
-        return restore
 
     @override
     def frozen_copies(self) -> Mapping[StorageKey, Tensor]:

@@ -33,7 +33,6 @@ from typing_extensions import override
 
 from disttrain_contract.strategy import DEFAULT_GLOBAL_SYNC_STEPS
 from disttrain_runtime.distributed.buckets import BufferPool, allocate_buckets, copy_all, pack, unpack, weighted_sum
-from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.recovery.rng import permutation
 from disttrain_runtime.strategies.compression import Compressor
 from disttrain_runtime.strategies.sync.local_sgd import LocalSynchronizer
@@ -59,10 +58,6 @@ class Gossip(LocalSynchronizer):
         """The values of the compressed parameters at the last sync point."""
         self._before_step: list[Tensor] = []
         self._sq_distance = 0.0
-
-    @override
-    def join(self, group: Group) -> None:
-        super().join(group)
         self._receive_pool, self._delta_pool = BufferPool(), BufferPool()
 
     @override
@@ -133,7 +128,6 @@ class Gossip(LocalSynchronizer):
 
     @override
     def reset(self) -> None:
-        super().reset()
         copy_all(self._compressed, self._anchor)
 
     @override

@@ -19,7 +19,6 @@ from typing_extensions import override
 
 from disttrain_contract.stall import Phase
 from disttrain_runtime.distributed.buckets import BufferPool, average_, copy_all
-from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.strategies.compression import Compressor, make_compressor
 from disttrain_runtime.strategies.parallel.shard import ModelShard
 from disttrain_runtime.strategies.sync.synchronizer import LossScope, StepInfo, SyncContext, Synchronizer
@@ -82,10 +81,6 @@ class LocalSynchronizer(Synchronizer):
         self.samples.add(local, total)
 
     @override
-    def join(self, group: Group) -> None:
-        self.pool = BufferPool()
-
-    @override
     def is_sync_step(self, finished: int) -> bool:
         return finished % self.sync_every == 0 or finished == self.task.total_steps
 
@@ -104,10 +99,6 @@ class LocalSynchronizer(Synchronizer):
         if self.config.privacy is None:  # With privacy, buffers are constant and must not be sent without noise.
             self._average_buffers()
         self.merge_replicas(step)
-        self.samples = SampleCount()
-
-    @override
-    def reset(self) -> None:
         self.samples = SampleCount()
 
     def _average_buffers(self) -> None:

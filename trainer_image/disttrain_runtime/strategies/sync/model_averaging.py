@@ -22,7 +22,6 @@ from torch import Tensor
 from typing_extensions import override
 
 from disttrain_runtime.distributed.buckets import BufferPool, average_
-from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.strategies.snapshot import StorageKey, storage_key
 from disttrain_runtime.strategies.sync.local_sgd import LocalSynchronizer
 from disttrain_runtime.strategies.sync.moments import MomentCollector
@@ -41,10 +40,6 @@ class ModelAveraging(LocalSynchronizer):
         super().__init__(ctx)
         self._synchronous_steps = self.config.synchronization.synchronous_steps or 0
         self._averages: dict[StorageKey, Tensor] = {}
-
-    @override
-    def join(self, group: Group) -> None:
-        super().join(group)
         self._snapshot_pool = BufferPool()
         self._moments = MomentCollector(self.shard.replica_group, self.shard.device if self.shard.is_sharded else None)
 
@@ -68,11 +63,6 @@ class ModelAveraging(LocalSynchronizer):
     def commit(self) -> None:
         # The averages become the snapshot, and the next ones are computed in the memory of the previous snapshot.
         self.pool, self._snapshot_pool = self._snapshot_pool, self.pool
-
-    @override
-    def reset(self) -> None:
-        super().reset()
-        self._averages = {}
 
     @override
     def frozen_copies(self) -> Mapping[StorageKey, Tensor]:

@@ -19,7 +19,7 @@ from disttrain_runtime.serialization.structure import flatten_state
 
 
 class MomentCollector:
-    """Lists the tensors to average. It remembers the last layout, so each process group needs a new instance.
+    """Lists the tensors to average, and remembers their last layout.
 
     Args:
         group: The ranks that average together, or None for all.

@@ -18,7 +18,7 @@ Every replica stores c, so a replica that dies loses only its steps since its la
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
@@ -27,7 +27,6 @@ from torch import Tensor
 from typing_extensions import override
 
 from disttrain_runtime.distributed.buckets import BufferPool, allocate_buckets, copy_all, pack, unpack, weighted_sum
-from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.strategies.compression import Compressor
 from disttrain_runtime.strategies.snapshot import StorageKey, storage_key
 from disttrain_runtime.strategies.sync.local_sgd import (
@@ -57,13 +56,8 @@ class RoundRobin(LocalSynchronizer):
         # A turn writes here and then swaps, so the snapshot can refer to the old values instead of copying them.
         self._spare = {name: torch.empty_like(value) for name, value in self.global_params.items()}
         self.unsynced = SampleCount()
-        self._had_last_turn = False
         self._compressor, self._compressed_names, self._plain_names = self.make_payload_compressor()
         self._keeps_error = self._compressor is not None and self.config.compression.error_feedback
-
-    @override
-    def join(self, group: Group) -> None:
-        super().join(group)
         self._compressed_pool = BufferPool()
 
     def get_sender(self, finished: int) -> int:
@@ -81,16 +75,15 @@ class RoundRobin(LocalSynchronizer):
         is_last_step = step.finished == self.task.total_steps
         weight = self.unsynced.weight
         old_globals = list(self.global_params.values())
-        self._had_last_turn = is_last_step or self.get_sender(step.finished) == self.shard.replica_index
+        has_turn = is_last_step or self.get_sender(step.finished) == self.shard.replica_index
         if is_last_step:
             updates = weighted_sum(self.params, weight, self.pool, old_globals, group=self.shard.replica_group)
         else:
             updates = self._broadcast_update(self.get_sender(step.finished))
-        self.group.wait_for_device()  # The values of an aborted exchange must not reach `prepare_catch_up`.
         for old, new, update in zip(old_globals, self._spare.values(), updates, strict=True):
             torch.add(old, update, out=new)
         self.global_params, self._spare = self._spare, self.global_params
-        if not self._had_last_turn:
+        if not has_turn:
             for param, update in zip(self.params, updates, strict=True):
                 param.add_(update)
             return
@@ -134,25 +127,7 @@ class RoundRobin(LocalSynchronizer):
 
     @override
     def reset(self) -> None:
-        super().reset()
         copy_all(self.params, list(self.global_params.values()))
-        self.unsynced = SampleCount()
-
-    @override
-    def prepare_catch_up(self) -> Callable[[], None]:
-        """Keep this replica's progress, unless it was this replica's turn to send it."""
-        if self._had_last_turn:
-            return super().prepare_catch_up()
-        unsynced = self.unsynced
-        old_params = [param.detach().clone() for param in self.params]
-        old_globals = [value.clone() for value in self.global_params.values()]
-
-        def restore() -> None:
-            triples = zip(old_params, self.global_params.values(), old_globals, strict=True)
-            copy_all([local + (new - old) for local, new, old in triples], self.params)
-            self.unsynced = unsynced
-
-        return restore
 
     @override
     def frozen_copies(self) -> Mapping[StorageKey, Tensor]:

@@ -10,11 +10,11 @@ them differ sets `uses_snapshot`, and its steps end differently:
 
     (optimizer) -> after_update -> at sync points only: synchronize -> commit -> (snapshot)
 
-Such a method needs no recovery code. After a failure, `Strategy` restores the snapshot of the last sync point, so the
+Such a method needs no recovery code. After a failure, new processes load the snapshot of the last sync point, so the
 hooks may change the model and the optimizer freely. `LocalSynchronizer` is the usual base class for these methods.
 
 The hooks that may change parameters run under `torch.no_grad()`, so they can write to `shard.params` in place. These
-are all of the above except `reduce_gradients`, and also `rollback`, `reset`, `prepare_catch_up` and the `load_` hooks.
+are all of the above except `reduce_gradients`, and also `rollback`, `reset` and the `load_` hooks.
 
 To add a method, subclass one of the two and add a line to `disttrain_contract.strategy.METHODS`.
 """
@@ -104,8 +104,8 @@ class SyncContext:
 class Synchronizer:
     """Base class of the synchronization methods. Every hook has a default that does nothing.
 
-    One instance serves one `ModelShard`. With an unsharded model it lives as long as the process and joins each new
-    group. A sharded model gets a new instance for each group. The constructor must not communicate.
+    One instance serves one `ModelShard`. It joins one group, and any state is loaded before its first step. The
+    constructor must not communicate.
 
     Attributes:
         loss_scope: How the gradients are scaled.
@@ -156,10 +156,7 @@ class Synchronizer:
         return self.shard.group
 
     def join(self, group: Group) -> None:
-        """Prepare to communicate in a new process group. Collective. Must not create process groups."""
-
-    def leave(self) -> None:
-        """Stop the threads that belong to the previous group, whose connections are closed. Must not change state."""
+        """Prepare to communicate in the process group. Collective. Must not create process groups."""
 
     def grad_hook(self) -> GradHook | None:
         """Return a replacement for DDP's all-reduce, if `overlaps_with_backward` is set and one is needed."""
@@ -201,23 +198,16 @@ class Synchronizer:
         """Make everything since the previous sync point final. Must not communicate."""
 
     def rollback(self) -> None:
-        """Discard what `commit` would have made final, because the step was aborted or overflowed."""
+        """Discard what `commit` would have made final, because the step was aborted or overflowed.
+
+        A method with `uses_snapshot` does not need this, because no step follows an aborted one.
+        """
 
     def reset(self) -> None:
         """Start from the model and optimizer as they are now, which is the same on all replicas.
 
-        This is called whenever they were overwritten: at the start, after a rollback and after a state was loaded.
+        This is called before the first step, when they have their initial or loaded values.
         """
-
-    def prepare_catch_up(self) -> Callable[[], None]:
-        """Save local progress before the state of the sync point that this rank failed to finish is loaded.
-
-        This is called for an unsharded model with `replicas_drift` only.
-
-        Returns:
-            A function that applies the progress again after the load.
-        """
-        return lambda: None
 
     def state_dict(self) -> Mapping[str, Any]:
         """Return the method's state that is identical across the replica group at a sync point.

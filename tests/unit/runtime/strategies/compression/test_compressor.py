@@ -9,7 +9,6 @@ pytest.importorskip("torch")
 import torch
 
 from disttrain_contract.strategy import Compression
-from disttrain_runtime.distributed.rendezvous import single_rank_group
 from disttrain_runtime.strategies.compression import CODECS, RESIDUAL, Compressor, make_compressor
 
 pytestmark = pytest.mark.torch
@@ -60,23 +59,6 @@ def test_commit_of_one_bucket_keeps_the_other_intact() -> None:
     compressor.encode(0, torch.tensor([9.0, 4.0]))
     compressor.rollback()
     assert get_residuals(compressor) == {"a": [0.0, 2.0], "b": [0.0, 1.0]}
-
-
-@pytest.mark.parametrize(("buckets", "expected"), [((0,), {}), ((0, 1), {"a": [0.0, 1.0], "b": [0.0, 1.0]})])
-def test_load_commits_only_a_fully_sent_step(buckets: tuple[int, ...], expected: dict[str, list[float]]) -> None:
-    compressor = make_top_half_compressor()
-    for bucket in buckets:
-        compressor.encode(bucket, torch.tensor([9.0, 1.0]))
-    compressor.load_state_dict({})
-    assert get_residuals(compressor) == expected
-
-
-def test_load_commits_a_fully_sent_fragment() -> None:
-    compressor = make_top_half_compressor()
-    with single_rank_group():
-        compressor.weighted_sum({"b": torch.tensor([9.0, 1.0])}, 1.0)
-    compressor.load_state_dict({})
-    assert get_residuals(compressor) == {"b": [0.0, 1.0]}
 
 
 def test_resize_gives_each_rank_the_mean_residual() -> None:

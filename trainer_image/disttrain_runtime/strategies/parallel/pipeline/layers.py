@@ -136,7 +136,7 @@ def _set_class(layer: nn.Module, cls: type) -> None:
     object.__setattr__(layer, "__class__", cls)
 
 
-@lru_cache(maxsize=1024)  # FSDP makes a new class for each block in each process group.
+@lru_cache(maxsize=1024)  # FSDP makes a new class for each block.
 def _make_intercepted_class(cls: Any) -> type:
     def call(self: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
         return vars(self)[_HANDLER](args, kwargs)

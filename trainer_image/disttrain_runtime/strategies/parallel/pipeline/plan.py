@@ -185,7 +185,6 @@ class Pipeline(ShardedPlan):
         self._mesh = Mesh(group, stages, tp_size, dp_shard_size)
         hybrid_axes = (DATA, DP_SHARD) if self.reduces_gradients else (DP_SHARD,)
         self._fsdp_axes = {NONE: (), "full": (DATA,), "hybrid": hybrid_axes}[shard]
-        self._adopted_ranges = []
 
     @override
     def adopt_layout(self, layout: Mapping[str, Any]) -> None:

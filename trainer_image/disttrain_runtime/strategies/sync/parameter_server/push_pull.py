@@ -21,7 +21,6 @@ from torch import Tensor
 
 from disttrain_runtime.distributed.buffer_pool import Message, MessagePool
 from disttrain_runtime.distributed.group import require_work
-from disttrain_runtime.errors import PeerGoneError
 from disttrain_runtime.strategies.compression import Compressor
 from disttrain_runtime.strategies.sync.parameter_server.server import Server, flatten, get_common_dtype, unflatten
 
@@ -29,8 +28,6 @@ _Transfer = tuple[Message, dist.Work]
 _GRADIENT_TAG = 1
 _PARAMETERS_TAG = 2
 _NORM_TAG = 3
-_CANCEL_TIMEOUT_SECONDS = 10.0
-"""Time for a thread to notice that its connection was closed, which normally takes milliseconds."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,8 +99,8 @@ class SyncInterval:
         """For each server, the parameters that have arrived but are not yet in the model, oldest first."""
         self._error: Exception | None = None
         self._changed = Condition()
-        self._local_gradients: SimpleQueue[Message | None] = SimpleQueue()
-        """Gradients from this rank to its own server. None cancels the server."""
+        self._local_gradients: SimpleQueue[Message] = SimpleQueue()
+        """Gradients from this rank to its own server."""
         self._pushes: list[_Transfer] = []
         self._threads: list[Thread] = []
         for index in range(len(self._partitions)):
@@ -136,12 +133,6 @@ class SyncInterval:
             thread.join()
         if self._error is not None:
             raise self._error
-
-    def cancel(self) -> None:
-        """Wait for the threads to end after the group's connections were closed, so that none outlives the group."""
-        self._local_gradients.put(None)
-        for thread in self._threads:
-            thread.join(_CANCEL_TIMEOUT_SECONDS)
 
     def _pull(self, staleness: int) -> int:
         required = max(0, self._pushed - staleness)
@@ -191,7 +182,7 @@ class SyncInterval:
         for step in range(self._length):
             gradients: list[Message] = []
             for rank in ranks:
-                payload = self._get_local_gradient() if rank == own_rank else _wait(posted[rank].popleft())
+                payload = self._local_gradients.get() if rank == own_rank else _wait(posted[rank].popleft())
                 gradients.append(self._decode(payload))
                 server.add_gradient(gradients[-1].values)
                 if len(gradients) > 1:  # The first one is the accumulator.
@@ -210,11 +201,6 @@ class SyncInterval:
         messages = [self._pool.acquire(*self._gradient_formats[self._index]) for _ in range(min(count, self._length))]
         channel = self._topology.channel
         return deque((m, require_work(dist.irecv(m.values, src, channel, _GRADIENT_TAG))) for m in messages)
-
-    def _get_local_gradient(self) -> Message:
-        if (message := self._local_gradients.get()) is None:
-            raise PeerGoneError("the group was aborted before its next sync point")
-        return message
 
     def _receive_parameters(self, index: int) -> None:
         src = self._topology.replica_ranks[index]

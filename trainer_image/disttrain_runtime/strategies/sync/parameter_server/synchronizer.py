@@ -113,25 +113,12 @@ class ParameterServer(Synchronizer):
             params=list(params.values()),
             partitions=partitions,
         )
-        residuals = self.rank_local_state_dict()
         self._compressor = make_compressor(
             self.config.compression,
             params,
             buckets=[[self._names[i] for i in indices] for indices in partitions],
             per_parameter=TENSOR in shard.shard_groups,
         )
-        self.load_rank_local_state_dict([residuals], 0, 1)
-
-    @override
-    def leave(self) -> None:
-        if self._interval is not None:
-            self._interval.cancel()
-        self._interval = self._server = None
-
-    @override
-    def reset(self) -> None:
-        self._server = None
-        self._received_tensors = {}
 
     @override
     def is_sync_step(self, finished: int) -> bool:
