@@ -166,7 +166,7 @@ class CheckpointProblem:
 
     step: int
     reason: str
-    """DiskFull, ReadOnly, IOError, Fenced, WriterDied, StateChanged, PartMissing or NotVerified."""
+    """DiskFull, ReadOnly, IOError or NotVerified."""
     message: str
     needed_bytes: int = 0
     """For DiskFull, an estimate of the volume size that the job needs, or 0 if there is none."""

@@ -1,6 +1,6 @@
 """The NCCL settings of a process group whose ranks must survive its failure.
 
-torch reads them when a group is created. A command gets them only once it is known to recover in process, because
+torch reads them when a group is created. A command gets them only once it is known to have a session, because
 nothing but torch's own error handling would end the wait of any other rank. This module does not import torch.
 """
 
@@ -16,8 +16,7 @@ NCCL_RECOVERY_ENV = {
 """Keeps torch from aborting a rank, and losing its state, when its NCCL group fails.
 
 With only the first variable, torch still aborts some minutes after writing a dump. The third leaves a CUDA error to the
-main thread, which can report it. NVRx also requires NCCL_NVLS_ENABLE=0. That is left to the user, because it slows
-every step on NVSwitch systems, whereas a failed recovery only leads to a restart.
+main thread, which can report it.
 """
 
 
