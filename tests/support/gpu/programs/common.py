@@ -16,7 +16,7 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 
-from disttrain_runtime.distributed.group import Group
+from disttrain_runtime.distributed.linked_group import LinkedGroup
 from disttrain_runtime.distributed.results import RESULTS
 from disttrain_runtime.recovery.dtensors import get_local_tensor
 
@@ -61,15 +61,15 @@ def inject_into_transfers():
             print(f"CHUNK {side} {group.rank} peer {peer} on {tensor.device.type}", flush=True)
             # A fetch between the pods' memory runs in a thread, and starts with a label of a few numbers.
             is_fetch = threading.current_thread() is not threading.main_thread() and tensor.numel() > 100
-            if (is_fetch or not tensor.is_cpu) and (JOB / f"kill-{side}").exists():
+            if is_fetch and (JOB / f"kill-{side}").exists():
                 (JOB / f"kill-{side}").unlink()
                 kill(None)
             return work
 
         return start_and_inject
 
-    Group.start_send = wrap(Group.start_send, "source")
-    Group.start_receive = wrap(Group.start_receive, "destination")
+    LinkedGroup.start_send = wrap(LinkedGroup.start_send, "source")
+    LinkedGroup.start_receive = wrap(LinkedGroup.start_receive, "destination")
 
 
 def freeze(model):
