@@ -34,6 +34,8 @@ BENCHMARKS = {
     "script-throughput": Benchmark("scripts.throughput", "Speed of a Trainer without faults, against torchrun"),
     "fsdp-throughput": Benchmark("scripts.throughput fsdp", "The same with FSDP2"),
     "task-throughput": Benchmark("recovery.throughput", "The same for a Task"),
+    "task-throughput-03": Benchmark("recovery.task throughput", "Speed of a Task, against an older commit"),
+    "task-recovery": Benchmark("recovery.task recovery", "Recovery of a Task with 400 MB, against an older commit"),
     "step-cost": Benchmark("scripts.step_cost", "Traffic and CPU time per step, against an older commit (needs root)"),
     "steps-under-faults": Benchmark("scripts.faults", "Steps of a Trainer with a fault every 30 s"),
     "storm": Benchmark("recovery.storm", "Identical weights after random faults", needs_cluster=True),

@@ -1,4 +1,4 @@
-"""Runs one script with `disttrain run --local` or with torchrun, behind the interface of `benchmarks.recovery`."""
+"""Runs a program with `disttrain run --local` or with torchrun, behind the interface of `benchmarks.recovery`."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.recovery.systems.base import Run, System, run_python
+from benchmarks.recovery.systems.disttrain import build_task_fields
 from benchmarks.recovery.systems.torchrun import Torchrun
 from disttrain.local.directory import JOB_FILE, STATE
 from disttrain_contract import labels
@@ -47,11 +48,14 @@ def order_pair(index: int) -> tuple[str, str]:
 
 
 class LocalDisttrain:
-    """disttrain with one rank per worker and its default settings, except for a failure budget that lasts."""
+    """disttrain with one rank per worker and its default settings, except for a failure budget that lasts.
+
+    Without a script, it trains the `Task` of `benchmarks.recovery`.
+    """
 
     name = OURS
 
-    def __init__(self, script: Path, environment: Mapping[str, str]) -> None:
+    def __init__(self, script: Path | None, environment: Mapping[str, str]) -> None:
         self._script = script
         self._environment = dict(environment)
 
@@ -61,9 +65,10 @@ class LocalDisttrain:
     @contextmanager
     def train(self, run: Run) -> Iterator[_RunningJob]:
         """Start the operator, the agents and the ranks on this machine."""
+        program = {"command": ["python", str(self._script)]} if self._script else build_task_fields(run)
         spec = {
-            "image": "local", "workers": run.ranks, "processesPerWorker": 1, "command": ["python", str(self._script)],
-            "checkpoint": {"volume": {"size": "10Gi"}}, "recovery": {"budget": {"failures": 1000}},
+            "image": "local", "workers": run.ranks, "processesPerWorker": 1,
+            "checkpoint": {"volume": {"size": "10Gi"}}, "recovery": {"budget": {"failures": 1000}}, **program,
         }  # fmt: skip
         job = {"apiVersion": labels.API_VERSION, "kind": labels.KIND, "metadata": {"name": "bench"}, "spec": spec}
         (file := run.folder / "job.json").write_text(json.dumps(job))

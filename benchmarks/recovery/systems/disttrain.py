@@ -23,6 +23,18 @@ STEPS = 10**6
 START_SECONDS = 60
 
 
+def build_task_fields(run: Run) -> dict[str, Any]:
+    """Return the fields with which a job trains the workload as a `Task`."""
+    return {
+        "entrypoint": "benchmarks.recovery.workload:build",
+        "args": [
+            f"--megabytes={run.megabytes}", f"--steps={STEPS}", f"--step_log={run.step_log}",
+            f"--digest_every={run.every_steps}",
+        ],
+        "checkpoint": {"volume": {"size": "10Gi"}, "everySteps": run.every_steps, "keep": 2},
+    }  # fmt: skip
+
+
 class Disttrain:
     """disttrain, optionally with standby pods."""
 
@@ -49,14 +61,8 @@ class Disttrain:
     def _job(self, run: Run) -> dict[str, Any]:
         environment = RANK_ENV | {"PYTHONPATH": source_path()}
         spec = {
-            "image": "none", "workers": RANKS, "processesPerWorker": 1,
-            "entrypoint": "benchmarks.recovery.workload:build",
-            "args": [
-                f"--megabytes={run.megabytes}", f"--steps={STEPS}", f"--step_log={run.step_log}",
-                f"--digest_every={run.every_steps}",
-            ],
+            "image": "none", "workers": RANKS, "processesPerWorker": 1, **build_task_fields(run),
             "env": [{"name": k, "value": v} for k, v in environment.items()],
-            "checkpoint": {"volume": {"size": "10Gi"}, "everySteps": run.every_steps, "keep": 2},
             "recovery": {"budget": {"failures": 1000}},
         }  # fmt: skip
         if self._standby:
