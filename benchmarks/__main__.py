@@ -19,6 +19,8 @@ class Benchmark:
     command: str
     summary: str
     needs_cluster: bool = False
+    image: str = "stock"
+    """The image of its jobs on the cluster."""
 
 
 BENCHMARKS = {
@@ -41,6 +43,9 @@ BENCHMARKS = {
     "storm": Benchmark("recovery.storm", "Identical weights after random faults", needs_cluster=True),
     "partition": Benchmark("recovery.partition", "Fencing of a partitioned node", needs_cluster=True),
     "drain-pause": Benchmark("scripts.drain_pause", "The pause while a worker moves", needs_cluster=True),
+    "pod-loss-pause": Benchmark(
+        "recovery.pod_loss", "The demo's pause after a lost pod", needs_cluster=True, image="demo"
+    ),
     "bucket-run-time": Benchmark("scripts.bucket_run_time", "A bucket against a volume", needs_cluster=True),
     "edit-to-step": Benchmark("startup.edit_to_step", "Time from an edit to the first step", needs_cluster=True),
     "local-start": Benchmark("startup.local_start", "Time to the first step of a local run, against torchrun"),
@@ -68,7 +73,7 @@ def main(arguments: Sequence[str]) -> None:
         raise SystemExit(f"There is no benchmark named {name!r}. `make bench` lists the names.")
     benchmark = BENCHMARKS[name]
     if benchmark.needs_cluster and "--help" not in options:
-        subprocess.run([sys.executable, "-m", "dev.cluster", "image-build", "stock"], check=True)
+        subprocess.run([sys.executable, "-m", "dev.cluster", "image-build", benchmark.image], check=True)
         subprocess.run(["make", "--no-print-directory", "install", "NODES=2"], check=True)
     command = [sys.executable, "-m", *f"benchmarks.{benchmark.command}".split(), *options]
     os.execve(sys.executable, command, build_environment(REPOSITORY))

@@ -1,5 +1,15 @@
-# The operator image with the operator and the runtime of another commit, whose checkout is the build context.
-FROM docker.io/disttrain/operator:dev
+# Our images with the code of another commit, whose checkout is the build context.
+
+# The demo image lends its bytecode to the job, so with ours the other commit would have to compile its runtime.
+FROM docker.io/disttrain/demo:dev AS demo
+USER 0
+RUN rm -r /opt/disttrain
+COPY examples/digits /opt/disttrain/digits
+COPY trainer_image /opt/disttrain
+RUN python -m compileall -q --invalidation-mode checked-hash /opt/disttrain
+USER 1000:1000
+
+FROM docker.io/disttrain/operator:dev AS operator
 USER 0
 RUN rm -r /opt/disttrain /opt/bundle/lib/disttrain_runtime /opt/bundle/lib/disttrain_contract
 COPY trainer_image/bundle /opt/bundle

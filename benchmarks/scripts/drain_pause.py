@@ -22,8 +22,8 @@ from benchmarks.scripts.results import TargetResult, publish
 from benchmarks.startup.samples import Sample, build_report, list_seconds
 from dev import access, install
 from dev.cluster import local
-from dev.cluster.images import storage
-from dev.cluster.images.build import Buildah
+from dev.cluster.images import mounted, storage
+from dev.cluster.images.build import DEMO_TARGET, Buildah
 from dev.cluster.images.load import load
 from dev.cluster.paths import current_paths
 from disttrain_contract import labels
@@ -38,17 +38,20 @@ STEPS_AFTER = 5
 """Steps after the recovery that still count, in case the first ones are slow."""
 
 
-def load_baseline_image(checkout: Path) -> None:
-    """Build the baseline's operator image on top of ours, and load it into the nodes."""
+def load_baseline_image(checkout: Path, target: str = "operator") -> str:
+    """Build one of the baseline's images on top of ours, load it into the nodes, and return its name."""
     paths = current_paths()
     buildah = Buildah(paths)
-    name = f"docker.io/disttrain/operator:{BASELINE}"
+    name = f"docker.io/disttrain/{target}:{BASELINE}"
     file = Path(__file__).with_name("baseline.Dockerfile")
-    options = ["--isolation=chroot", "--pull-never", f"--tag={name}", f"--file={file}"]
+    options = ["--isolation=chroot", "--pull-never", f"--tag={name}", f"--file={file}", f"--target={target}"]
+    if target == DEMO_TARGET and mounted.is_installed(buildah.storage):
+        options.append(f"--volume={mounted.get_environment(buildah.storage)}:{mounted.PREFIX}:ro")
     with local.locked(paths), local.locked(paths, "images"):
         access.run([*buildah.argv, "build", *options, str(checkout)], access.environment(), quiet=True)
         for node in local.node_names(paths):
             load(paths, node, name, storage.read(buildah.storage, name))
+    return name
 
 
 @contextmanager

@@ -103,12 +103,12 @@ def submit_job(env: dict[str, str], job_image: str) -> None:
     run([*kubectl, "apply", "-f", "-"], env, text=render_manifest(job_image))
 
 
-def render_manifest(job_image: str) -> str:
+def render_manifest(job_image: str, epochs: int = EPOCHS) -> str:
     """Return the example's manifest with another image and a shorter training."""
     job = yaml.safe_load((REPOSITORY / MANIFEST).read_text())
     job["spec"]["image"] = job_image
     arguments = job["spec"]["args"]
-    arguments[arguments.index("--epochs") + 1] = str(EPOCHS)
+    arguments[arguments.index("--epochs") + 1] = str(epochs)
     return yaml.safe_dump(job, sort_keys=False)
 
 
