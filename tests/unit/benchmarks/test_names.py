@@ -15,7 +15,7 @@ def test_each_name_has_a_program():
 
 def test_documented_names_exist():
     text = subprocess.check_output(["grep", "-rhI", "make bench", "docs", "benchmarks"], cwd=REPOSITORY, text=True)
-    assert set(re.findall(r"make bench NAME=([a-z-]+)", text)) <= set(BENCHMARKS)
+    assert set(re.findall(r"make bench NAME=([a-z0-9-]+)", text)) <= set(BENCHMARKS)
 
 
 def test_unknown_name_is_refused():
