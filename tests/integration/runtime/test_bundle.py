@@ -13,6 +13,7 @@ import pytest
 from disttrain_contract.env import RunConfig, WorkerEnv
 from disttrain_contract.strategy import Privacy, StrategyConfig
 from disttrain_runtime.agent.bootstrap import check_task, link_home
+from disttrain_runtime.bundle.bytecode import compile_imports
 
 SOURCE = Path(__file__).parents[3] / "trainer_image"
 SITE_PACKAGES = f"lib/python3.{sys.version_info.minor}/site-packages"
@@ -114,6 +115,35 @@ def test_bundled_package_is_only_a_fallback_for_the_runtime(bundle, tmp_path):
     assert run_rank(bundle, programs, "import disttrain_runtime.preload; print('imported')") == ""
     (tmp_path / SITE_PACKAGES / "dependency.py").write_text("ORIGIN = 'image'")
     assert run_rank(bundle, programs, code).split() == ["True", "image"]
+
+
+def test_only_imported_modules_are_compiled(tmp_path, monkeypatch):
+    sources = {
+        "lib/ours/__init__.py": "",
+        "lib/ours/main.py": "import yaml\nfrom ours import (\n    used,\n)\ndef f():\n    import ours.late",
+        "lib/ours/used.py": "from lacking.part import name\nraise SystemExit",
+        "lib/ours/late.py": "",
+        "packages/lacking/__init__.py": "try:\n    import single\nexcept ImportError:\n    pass",
+        "packages/lacking/newer.py": "not Python at all",
+        "packages/lacking/part.py": "",
+        "packages/single.py": "",
+        "packages/yaml.py": "",  # The image's own takes precedence.
+    }
+    for name, source in sources.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(source)
+    monkeypatch.setattr(sys, "dont_write_bytecode", False)
+    compile_imports(tmp_path, ["ours.main"])
+    compiled = sorted(file.name.partition(".")[0] for file in tmp_path.rglob("*.pyc"))
+    assert compiled == ["__init__", "__init__", "main", "part", "single", "used"]
+
+
+def test_fork_server_compiles_what_it_has_not_imported_yet(bundle, tmp_path):
+    (bundle / "lib/stuck.py").write_text("import os\nos._exit(0)\nimport upcoming")
+    (bundle / "lib/upcoming.py").touch()
+    code = "from disttrain_runtime.agent.forkserver.server import import_modules; import_modules(['stuck'])"
+    run_rank(bundle, create_environment(tmp_path), code)  # The output ends when the compiling process has exited too.
+    assert list(bundle.glob("lib/__pycache__/upcoming.*.pyc"))
 
 
 def test_sitecustomize_of_the_image_still_runs(bundle, tmp_path):

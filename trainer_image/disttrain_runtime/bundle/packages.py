@@ -13,7 +13,7 @@ from importlib.machinery import ModuleSpec, PathFinder
 
 ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.dirname(__file__))))  # Importing pathlib takes 5 ms.
 """The bundle's directory, if this module is part of one."""
-_IS_BUNDLED = os.path.exists(os.path.join(ROOT, "bin", "check_python.py"))
+IS_BUNDLED = os.path.exists(os.path.join(ROOT, "bin", "check_python.py"))
 
 
 class _BundleFinder:
@@ -37,13 +37,13 @@ class _BundleFinder:
 
 def add_fallback_packages() -> None:
     """Let the runtime import the bundled copy of each package that the image lacks."""
-    if _IS_BUNDLED:
+    if IS_BUNDLED:
         sys.meta_path.append(_BundleFinder())
 
 
 def prefer_bundled_package(name: str) -> None:
     """Use the bundled copy of a package even if the image has one. Call it only in processes without user code."""
-    if _IS_BUNDLED:
+    if IS_BUNDLED:
         sys.meta_path.insert(0, _BundleFinder(name))
 
 
@@ -58,5 +58,5 @@ def prefer_bundled_git() -> None:
 
 
 def _prefer_directory(name: str) -> None:
-    if _IS_BUNDLED and (directory := os.path.join(ROOT, name)) not in sys.path:
+    if IS_BUNDLED and (directory := os.path.join(ROOT, name)) not in sys.path:
         sys.path.insert(0, directory)

@@ -18,6 +18,7 @@ from __future__ import annotations
 import importlib
 import os
 import sys
+from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
@@ -96,10 +97,10 @@ def install(*, takes_over_script: bool = False) -> None:
             loading.take_over_script()
 
 
-def list_modules() -> list[str]:
-    """Return the modules that `install` would import now, so that the fork server can import them in advance."""
+def list_modules(is_imported: Callable[[str], bool] = sys.modules.__contains__) -> list[str]:
+    """Return the modules that `install` would import, so that the fork server can prepare them in advance."""
     attachments = (*ATTACHMENTS, _LOOPS) if loading.is_searching() else ATTACHMENTS
-    return [attachment.module for attachment in attachments if attachment.trigger in sys.modules]
+    return [attachment.module for attachment in attachments if is_imported(attachment.trigger)]
 
 
 def _attach(attachment: Attachment, _trigger: object) -> None:

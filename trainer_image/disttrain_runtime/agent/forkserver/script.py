@@ -23,7 +23,7 @@ from typing import Any
 
 from disttrain_contract import env
 from disttrain_runtime import instrumentation
-from disttrain_runtime.agent.forkserver.import_scan import scan_program
+from disttrain_runtime.agent.forkserver.import_scan import Import, scan_program
 from disttrain_runtime.agent.forkserver.preload import (
     EXCLUDED_VARIABLE,
     Preloaded,
@@ -34,6 +34,7 @@ from disttrain_runtime.agent.forkserver.preload import (
 )
 from disttrain_runtime.agent.launch import build_rank_command
 from disttrain_runtime.agent.python_command import PythonCommand, parse_python_command
+from disttrain_runtime.bundle.bytecode import compile_in_background
 from disttrain_runtime.instrumentation.loops import loading
 from disttrain_runtime.rank import spare
 from disttrain_runtime.rank.features import guard
@@ -60,6 +61,8 @@ def preload(required: Sequence[str]) -> None:
         sys.argv = [program.file or program.module or "-c", *program.arguments]
         with guard("scanning the program for imports"):
             steps = scan_program(program, sys.path[1:])
+    expected = {*required, *(step.package for step in steps if isinstance(step, Import))}
+    compile_in_background(instrumentation.list_modules(lambda trigger: trigger.partition(".")[0] in expected))
     try:
         _preloaded = run_steps(steps, required)
     except UnsafeImportError as error:

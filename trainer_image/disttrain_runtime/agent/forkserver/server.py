@@ -29,6 +29,7 @@ from disttrain_runtime.agent.forkserver.protocol import (
     receive_request,
     wait_for_confirmation,
 )
+from disttrain_runtime.bundle.bytecode import compile_in_background
 from disttrain_runtime.system import blas_threads, process, procfs
 
 _ADOPTION_POLL_SECONDS = 0.0002
@@ -63,6 +64,7 @@ def main(fd: int) -> None:
 def import_modules(names: list[str]) -> ModuleType:
     """Import the modules and return the first one, which is the ranks' program."""
     gc.disable()  # Collections would take a fifth of the import time and free almost nothing.
+    compile_in_background(names)
     program = importlib.import_module(names[0])
     if hasattr(program, "preload"):
         program.preload(names[1:])
