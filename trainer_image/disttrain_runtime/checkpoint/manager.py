@@ -41,9 +41,10 @@ from disttrain_runtime.checkpoint.memory_file import delete_stored_copies, take_
 from disttrain_runtime.checkpoint.read_back import ReadBackVerifier
 from disttrain_runtime.checkpoint.sharing import FileWriter, SnapshotFile
 from disttrain_runtime.checkpoint.store import CheckpointStore
-from disttrain_runtime.checkpoint.volume import REMOVING, Volume
+from disttrain_runtime.checkpoint.volume import Volume
 from disttrain_runtime.config import WorkerConfig
 from disttrain_runtime.rank.reporting import Reporter
+from disttrain_runtime.system import procfs
 from disttrain_runtime.system.schedule import StepTime
 from disttrain_runtime.system.wording import name_storage
 
@@ -52,7 +53,7 @@ logger = logging.getLogger(__name__)
 MAX_PENDING_COMMITS = 2
 """A script that saves faster than the volume can make its files durable waits, so that drafts do not pile up."""
 SLOW_SAVE_SECONDS = 600.0
-"""A save that takes this long, and three times as long as the last one, is reported. A hung volume raises no error."""
+"""A save that makes no progress for this long, and for three times the duration of the last one, is reported."""
 NICENESS = 10
 """Training takes priority when cores are scarce. A rank that waits for a save leaves its own core free."""
 
@@ -108,7 +109,9 @@ class CheckpointManager(ABC):
         self._reporter = reporter
         self._clock = clock
         self._store = CheckpointStore(config, reporter, is_cancelled)
-        self._executor = ThreadPoolExecutor(1, "disttrain-checkpoint", _lower_thread_priority)
+        self._executor = ThreadPoolExecutor(1, "disttrain-checkpoint", self._start_thread)
+        self._thread_id = self._io_bytes = 0
+        self._progressed_at = 0.0
         self._verifier = ReadBackVerifier(is_urgent=lambda: self._is_waiting)
         self._is_waiting = False
         self._is_alone = False
@@ -128,6 +131,12 @@ class CheckpointManager(ABC):
         self._logged_interval = 0.0
         self._stalled_seconds = 0.0
         self._reset_call()
+
+    def _start_thread(self) -> None:
+        """Let training take priority when cores are scarce. On Linux, each thread has its own priority."""
+        self._thread_id = threading.get_native_id()
+        with suppress(OSError):
+            os.setpriority(os.PRIO_PROCESS, self._thread_id, NICENESS)
 
     def _reset_call(self) -> None:
         self._volume: Volume | None = None
@@ -250,19 +259,24 @@ class CheckpointManager(ABC):
             schedule: The `export_schedule` of an earlier process. Without it, a save is due at once.
         """
         if self._config.job_dir is not None:
-            self._pending.append(self._executor.submit(self._claim, self._store.inherit(step)))
+            self._pending.append(self._executor.submit(self._claim, self._store.inherit(step), step))
         self._store.last_save = StepTime(max(step - 1, 0), -math.inf)
         if schedule is not None:
             self._store.last_save = StepTime(schedule[0], self._clock() - schedule[1])
         call = paths.parse_call_number(self.call_name)
         self._reporter.report_restore(Restore(step=step, source=source, call=call, is_restarted=True))
 
-    def _claim(self, fence: Fence) -> None:
+    def _claim(self, fence: Fence, step: int) -> None:
         """Fence older incarnations, in the background thread. If the volume fails, the next save reports that."""
+        volume = self._store.volume
+        with suppress(OSError):  # This comes first, because a full volume may refuse the claim.
+            steps = volume.steps()
+            self._known_steps = None if self._store.is_remote_only else {*steps}
+            if saved := [each for each in steps if each <= step]:
+                self._latest[volume.call] = saved[0]
         with suppress(OSError):
+            self._sweep(volume, fence)
             fence.claim(allow_takeover=False)
-            self._sweep(self._store.volume, fence)
-            self._known_steps = None if self._store.is_remote_only else {*self._store.volume.steps()}
 
     def export_schedule(self) -> tuple[int, float] | None:
         """Return the step and the age in seconds of the last save, or None unless this rank knows that it succeeded."""
@@ -333,6 +347,7 @@ class CheckpointManager(ABC):
     def name_draft(self, step: int) -> str:
         """Begin the save of `step`, and return the name of its draft. This does not write to the volume."""
         self._store.last_save = self._last_draft = StepTime(step, self._clock())
+        self._poll_progress()
         name = f"{step:08d}-{uuid.uuid4().hex[:8]}"
         self._drafts[self.open_call().draft_path(name)] = time.monotonic()
         return name
@@ -459,10 +474,18 @@ class CheckpointManager(ABC):
         while self._pending and self._pending[0].done():
             self._report(self._pending.popleft().result())
         self._store.poll_uploads()
-        if self._drafts and (waited := self._clock() - self._last_draft.at) > self._slow_seconds:
+        if self._drafts and (waited := self._clock() - self._progressed_at) > self._slow_seconds:
+            if self._poll_progress():
+                return
             self._slow_seconds = math.inf
-            message = f"the save has not finished after {waited:.0f} s: the volume hangs or is too slow for this model"
+            message = f"the save has made no progress for {waited:.0f} s: the volume hangs"
             self._report(CheckpointProblem(step=self._last_draft.step, reason="IOError", message=message))
+
+    def _poll_progress(self) -> bool:
+        """Return whether the background thread has read or written data since the last call."""
+        before, self._io_bytes = self._io_bytes, procfs.read_thread_io_bytes(self._thread_id)
+        self._progressed_at = self._clock()
+        return self._io_bytes - before >= procfs.MIN_PROGRESS_BYTES
 
     def wait(self) -> bool:
         """Wait for all commits, and return whether the last save succeeded. Raises FencedError."""
@@ -537,9 +560,7 @@ class CheckpointManager(ABC):
     def _sweep(self, volume: Volume, fence: Fence) -> None:
         """Delete the drafts of failed groups, under the fence so that a newer holder's draft is never deleted."""
         with fence.locked(write_claim=False):
-            for path in (*volume.list_drafts(), *volume.checkpoints.glob(f"{REMOVING}*")):
-                if path not in self._drafts:
-                    volume.try_discard(path)
+            volume.sweep(keep=self._drafts)
 
     def _report(self, event: Checkpoint | CheckpointProblem | None) -> None:
         if event is None:
@@ -608,9 +629,3 @@ class CheckpointManager(ABC):
     def has_unsaved_call(self) -> bool:
         """Whether an earlier call has no result on the volume, so that a restart would train it again."""
         return False
-
-
-def _lower_thread_priority() -> None:
-    """Let training take priority when cores are scarce. On Linux, each thread has its own priority."""
-    with suppress(OSError):
-        os.setpriority(os.PRIO_PROCESS, threading.get_native_id(), NICENESS)

@@ -12,7 +12,7 @@ import re
 import shutil
 import stat
 import uuid
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
@@ -138,11 +138,11 @@ class Volume:
         with suppress(OSError):
             self.discard(path)
 
-    def sweep(self) -> None:
-        """Delete leftover drafts and trash. Only the fence holder may call this."""
+    def sweep(self, keep: Container[Path] = ()) -> None:
+        """Delete trash and the drafts that are not in `keep`. Only the fence holder may call this."""
         self.recover_replaced()
         for path in list(self.checkpoints.iterdir()):
-            if path.name.startswith((WRITING, REMOVING)):
+            if path.name.startswith((WRITING, REMOVING)) and path not in keep:
                 self.try_discard(path)
 
 

@@ -142,12 +142,18 @@ def list_descendants(root: int) -> dict[int, int]:
 
 def read_io_bytes(root: int) -> int:
     """Return a counter that rises with the bytes that a process and its descendants read and write, or 0 if unknown."""
-    total = 0
-    for pid in (root, *list_descendants(root)):
-        with suppress(OSError):  # The process has exited, or the kernel does not count.
-            lines = Path(f"/proc/{pid}/io").read_text().splitlines()
-            total += sum(int(line.split()[1]) for line in lines if line.startswith(_IO_FIELDS))
-    return total
+    return sum(_read_io_counter(f"/proc/{pid}/io") for pid in (root, *list_descendants(root)))
+
+
+def read_thread_io_bytes(thread_id: int) -> int:
+    """Return the counter of `read_io_bytes` for one thread of this process, given its native ID."""
+    return _read_io_counter(f"/proc/self/task/{thread_id}/io")
+
+
+def _read_io_counter(path: str) -> int:
+    with suppress(OSError):  # The process has exited, or the kernel does not count.
+        return sum(int(line.split()[1]) for line in Path(path).read_text().splitlines() if line.startswith(_IO_FIELDS))
+    return 0
 
 
 def list_written_files(root: int) -> set[Path]:
