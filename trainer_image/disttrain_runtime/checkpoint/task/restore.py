@@ -10,7 +10,7 @@ import hashlib
 import json
 import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +22,7 @@ from disttrain_contract.checkpoint_files import (
     SHARD_KEY_PREFIX,
     STATIC_PREFIX,
     STRUCTURE_PREFIX,
+    TENSORS_SUFFIX,
     name_digests_file,
     name_frozen_file,
     parse_tensor_file_name,
@@ -66,6 +67,10 @@ def verify(path: Path, step: int, expected: ExpectedCheckpoint) -> VerifiedCheck
     with _convert_content_errors():
         sizes = {entry.name: entry.bytes for entry in manifest.files}
         _check_model_tensors(_assemble_lazily(path, files, sizes, {}), manifest.fingerprint)
+        for name in (entry.name for entry in shared if entry.name.endswith(TENSORS_SUFFIX)):
+            index = files.get(name_digests_file(parse_tensor_file_name(name) or ""), b"")
+            if parse_digests(index).keys() != VerifiedFile(path / name, sizes[name], files[name]).list_tensors().keys():
+                raise ValueError(f"the digests of {name} are those of other tensors")
     return VerifiedCheckpoint(manifest, digest, files)
 
 
@@ -84,13 +89,21 @@ def read_checkpoint(
     names, sizes = json.loads(group.broadcast_bytes(json.dumps(header).encode()))
     files = {name: group.broadcast_bytes(verified.files[name] if verified else None) for name in names}
     reused = {}
-    for key in (key for key in frozen if name_digests_file(key) in files):
-        if equal := select_equal(frozen[key], json.loads(files[name_digests_file(key)])):
+    for key in (key for key in frozen if name_frozen_file(key) in files):
+        if equal := select_equal(frozen[key], parse_digests(files[name_digests_file(key)])):
             reused[key] = equal
             del files[name_frozen_file(key)]
         elif group.is_rank_zero:
             logger.warning("The model's frozen parameters differ from those of the checkpoint, which replace them.")
     return dict(read_tensors(_assemble_lazily(path, files, sizes, reused), only_scalars=True))
+
+
+def parse_digests(data: bytes) -> dict[str, str]:
+    """Return the digest of each tensor in a frozen file, given the file that lists them. Raises ValueError."""
+    with suppress(ValueError, RecursionError):
+        if isinstance(digests := json.loads(data), dict):
+            return digests
+    raise ValueError("the digests of the frozen parameters are malformed")
 
 
 def assemble(files: Iterable[tuple[str, bytes]]) -> dict[str, Any]:
