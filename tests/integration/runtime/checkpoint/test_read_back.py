@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import os
-import signal
 from collections.abc import Callable
 from pathlib import Path
 
@@ -12,30 +11,16 @@ import pytest
 
 pytest.importorskip("torch")
 
-from disttrain_runtime.checkpoint.saver import Saver
 
 from disttrain_contract.messages import Checkpoint, CheckpointProblem
-from disttrain_runtime.checkpoint import read_back, writer, writer_process
+from disttrain_runtime.checkpoint import commit, read_back
 from disttrain_runtime.checkpoint.commit import apply_retention
 from disttrain_runtime.checkpoint.manifest import RejectedError
 from disttrain_runtime.checkpoint.read_back import ReadBackVerifier, is_verified, mark_verified
-from support.checkpoints import CheckpointDir, block_commits, state_of, wait_for_draft
+from support.checkpoints import CheckpointDir
+from support.task_checkpoints import start_rank
 
 pytestmark = pytest.mark.torch
-
-CORRUPTING_WRITER = """
-import sys; sys.path.insert(0, sys.argv[1])
-from disttrain_runtime.checkpoint import writer, writer_main
-commit = writer.commit_draft
-def corrupting_commit(*args):
-    done = commit(*args)
-    file = done.path / "model.safetensors"
-    file.write_bytes(file.read_bytes()[:-1] + b"!")
-    return done
-writer.commit_draft = corrupting_commit
-writer_main.main(int(sys.argv[2]), int(sys.argv[3]))
-"""
-"""A writer program that corrupts every checkpoint right after its commit."""
 
 
 def flip(checkpoint: Path) -> None:
@@ -66,28 +51,23 @@ def test_damaged_replacement_keeps_checkpoint_of_same_step(
 ) -> None:
     path = save(job, 10)
     with monkeypatch.context() as patch, pytest.raises(RejectedError, match="does not match its digest"):
-        patch.setattr(writer, "sync_directory", flip)  # The draft is damaged on its way to the disk.
+        patch.setattr(commit, "sync_directory", flip)  # The draft is damaged on its way to the disk.
         save(job, 10)
     assert not job.volume.list_drafts() and ReadBackVerifier().try_verify(path, 10)
 
 
-def test_failed_read_back_is_reported(
-    job: CheckpointDir, saver_of: Callable[..., Saver], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    saver = saver_of(job, keep=1, asynchronous=False)
+def test_failed_read_back_is_reported(job: CheckpointDir, monkeypatch: pytest.MonkeyPatch) -> None:
+    rank = start_rank(job, keep=1)
     for step in (1, 2):
-        saver.save(state_of(1.0), job.metadata(step))
-    saver.close()
+        rank.save(step)
     with monkeypatch.context() as patch:
-        patch.setattr(writer_process, "PROGRAM", CORRUPTING_WRITER)
-        (problem,) = saver.save(state_of(1.0), job.metadata(3))
+        patch.setattr(commit, "sync_directory", flip)
+        problem = rank.save(3)
     assert isinstance(problem, CheckpointProblem)
     assert (problem.step, problem.reason) == (3, "NotVerified")
     assert "model.safetensors does not match its digest" in problem.message
-    assert (saver.committed_step, job.volume.steps()) == (2, (2,))
-    saver.close()
-    (event,) = saver.save(state_of(1.0), job.metadata(4))
-    assert isinstance(event, Checkpoint)
+    assert (rank.committed_step, job.volume.steps()) == (2, (2,))
+    assert isinstance(rank.save(4), Checkpoint)
     assert job.volume.steps() == (4,)
 
 
@@ -136,17 +116,3 @@ def test_page_cache_is_dropped_before_reading(job: CheckpointDir, monkeypatch: p
     monkeypatch.setattr(os, "posix_fadvise", lambda fd, *_: dropped.append(os.lseek(fd, 0, os.SEEK_CUR)))
     ReadBackVerifier().try_verify(job.save(10), 10)
     assert dropped[0] == 0, "before anything is read"
-
-
-def test_expedite_signal_is_safe_at_any_time(job: CheckpointDir, saver_of: Callable[..., Saver]) -> None:
-    saver = saver_of(job)
-    saver.save(state_of(1.0), job.metadata(1))
-    saver.expedite()  # The writer may still be starting.
-    assert isinstance(saver.finish()[0], Checkpoint)
-    assert saver.writer_pid is not None
-    os.kill(saver.writer_pid, signal.SIGURG)  # The writer is idle.
-    with block_commits(job):
-        saver.save(state_of(1.0), job.metadata(2))
-        wait_for_draft(job)
-        saver.expedite()
-    assert isinstance(saver.finish()[0], Checkpoint)

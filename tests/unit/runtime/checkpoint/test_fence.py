@@ -74,7 +74,7 @@ def test_lazy_claim_is_made_on_first_write(tmp_path: Path) -> None:
         pass
     with pytest.raises(FencedError), Fence(tmp_path, FenceHolder("uid", 1)).locked():
         pass
-    with lazy.with_holder(FenceHolder("uid", 3)).locked():
+    with lazy.locked():
         pass
 
 

@@ -11,9 +11,9 @@ import pytest
 
 from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.messages import Checkpoint, CheckpointProblem, RemoteCopy, Restore
+from disttrain_runtime.checkpoint.drafts import CheckpointOverwrittenError, ScriptCheckpoint, seal_draft
 from disttrain_runtime.checkpoint.framework import CallIdentity, FrameworkCheckpoints
 from disttrain_runtime.checkpoint.framework.calls import CallRecord, choose_directories, hash_without_times
-from disttrain_runtime.checkpoint.framework.files import CheckpointOverwrittenError, ScriptCheckpoint, seal_draft
 from disttrain_runtime.checkpoint.interval import FailureHistory, write_history
 from disttrain_runtime.checkpoint.manifest import RejectedError, decode, encode
 from disttrain_runtime.checkpoint.read_back import ALWAYS_VERIFY_BYTES

@@ -15,24 +15,22 @@ import pytest
 pytest.importorskip("torch")
 
 import torch
-from disttrain_runtime.checkpoint.saver import Saver
 
 from disttrain_contract.checkpoint_files import StoredCheckpoint
 from disttrain_contract.messages import Checkpoint
-from disttrain_runtime.checkpoint import emergency
-from disttrain_runtime.checkpoint.commit import write_checkpoint
 from disttrain_runtime.checkpoint.fence import FenceHolder
+from disttrain_runtime.checkpoint.manager import StartingPoint
 from disttrain_runtime.checkpoint.manifest import ExpectedCheckpoint, Fingerprint, ParameterShape, RejectedError
 from disttrain_runtime.checkpoint.read_back import ReadBackVerifier
 from disttrain_runtime.checkpoint.remote.checkpoints import RemoteCheckpoints
 from disttrain_runtime.checkpoint.remote.store import Store
-from disttrain_runtime.checkpoint.search import find_latest
-from disttrain_runtime.checkpoint.sharing import FileWriter
-from disttrain_runtime.checkpoint.task.restore import assemble, verify
-from disttrain_runtime.checkpoint.task.snapshot import Constants, SnapshotBuffers
+from disttrain_runtime.checkpoint.sharing import FileWriter, SnapshotFile
+from disttrain_runtime.checkpoint.task.snapshot import SnapshotBuffers, make_static_files
+from disttrain_runtime.errors import StorageError
 from disttrain_runtime.strategies.snapshot import StateSnapshot
 from support.checkpoints import SAMPLING, CheckpointDir, flip_last_bit
 from support.remote_checkpoints import memory_store, new_volume
+from support.task_checkpoints import SavingRank, load_state, start_rank
 
 pytestmark = pytest.mark.torch
 
@@ -65,27 +63,31 @@ class Process:
     buffers: SnapshotBuffers = field(default_factory=SnapshotBuffers)
     writer: FileWriter = field(default_factory=FileWriter)
 
-    @property
-    def constants(self) -> Constants:
-        return Constants(select_frozen(self.model), {"notes.txt": b"notes"})
+    def capture(self) -> dict[str, SnapshotFile]:
+        files = self.buffers.capture({"model": self.model}, select_frozen(self.model))
+        return files | make_static_files({"notes.txt": b"notes"})
 
     def save(self, step: int) -> Path:
         self.model["w"].fill_(step)
-        snapshot = self.buffers.capture({"model": self.model}, constants=self.constants).finish()
-        metadata = self.job.metadata(step, fingerprint=FINGERPRINT)
-        return write_checkpoint(self.job.volume, self.job.fence, snapshot, metadata, self.writer).path
+        return self.job.commit(step, self.capture(), self.writer, fingerprint=FINGERPRINT)
 
 
 def load(path: Path) -> dict[str, list[float]]:
-    files = verify(path, int(path.name[5:]), EXPECTED).files
-    return {name: tensor.tolist() for name, tensor in assemble(files.items())["model"].items()}
+    return {name: tensor.tolist() for name, tensor in load_state(path, EXPECTED)["model"].items()}
 
 
-def test_shared_files_outlive_retention(job: CheckpointDir, saver_of: Callable[..., Saver]) -> None:
-    saver, process, sizes = saver_of(job, keep=1), Process(job), []
+def restore(job: CheckpointDir, model: dict[str, torch.Tensor]) -> StartingPoint:
+    """Restore a checkpoint whose frozen file is damaged."""
+    rank = SavingRank(job, job.fence.holder.incarnation, expected=EXPECTED)
+    assert rank.restore().needs_repair
+    rank.repair({"model": model}, select_frozen(model))
+    return rank.restore()
+
+
+def test_shared_files_outlive_retention(job: CheckpointDir) -> None:
+    rank, process, sizes = start_rank(job, keep=1, expected=EXPECTED), Process(job), []
     for step in (1, 2, 3):
-        saver.save({"model": process.model}, job.metadata(step, fingerprint=FINGERPRINT), constants=process.constants)
-        (event,) = saver.finish()
+        event = rank.save(step, process.capture())
         assert isinstance(event, Checkpoint)
         sizes.append(event.bytes)
     assert 4 * SIZE < sizes[0] < 8 * SIZE and max(sizes[1:]) < SIZE
@@ -148,20 +150,12 @@ def test_read_back_stops_links_to_silently_damaged_file(job: CheckpointDir) -> N
 def test_only_equal_model_replaces_damaged_file(job: CheckpointDir) -> None:
     flip_last_bit(Process(job).save(1) / FROZEN)
     (job.volume.path(1) / "static-notes.txt").unlink()
-    model = make_model()
-    found = find_latest(job.volume, EXPECTED, partial(verify, frozen=select_frozen(model))).verified
-    assert found is not None and FROZEN not in found.files
-    model["base"][[1, 2]] = model["base"][[2, 1]]
-    result = find_latest(job.volume, EXPECTED, partial(verify, frozen=select_frozen(model)))
-    assert result.verified is None and result.skipped == (f"step 1: {FROZEN} does not match its digest",)
-
-
-def test_emergency_checkpoint_shares_files(job: CheckpointDir, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(emergency, "TAKEOVER_SECONDS", 0)
-    first, process = Process(job).save(1), Process(job)
-    metadata = job.metadata(2, fingerprint=FINGERPRINT)
-    emergency.save(job.volume.job_dir, job.fence.holder, {"model": process.model}, metadata, 1, process.constants)
-    assert (first / FROZEN).samefile(job.volume.path(2) / FROZEN)
+    other = make_model()
+    other["base"][[1, 2]] = other["base"][[2, 1]]
+    with pytest.raises(StorageError, match=f"cannot replace it .step 1: {FROZEN} does not match its digest"):
+        restore(job, other)
+    assert restore(job, make_model()).step == 1
+    assert load(job.volume.path(1))["base"] == make_model()["base"].tolist()
 
 
 def test_snapshot_follows_ties() -> None:
@@ -210,8 +204,8 @@ def test_damaged_remote_file_is_replaced(job: CheckpointDir, monkeypatch: pytest
 
     fresh = new_volume(job, FenceHolder("uid", 2))
     RemoteCheckpoints(store, fresh.fence).fetch(fresh.volume, EXPECTED, ())
-    assert find_latest(fresh.volume, EXPECTED).verified is None
-    assert find_latest(fresh.volume, EXPECTED, partial(verify, frozen=select_frozen(make_model()))).verified
+    assert restore(fresh, make_model()).step == 1
+    fresh.fence.claim()
     Process(fresh).save(2)
     RemoteCheckpoints(store, fresh.fence).copy(fresh.volume, 2, keep=2)
     assert b"".join(store.read(path)) == original

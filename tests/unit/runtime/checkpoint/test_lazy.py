@@ -10,18 +10,16 @@ import pytest
 pytest.importorskip("torch")
 
 import torch
-from disttrain_runtime.checkpoint.loading import LazyLoader
-from disttrain_runtime.checkpoint.sharded import make_draft_name
 
 from disttrain_contract.checkpoint_files import StoredCheckpoint
-from disttrain_runtime.checkpoint import lazy
-from disttrain_runtime.checkpoint.commit import commit_sharded, write_shard
 from disttrain_runtime.checkpoint.manifest import ExpectedCheckpoint, Fingerprint, ParameterShape
+from disttrain_runtime.checkpoint.task import lazy
+from disttrain_runtime.checkpoint.task.restore import read_checkpoint, verify
 from disttrain_runtime.checkpoint.task.slices import DimSplit, compute_slice_bounds
-from disttrain_runtime.checkpoint.task.snapshot import SnapshotBuffers
 from disttrain_runtime.errors import StorageError
 from disttrain_runtime.serialization.structure import TensorSlice
-from support.checkpoints import SAMPLING, CheckpointDir, flip_last_bit
+from support.checkpoints import SAMPLING, CheckpointDir, capture, flip_last_bit
+from support.task_checkpoints import SOLO
 
 pytestmark = pytest.mark.torch
 
@@ -40,16 +38,15 @@ def small_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
 def save_and_open(job: CheckpointDir, grid: tuple[int, ...]) -> dict[str, Any]:
     """Commit `FULL` with this many slices per dimension, some of which may be empty, and return the lazy model."""
     positions = list(product(*map(range, grid)))
-    draft = job.volume.open_sharded_draft(make_draft_name(1, 1, len(positions)))
+    files = {}
     for shard, position in enumerate(positions):
         offsets, sizes = compute_slice_bounds(FULL.shape, list(map(DimSplit, range(3), grid, position)))
         values = FULL[tuple(slice(o, o + n) for o, n in zip(offsets, sizes, strict=True))]
         model = {"w": TensorSlice(values, offsets, tuple(FULL.shape)), "count": torch.tensor(7)}
-        snapshot = SnapshotBuffers().capture({f"part_{shard}": {"model": model}}).finish()
-        write_shard(draft, shard, snapshot, job.metadata(1, fingerprint=FINGERPRINT), job.fence)
-    path, loader = commit_sharded(job.volume, job.fence, draft).path, LazyLoader(job.volume)
-    found = loader.verify(path, 1, ExpectedCheckpoint(job="mnist", sampling=SAMPLING, fingerprint=FINGERPRINT))
-    return dict(loader.load(1, found.files.items(), {e.name: e.bytes for e in found.manifest.files})["model"])
+        files |= capture({f"part_{shard}": {"model": model}}, shard)
+    path = job.commit(1, files, fingerprint=FINGERPRINT)
+    found = verify(path, 1, ExpectedCheckpoint(job="mnist", sampling=SAMPLING, fingerprint=FINGERPRINT))
+    return dict(read_checkpoint(path, found, SOLO, {})["model"])
 
 
 @pytest.mark.parametrize("grid", GRIDS)

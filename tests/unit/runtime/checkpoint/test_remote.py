@@ -250,9 +250,10 @@ def test_late_manifest_of_old_incarnation_is_ignored(job: CheckpointDir, store: 
     assert list_remote_steps(store) == [20, 10], "the holder deletes untrusted directories"
 
 
-def test_surviving_rank_uploads_under_new_incarnation(job: CheckpointDir, store: Store) -> None:
+def test_new_incarnation_keeps_earlier_copies(job: CheckpointDir, store: Store) -> None:
     upload_steps(job, store, 10)
-    job.fence = job.fence.with_holder(FenceHolder("uid", 5))
+    job.fence = fence_of(job, FenceHolder("uid", 5))
+    job.fence.claim()
     upload_steps(job, store, 20)
     assert list_remote_steps(store) == [20, 10]
     with pytest.raises(FencedError):
@@ -261,7 +262,8 @@ def test_surviving_rank_uploads_under_new_incarnation(job: CheckpointDir, store:
 
 def test_recreated_job_finds_copies_of_deleted_job(job: CheckpointDir, store: Store) -> None:
     upload_steps(job, store, 10)
-    job.fence = job.fence.with_holder(FenceHolder("uid", 7))
+    job.fence = fence_of(job, FenceHolder("uid", 7))
+    job.fence.claim()
     upload_steps(job, store, 20)
     assert download_as(job, store, FenceHolder("another", 1))[1].step == 20
 

@@ -19,9 +19,10 @@ pytest.importorskip("torch")
 from disttrain_runtime.checkpoint.manifest import FileEntry, Fingerprint, decode, encode
 from disttrain_runtime.checkpoint.remote.mirror_request import MirrorResponse
 from disttrain_runtime.checkpoint.search import find_latest, search
-from disttrain_runtime.checkpoint.task.restore import assemble
+from disttrain_runtime.checkpoint.task.restore import verify
 from disttrain_runtime.errors import ForeignCheckpointError, StorageError
 from support.checkpoints import SAMPLING, CheckpointDir, flip_last_bit
+from support.task_checkpoints import load_state
 
 pytestmark = pytest.mark.torch
 
@@ -29,10 +30,10 @@ pytestmark = pytest.mark.torch
 def test_newest_checkpoint_is_restored(job: CheckpointDir) -> None:
     for step in (10, 20, 30):
         job.save(step)
-    result = find_latest(job.volume, job.expected)
+    result = find_latest(job.volume, job.expected, verify)
     assert result.verified is not None
     assert (result.verified.manifest.step, result.skipped) == (30, ())
-    state = assemble(result.verified.files.items())
+    state = load_state(job.volume.path(30), job.expected)
     assert state["model"]["w"].tolist() == [30.0] * 64
     assert state["optimizer"] == {"state": {0: {"step": state["optimizer"]["state"][0]["step"]}}, "lr": 0.1}
 
@@ -67,7 +68,7 @@ def replace_with_fifo(path: Path) -> None:
 def test_damaged_checkpoint_is_skipped(job: CheckpointDir, damage: Callable[[Path], object], why: str) -> None:
     job.save(10)
     damage(job.save(20))
-    result = find_latest(job.volume, job.expected)
+    result = find_latest(job.volume, job.expected, verify)
     assert result.verified is not None
     assert result.verified.manifest.step == 10
     assert result.rejected == {20}
@@ -124,7 +125,7 @@ def test_unreadable_checkpoint_is_skipped_but_kept(
 ) -> None:
     job.save(10)
     make_unreadable(monkeypatch, job.save(20) / name, call)
-    result = find_latest(job.volume, job.expected)
+    result = find_latest(job.volume, job.expected, verify)
     assert result.verified is not None and result.verified.manifest.step == 10
     assert result.rejected == {20} and result.skipped[0].startswith(f"step 20: {name} cannot be {call}")
     assert "Input/output error" in result.skipped[0]
@@ -146,10 +147,10 @@ def test_unreadable_checkpoints_prevent_fresh_start(
         make_unreadable(patch, saved / "model.safetensors", call, error)
         for fetch in (None, lambda *_: MirrorResponse()):
             with pytest.raises(StorageError, match=r"training was not started.*step 10: model.safetensors cannot be"):
-                search(job.volume, job.expected, fetch)
-        result = search(job.volume, job.expected, fetch_step_5)
+                search(job.volume, job.expected, fetch, verify)
+        result = search(job.volume, job.expected, fetch_step_5, verify)
         assert result.verified is not None and result.verified.manifest.step == 5, "remote storage is used instead"
-    result = search(job.volume, job.expected)
+    result = search(job.volume, job.expected, None, verify)
     assert result.verified is not None and result.verified.manifest.step == 10
 
 
@@ -159,7 +160,7 @@ def test_listing_error_prevents_start(job: CheckpointDir, monkeypatch: pytest.Mo
     monkeypatch.setattr(os, "listdir", lambda path: _fail())
     monkeypatch.setattr(os, "scandir", lambda path: _fail())
     with pytest.raises(StorageError, match="training was not started.*Input/output error"):
-        search(job.volume, job.expected)
+        search(job.volume, job.expected, None, verify)
 
 
 def _fail() -> Any:
@@ -196,7 +197,7 @@ PICKLE = (
 def test_forged_file_with_valid_digest_is_rejected(job: CheckpointDir, name: str, data: bytes) -> None:
     job.save(10)
     forge(job.save(20), name, data)
-    result = find_latest(job.volume, job.expected)
+    result = find_latest(job.volume, job.expected, verify)
     assert result.verified is not None
     assert result.verified.manifest.step == 10
     assert "its contents cannot be read" in result.skipped[0]
@@ -207,7 +208,7 @@ def test_forged_tensor_shape_is_rejected(job: CheckpointDir) -> None:
     job.save(10)
     header = b'{"w":{"dtype":"F32","shape":[8,8],"data_offsets":[0,256]}}'
     forge(job.save(20), "model.safetensors", struct.pack("<Q", len(header)) + header + bytes(256))
-    result = find_latest(job.volume, job.expected)
+    result = find_latest(job.volume, job.expected, verify)
     assert result.verified is not None
     assert result.verified.manifest.step == 10
     assert "do not match its manifest" in result.skipped[0]
@@ -224,13 +225,13 @@ def test_other_directories_are_ignored(job: CheckpointDir) -> None:
         "latest",
     ):
         valid.parent.joinpath(name).mkdir()
-    result = find_latest(job.volume, job.expected)
+    result = find_latest(job.volume, job.expected, verify)
     assert (result.verified is not None, result.skipped) == (True, ())
 
 
 def test_training_starts_fresh_if_all_are_damaged(job: CheckpointDir) -> None:
     flip_last_bit(job.save(10) / "model.safetensors")
-    result = search(job.volume, job.expected)
+    result = search(job.volume, job.expected, None, verify)
     assert result.verified is None
     assert result.skipped == ("step 10: model.safetensors does not match its digest",)
 
@@ -243,14 +244,14 @@ def test_checkpoint_of_another_task_prevents_fresh_start(job: CheckpointDir) -> 
         ForeignCheckpointError,
         match="parameter w is only in the checkpoint.*Undo the change, give the job another name",
     ):
-        search(job.volume, changed)
+        search(job.volume, changed, None, verify)
     assert job.volume.steps() == (10,)
 
 
 def test_older_matching_checkpoint_wins_over_foreign_one(job: CheckpointDir) -> None:
     job.save(10)
     job.save(20, sampling=replace(SAMPLING, batch_size=7))
-    result = search(job.volume, job.expected)
+    result = search(job.volume, job.expected, None, verify)
     assert result.verified is not None
     assert result.verified.manifest.step == 10
     assert "batch_size was 7 and is 10" in result.skipped[0]

@@ -18,9 +18,7 @@ pytestmark = pytest.mark.torch
 
 
 def serialize(tensors: dict[str, torch.Tensor]) -> bytes:
-    return b"".join(
-        bytes(part) for part in SnapshotBuffers().capture({"model": tensors}).finish().files["model.safetensors"].parts
-    )
+    return b"".join(SnapshotBuffers().capture({"model": tensors}, {})["model.safetensors"].parts)
 
 
 def test_all_dtypes_and_shapes_round_trip() -> None:

@@ -1,9 +1,8 @@
-"""The digests of a stream's samples, and which of its positions are kept."""
+"""The digests of a stream's samples, and how it is read."""
 
 from __future__ import annotations
 
 from copy import deepcopy
-from itertools import pairwise
 from types import SimpleNamespace
 
 import pytest
@@ -13,7 +12,6 @@ pytest.importorskip("torch")
 import numpy as np
 import torch
 
-from disttrain_runtime.trainer.stream import StreamPosition, thin_positions
 from disttrain_runtime.trainer.stream_reader import NO_SAMPLES, StreamSource, digest_samples
 
 pytestmark = pytest.mark.torch
@@ -28,14 +26,6 @@ def test_digest_depends_only_on_contents() -> None:
     for one, other in zip(make_samples(1), make_samples(2), strict=True):
         assert digest_samples([one]) == digest_samples([deepcopy(one)]) != digest_samples([other])
     assert digest_samples([]) == NO_SAMPLES != digest_samples([None])
-
-
-def test_rollback_skips_at_most_as_many_steps_again() -> None:
-    positions: list[StreamPosition] = []
-    for step in range(5000):
-        positions = thin_positions([*positions, StreamPosition(step, 0, step, (), ())])
-    assert len(positions) < 30 and (positions[0].step, positions[-1].step) == (0, 4999)
-    assert all(b.step - a.step <= max(1, 4999 - b.step) for a, b in pairwise(positions))
 
 
 def test_stream_that_is_its_own_iterator_is_not_rewound() -> None:

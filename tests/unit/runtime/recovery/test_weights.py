@@ -12,7 +12,7 @@ import torch
 
 from disttrain_contract.messages import UNCHANGED_STEPS_THRESHOLD
 from disttrain_runtime.errors import NonFiniteError, classify_failure
-from disttrain_runtime.recovery.weights import ConsistencyCheck, digest_tensors, find_minority, require_finite
+from disttrain_runtime.recovery.weights import WeightChanges, digest_tensors, find_minority, require_finite
 
 pytestmark = pytest.mark.torch
 
@@ -86,29 +86,11 @@ def test_non_finite_loss_error_has_step_and_advice() -> None:
     assert classify_failure(caught.value).failure_class == "NonFinite"
 
 
-class SingleRankGroup:
-    """A group of one rank."""
-
-    rank, world_size = 0, 1
-
-    def all_reduce_max(self, values: list[int]) -> list[int]:
-        return values
-
-
-@pytest.mark.parametrize("is_sharded", [False, True])
-def test_unchanged_weights_are_detected(is_sharded: bool) -> None:
-    """This also holds for sharded weights."""
-    weights = [torch.ones(3)]
-    sources = (lambda: (), lambda: weights) if is_sharded else (lambda: weights,)
-    check = ConsistencyCheck(SingleRankGroup(), *sources[:1], lambda: 0.0, *sources[1:])  # type: ignore[arg-type]
-    for step, since in (
-        (10, None),
-        (9 + UNCHANGED_STEPS_THRESHOLD, None),
-        (10 + UNCHANGED_STEPS_THRESHOLD, 10),
-        (500, 10),
-    ):
-        check.check(step)
-        assert (check.unchanged_since, check.parameters_changed) == (since, False)
-    weights[0][0] += 1e-6
-    check.check(501)
-    assert check.unchanged_since is None and check.parameters_changed
+def test_unchanged_weights_are_detected() -> None:
+    changes = WeightChanges()
+    limit = 10 + UNCHANGED_STEPS_THRESHOLD
+    for step, since in ((10, None), (limit - 1, None), (limit, 10), (500, 10)):
+        changes.add(step, is_new=changes.is_new(5))
+        assert (changes.unchanged_since, changes.have_changed) == (since, False)
+    changes.add(501, is_new=changes.is_new(6))
+    assert changes.unchanged_since is None and changes.have_changed
