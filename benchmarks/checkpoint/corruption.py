@@ -8,7 +8,7 @@ parameters. Each trial corrupts the newer of two checkpoints and restores as a j
 checkpoint is chosen, or the newer one with exactly its original state. Another state or an exception is a failure.
 
 The two checkpoints share their frozen file, so damage to it hits both. A model with the same frozen parameters must
-restore nevertheless. Any other model may then find no checkpoint, but must never continue with its own parameters.
+repair it and restore. Any other model may then find no checkpoint, but must never continue with its own parameters.
 That is counted as "none usable". The repair of a sharded model's files needs a process group, and is not tried here.
 """
 
@@ -32,25 +32,25 @@ from typing import Any
 import torch
 
 from disttrain_contract.checkpoint_files import is_shared_file
-from disttrain_runtime.checkpoint.task.snapshot import Constants, SnapshotBuffers
+from disttrain_runtime.checkpoint.commit import commit_draft
 from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
-from disttrain_runtime.checkpoint.task.lazy import read_tensors
-from disttrain_runtime.checkpoint.loading import BroadcastLoader, LazyLoader, Loader
 from disttrain_runtime.checkpoint.manifest import (
-    CheckpointMetadata,
     ExpectedCheckpoint,
     FileEntry,
     Fingerprint,
+    FrozenFileError,
+    Manifest,
     ParameterShape,
     Sampling,
     decode,
     encode,
 )
 from disttrain_runtime.checkpoint.search import find_latest
-from disttrain_runtime.checkpoint.sharded import make_draft_name
-from disttrain_runtime.checkpoint.snapshot import Snapshot
+from disttrain_runtime.checkpoint.sharing import FileWriter, repair_shared_files
+from disttrain_runtime.checkpoint.task.lazy import read_tensors
+from disttrain_runtime.checkpoint.task.restore import read_checkpoint, verify
+from disttrain_runtime.checkpoint.task.snapshot import SnapshotBuffers
 from disttrain_runtime.checkpoint.volume import Volume
-from disttrain_runtime.checkpoint.commit import commit_sharded, write_checkpoint, write_shard
 from disttrain_runtime.distributed.group import SoloGroup
 from disttrain_runtime.serialization.structure import TensorSlice
 
@@ -93,37 +93,38 @@ class CorruptibleVolume:
         self.volume.create()
         self._fence.claim()
         for step in (OLD, NEW):
-            (self._write_sharded if kind.is_sharded else self._write)(step)
+            self._write(step)
         self.older, self.newer = (self._read(step) for step in (OLD, NEW))
         self.on_disk = dict(self.newer)
 
     def _write(self, step: int) -> None:
-        snapshot = self._capture(make_state(step, self.kind), "model", "")
-        write_checkpoint(self.volume, self._fence, snapshot, make_metadata(step, self.kind))
-
-    def _write_sharded(self, step: int) -> None:
-        draft = self.volume.open_sharded_draft(make_draft_name(step, step, num_shards=2))
-        for shard in (0, 1):
-            snapshot = self._capture({f"part_{shard}": make_state(step, self.kind, shard)}, f"part_{shard}", "model.")
-            write_shard(draft, shard, snapshot, make_metadata(step, self.kind), self._fence)
-        commit_sharded(self.volume, self._fence, draft)
-
-    def _capture(self, state: dict[str, Any], key: str, prefix: str) -> Snapshot:
-        frozen = {key: {prefix + name: torch.empty(0) for name in FROZEN_NAMES}}  # A capture needs only the names.
-        return SnapshotBuffers().capture(state, constants=Constants(frozen, {})).finish()
+        kind = self.kind
+        names = dict.fromkeys(FROZEN_NAMES, torch.empty(0))  # A capture needs only the names.
+        files = {} if kind.is_sharded else SnapshotBuffers().capture(make_state(step, kind), {"model": names})
+        for shard in (0, 1) if kind.is_sharded else ():
+            key = f"part_{shard}"
+            frozen = {key: {f"model.{name}": value for name, value in names.items()}}
+            files |= SnapshotBuffers().capture({key: make_state(step, kind, shard)}, frozen, shard=shard)
+        draft = self.volume.create_draft(step)
+        manifest = Manifest(
+            job="job", job_uid="uid", incarnation=1, step=step, world_size=1, epoch=0, position=0, sampling=SAMPLING,
+            fingerprint=kind.fingerprint, files=tuple(FileWriter().write(draft, *file) for file in files.items()),
+        )  # fmt: skip
+        commit_draft(self.volume, self._fence, draft, manifest)
 
     def replace_files(self, files: Files) -> None:
         """Replace the files of the newer checkpoint, writing only those that differ. Shared files change in both."""
         folder = self.volume.path(NEW)
         older = self.volume.path(OLD)
-        for name in self.on_disk.keys() - files.keys():
-            (folder / name).unlink()
-            if is_shared_file(name):
-                (older / name).write_bytes(self.older[name])
-        for name, data in files.items():
-            if is_shared_file(name) and name not in self.on_disk:
+        for name in filter(is_shared_file, self.older):  # A repair may have replaced them.
+            (folder / name).unlink(missing_ok=True)
+            (older / name).write_bytes(files.get(name, self.older[name]))
+            if name in files:
                 (folder / name).hardlink_to(older / name)
-            if self.on_disk.get(name) != data:
+        for name in self.on_disk.keys() - files.keys():
+            (folder / name).unlink(missing_ok=True)
+        for name, data in files.items():
+            if not is_shared_file(name) and self.on_disk.get(name) != data:
                 (folder / name).write_bytes(data)
         self.on_disk = dict(files)
 
@@ -147,13 +148,6 @@ def make_state(step: int, kind: Kind, shard: int | None = None) -> dict[str, Any
     frozen = dict.fromkeys(FROZEN_NAMES, fill(1.0)) if kind.has_frozen else {}
     moments = {"exp_avg": fill(step / 7), "step": torch.tensor(float(step))}
     return {"model": {"w": fill(float(step)), **frozen}, "optimizer": {"state": {0: moments}, "lr": 0.1}}
-
-
-def make_metadata(step: int, kind: Kind) -> CheckpointMetadata:
-    """Return the manifest metadata for a step."""
-    return CheckpointMetadata(
-        job="job", step=step, world_size=1, epoch=0, position=0, sampling=SAMPLING, fingerprint=kind.fingerprint
-    )  # fmt: skip
 
 
 Corruption = Callable[[random.Random, Files, Files], None]
@@ -369,16 +363,16 @@ def classify_restore(job: CorruptibleVolume) -> str:
     kind = job.kind
     value = job.kind.own_frozen_value
     own = {} if value is None else {"model": dict.fromkeys(FROZEN_NAMES, torch.full((64,), value))}
-    loader: Loader = (
-        LazyLoader(job.volume) if kind.is_sharded else BroadcastLoader(SoloGroup(0, 1, torch.device("cpu")), own)
-    )
     expected = ExpectedCheckpoint(job="job", sampling=SAMPLING, fingerprint=kind.fingerprint)
     try:
-        found = find_latest(job.volume, expected, loader.verify).verified
-        if found is None:
+        result = find_latest(job.volume, expected, verify)
+        if own and result.list_reasons(FrozenFileError):
+            repair_shared_files(job.volume, SnapshotBuffers().capture(own, own))
+            result = find_latest(job.volume, expected, verify)
+        if (found := result.verified) is None:
             return "none usable" if job.is_older_damaged and value != 1.0 else "no checkpoint was found"
-        sizes = {entry.name: entry.bytes for entry in found.manifest.files}
-        state = read_tensors(loader.load(found.manifest.step, found.files.items(), sizes))
+        path = job.volume.path(found.manifest.step)
+        state = read_tensors(read_checkpoint(path, found, SoloGroup(0, 1, torch.device("cpu")), own))
     except Exception as error:
         return f"raised {type(error).__name__}: {error}"[:200]
     step = OLD if found.manifest.step == OLD else NEW

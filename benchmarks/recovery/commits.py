@@ -26,14 +26,12 @@ print(Path(sys.argv[1], "fence.json").read_text())
 """
 """Prints the fence, which identifies the process that may commit."""
 STALE_COMMIT_SCRIPT = """
-import json, sys
+import json, shutil, sys
 from pathlib import Path
+from disttrain_runtime.checkpoint.commit import commit_draft
 from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
 from disttrain_runtime.checkpoint.manifest import decode
-from disttrain_runtime.checkpoint.snapshot import Snapshot, SnapshotFile
 from disttrain_runtime.checkpoint.volume import Volume
-from disttrain_runtime.checkpoint.manifest import CheckpointMetadata
-from disttrain_runtime.checkpoint.commit import write_checkpoint
 from disttrain_runtime.errors import FencedError
 
 job_dir, old = Path(sys.argv[1]), json.loads(sys.argv[2])
@@ -42,17 +40,15 @@ if owner["claimant"] == old["claimant"]:
     print("not tried: the fence holder has not changed")
     sys.exit()
 m, _ = decode((volume.path(volume.steps()[0]) / "manifest.json").read_bytes())
-metadata = CheckpointMetadata(
-    job=m.job, step=m.step, world_size=m.world_size, epoch=m.epoch, position=m.position, sampling=m.sampling,
-    fingerprint=m.fingerprint,
-)
 fence = Fence(job_dir, FenceHolder(old["job_uid"], old["incarnation"]), old["claimant"])
+draft = shutil.copytree(volume.path(m.step), volume.create_draft(m.step), dirs_exist_ok=True)
 try:
-    write_checkpoint(volume, fence, Snapshot({"structure.json": SnapshotFile(b"{}")}), metadata)
+    commit_draft(volume, fence, draft, m)
 except FencedError as error:
     print("refused:", error)
 else:
     print("COMMITTED")
+volume.try_discard(draft)
 """
 """Tries to commit the latest step as a former fence holder. The second argument is that holder's fence."""
 

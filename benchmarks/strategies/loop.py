@@ -70,7 +70,7 @@ class InstrumentedLoop:
 
         self.trainer.iterate_batches = batches  # type: ignore[method-assign]
         try:
-            self.trainer.engine.run_in_group(self.group, self.trainer.train)
+            self.trainer.run_in_group(self.group)
         except StopTraining:
             pass
         finally:
@@ -79,7 +79,7 @@ class InstrumentedLoop:
     @property
     def metrics(self) -> dict[str, Any]:
         """The metrics of the latest evaluation."""
-        return self.trainer.hooks.eval_metrics
+        return self.trainer.monitor.eval_metrics
 
 
 def _folder() -> Path:
