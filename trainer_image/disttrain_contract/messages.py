@@ -170,8 +170,6 @@ class CheckpointProblem:
     message: str
     needed_bytes: int = 0
     """For DiskFull, an estimate of the volume size that the job needs, or 0 if there is none."""
-    fenced_by: int | None = None
-    """For Fenced, the job's newer incarnation."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

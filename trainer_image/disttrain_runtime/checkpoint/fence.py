@@ -2,8 +2,7 @@
 
 Claims and commits take the same file lock, so nothing can happen between a commit's check and its rename. The
 incarnation number decides who may claim. A random claimant token, unique to the claiming process, decides who may
-commit. A rank 0 that survives a reconfiguration keeps its token, so its save in progress stays valid, while no other
-process can impersonate it.
+commit. Another rank or the mirror process acts for the claimant by using its token.
 """
 
 from __future__ import annotations

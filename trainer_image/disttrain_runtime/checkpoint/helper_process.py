@@ -1,4 +1,4 @@
-"""The rank's handle on a helper process, shared by the checkpoint writer and the remote storage mirror.
+"""The rank's handle on a helper process, such as the mirror that copies checkpoints to remote storage.
 
 The rank sends requests over a Unix socket pair and receives one line in response to each. A helper that has died is
 replaced on the next request.
@@ -22,7 +22,7 @@ from disttrain_runtime.system import procfs
 from disttrain_runtime.system.wording import choose_wording
 
 _RANK_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
-"""Signals that reach the whole process group but are meant for the rank, which needs its helpers to save and stop."""
+"""Signals that reach the whole process group but are meant for the rank, which needs its helper for the last upload."""
 _ROOT = Path(disttrain_contract.__file__).parents[1]
 _RECEIVE_BYTES = 64 * 1024
 _EXIT_TIMEOUT_SECONDS = 1.0
@@ -118,7 +118,7 @@ class HelperProcess:
         return response
 
     def close(self) -> None:
-        """Kill the process. This is safe during a save, because commits are atomic."""
+        """Kill the process. This is safe during an upload, because its manifest is written last."""
         if self._socket is not None:
             self._socket.close()
         if self._process is not None:

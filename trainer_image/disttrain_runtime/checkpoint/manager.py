@@ -259,7 +259,7 @@ class CheckpointManager(ABC):
             schedule: The `export_schedule` of an earlier process. Without it, a save is due at once.
         """
         if self._config.job_dir is not None:
-            self._pending.append(self._executor.submit(self._claim, self._store.inherit(step), step))
+            self._pending.append(self._executor.submit(self._claim, self._store.inherit(), step))
         self._store.last_save = StepTime(max(step - 1, 0), -math.inf)
         if schedule is not None:
             self._store.last_save = StepTime(schedule[0], self._clock() - schedule[1])

@@ -1,8 +1,8 @@
 """`CheckpointStore`: what all checkpoint formats have in common.
 
 It claims the job's directory, finds the checkpoint to restore, decides when a save is due, uploads commits and reports
-them. `CheckpointManager` is its only client. Nothing here
-is collective. In a job without a volume, the job's directory is on the pod's own disk, and only uploads last.
+them. `CheckpointManager` is its only client. Nothing here is collective. In a job without a volume, the job's
+directory is on the pod's own disk, and only uploads last.
 """
 
 from __future__ import annotations
@@ -148,16 +148,13 @@ class CheckpointStore:
         self.fence = fence
         return fence
 
-    def inherit(self, step: int) -> Fence:
-        """Return the fence for a rank zero that has the state of `step` from survivors.
+    def inherit(self) -> Fence:
+        """Return the fence for a rank zero that has its state from memory.
 
-        The volume is not touched, because a full or hanging disk is no reason to lose that state. The client's writer
+        The volume is not touched, because a full or hanging disk is no reason to lose that state. The manager
         completes the claim in the background, and the next save reports any problem.
         """
-        if self.fence is None:
-            self.fence = Fence(self.volume.job_dir, self.holder, lazy_claim=True)
-            # The previous rank zero may have died while saving, and its save is now fenced. So one is due at once.
-            self.last_save = StepTime(max(step - 1, 0), -math.inf)
+        self.fence = self.fence or Fence(self.volume.job_dir, self.holder, lazy_claim=True)
         return self.fence
 
     # Restoring

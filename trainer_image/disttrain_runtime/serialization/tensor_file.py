@@ -1,8 +1,8 @@
 """Computes the layout of safetensors files, writes them and parses them.
 
 The safetensors library is used only for reading. Its writer needs the whole file as Python bytes, which costs two extra
-copies of the state and holds the GIL. With the layout known in advance, `buffers` copies each tensor once, to its final
-position in a buffer that is then passed to the kernel.
+copies of the state and holds the GIL. With the layout known in advance, a snapshot copies each tensor once, to its
+final position in a buffer that is then passed to the kernel.
 """
 
 from __future__ import annotations

@@ -18,7 +18,7 @@ def describe_old_torch(version: str, feature: str, minimum: tuple[int, int] = MI
 
     Args:
         version: The value of `torch.__version__`, such as `2.8.0+cu128` or `2.14.0a0+git1234`.
-        feature: The subject of the message, such as "in-process recovery".
+        feature: The subject of the message, such as "spec.entrypoint".
         minimum: The oldest major and minor version that has the feature.
     """
     match = re.match(r"(\d+)\.(\d+)", version)

@@ -60,7 +60,7 @@ _STAGE = r"(?P<stage>stages/[^/]+/|)"
 _LOG = re.compile(rf"{paths.LOGS}/(incarnation-\d+|{paths.AGENT_LOGS})/.*")
 _NEVER_STORED = re.compile(rf"{_STAGE}{re.escape(paths.TRANSFERS)}|{re.escape(paths.PREPARATION)}|(.*/)?__pycache__")
 _CHECKPOINT_STORE_FILES = re.compile(
-    rf"{_STAGE}((fence|run)\.json|(fence|writer|emergency)\.lock"
+    rf"{_STAGE}((fence|run)\.json|(fence|emergency)\.lock"
     rf"|{paths.CHECKPOINTS}/({paths.CALL_PREFIX}\d+/)?(step-\d{{8,}}|\.(writing|removing|replacing)-.*))"
 )
 _RECORDS = re.compile(

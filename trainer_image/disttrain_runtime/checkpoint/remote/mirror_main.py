@@ -1,6 +1,6 @@
 """The entry point of the mirror process, which copies checkpoints between the volume and remote storage.
 
-It uploads only committed checkpoints, so neither training nor the writer waits for it. It does not import torch, and it
+It uploads only committed checkpoints, so neither training nor a save waits for it. It does not import torch, and it
 keeps the storage library, with its threads and memory, out of the rank. The rank's end of the
 connection is `mirror`.
 """
@@ -23,7 +23,7 @@ from disttrain_runtime.errors import FencedError, RunChangedError
 from disttrain_runtime.system import process
 
 NICENESS = 15
-"""A lower priority than the writer process, because the volume matters more."""
+"""A lower priority than the thread that writes checkpoints, because the volume matters more."""
 FENCED = "RemoteFenced"
 RUN_CHANGED = "RunChanged"
 
