@@ -3,8 +3,8 @@
 The figure is the highest resident set size of any rank over its whole life, including Python and torch.
 
 `buddy_memory` is what the defaults, which are checkpoints and buddy copies, add to that, relative to an earlier commit.
-An in-memory file counts with all its pages, whether or not the rank has them mapped. The writer process's own 20 MB and
-the page cache do not count.
+An in-memory file counts with all its pages, whether or not the rank has them mapped. The page cache does not count,
+and neither do the 20 MB of the process that writes checkpoints in the earlier commit.
 """
 
 from __future__ import annotations
