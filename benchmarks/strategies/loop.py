@@ -10,12 +10,14 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.strategies.launcher import SCRATCH
+from benchmarks.strategies.stand_in import stand_in_for_agent
 from disttrain_contract.env import RunConfig
 from disttrain_contract.strategy import StrategyConfig
 from disttrain_runtime.config import JobIdentity, RankInfo, WorkerConfig
 from disttrain_runtime.distributed.abort import GroupSockets
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.rendezvous import form_group, select_device
+from disttrain_runtime.errors import TrainingStopped
 from disttrain_runtime.rank.heartbeat import Heartbeat
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.rng import RngStream, reseed
@@ -27,7 +29,7 @@ from disttrain_runtime.worker import make_deterministic
 _numbers = count()
 
 
-class StopTraining(Exception):
+class StopTraining(TrainingStopped):
     """Ends a measurement. Every rank must raise it before the same step."""
 
 
@@ -41,7 +43,9 @@ class InstrumentedLoop:
         self.rank_info = RankInfo.from_env(os.environ)
         run = RunConfig(entrypoint="benchmark", seed=seed, strategy=config, buddy_every_steps=buddy_every)
         volume = _folder() if config.privacy is not None else None
-        self.config = WorkerConfig(rank_info=self.rank_info, identity=JobIdentity(), run=run, job_dir=volume)
+        self.config = WorkerConfig(
+            rank_info=self.rank_info, identity=JobIdentity(), run=run, job_dir=volume, report_fd=stand_in_for_agent()
+        )
         reseed(seed, RngStream.BUILD, 0, 0)
         self.task = build()
         self.paused_seconds = 0.0

@@ -77,6 +77,7 @@ def measure(arm: str, blocks: int, checkout: Path = REPOSITORY) -> Sample:
             **os.environ, **make_environment(arm, blocks, directory), "WORLD_SIZE": str(RANKS), "OMP_NUM_THREADS": "1",
             "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port), "GLOO_SOCKET_IFNAME": "lo",
             "CUDA_VISIBLE_DEVICES": "", "PYTHONPATH": f"{REPOSITORY}{os.pathsep}{checkout / 'trainer_image'}",
+            "BENCHMARK_NEEDS_AGENT": "1" if checkout == REPOSITORY else "",
         }  # fmt: skip
         logs = [directory / f"rank-{rank}.log" for rank in range(RANKS)]
         processes = []
