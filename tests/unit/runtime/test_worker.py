@@ -98,9 +98,10 @@ def test_invalid_strategy_is_refused_without_api_server(tmp_path: Path) -> None:
 
 
 def test_failure_before_any_state_has_no_step(tmp_path: Path) -> None:
-    """Otherwise a job that cannot open its volume would be reported to have failed at step -1."""
+    """Otherwise a job that cannot open its volume would be reported to have failed at step 0."""
     (tmp_path / "file").touch()
-    _, (failure,) = run_worker(RunConfig(entrypoint="support.tasks.basic:build"), tmp_path / "file" / "job")
+    _, messages = run_worker(RunConfig(entrypoint="support.tasks.basic:build"), tmp_path / "file" / "job")
+    (failure,) = (message for message in messages if isinstance(message, Failure))
     assert (failure.failure_class, failure.step) == ("Storage", None)
 
 

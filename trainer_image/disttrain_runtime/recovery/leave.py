@@ -78,7 +78,7 @@ class Survivor:
             self._checkpoints.wait()
         # A script may handle any other error.
         if self._call.is_task or isinstance(error, WorkerError) or is_device_failure(error):
-            runtime.report_failure(error, self._steps.step)
+            runtime.report_failure(error, self._steps.step or None)  # It is also 0 until the state has been found.
         if isinstance(error, PeerStoppedError):
             raise TrainingStopped from None
 
