@@ -1,4 +1,4 @@
-"""Tests which outcomes of a rank's checks outlast a process group."""
+"""Tests which outcomes of a rank's checks end a job that requires exact recovery."""
 
 from __future__ import annotations
 
@@ -6,32 +6,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from disttrain_contract.messages import RecoveryReport
 from disttrain_runtime.errors import InexactRecoveryError
-from disttrain_runtime.rank.checks import Check, RecoveryChecks
+from disttrain_runtime.rank.checks import RecoveryChecks
 
 pytestmark = pytest.mark.torch
-
-
-@pytest.mark.parametrize(
-    ("step", "keeps_state", "expected"),
-    [
-        (7, True, RecoveryReport(step=8, not_restored=("ema",), unchecked=("data",))),
-        (7, False, RecoveryReport(step=8)),
-        (0, True, RecoveryReport(step=8)),
-    ],
-)
-def test_survivor_keeps_findings_of_earlier_restore(step: int, keeps_state: bool, expected: RecoveryReport) -> None:
-    reporter = Mock()
-    checks = RecoveryChecks(reporter, require_exact=False)
-    checks.set_restored_step(step)
-    checks.add_passed(Check.WEIGHTS)
-    checks.add_not_restored("ema")
-    checks.add_unchecked("data")
-    checks.reset(keeps_state=keeps_state)
-    checks.set_restored_step(8)
-    checks.publish(Mock(is_rank_zero=True, all_gather_bytes=lambda own: [own]))
-    reporter.report_recovery.assert_called_once_with(expected)
 
 
 def test_require_exact_accepts_unchecked_state() -> None:

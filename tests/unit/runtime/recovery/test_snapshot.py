@@ -80,9 +80,11 @@ def train(ranks, steps):
             rank.optimizer.zero_grad()
             rank.model(torch.full((4,), sum(results[-1]) % 3)).square().sum().backward()
         rows = [rank.state.carried.check_step(world_size=len(ranks)) for rank in ranks]
+        tables = [rank.state.carried.checksums.items() for rank in ranks]
+        differing = {key for table in tables for key, _ in table ^ tables[0]}
         for rank, row in zip(ranks, rows, strict=True):
             rank.optimizer.step()
-            rank.state.carried.set_rows(rows)
+            rank.state.carried.add_comparison(rank.state.carried.checksums, differing)
             rank.state.capture()
             rank.sent = RankState(b"", row, rank.state.carried.pack_constants())
     return results
@@ -228,7 +230,7 @@ def restart(create, advance, directory, damage=lambda rank: None):
     """Train three steps, save, and return a new rank that has loaded the checkpoint."""
     old = Rank(create, advance)
     train([old], 3)
-    old.state.prepare_save(ALONE, at_sync_point=False)(directory)
+    old.state.prepare_save(ALONE, at_sync_point=False)(directory.joinpath)
     new = Rank(create, advance)
     new.load_weights(old)
     damage(new)

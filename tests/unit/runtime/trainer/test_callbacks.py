@@ -98,7 +98,7 @@ def test_changed_extra_state_is_refused() -> None:
         make_strategy(StrategyConfig(), make_plain_task(extra_state={"a": nn.Linear(n, 1)}), CPU) for n in (1, 2)
     )
     with pytest.raises(TaskError, match=r"extra_state\['a'\] does not fit the saved state"):
-        new.load_state_dict(old.state_dict())
+        new.load_state_dict(old.state_dict(), {})
 
 
 def test_unfreezing_in_callback_is_refused() -> None:
