@@ -311,6 +311,11 @@ class StepGate:
         """Let the rank continue."""
         os.close(self._fd)
 
+    def remove(self) -> None:
+        """Let every rank pass that reaches the gate from now on."""
+        self.path.with_suffix(".removed").touch()
+        self.path.with_suffix(".removed").replace(self.path)
+
     def __enter__(self) -> None:
         """Wait for the rank, and keep it paused until the block ends."""
         self.wait_for_rank()
@@ -320,7 +325,7 @@ class StepGate:
 
 
 def wait_for_checkpoint(job_dir: Path, step: int) -> None:
-    """Wait until the checkpoint exists and its writer has released the fence."""
+    """Wait until the checkpoint exists and rank zero has released the fence."""
     deadline = time.monotonic() + DEADLINE
     while not (job_dir / CHECKPOINTS / f"step-{step:08d}" / MANIFEST).exists():
         assert time.monotonic() < deadline

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -11,17 +12,16 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import PeerGoneError
+from disttrain_runtime.recovery.memory.exchange import BuddyExchange
+from disttrain_runtime.recovery.memory.shard_buffer import ShardBuffer
 from disttrain_runtime.strategies import Strategy
 from disttrain_runtime.task import Task
 from support.tasks import basic, parallel
 from support.tasks.basic import wait_at_gate
 
-SENT = 1
-"""How many chunks the source rank sends before it pauses."""
 SEND_GATE = 0
-"""The number of the gate at which it pauses."""
+"""The number of the gate at which the source rank pauses after its first chunk."""
 
 
 def build(
@@ -37,16 +37,23 @@ def build(
     """Build a task in which each of the given ranks pauses once.
 
     `src_rank` pauses while it sends its state. In step n = `trigger_step`, `ahead` pauses at gate n + 1 after its
-    update, and `behind` pauses at gate n before its update and then fails to receive from `dead`.
+    update, and `behind` pauses at gate n after its last send and then fails to receive from `dead`.
     """
     current_rank = int(os.environ["RANK"])
     if current_rank == src_rank:
-        _wrap_call(Group, "start_send", SENT, before=partial(wait_at_gate, gate_dir, SEND_GATE))
+        send, pause = ShardBuffer.send, partial(wait_at_gate, gate_dir, SEND_GATE)
+        ShardBuffer.send = lambda buffer, group, to, _: send(buffer, group, to, pause)  # type: ignore[method-assign,assignment,misc]
     if current_rank == ahead:
         _wrap_call(Strategy, "update", trigger_step, after=partial(wait_at_gate, gate_dir, trigger_step + 1))
     if current_rank == behind:
-        _wrap_call(Strategy, "update", trigger_step, before=partial(_fall_behind, gate_dir, trigger_step, dead))
+        _wrap_call(BuddyExchange, "receive", trigger_step, before=partial(_fall_behind, gate_dir, trigger_step, dead))
     return basic.build(steps=24, norm=False, width=width, gate_dir=gate_dir, rank=rank, trigger_steps=[trigger_step])
+
+
+def build_failing(gate_dir: Path) -> Task:
+    """Build a task in which rank 1 pauses at gate 1, and the loss of rank 0 raises an error in step 13."""
+    task = basic.build(gate_dir=gate_dir, trigger_steps=[1])
+    return replace(task, loss=basic.StepHook(task.loss, 0, [13], basic.raise_value_error))
 
 
 def build_pipeline(trigger_step: int = -1) -> Task:

@@ -12,7 +12,7 @@ pytest.importorskip("torch")
 from dev.ports import allocate_port
 from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import GroupAborted
+from disttrain_contract.messages import Failure
 from support.harness.gloo_ranks import DEADLINE, Ranks, checkpoint_digests, rank_variables
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
@@ -39,11 +39,8 @@ def test_rank_of_another_job_cannot_join_or_disturb_group(tmp_path: Path) -> Non
         wait_for_client(port)
         start_rank(other, 1)
         assert other.wait_for_exit() == [0, 0], other.output(0)
-        stray.wait_for(lambda rank, body: isinstance(body, GroupAborted))
-        (aborted,) = stray.reports.of(GroupAborted)
-        assert aborted.failure.failure_class is FailureClass.NETWORK and not stray.reports.restores, (
-            "it joined no group"
-        )
+        failure = stray.wait_for(lambda rank, body: isinstance(body, Failure))
+        assert failure.failure_class is FailureClass.NETWORK and not stray.reports.restores, "it joined no group"
     with Ranks(tmp_path / "undisturbed", TASK, 2, job_dir=tmp_path / "undisturbed-job") as undisturbed:
         assert undisturbed.wait_for_exit() == [0, 0]
     assert checkpoint_digests(tmp_path / "job", STEPS) == checkpoint_digests(tmp_path / "undisturbed-job", STEPS)

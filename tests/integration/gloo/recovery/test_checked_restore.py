@@ -1,4 +1,4 @@
-"""Tests that the engine compares the live state after every restore, and says what is not exact."""
+"""Tests that a task compares the live state after every restore, and says what is not exact."""
 
 from __future__ import annotations
 

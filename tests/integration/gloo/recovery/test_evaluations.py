@@ -63,6 +63,13 @@ def run_until_failure(folder: Path, config: RunConfig, step: int) -> RankMessage
     return ranks.reports
 
 
+def wait_for_evaluation(ranks: Ranks, trigger: Path) -> None:
+    deadline = time.monotonic() + DEADLINE
+    while not trigger.with_suffix(".awaited").exists():
+        assert time.monotonic() < deadline, ranks.stacks()
+        time.sleep(0.01)
+
+
 def steps_on_volume(job_dir: Path) -> list[int]:
     return sorted(int(p.name.removeprefix("step-")) for p in (job_dir / "checkpoints").iterdir())
 
@@ -118,6 +125,22 @@ def test_new_rank_zero_continues_history(tmp_path: Path, undisturbed: dict[str, 
         assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(0)
     assert ranks.reports.of(Restore)[-1].source == "survivor"
     assert build_history(ranks.reports) == undisturbed
+
+
+def test_kill_in_final_evaluation_loses_no_step_without_volume(
+    tmp_path: Path, undisturbed: dict[str, list[Point]]
+) -> None:
+    trigger = tmp_path / "begun"
+    config = replace(TASK, args=(*TASK.args, f"--eval_wait_file={trigger}"), evaluation=EvaluationConfig())
+    with Ranks(tmp_path / "logs", config, WORLD, supervised=True) as ranks:
+        wait_for_evaluation(ranks, trigger)
+        ranks.kill(0)
+        trigger.touch()
+        ranks.wait_for_abort(1)
+        ranks.restart(incarnation=2)
+        assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(0)
+    assert ranks.reports.restores[-1] == Restore(step=STEPS, source="survivor", is_restarted=True)
+    assert (ranks.reports.progress.step, ranks.reports.progress.metrics["evalLoss"]) == undisturbed["evalLoss"][-1]
 
 
 def test_best_checkpoint_is_retained(tmp_path: Path) -> None:
@@ -221,10 +244,7 @@ def test_sigterm_cancels_evaluation_and_saves(tmp_path: Path) -> None:
         checkpoint=CheckpointConfig(every_steps=100),
     )  # fmt: skip
     with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", supervised=True) as ranks:
-        deadline = time.monotonic() + DEADLINE
-        while not trigger.with_suffix(".awaited").exists():
-            assert time.monotonic() < deadline, ranks.stacks()
-            time.sleep(0.01)
+        wait_for_evaluation(ranks, trigger)
         for rank in range(WORLD):
             ranks.kill(rank, signal.SIGTERM)
         trigger.touch()

@@ -10,7 +10,7 @@ import pytest
 pytest.importorskip("torch")
 
 from disttrain_contract.env import JOB_SECRET
-from disttrain_contract.messages import GroupAborted, Restore
+from disttrain_contract.messages import Failure, Restore
 from support.cases import more
 from support.harness.gloo_ranks import Ranks, StepGate, checkpoint_digests
 from support.scenarios.recovery import STEPS, TASK, WORLD, run_undisturbed
@@ -30,20 +30,19 @@ def test_replacement_with_wrong_secret_gets_no_state(tmp_path: Path, victim: int
         ranks.wait_for_abort(*survivors)
         restores = ranks.reports.restores
 
-        del ranks._env[JOB_SECRET]  # The survivors keep theirs.
         start = ranks._start
-        ranks._start = lambda rank, env: start(rank, env | {JOB_SECRET: "guess"})
+        ranks._start = lambda rank, env: start(rank, env | {JOB_SECRET: "guess" if rank == victim else "secret"})
         ranks.restart(incarnation=2)
         refusals = {}
         while len(refusals) < WORLD:
-            aborted = ranks.wait_for(lambda _, body: isinstance(body, GroupAborted) and body.incarnation == 2)
-            refusals[aborted.failure.rank] = aborted.failure
+            failure = ranks.wait_for(lambda _, body: isinstance(body, Failure))
+            refusals[failure.rank] = failure
         # A survivor that is slower may see only that the other one has left.
         assert any(f"rank {victim} does not have the job's secret" in refusals[rank].message for rank in survivors)
         assert refusals[victim].step is None and ranks.reports.restores == restores
+        assert not any(Path(path).stat().st_blocks for path in ranks._memory[victim].get_paths(1).split(":"))
 
         ranks.kill(victim)
-        ranks._env |= secret
         ranks._start = start
         ranks.restart(incarnation=3)
         assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(0)

@@ -87,25 +87,25 @@ def test_partitioned_rank_zero_rejoins_as_another_rank(tmp_path: Path, network: 
 
     When the partition heals, its connections are reset and it joins the third group as the last rank.
     """
-    gates = StepGate(tmp_path, 7), StepGate(tmp_path, 12)
+    gate = StepGate(tmp_path, 7)
     config = replace(
-        TASK, entrypoint="support.tasks.basic:build_ledger", args=(f"--gate_dir={tmp_path}", "--trigger_steps=[7,12]")
+        TASK, entrypoint="support.tasks.basic:build_ledger", args=(f"--gate_dir={tmp_path}", "--trigger_steps=[7]")
     )
     with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", supervised=True, network=network) as ranks:
-        gates[0].wait_for_rank()
+        gate.wait_for_rank()
         network.partition((0, 1), (0, 2), (1, 0), (2, 0))
-        gates[0].open()
+        gate.open()
         ranks.restart(incarnation=2, members=(1, 2))
-        gates[1].wait_for_rank()  # They have trained in the meantime.
+        gate.wait_for_rank()  # They have trained in the meantime.
         network.partition()
         ranks.wait_for_abort(0)
         ranks.announce_incarnation(incarnation=3)
-        gates[1].open()
+        gate.open()
         ranks.restart(incarnation=3, members=(1, 2, 0))
         assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(1)
     none, second, third = ranks.reports.restores
     assert (none.source, second) == ("none", Restore(step=7, source="survivor", is_restarted=True))
-    assert third.source == "survivor" and third.step in (11, 12)  # The gate counts step 7 twice if it was repeated.
+    assert third.source == "survivor" and third.step in (14, 15, 16)
     assert [(c.step, c.incarnation) for c in ranks.reports.checkpoints] == [(18, 3)]
     seen = load_file(tmp_path / "job" / "checkpoints" / "step-00000018" / "model.safetensors")["seen"]
     assert abs(seen - expected_ledger(44, 8, 18).numpy()).max() < 1e-5

@@ -13,7 +13,7 @@ import pytest
 pytest.importorskip("torch")
 
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import GroupAborted
+from disttrain_contract.messages import Failure
 from support.harness.gloo_ranks import Ranks, checkpoint_digests
 from support.scenarios.recovery import STEPS, TASK, WORLD, run_undisturbed
 
@@ -56,7 +56,7 @@ def foreign_server(behavior: Callable[[socket.socket], None]) -> Iterator[int]:
 def test_port_conflict_is_reported_and_next_group_forms(
     tmp_path: Path, behavior: Callable[[socket.socket], None]
 ) -> None:
-    """Rank 0 reports that it cannot listen. The others retry until they get the next group's address."""
+    """Rank 0 reports that it cannot listen. The others retry until the next group is announced."""
     with (
         foreign_server(behavior) as port,
         Ranks(
@@ -68,10 +68,9 @@ def test_port_conflict_is_reported_and_next_group_forms(
             env={"MASTER_PORT": str(port)},
         ) as ranks,
     ):
-        ranks.wait_for_abort(0)
-        (aborted,) = ranks.reports.of(GroupAborted, 0)
-        assert aborted.failure.failure_class is FailureClass.NETWORK
-        assert "address already in use" in aborted.failure.message.lower() and str(port) in aborted.failure.message
+        failure = ranks.wait_for(lambda rank, body: rank == 0 and isinstance(body, Failure))
+        assert failure.failure_class is FailureClass.NETWORK
+        assert "address already in use" in failure.message.lower() and str(port) in failure.message
         ranks.restart(incarnation=2)
         assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(1)
     assert checkpoint_digests(tmp_path / "job", STEPS) == run_undisturbed(tmp_path)

@@ -11,7 +11,7 @@ import pytest
 pytest.importorskip("torch")
 
 from disttrain_contract.env import CheckpointConfig, RunConfig
-from disttrain_contract.messages import Checkpoint, CheckpointProblem, Restore
+from disttrain_contract.messages import Checkpoint, CheckpointProblem, Failure, Restore
 from support.harness.gloo_ranks import Ranks, StepGate, checkpoint_digests
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
@@ -61,7 +61,7 @@ def test_resume_after_kill_is_bit_identical(tmp_path: Path, undisturbed: dict[st
 
 
 def test_sigterm_loses_no_step_and_resumes_bit_identically(tmp_path: Path, undisturbed: dict[str, str]) -> None:
-    """The signaled rank exits with 143 and reports nothing. The others name it as the cause.
+    """The signaled rank exits with 143 and reports no failure. The others name it as the cause.
 
     Control flags are exchanged before a short step, but after it if the machine stalls for seconds.
     """
@@ -69,7 +69,7 @@ def test_sigterm_loses_no_step_and_resumes_bit_identically(tmp_path: Path, undis
     assert ranks.exit_codes == [143, 143, 143]
     saved = ranks.reports.checkpoints[-1].step
     assert saved in (14, 15), "the current step completes, and possibly the next one"
-    assert ranks.reports.of(object, rank=1) == []
+    assert ranks.reports.of(Failure, rank=1) == []
     assert "rank 1 was asked to stop" in ranks.reports.failure(2).message
     assert ranks.reports.failure(0).failure_class == "Network"
     reports = finish(tmp_path, tmp_path / "job", incarnation=2).reports
@@ -100,7 +100,6 @@ def test_checkpoint_loads_with_another_world_size(tmp_path: Path) -> None:
     saved = interrupt(tmp_path, signal.SIGTERM, fault_step=13).reports.checkpoints[-1].step
     assert finish(tmp_path, tmp_path / "job", incarnation=2, world=2).reports.restores[0].step == saved
     assert set(checkpoint_digests(tmp_path / "job", STEPS)) == {
-        "disttrain_record.safetensors",
         "structure.json",
         "model.safetensors",
         "optimizer.safetensors",

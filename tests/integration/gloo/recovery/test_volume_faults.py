@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import shutil
-import signal
 import subprocess
 import tempfile
 from collections.abc import Callable, Iterator
@@ -18,7 +17,7 @@ pytest.importorskip("torch")
 
 from disttrain_contract.messages import CheckpointProblem, Restore
 from support.cases import more
-from support.harness.gloo_ranks import USER, Ranks, StepGate, find_writers, wait_for_writer
+from support.harness.gloo_ranks import USER, Ranks, StepGate
 from support.scenarios.recovery import VOLUME_TASK
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
@@ -114,12 +113,12 @@ def quota_disk(tmp_path: Path) -> Iterator[SmallDisk]:
 
 @contextmanager
 def start_with_gates(
-    folder: Path, job_dir: Path, *steps: int, reconfigurable: bool = False
+    folder: Path, job_dir: Path, *steps: int, supervised: bool = False
 ) -> Iterator[tuple[Ranks, list[StepGate]]]:
     """Start two ranks that pause at each of these steps until the test opens its gate."""
     gates = [StepGate(folder, step=step) for step in steps]
     config = replace(VOLUME_TASK, args=(*VOLUME_TASK.args, f"--gate_dir={folder}", f"--trigger_steps={list(steps)}"))
-    with Ranks(folder / "logs", config, 2, job_dir=job_dir, supervised=reconfigurable) as ranks:
+    with Ranks(folder / "logs", config, 2, job_dir=job_dir, supervised=supervised) as ranks:
         yield ranks, gates
 
 
@@ -150,18 +149,19 @@ def test_saving_resumes_after_disk_was_full(
 @pytest.mark.more
 @pytest.mark.parametrize("trouble", ["full", "read-only"])
 def test_new_rank_zero_continues_on_unwritable_volume(tmp_path: Path, disk: SmallDisk, trouble: str) -> None:
-    with start_with_gates(tmp_path, disk.path / "job", 7, 9, 12, supervised=True) as (ranks, (bad, death, good)):
-        with bad:
+    with start_with_gates(tmp_path, disk.path / "job", 7, 9, supervised=True) as (ranks, (gate, death)):
+        with gate:
             disk.fill() if trouble == "full" else disk.read_only()
         with death:
             ranks.kill(0)
+        death.remove()
         ranks.wait_for_abort(1)
         ranks.restart(incarnation=2)
-        with good:
+        with gate:  # The new processes are in step 16.
             disk.make_room() if trouble == "full" else disk.writable()
         assert ranks.wait_for_exit() == [0, 0], ranks.output()
     assert ranks.reports.restores[-1] == Restore(step=9, source="survivor", is_restarted=True)
-    assert [c.step for c in ranks.reports.checkpoints] == [5, 15, 20, 24]
+    assert [c.step for c in ranks.reports.checkpoints] == [5, 20, 24]
     assert ranks.reports.checkpoints[-1].incarnation == 2
 
 
@@ -176,18 +176,6 @@ def test_exhausted_quota_is_reported(tmp_path: Path, quota_disk: SmallDisk) -> N
     (problem,) = ranks.reports.of(CheckpointProblem)
     assert (problem.step, problem.reason) == (10, "DiskFull")
     assert "the quota of the checkpoint volume is used up" in problem.message
-    assert [c.step for c in ranks.reports.checkpoints] == [5, 15, 20, 24]
-
-
-def test_training_survives_killed_writer(tmp_path: Path) -> None:
-    """One save is lost, as after an OOM kill, and a new process writes the next one."""
-    with start_with_gates(tmp_path, tmp_path / "job", 7) as (ranks, (gate,)):
-        with gate:
-            assert find_writers(ranks.processes[1].pid) == [], "only rank 0 has a writer"
-            os.kill(wait_for_writer(ranks.processes[0].pid), signal.SIGKILL)
-        assert ranks.wait_for_exit() == [0, 0], ranks.output()
-    (problem,) = ranks.reports.of(CheckpointProblem)
-    assert (problem.step, problem.reason) == (10, "WriterDied")
     assert [c.step for c in ranks.reports.checkpoints] == [5, 15, 20, 24]
 
 

@@ -16,8 +16,8 @@ import pytest
 pytest.importorskip("torch")
 
 from disttrain_contract.env import CheckpointConfig
-from disttrain_contract.messages import Restore
 from support.harness.gloo_ranks import DEADLINE, Ranks, StepGate, wait_for_checkpoint
+from support.scenarios.jobs import list_restores
 from support.scenarios.recovery import VOLUME_TASK
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
@@ -80,7 +80,7 @@ def freeze_during_training(folder: Path, disk: HangingDisk, *later: int) -> Iter
     with Ranks(folder / "logs", config, 2, job_dir=disk.path / "job", supervised=True) as ranks:
         try:
             with gate:
-                # Otherwise the writer would block while it holds the fence, and rank 0 behind it.
+                # Otherwise that save could block, and rank 0 could not exit.
                 wait_for_checkpoint(disk.path / "job", 5)
                 disk.freeze()
             yield ranks
@@ -102,40 +102,26 @@ def test_saving_resumes_after_volume_hung(tmp_path: Path, disk: HangingDisk) -> 
 
 
 @pytest.mark.more
-def test_group_recovers_after_unkillable_rank_dies(tmp_path: Path, disk: HangingDisk) -> None:
-    second = StepGate(tmp_path, step=9)
-    with freeze_during_training(tmp_path, disk, 8, 9) as ranks:
-        with StepGate(tmp_path, step=8):
-            ranks.restart(incarnation=2)
-        second.wait_for_rank()
-        wait_until_blocked(ranks)  # Rank 0 claims the volume for the new incarnation.
-        rank = ranks.processes[0]
-        os.kill(rank.pid, signal.SIGKILL)
-        rank.join(0.3)
-        assert rank.is_alive() and "D" in states(rank.pid), "killed, and not dead"
-        disk.thaw()
-        rank.join(DEADLINE)
-        second.open()
-        ranks.restart(incarnation=3)
-        assert ranks.wait_for_exit() == [0, 0], ranks.output(1)
-    assert ranks.reports.restores[-1] == Restore(step=9, source="survivor", is_restarted=True)
-    assert [c.step for c in ranks.reports.checkpoints][-1] == 24
-    assert list(ranks.reports.training_metrics) == list(range(1, 25))
-
-
-@pytest.mark.more
 def test_recovery_does_not_wait_for_hanging_volume(tmp_path: Path, disk: HangingDisk) -> None:
+    """The next rank 0 trains while its claim is blocked, and then dies only when the volume returns."""
     second = StepGate(tmp_path, step=9)
     with freeze_during_training(tmp_path, disk, 9) as ranks:
         with second:
             ranks.kill(1)
+        second.remove()
         ranks.wait_for_abort(0)
         ranks.restart(incarnation=2)
-        with StepGate(tmp_path, step=7):  # The replacement has taken seven steps.
+        with (gate := StepGate(tmp_path, step=7)):
+            wait_until_blocked(ranks)
+            rank = ranks.processes[0]
+            os.kill(rank.pid, signal.SIGKILL)
+            rank.join(0.3)
+            assert rank.is_alive() and "D" in states(rank.pid), "killed, and not dead"
             disk.thaw()
-        with second:
-            pass
-        assert ranks.wait_for_exit() == [0, 0], ranks.output(0)
-    assert ranks.reports.restores[-1].source == "survivor"
+            rank.join(DEADLINE)
+        gate.remove()
+        ranks.restart(incarnation=3)
+        assert ranks.wait_for_exit() == [0, 0], ranks.output(1)
+    assert list_restores(ranks)[1:] == [(9, "survivor"), (16, "survivor")]
     assert [c.step for c in ranks.reports.checkpoints][-1] == 24
     assert list(ranks.reports.training_metrics) == list(range(1, 25))

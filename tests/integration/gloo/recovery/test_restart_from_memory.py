@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import re
+import shutil
 import signal
-import time
 from dataclasses import replace
 from pathlib import Path
 
@@ -13,13 +14,15 @@ pytest.importorskip("torch")
 
 from safetensors.numpy import load_file
 
-from disttrain_contract.env import RunConfig
+from dev.overlays import ensure_overlay
+from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import GroupAborted, Restore
+from disttrain_contract.messages import GroupAborted, RecoveryReport, Restore
 from disttrain_contract.strategy import StrategyConfig
 from support.cases import more
 from support.harness.gloo_ranks import Ranks, StepGate, checkpoint_digests
 from support.scenarios.basic import expected_ledger
+from support.scenarios.jobs import list_restores, run_job, with_gates
 from support.scenarios.recovery import STEPS, TASK, WORLD, run_undisturbed
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
@@ -31,7 +34,7 @@ PLAIN = ("--norm=false",)
 def start_paused(folder: Path, pause_step: int, rank: int = 1, config: RunConfig = TASK) -> tuple[Ranks, StepGate]:
     """Start a group and pause `rank` in step `pause_step`, where the others then wait for it.
 
-    The step should be late enough that a replacement, which counts its own steps, does not reach the gate again.
+    The step should be late enough that the next processes, which count their own steps, do not reach the gate again.
     """
     gate = StepGate(folder, pause_step)
     config = replace(
@@ -62,6 +65,8 @@ def test_killed_rank_loses_no_step_and_changes_no_bit(tmp_path: Path, victim: in
         ranks.wait_for_abort(*({0, 1, 2} - {victim}))
         ranks.restart(incarnation=2)
         assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(0)
+    failures = {(body.failure.failure_class, body.failure.step) for body in ranks.reports.of(GroupAborted)}
+    assert failures == {(FailureClass.NETWORK, 13)}
     assert ranks.reports.restores[-1] == Restore(step=13, source="survivor", is_restarted=True)
     assert checkpoint_digests(tmp_path / "job", STEPS) == run_undisturbed(tmp_path, config)
 
@@ -87,21 +92,29 @@ def test_kill_between_microbatches_changes_no_bit(tmp_path: Path) -> None:
 
 
 @pytest.mark.more
-def test_survivors_keep_process_and_report_network_failure(tmp_path: Path) -> None:
-    ranks, _ = start_paused(tmp_path, pause_step=15)
-    with ranks:
-        pids = [process.pid for process in ranks.processes]
-        ranks.kill(1)
-        ranks.wait_for_abort(0, 2)
-        assert {h.failure.failure_class for h in ranks.reports.of(GroupAborted)} == {FailureClass.NETWORK}
-        assert {h.failure.step for h in ranks.reports.of(GroupAborted)} == {15}
-        ranks.restart(incarnation=2)
-        assert ranks.wait_for_exit() == [0] * WORLD
-        assert [p.pid for p in ranks.processes][::2] == pids[::2] and ranks.processes[1].pid != pids[1]
+def test_quantized_moments_survive_kill_and_checkpoint(tmp_path: Path) -> None:
+    """With float32 in place of torchao's 8-bit moments, the weights would differ from the next step on."""
+    config = RunConfig(
+        entrypoint="support.tasks.quantized:build",
+        args=(f"--overlay={ensure_overlay('optimizers')}",),
+        checkpoint=CheckpointConfig(every_steps=10, asynchronous=False),
+    )
+    expected = run_undisturbed(tmp_path, config)
+    ranks, _ = start_paused(tmp_path, pause_step=13, config=config)
+    lose_rank_1(ranks)
+    assert checkpoint_digests(tmp_path / "job", STEPS) == expected
+    shutil.rmtree(tmp_path / "job" / "checkpoints" / f"step-{STEPS:08d}")
+    again = run_job(tmp_path, "job", config, WORLD, incarnation=3)
+    assert checkpoint_digests(tmp_path / "job", STEPS) == expected
+    assert list_restores(ranks) + list_restores(again) == [(0, "none"), (13, "survivor"), (20, "volume")]
+    for each in (ranks, again):
+        report = each.reports.of(RecoveryReport)[-1]
+        assert "optimizer state" in report.checked and not report.not_restored
+        assert set(re.findall(r"moments: (\w+)", each.output(1))) == {"OptimState8bit"}
 
 
 @pytest.mark.more
-def test_reconfigure_ends_wait_for_stopped_rank(tmp_path: Path) -> None:
+def test_new_incarnation_ends_wait_for_stopped_rank(tmp_path: Path) -> None:
     """A stopped process keeps its connections, so the others would wait for the 30-minute timeout."""
     ranks, _ = start_paused(tmp_path, pause_step=14)
     with ranks:
@@ -129,10 +142,12 @@ def test_three_deaths_in_a_row(tmp_path: Path) -> None:
         ranks.kill(1)
         ranks.restart(incarnation=3)
         ranks.wait_for(lambda _, body: isinstance(body, Restore) and body.source == "survivor")
-        with early:  # The replacement counts its own steps.
+        with early:
             ranks.kill(2)
+        early.remove()
         ranks.restart(incarnation=4)
         assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(0)
+    assert list_restores(ranks)[1:] == [(14, "survivor"), (17, "survivor")]
     assert checkpoint_digests(tmp_path / "job", STEPS) == run_undisturbed(tmp_path)
 
 
@@ -160,7 +175,7 @@ def test_sigterm_between_groups_saves_checkpoint(tmp_path: Path) -> None:
 
 
 @pytest.mark.more
-def test_sigterm_after_death_of_rank_zero_saves_emergency_checkpoint(tmp_path: Path) -> None:
+def test_sigterm_after_death_of_rank_zero_saves_checkpoint(tmp_path: Path) -> None:
     """None of the survivors has saved a checkpoint before."""
     config = replace(TASK, args=(*TASK.args, *PLAIN))
     ranks, _ = start_paused(tmp_path, pause_step=11, rank=0, config=config)
@@ -179,26 +194,21 @@ def test_sigterm_after_death_of_rank_zero_saves_emergency_checkpoint(tmp_path: P
 
 @pytest.mark.more
 def test_sigterm_after_recovery_saves_checkpoint(tmp_path: Path) -> None:
-    """The control thread keeps polling after the first message, and must not abort the group that has to save."""
-    config = replace(TASK, args=(*TASK.args, f"--gate_dir={tmp_path}", "--trigger_steps=[9,15]", "--rank=0"))
-    first, slow = StepGate(tmp_path, 9), StepGate(tmp_path, 15)
-    with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", supervised=True) as ranks:
-        first.wait_for_rank()
+    ranks, gate = start_paused(tmp_path, pause_step=9)
+    with ranks:
         ranks.kill(1)
-        first.open()
-        ranks.wait_for_abort(0, 2)
+        gate.open()
         ranks.restart(incarnation=2)
-        with slow:  # This is the 16th call of the loss, in step 14, because the 10th was repeated.
+        with gate:
             for rank in range(WORLD):
                 ranks.kill(rank, signal.SIGTERM)
-            time.sleep(1)  # This lets the control thread poll several times.
         assert ranks.wait_for_exit() == [143] * WORLD, ranks.output(0)
-    assert ranks.reports.checkpoints[-1].step >= 14
+    assert ranks.reports.checkpoints[-1].step in (19, 20)
 
 
 @pytest.mark.more
 def test_peer_death_after_sigterm_saves_checkpoint(tmp_path: Path) -> None:
-    ranks, gate = start_paused(tmp_path, pause_step=11)
+    ranks, _ = start_paused(tmp_path, pause_step=11)
     with ranks:
         for rank in (0, 2):
             ranks.kill(rank, signal.SIGTERM)
@@ -210,20 +220,32 @@ def test_peer_death_after_sigterm_saves_checkpoint(tmp_path: Path) -> None:
 def test_shrinking_and_growing_uses_each_sample_once(tmp_path: Path) -> None:
     """Rank 2 is not replaced for a while, so two ranks share the same global batches."""
     config = replace(
-        TASK, entrypoint="support.tasks.basic:build_ledger", args=(f"--gate_dir={tmp_path}", "--trigger_steps=[7,12]")
+        TASK, entrypoint="support.tasks.basic:build_ledger", args=(f"--gate_dir={tmp_path}", "--trigger_steps=[7]")
     )
-    gates = StepGate(tmp_path, 7), StepGate(tmp_path, 12)
+    gate = StepGate(tmp_path, 7)
     with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", supervised=True) as ranks:
-        gates[0].wait_for_rank()
-        ranks.kill(2)
-        gates[0].open()
+        with gate:
+            ranks.kill(2)
         ranks.wait_for_abort(0, 1)
         ranks.restart(incarnation=2, world=2)
-        gates[1].wait_for_rank()
-        ranks.announce_incarnation(incarnation=3)
-        gates[1].open()
+        with gate:
+            ranks.announce_incarnation(incarnation=3)
         ranks.restart(incarnation=3, world=3)
         assert ranks.wait_for_exit() == [0] * 3, ranks.output(0)
-    assert [r.source for r in ranks.reports.restores] == ["none", "survivor", "survivor"]
+    assert list_restores(ranks)[1:] in ([(7, "survivor"), (step, "survivor")] for step in (14, 15, 16))
     seen = load_file(tmp_path / "job" / "checkpoints" / "step-00000018" / "model.safetensors")["seen"]
     assert abs(seen - expected_ledger(44, 8, 18).numpy()).max() < 1e-5
+
+
+def test_single_rank_grows_without_volume(tmp_path: Path) -> None:
+    """Without noise and dropout, the result does not depend on the number of ranks."""
+    config = replace(TASK, args=(*TASK.args, *PLAIN, "--noise=0", "--dropout=0"), elastic=True)
+    gate = StepGate(tmp_path, 13)
+    with Ranks(tmp_path / "logs", with_gates(config, tmp_path, [13], rank=0), 1, supervised=True) as ranks:
+        with gate:
+            ranks.announce_incarnation(incarnation=2)
+        ranks.restart(incarnation=2, world=2)
+        assert ranks.wait_for_exit() == [0, 0], ranks.output(0)
+    assert list_restores(ranks)[-1] in ((step, "survivor") for step in (13, 14, 15))
+    expected = run_job(tmp_path, "undisturbed", config, 1).reports.progress.metrics["evalLoss"]
+    assert ranks.reports.progress.metrics["evalLoss"] == pytest.approx(expected, rel=1e-4)

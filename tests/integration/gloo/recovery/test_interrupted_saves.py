@@ -1,0 +1,73 @@
+"""Tests failures while a save cannot finish, because the test holds the lock of the fence."""
+
+from __future__ import annotations
+
+import signal
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+pytest.importorskip("torch")
+
+from disttrain_contract.env import CheckpointConfig, RunConfig
+from disttrain_contract.failures import FailureClass
+from disttrain_contract.messages import Checkpoint, CheckpointProblem, Failure
+from disttrain_runtime.checkpoint.fence import LOCK, file_lock
+from disttrain_runtime.checkpoint.volume import Volume
+from support.cases import more
+from support.harness.gloo_ranks import DEADLINE, Ranks, StepGate, checkpoint_digests
+from support.scenarios.jobs import list_restores, with_args, with_gates
+from support.scenarios.recovery import STEPS, TASK, WORLD, run_undisturbed
+
+pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+
+SAVING = replace(with_args(TASK, "--norm=false"), checkpoint=CheckpointConfig(every_steps=10, asynchronous=True))
+
+
+@contextmanager
+def block_saves(folder: Path, config: RunConfig) -> Iterator[tuple[Ranks, StepGate, ExitStack]]:
+    """Start a job, and take the lock at its gate 1. Closing the stack releases the lock."""
+    gate = StepGate(folder, 1)
+    with Ranks(folder / "logs", config, WORLD, job_dir=folder / "job", supervised=True) as ranks, ExitStack() as lock:
+        with gate:
+            lock.enter_context(file_lock(folder / "job" / LOCK))
+        yield ranks, gate, lock
+
+
+@pytest.mark.parametrize(("victim", "number"), [(1, signal.SIGKILL), *more((0, signal.SIGKILL), (1, signal.SIGTERM))])
+def test_next_group_repeats_interrupted_save(tmp_path: Path, victim: int, number: int) -> None:
+    """The group trains on and recovers while the save of step 10 waits. The next one does not wait for step 20."""
+    dying, volume = StepGate(tmp_path, 13), Volume(tmp_path / "job")
+    with block_saves(tmp_path, with_gates(SAVING, tmp_path, [1, 13], rank=1)) as (ranks, gate, lock):
+        with dying:
+            ranks.kill(victim, number)
+        ranks.wait_for_abort(*({0, 1, 2} - {victim}))
+        ranks.restart(incarnation=2)
+        with gate:
+            assert volume.list_drafts() and not volume.steps()
+            lock.close()
+            deadline = time.monotonic() + DEADLINE
+            while volume.list_drafts():
+                assert time.monotonic() < deadline, "the draft of the first group was not deleted"
+                time.sleep(0.01)
+        assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(0)
+    steps = (13,) if number == signal.SIGKILL else (14, 15)
+    assert list_restores(ranks)[-1] in ((step, "survivor") for step in steps)
+    assert ranks.reports.of(CheckpointProblem) == []
+    assert {c.incarnation for c in ranks.reports.checkpoints} == {2} and ranks.reports.checkpoints[0].step < 20
+    assert checkpoint_digests(tmp_path / "job", STEPS) == run_undisturbed(tmp_path, SAVING)
+
+
+@pytest.mark.more
+def test_error_is_reported_before_save_ends(tmp_path: Path) -> None:
+    config = replace(SAVING, entrypoint="support.tasks.interrupted:build_failing", args=(f"--gate_dir={tmp_path}",))
+    with block_saves(tmp_path, config) as (ranks, _, lock):
+        failure = ranks.wait_for(lambda rank, body: rank == 0 and isinstance(body, Failure))
+        assert (failure.failure_class, failure.step) == (FailureClass.CODE, 13)
+        ranks.wait_for_abort(1, 2)
+        lock.close()
+        ranks.wait_for(lambda _, body: isinstance(body, Checkpoint) and body.step == 10)
