@@ -74,8 +74,9 @@ class Survivor:
             raise TrainingStopped from None
         if runtime.stop_requested and is_peer_failure(error):
             raise TrainingStopped from None  # A peer was asked to stop too, and exited first.
-        with suppress(Exception):
-            self._checkpoints.wait()
+        if not self._call.is_task:  # A task's save may have only begun, or hang, and its peers must not wait for that.
+            with suppress(Exception):
+                self._checkpoints.wait()
         # A script may handle any other error.
         if self._call.is_task or isinstance(error, WorkerError) or is_device_failure(error):
             runtime.report_failure(error, self._steps.step or None)  # It is also 0 until the state has been found.

@@ -75,9 +75,15 @@ class TaskSaver:
             logger.warning("the volume is busy, so the best evaluation so far (step %d) has no checkpoint", step)
 
     def save_before_stop(self) -> None:
-        """Save before the group ends. A volume that hangs leaves half of the grace period for the survivors."""
+        """Save before the group ends. A volume that hangs leaves half of the grace period for the survivors.
+
+        A survivor that has the whole state does not wait for an earlier save, because it could still save alone.
+        """
         saver = self._session.saver
-        if self.save(self._runtime.config.run.grace_seconds / 2) and saver.has_shards:
+        runtime = self._runtime
+        is_whole = not (self._strategy.is_sharded or self._strategy.has_rank_local_state)
+        is_kept = is_whole and self._session.protection.waits_for_restart and not runtime.stop_requested
+        if self.save(0 if is_kept else runtime.config.run.grace_seconds / 2) and saver.has_shards:
             saver.wait()
 
     def save_result(self) -> None:
