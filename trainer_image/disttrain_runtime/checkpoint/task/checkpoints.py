@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import asdict, replace
@@ -67,7 +68,12 @@ class TaskCheckpoints(CheckpointManager):
 
     @override
     def is_due(self, step: int) -> bool:
-        return super().is_due(step) and not self.is_committing  # A slow disk lengthens the interval, and not the step.
+        is_busy = self.is_committing
+        last = self._store.last_save
+        if not is_busy and math.isinf(last.at) and self._known_steps is not None:
+            # The restart may have interrupted a save, so the interval counts from what the volume really has.
+            self._store.last_save = replace(last, step=max((s for s in self._known_steps if s < step), default=0))
+        return super().is_due(step) and not is_busy  # A slow disk lengthens the interval, and not the step.
 
     @override
     def _find_starting_point(self, fence: Fence, named: Path | None) -> tuple[StartingPoint, Restore]:
