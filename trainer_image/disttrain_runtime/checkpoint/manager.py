@@ -356,7 +356,8 @@ class CheckpointManager(ABC):
         """Start writing this rank's files into a draft, in the background thread. The result raises OSError."""
 
         def write() -> list[FileEntry]:
-            draft.mkdir(parents=True, exist_ok=True)
+            # A volume that was detached leaves an empty folder, which must not be taken for it.
+            draft.mkdir(parents=self._store.is_remote_only, exist_ok=True)
             return [self._writer.write(draft, name, file) for name, file in files.items()]
 
         return self._executor.submit(write)
