@@ -50,6 +50,7 @@ class StateRecord:
         weights: The checksums of the parameters and persistent buffers, other than those in `export`.
         optimizer: The checksums of the optimizers' state, by parameter.
         client: The checksums of the result of `StateRoots.read_state`.
+        is_client_plain: Whether that has no tensor subclass, which a client converts, so that no source is exact.
         layout: What the checksums depend on: the type of device and, for a sharded model, the number of ranks.
         are_replicas_equal: Whether all ranks had the same parameters.
         are_optimizers_equal: See `CheckedState`.
@@ -60,6 +61,7 @@ class StateRecord:
     weights: dict[str, str]
     optimizer: dict[str, str]
     client: dict[str, str] = field(default_factory=dict)
+    is_client_plain: bool = True
     layout: str
     job_uid: str
     are_replicas_equal: bool
@@ -172,11 +174,13 @@ class CheckedState:
         tracker = self.carried.tracker
         carried = {id(tracker.get_value(key)) for key in export.entries} if tracker is not None else set()
         weights = {name: tensor for name, tensor in self._roots.list_weights().items() if id(tensor) not in carried}
+        client = self._roots.read_state() if with_client else {}
         return StateRecord(
             export=export,
             weights=_checksum_values(weights),
             optimizer=self._checksum_optimizers(),
-            client=digest_state(self._roots.read_state()) if with_client else {},
+            client=digest_state(client),
+            is_client_plain=all(type(x.detach()) is Tensor for x in tree_leaves(client) if isinstance(x, Tensor)),
             layout=self._layout,
             job_uid=self._job_uid,
             are_replicas_equal=self.are_replicas_equal,
@@ -243,6 +247,8 @@ class CheckedState:
         self._load_record(record, replace(record.export, checksums={}) if is_resized else record.export)
         self._check_weights(record, base)
         is_optimizer_equal = self._check_client(record, allows_changes=False)
+        if not is_optimizer_equal and can_refuse and record.is_client_plain and not is_resized:
+            raise StateMismatchError("the optimizer state differs after loading")
         if names := find_differences(record.optimizer, self._checksum_optimizers()):
             problem = f"the optimizer state of {summarize_names(names)}"
             if can_refuse and not base.export.not_restored:
