@@ -104,7 +104,8 @@ class StepHook:
     def __call__(self, outputs: Any, targets: Any) -> Tensor:
         if self.next <= 0:  # A spare learns its rank after the warm-up.
             self.is_selected = os.environ.get("RANK") == self.rank
-        if self.next in self.steps and self.is_selected:
+        is_dry_run = not self.next and not torch.is_grad_enabled()
+        if self.next in self.steps and self.is_selected and not is_dry_run:
             self.action(self.next)
         self.next += torch.is_grad_enabled()
         return self.loss(outputs, targets)

@@ -44,4 +44,17 @@ def build(
         layer.register_state_dict_post_hook(round_bias)
     elif fault == "load":
         layer.register_load_state_dict_pre_hook(round_bias)
+    elif fault == "weights":  # A sharded load calls only the optimizer's hook, and any other only the model's.
+        layer.register_buffer("calls", torch.zeros(()))
+        layer.register_forward_hook(_count_call)
+        layer.register_load_state_dict_post_hook(_damage_late_weights)
     return replace(task, optimizer=make_optimizer)
+
+
+def _count_call(layer: nn.Module, *_: Any) -> None:
+    layer.get_buffer("calls").add_(layer.training)
+
+
+def _damage_late_weights(layer: nn.Module, *_: Any) -> None:
+    if torch.distributed.get_rank() == 1 and layer.get_buffer("calls") > 4:
+        layer.get_parameter("weight").detach().zero_()

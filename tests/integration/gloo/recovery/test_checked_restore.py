@@ -43,7 +43,7 @@ def test_restart_skips_checkpoint_that_one_rank_loads_wrongly(tmp_path: Path, st
     reports = run_job(tmp_path, "job", config, 2, incarnation=3).reports
     (restore,) = reports.restores
     assert restore.step == 4
-    assert restore.skipped[0].startswith("step 8: it was rejected after loading: the values of model.")
+    assert restore.skipped[0].startswith("step 8: it was rejected after loading") and "0.weight" in restore.skipped[0]
     report = reports.of(RecoveryReport)[-1]
     assert {"weights and buffers", "optimizer state"} <= set(report.checked)
     assert not report.not_restored
@@ -52,7 +52,8 @@ def test_restart_skips_checkpoint_that_one_rank_loads_wrongly(tmp_path: Path, st
 
 @pytest.mark.more
 def test_optimizer_state_that_a_checkpoint_does_not_restore_is_reported(tmp_path: Path) -> None:
-    config = with_args(LOSSY, "--fault=optimizer")
+    """The model is sharded, because only then does a load call the optimizer's faulty `load_state_dict`."""
+    config = replace(with_args(LOSSY, "--fault=optimizer"), strategy=SHARDED)
     run_job(tmp_path, "job", config, 2)
     report = run_job(tmp_path, "job", config, 2, incarnation=2).reports.of(RecoveryReport)[-1]
     assert "optimizer state" not in report.checked
@@ -72,7 +73,7 @@ def test_job_fails_if_no_checkpoint_restores_the_weights(tmp_path: Path, fault: 
 
 @pytest.mark.parametrize(
     ("fault", "strategy", "words"),
-    [("load", REPLICATED, "0.bias"), *more(("save", REPLICATED, "0.bias"), ("optimizer", SHARDED, "from a buddy"))],
+    [("load", REPLICATED, "0.bias"), *more(("save", REPLICATED, "0.bias"), ("optimizer", SHARDED, "optimizer state"))],
 )
 def test_replacement_refuses_wrong_state(tmp_path: Path, fault: str, strategy: StrategyConfig, words: str) -> None:
     ranks, gate = start_paused(tmp_path, replace(with_args(LOSSY, f"--fault={fault}"), strategy=strategy), 2, 6)
@@ -93,7 +94,7 @@ def test_replacement_refuses_wrong_state(tmp_path: Path, fault: str, strategy: S
             (SHARDED, 0, 2, "", ""),
             (REPLICATED, 0, 2, "", ""),
             (REPLICATED, 1, 1, "the number of ranks, which was 2 and is 1", ""),
-            (SHARDED, 1, 3, "the number of ranks, which was 2 and is 3", ""),
+            (SHARDED, 1, 3, "the number of ranks, which was 2 and is 3", "another layout"),
             (StrategyConfig(synchronization=Synchronization(method="roundRobin")), 1, 2, "own optimizer state", ""),
             (
                 StrategyConfig(synchronization=Synchronization(method="parameterServer", max_staleness=2)),
@@ -115,7 +116,7 @@ def test_report_names_what_is_not_exact(
         ranks.restart(incarnation=2, world=world)
         assert ranks.wait_for_exit()[:world] == [0] * world, ranks.output(0)
     report = ranks.reports.of(RecoveryReport)[-1]
-    assert "weights and buffers" in report.checked
+    assert ("weights and buffers" in report.checked) == (unchecked != "another layout")
     assert unchecked in "; ".join(report.unchecked)
     assert not_restored in "; ".join(report.not_restored)
     assert bool(not_restored) == bool(report.not_restored)

@@ -115,8 +115,9 @@ def test_missing_evaluation_is_repeated_after_restart(tmp_path: Path, undisturbe
 
 @pytest.mark.more
 def test_new_rank_zero_continues_history(tmp_path: Path, undisturbed: dict[str, list[Point]]) -> None:
+    """Rank 0 itself pauses, so that it has reported the previous step when it dies."""
     gate = StepGate(tmp_path, 13)
-    config = replace(TASK, args=(*TASK.args, f"--gate_dir={tmp_path}", "--trigger_steps=[13]"))
+    config = replace(TASK, args=(*TASK.args, f"--gate_dir={tmp_path}", "--trigger_steps=[13]", "--rank=0"))
     with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", supervised=True) as ranks:
         gate.wait_for_rank()
         ranks.kill(0)
@@ -131,7 +132,7 @@ def test_kill_in_final_evaluation_loses_no_step_without_volume(
     tmp_path: Path, undisturbed: dict[str, list[Point]]
 ) -> None:
     trigger = tmp_path / "begun"
-    config = replace(TASK, args=(*TASK.args, f"--eval_wait_file={trigger}"), evaluation=EvaluationConfig())
+    config = RunConfig(entrypoint=TASK.entrypoint, args=(*TASK.args, f"--eval_wait_file={trigger}"))
     with Ranks(tmp_path / "logs", config, WORLD, supervised=True) as ranks:
         wait_for_evaluation(ranks, trigger)
         ranks.kill(0)
@@ -140,7 +141,7 @@ def test_kill_in_final_evaluation_loses_no_step_without_volume(
         ranks.restart(incarnation=2)
         assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(0)
     assert ranks.reports.restores[-1] == Restore(step=STEPS, source="survivor", is_restarted=True)
-    assert (ranks.reports.progress.step, ranks.reports.progress.metrics["evalLoss"]) == undisturbed["evalLoss"][-1]
+    assert build_history(ranks.reports)["evalLoss"] == undisturbed["evalLoss"][-1:]
 
 
 def test_best_checkpoint_is_retained(tmp_path: Path) -> None:

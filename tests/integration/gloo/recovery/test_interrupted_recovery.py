@@ -91,7 +91,7 @@ def test_transfer_is_repeated_when_destination_dies(tmp_path: Path) -> None:
 @pytest.mark.more
 def test_aborted_backward_pass_changes_no_bit(tmp_path: Path) -> None:
     """This happens twice, the second time in the first step after the restart, when no rank has a new sync point."""
-    config = with_args(TASK, "--width=40000")
+    config = with_args(TASK, "--width=40000", "--norm=false")
     first, later = StepGate(tmp_path, 0), StepGate(tmp_path, 13)
     waiting = with_gates(config, tmp_path, [0, 13], rank=2)
     with Ranks(tmp_path / "logs", waiting, WORLD, job_dir=tmp_path / "job", supervised=True) as ranks:

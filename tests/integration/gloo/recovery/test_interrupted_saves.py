@@ -25,7 +25,10 @@ from support.scenarios.recovery import STEPS, TASK, WORLD, run_undisturbed
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
-SAVING = replace(with_args(TASK, "--norm=false"), checkpoint=CheckpointConfig(every_steps=10, asynchronous=True))
+SAVING = replace(
+    with_args(TASK, "--norm=false"), checkpoint=CheckpointConfig(every_steps=10, asynchronous=True), grace_seconds=3600
+)
+"""A job whose grace period is too long for a test to wait for."""
 
 
 @contextmanager

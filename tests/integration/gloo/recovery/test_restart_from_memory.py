@@ -239,7 +239,7 @@ def test_shrinking_and_growing_uses_each_sample_once(tmp_path: Path) -> None:
 
 def test_single_rank_grows_without_volume(tmp_path: Path) -> None:
     """Without noise and dropout, the result does not depend on the number of ranks."""
-    config = replace(TASK, args=(*TASK.args, *PLAIN, "--noise=0", "--dropout=0"), elastic=True)
+    config = RunConfig(entrypoint=TASK.entrypoint, args=(*TASK.args, *PLAIN, "--noise=0", "--dropout=0"), elastic=True)
     gate = StepGate(tmp_path, 13)
     with Ranks(tmp_path / "logs", with_gates(config, tmp_path, [13], rank=0), 1, supervised=True) as ranks:
         with gate:
