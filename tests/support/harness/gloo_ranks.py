@@ -115,8 +115,9 @@ class Ranks:
     ):
         """Start the ranks.
 
-        With `supervised`, each is alone in a pod whose memory outlives it, and `restart` recovers from there. With
-        `network`, each runs in its own namespace of that network instead of on loopback.
+        With `supervised`, each is alone in a pod whose memory outlives it, and `restart` recovers from there. If
+        `env` has LOCAL_WORLD_SIZE, a pod has that many ranks, and `kill` takes only the victim's part of its memory.
+        With `network`, each runs in its own namespace of that network instead of on loopback.
         """
         self.reports, self.world = RankMessages(), world
         self._events: queue.Queue[tuple[int, Any]] = queue.Queue()
@@ -195,8 +196,12 @@ class Ranks:
     def _environment(self, rank: int, number: int, leader: int) -> dict[str, str]:
         """Return the environment of process `number` as `rank`."""
         network_env = self._network.environment(number, leader) if self._network is not None else {}
-        pod = {"LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1"} if self._supervised else {}
-        pod |= {contract.SHARD_FILES: self._memory[number].get_paths(1)} if self._supervised else {}
+        pod = {}
+        if self._supervised:
+            size = int(self._env.get("LOCAL_WORLD_SIZE", "1"))
+            first = number - number % size
+            files = os.pathsep.join(self._memory[member].get_paths(1) for member in range(first, first + size))
+            pod = {"LOCAL_RANK": str(number % size), "LOCAL_WORLD_SIZE": str(size), contract.SHARD_FILES: files}
         return self._env | rank_variables(rank, self.world) | pod | network_env
 
     def _send(self, rank: int, message: Reconfigure) -> None:

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from disttrain_contract.env import CheckpointConfig, EvaluationConfig, RunConfig
-from disttrain_contract.messages import GroupAborted, RankEvent
+from disttrain_contract.messages import Failure, GroupAborted
 from disttrain_contract.strategy import Parallelism, StrategyConfig
 from disttrain_runtime.checkpoint.task.restore import assemble
 from disttrain_runtime.serialization.structure import flatten_state
@@ -88,28 +88,41 @@ def start_paused(
     return ranks, gate
 
 
-def wait_for_abort(ranks: Ranks, *survivors: int) -> None:
-    """Wait until these ranks have reported that their group is gone."""
-    while set(survivors) - {rank for rank, event, _ in ranks.reports.messages if event is RankEvent.GROUP_ABORTED}:
-        ranks.wait_for(lambda _, body: isinstance(body, GroupAborted))
+def open_for_good(gate: StepGate) -> None:
+    """Open a gate, also for the next processes, which count their calls from the beginning."""
+    gate.remove()
+    gate.open()
+
+
+def interrupt(ranks: Ranks, paused_rank: int, incarnation: int) -> None:
+    """Announce a new group while one rank is paused, and wait until the others have given up their step."""
+    seen = len(ranks.reports.messages)
+    ranks.announce_incarnation(incarnation)
+    _wait_until_given_up(ranks, set(range(ranks.world)) - {paused_rank}, seen)
+
+
+def _wait_until_given_up(ranks: Ranks, waiting: set[int], seen: int) -> None:
+    """Wait for a report of each rank after the first `seen` messages. A rank that has nothing to leave just fails."""
+    kinds = (GroupAborted, Failure)
+    while waiting - {rank for rank, _, body in ranks.reports.messages[seen:] if isinstance(body, kinds)}:
+        ranks.wait_for(lambda _, body: isinstance(body, kinds))
 
 
 def kill_ranks(ranks: Ranks, gate: StepGate, *victims: int) -> None:
-    """Kill ranks of a paused job, release the gate, and wait until the survivors have noticed."""
+    """Kill ranks of a paused job, open the gate for good, and wait until the survivors have noticed."""
+    seen = len(ranks.reports.messages)
     for victim in victims:
         ranks.kill(victim)
-    gate.open()
-    wait_for_abort(ranks, *(rank for rank in range(ranks.world) if rank not in victims))
+    open_for_good(gate)
+    _wait_until_given_up(ranks, set(range(ranks.world)) - set(victims), seen)
 
 
 def kill_and_recover(ranks: Ranks, gate: StepGate, *victims: int) -> None:
-    """Kill and replace ranks of a paused job, and assert that it succeeds without restarting the survivors."""
+    """Kill and replace ranks of a paused job, and assert that it succeeds."""
     with ranks:
-        pids = {rank: process.pid for rank, process in enumerate(ranks.processes) if rank not in victims}
         kill_ranks(ranks, gate, *victims)
         ranks.restart(incarnation=2)
         assert_succeeds(ranks)
-        assert {rank: ranks.processes[rank].pid for rank in pids} == pids
 
 
 def list_restores(ranks: Ranks) -> list[tuple[int, str]]:

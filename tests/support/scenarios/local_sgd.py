@@ -11,9 +11,9 @@ from safetensors.torch import load_file
 from torch import Tensor
 
 from disttrain_contract.env import CheckpointConfig, RunConfig
-from disttrain_contract.messages import GroupAborted
 from disttrain_contract.strategy import StrategyConfig, Synchronization
 from support.harness.gloo_ranks import Ranks, StepGate
+from support.scenarios.jobs import kill_ranks
 
 WORLD, STEPS = 3, 22
 SLOW_RING = "support.tasks.local_sgd:build_with_slow_ring"
@@ -56,10 +56,5 @@ def kill_rank_before_step_13(folder: Path, config: RunConfig) -> Ranks:
     gate = StepGate(folder, 13)
     ranks = Ranks(folder / "logs", with_pause(config, folder, 13), WORLD, job_dir=folder / "job", supervised=True)
     gate.wait_for_rank()
-    ranks.kill(1)
-    running = {0, 2}
-    while running:
-        running -= {rank for rank, _, body in ranks.reports.messages if isinstance(body, GroupAborted)}
-        if running:
-            ranks.wait_for(lambda _, body: isinstance(body, GroupAborted))
+    kill_ranks(ranks, gate, 1)
     return ranks

@@ -12,6 +12,7 @@ import torch
 
 from disttrain_contract.env import WAS_OOM_KILLED
 from disttrain_runtime.distributed.group import Group
+from disttrain_runtime.recovery.client import SyncPoint
 from disttrain_runtime.recovery.memory.buddy import BuddyCopies
 from disttrain_runtime.recovery.memory.pod import PodMemory
 from disttrain_runtime.system.memory import find_memory_cgroup
@@ -41,7 +42,7 @@ def copy_under_limit(
     Path("/proc/self/clear_refs").write_text("5")  # This resets the peak.
     shard = {"model": {"weight": allocate(64)}}
     allocate(options.get("peak", 0))
-    copies = BuddyCopies(1, time.monotonic, PodMemory(create_pod(), 0))
+    copies = BuddyCopies(1, time.monotonic, PodMemory(create_pod(), 0), "call")
     copies.join(group, options.get("shards", 2))
     group.barrier()
     copies.replicate(1, lambda: shard, lambda: None)
@@ -56,7 +57,7 @@ def copy_under_limit(
         group.barrier()
     copies.check_memory(lambda: shard)
     if copies.has_replicas and not copies.obstacle:
-        copies.keep(1, shard, lambda: None)
+        copies.keep(SyncPoint(step=1, snapshot={}, locals={}), shard, lambda: None)
     group.barrier()
     used = find_memory_cgroup().unreclaimable_bytes()
     del kept

@@ -284,7 +284,7 @@ def train_round_robin_reference(case: MeshCase) -> dict[str, Tensor]:
 
 
 def overflow_in_shard(join_group: JoinGroup, case: MeshCase, victim: int) -> tuple[list[float], bool, bool]:
-    """Overflow two steps on one rank, load the state from between them, and take a normal step.
+    """Overflow two steps on one rank, restart from the state between them, and take a normal step.
 
     Returns:
         The loss scale before, after each overflow and after the load; whether the first overflow left this rank's
@@ -292,17 +292,18 @@ def overflow_in_shard(join_group: JoinGroup, case: MeshCase, victim: int) -> tup
     """
     trainer = start_case(join_group, case).train(range(2))
     strategy = trainer.strategy
-    before, scales = deepcopy(strategy.shard_state_dict()), [strategy.precision.scale]
+    before, scales = deepcopy(strategy.state_dict()), [strategy.precision.scale]
     with inject_overflow(strategy) if trainer.group.rank == victim else nullcontext():
         trainer.train(range(2, 3))
         scales.append(strategy.precision.scale)
-        between = deepcopy(strategy.shard_state_dict())
+        between = deepcopy(strategy.state_dict())
         trainer.train(range(3, 4))
         scales.append(strategy.precision.scale)
-    strategy.load_shard_state_dict(between)
+    trainer = RankTrainer(join_group, case.config, case.task(), state=(between, trainer.leave_state()[1]))
+    strategy = trainer.strategy
     scales.append(strategy.precision.scale)
     trainer.train(range(3, 4)).done()
-    return scales, _has_same_model(before, between), not _has_same_model(before, strategy.shard_state_dict())
+    return scales, _has_same_model(before, between), not _has_same_model(before, strategy.state_dict())
 
 
 def overflow_in_compression(join_group: JoinGroup, case: MeshCase, victim: int) -> tuple[float, bool, bool]:
@@ -314,13 +315,13 @@ def overflow_in_compression(join_group: JoinGroup, case: MeshCase, victim: int) 
     """
     trainer = start_case(join_group, case).train(range(2))
     strategy = trainer.strategy
-    before, scale = deepcopy(strategy.shard_state_dict()), strategy.precision.scale
+    before, scale = deepcopy(strategy.state_dict()), strategy.precision.scale
     last = [p for p in strategy.model.parameters() if not p.is_meta][-1]
     with last.register_post_accumulate_grad_hook(_enlarge_gradient) if trainer.group.rank == victim else nullcontext():
         trainer.train(range(2, 3))
-    skipped, factor = _has_same_model(before, strategy.shard_state_dict()), strategy.precision.scale / scale
+    skipped, factor = _has_same_model(before, strategy.state_dict()), strategy.precision.scale / scale
     trainer.train(range(3, 4)).done()
-    return factor, skipped, not _has_same_model(before, strategy.shard_state_dict())
+    return factor, skipped, not _has_same_model(before, strategy.state_dict())
 
 
 def inject_overflow(strategy: Strategy) -> AbstractContextManager[Any]:

@@ -16,7 +16,14 @@ from disttrain_contract.strategy import Parallelism, Privacy
 from disttrain_runtime.strategies.privacy.accountant import Span
 from disttrain_runtime.strategies.privacy.ledger import LedgerState
 from support.harness.gloo_ranks import Ranks, StepGate
-from support.scenarios.jobs import TWO_PER_WORKER, assert_bitwise_equal, assert_succeeds, load_checkpoint, with_args
+from support.scenarios.jobs import (
+    TWO_PER_WORKER,
+    assert_bitwise_equal,
+    assert_succeeds,
+    kill_ranks,
+    load_checkpoint,
+    with_args,
+)
 
 SECRET = b"s" * 32
 REPLICA_PLANS = {
@@ -87,11 +94,10 @@ def assert_recovery_is_exact(
     run_through_gate(folder, config, world, gate, "baseline", kill=False)
     with start_private_job(folder, config, world, supervised=True) as ranks:
         gate.wait_for_rank()
-        ranks.kill(victim)
-        gate.open()
+        kill_ranks(ranks, gate, victim)
         ranks.restart(incarnation=2)
         assert_succeeds(ranks)
-    assert ranks.reports.of(Restore)[-1] == Restore(step=back_to, source="survivor")
+    assert ranks.reports.of(Restore)[-1] == Restore(step=back_to, source="survivor", is_restarted=True)
     assert_bitwise_equal(folder, steps)
     assert read_spans(folder) == read_spans(folder, "baseline")
     assert ranks.reports.progress.metrics["epsilon"] == pytest.approx(epsilon, rel=1e-9)

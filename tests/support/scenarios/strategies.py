@@ -5,16 +5,17 @@ from __future__ import annotations
 import ctypes
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from copy import deepcopy
 from dataclasses import replace
-from functools import partial, reduce
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
 import torch
 from torch import Tensor, nn
+from torch.distributed.tensor.debug import _clear_sharding_prop_cache
 from torch.utils.data import TensorDataset
 
 from disttrain_contract.strategy import StrategyConfig
@@ -23,7 +24,6 @@ from disttrain_runtime.distributed.buckets import WeightedSum
 from disttrain_runtime.distributed.buffer_pool import Message
 from disttrain_runtime.distributed.group import Group, leave_group
 from disttrain_runtime.distributed.rendezvous import single_rank_group
-from disttrain_runtime.distributed.state_transfer import recv_state, send_state
 from disttrain_runtime.strategies import StrategyHooks, make_strategy
 from disttrain_runtime.strategies.sync.parameter_server.push_pull import SyncInterval
 from disttrain_runtime.task import Task
@@ -70,8 +70,11 @@ class RankTrainer:
         seed: int = 0,
         per_worker: int = 1,
         hooks: StrategyHooks | None = None,
+        state: tuple[Mapping[str, Any], Mapping[str, Any]] | None = None,
     ) -> None:
+        """Start from the initial weights, or from a `state` that `leave_state` has returned."""
         leave_group()  # A previous scenario may have left one.
+        _clear_sharding_prop_cache()  # It refers to the meshes of that group.
         task = add_transformers_weight(task, config)
         self.task, self.order = task, SampleOrder(seed=seed, samples=len(task.train_data), batch_size=task.batch_size)
         device = torch.device("cpu")
@@ -82,7 +85,10 @@ class RankTrainer:
         group, self.connections = join_group()
         self.group = replace(group, local_world_size=per_worker)
         self.strategy.join(self.group)
-        self.strategy.broadcast_initial_state()
+        if state is None:
+            self.strategy.broadcast_initial_state()
+        else:
+            self.strategy.load_state_dict(*state)
 
     def train(self, steps: range) -> RankTrainer:
         shares = (self.strategy.select_samples(self.order, step) for step in steps)
@@ -94,6 +100,11 @@ class RankTrainer:
         """Wait for all ranks, so that none closes its connections early."""
         self.group.barrier()
         return self
+
+    def leave_state(self) -> tuple[Mapping[str, Any], Mapping[str, Any]]:
+        """Roll back, and return a copy of the shared and the rank-local state, as a survivor leaves them."""
+        self.strategy.rollback()
+        return deepcopy((self.done().strategy.state_dict(), self.strategy.rank_local_state()))
 
     @property
     def weights(self) -> Tensor:
@@ -156,50 +167,16 @@ def _read_megabytes(field: str) -> float:
     return int(line.split()[1]) / 1000
 
 
-def _train_twice(
-    join_group: JoinGroup, config: StrategyConfig, fault_step: int, steps: int
-) -> tuple[RankTrainer, list[float]]:
-    """Train to the end, reset, and train again up to `fault_step`. Return the trainer and the first weights."""
-    trainer = RankTrainer(join_group, config, build_deterministic_task())
-    state, rank_local = deepcopy(trainer.strategy.state_dict()), deepcopy(trainer.strategy.rank_local_state())
-    expected = trainer.train(range(steps)).weights.tolist()
-    trainer.strategy.load_state_dict(state)
-    trainer.strategy.load_rank_local_state([rank_local] * trainer.group.world_size)
-    return trainer.train(range(fault_step)), expected
-
-
 def train_with_aborted_step(
     join_group: JoinGroup, config: StrategyConfig, fault_step: int, steps: int
 ) -> tuple[list[float], list[float]]:
-    """Return the weights of an undisturbed run, and of one that rolls back `fault_step` after the gradient exchange."""
-    trainer, expected = _train_twice(join_group, config, fault_step, steps)
+    """Return the weights of an undisturbed run, and of one that restarts after the exchange of `fault_step`."""
+    expected = train_and_get_weights(join_group, config, {}, steps)
+    trainer = RankTrainer(join_group, config, build_deterministic_task()).train(range(fault_step))
     with patch.object(trainer.strategy, "update", side_effect=InjectedAbort), suppress(InjectedAbort):
         trainer.train(range(fault_step, fault_step + 1))
-    trainer.strategy.rollback()
+    trainer = RankTrainer(join_group, config, build_deterministic_task(), state=trainer.leave_state())
     return expected, trainer.train(range(fault_step, steps)).done().weights.tolist()
-
-
-def train_with_lagging_rank(
-    join_group: JoinGroup, config: StrategyConfig, fault_step: int, steps: int, method: str = "update"
-) -> tuple[list[float], list[float]]:
-    """Return the weights of an undisturbed run, and of one in which the last rank fails to finish step `fault_step`.
-
-    That rank is aborted on entering `method`, a dotted path from its strategy. It then loads rank 0's state, and
-    continues with the residual of the step in which it took part.
-    """
-    trainer, expected = _train_twice(join_group, config, fault_step, steps)
-    late = trainer.group.rank == trainer.group.world_size - 1
-    *path, name = method.split(".")
-    abort = patch.object(reduce(getattr, path, trainer.strategy), name, side_effect=InjectedAbort)
-    with abort if late else nullcontext(), suppress(InjectedAbort):
-        trainer.train(range(fault_step, fault_step + 1))
-    if late:
-        trainer.strategy.load_state_dict(recv_state(trainer.group, 0))
-    else:
-        trainer.strategy.rollback()
-    if trainer.group.is_rank_zero:
-        send_state(trainer.strategy.state_dict(), trainer.group, trainer.group.world_size - 1)
-    return expected, trainer.train(range(fault_step + 1, steps)).done().weights.tolist()
 
 
 def overflow_one_step(join_group: JoinGroup, config: StrategyConfig, steps_before: int) -> tuple[bool, bool, bool]:

@@ -6,7 +6,6 @@ import math
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import torch
@@ -88,24 +87,21 @@ def train_task(join_group: JoinGroup, config: StrategyConfig, build: Callable[[]
     return collect_weights(RankTrainer(join_group, config, build()).train(range(3)))
 
 
-def train_after_replacing_rank(join_group: JoinGroup, case: MeshCase, folder: Path) -> tuple[list[Any], bool]:
-    """Give rank 1 the state of rank 3 at the first sync point, as if it were a replacement, and train two more steps.
+def train_after_replacing_rank(join_group: JoinGroup, case: MeshCase) -> tuple[list[Any], bool]:
+    """Restart at the first sync point without the state that only rank 1 had, and train two more steps.
 
     Returns:
         This rank's unsharded parameters, and whether a buffer of -inf is unchanged.
     """
-    task = case.task()
-    task.model[0].register_buffer("mask", torch.full((2,), -math.inf))
-    trainer = RankTrainer(join_group, case.config, replace(task, optimizer=partial(torch.optim.AdamW, lr=0.01)))
-    strategy = trainer.train(range(3)).strategy
-    if trainer.group.rank == 3:
-        torch.save(strategy.shard_state_dict(), folder / "shard")
-    trainer.done()
-    state = strategy.shard_state_dict()
-    if trainer.group.rank == 1:
-        state = torch.load(folder / "shard", weights_only=False)
-    strategy.load_shard_state_dict(state)
-    trainer.train(range(3, 5)).done()
+
+    def start(state: Any = None) -> RankTrainer:
+        task = replace(case.task(), optimizer=partial(torch.optim.AdamW, lr=0.01))
+        task.model[0].register_buffer("mask", torch.full((2,), -math.inf))
+        return RankTrainer(join_group, case.config, task, state=state)
+
+    trainer = start().train(range(3))
+    shared, rank_local = trainer.leave_state()
+    strategy = start((shared, {} if trainer.group.rank == 1 else rank_local)).train(range(3, 5)).done().strategy
     unsharded = [p.tolist() for p in strategy.model.parameters() if not isinstance(p, DTensor)]
     return unsharded, bool((dict(strategy.model.named_buffers())["0.mask"] == -math.inf).all())
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import os
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -106,3 +107,9 @@ def build_with_slow_ring(**arguments: Any) -> Task:
 
     WeightedSum.is_done = lambda self: False  # type: ignore[method-assign]
     return build(**arguments)
+
+
+def build_with_gate_per_rank(gate_steps: list[int], **arguments: Any) -> Task:
+    """Build the task, and make each rank wait at a gate in its own step."""
+    rank = int(os.environ["RANK"])
+    return build(rank=rank, trigger_steps=[gate_steps[rank]], **arguments)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -12,6 +13,7 @@ import torch
 from torch import Tensor, nn
 from typing_extensions import override
 
+from disttrain_runtime.checkpoint.sharing import FileWriter
 from disttrain_runtime.task import Loss, Task
 from support.tasks.basic import Points, StepHook, wait_at_gate
 
@@ -187,3 +189,16 @@ def build(
         steps=until or steps,
         tensor_plan={"*.up": "column", "*.down": "row"} if planned else {},
     )
+
+
+def build_with_slow_write(write_gate: Path, **arguments: Any) -> Task:
+    """Build the task, and make rank 1 wait at the gate 5 in `write_gate` before each file that it writes of step 5."""
+    write = FileWriter.write
+
+    def wait_and_write(writer: FileWriter, directory: Path, *args: Any) -> Any:
+        if os.environ["RANK"] == "1" and "00000005-" in directory.name:
+            wait_at_gate(write_gate, 5)
+        return write(writer, directory, *args)
+
+    FileWriter.write = wait_and_write  # type: ignore[method-assign,assignment]
+    return build(**arguments)

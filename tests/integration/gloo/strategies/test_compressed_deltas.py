@@ -18,7 +18,6 @@ from torch import Tensor
 
 from disttrain_contract.env import RunConfig
 from disttrain_contract.strategy import Compression, StrategyConfig, Synchronization
-from disttrain_runtime.strategies.compression import CODECS
 from support.cases import more
 from support.harness.gloo_group import run_on_ranks
 from support.harness.gloo_ranks import Ranks, StepGate
@@ -31,7 +30,7 @@ from support.scenarios.jobs import (
     with_strategy,
 )
 from support.scenarios.local_sgd import SLOW_RING, STEPS, WORLD, config, weights
-from support.scenarios.strategies import measure_bytes_per_step, run_each, train_with_lagging_rank
+from support.scenarios.strategies import measure_bytes_per_step, run_each
 from support.scenarios.sync_references import (
     simulate_async_ring,
     simulate_diloco,
@@ -160,13 +159,3 @@ def test_diloco_restore_from_checkpoint_is_exact(tmp_path: Path) -> None:
         ranks.wait_for_exit()
     assert run_job(tmp_path, "job", job, WORLD, incarnation=2).reports.restores[0].step == 12
     assert_bitwise_equal(tmp_path, STEPS)
-
-
-@pytest.mark.more
-def test_lagging_rank_keeps_residual_of_the_delta_it_sent() -> None:
-    """The rank is interrupted at the sync point of step 5, after its peers have received its delta."""
-    diloco = Synchronization(method="diLoCo", every_steps=2)
-    configs = {m: StrategyConfig(synchronization=diloco, compression=Compression(method=m)) for m in sorted(CODECS)}
-    for by_method in run_on_ranks(3, run_each, configs, train_with_lagging_rank, 5, 12, "sync.commit"):
-        for method, (expected, actual) in by_method.items():
-            assert actual == expected, method

@@ -40,7 +40,6 @@ from support.scenarios.strategies import (
     run_each,
     train_and_get_weights,
     train_with_aborted_step,
-    train_with_lagging_rank,
 )
 from support.tasks.basic import build
 
@@ -180,13 +179,6 @@ def test_aborted_step_leaves_residual_unchanged() -> None:
     for by_method in run_on_ranks(2, run_each, make_configs(), train_with_aborted_step, 5, 9):
         for method, (expected, actual) in by_method.items():
             assert actual == expected, method
-
-
-@pytest.mark.more
-def test_lagging_rank_keeps_residual_of_the_step_it_sent() -> None:
-    for by_method in run_on_ranks(3, run_each, make_configs(), train_with_lagging_rank, 5, 9):
-        for expected, actual in by_method.values():
-            torch.testing.assert_close(torch.tensor(actual), torch.tensor(expected), rtol=1e-6, atol=1e-7)
 
 
 def test_overflow_skips_step_and_keeps_residual() -> None:

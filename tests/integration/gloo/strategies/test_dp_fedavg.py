@@ -17,6 +17,7 @@ import torch
 from safetensors.torch import load_file
 from torch import Tensor
 
+from disttrain_contract.checkpoint_files import RECORD_PREFIX
 from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.messages import Failure, Progress
 from disttrain_contract.strategy import Parallelism, Privacy, StrategyConfig, Synchronization
@@ -158,7 +159,7 @@ def test_checkpoint_holds_only_noisy_state(finished_folder: Path) -> None:
     assert {file.stem for file in path.glob("*.safetensors") if load_file(file)} == {"model", "outer"}
     text = "".join(file.read_text() for file in path.glob("*.json"))
     assert "exp_avg" not in text
-    assert "rank_" not in text
+    assert "rank_" not in text.replace(RECORD_PREFIX, "")
 
 
 @pytest.mark.more

@@ -21,7 +21,6 @@ from support.scenarios.strategies import (
     run_each,
     train_and_get_weights,
     train_with_aborted_step,
-    train_with_lagging_rank,
 )
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
@@ -59,15 +58,13 @@ def test_static_graph_is_bitwise_equal(fields: dict[str, Any]) -> None:
 
 
 def test_static_graph_survives_aborted_step() -> None:
-    for scenario in (train_with_aborted_step, train_with_lagging_rank):
-        for results in run_on_ranks(3, run_each, {"static": static()}, scenario, 5, 9):
-            expected, weights = results["static"]
-            assert weights == expected
+    for expected, weights in run_on_ranks(3, train_with_aborted_step, static(), 5, 9):
+        assert weights == expected
 
 
 @pytest.mark.more
 def test_static_graph_recovers_from_killed_rank(tmp_path: Path) -> None:
-    """Survivors keep DDP's recorded graph. A replacement records it in its warm-up, which calls the loss twice."""
+    """Each process records DDP's graph in its warm-up, which calls the loss twice."""
     config = RunConfig(
         entrypoint="support.tasks.basic:build",
         args=("--steps=24",),

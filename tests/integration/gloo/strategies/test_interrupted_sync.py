@@ -1,4 +1,4 @@
-"""Rollback and catch-up of methods whose replicas differ at sync points, when an exchange is interrupted."""
+"""The state of methods whose replicas differ at sync points, when an exchange is interrupted."""
 
 from __future__ import annotations
 
@@ -92,64 +92,25 @@ def failing_after_exchange(strategy: Strategy, finished: int) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_catch_up_equals_finished_exchange(case: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    def fail(*_: object) -> None:
-        raise ConnectionError
-
-    batches = load_batches(4)
-    ahead, behind = train(start(case), batches), train(start(case), batches[:-1])
-    monkeypatch.setattr(behind.sync, "_average_deltas" if case == "fragments" else "_broadcast_update", fail)
-    with pytest.raises(ConnectionError):
-        behind.step(batches[-1])
-    assert not are_equal(list(ahead.model.parameters()), list(behind.model.parameters()))
-    behind.load_state_dict(ahead.state_dict())
-    torch.testing.assert_close(copy_tensors(behind), copy_tensors(ahead), rtol=1e-6, atol=1e-6)
-    assert copy_unsynced(behind) == copy_unsynced(ahead)
-
-
-@pytest.mark.parametrize("case", CASES)
-def test_rollback_restores_last_sync_point(case: str) -> None:
-    batches = load_batches(5)
-    strategy = train(start(case), batches[:-1])
-    tensors, unsynced = copy_tensors(strategy), copy_unsynced(strategy)
-    strategy.step(batches[-1])
-    assert not are_equal(tensors, copy_tensors(strategy))
-    strategy.rollback()
-    assert are_equal(tensors, copy_tensors(strategy))
-    assert copy_unsynced(strategy) == unsynced
-
-
-@pytest.mark.matrix
-@pytest.mark.parametrize("case", CASES)
-def test_same_exchange_can_fail_twice(case: str) -> None:
-    strategy, batches = start(case), load_batches(4)
-    last_sync = max(step for step in range(4) if not step or strategy.is_sync_step(step))
-    tensors = copy_tensors(train(strategy, batches[:last_sync]))
-    for _ in range(2):
-        with failing_after_exchange(strategy, 4), pytest.raises(ConnectionError):
-            train(strategy, batches[last_sync:])
-        strategy.join(Group(0, 1, CPU))
-        strategy.rollback()
-        assert are_equal(tensors, copy_tensors(strategy))
-
-
-@pytest.mark.matrix
-@pytest.mark.parametrize("failed_step", range(12))
-def test_fragments_roll_back_from_any_step(failed_step: int) -> None:
-    """The last step exchanges every fragment a second time."""
-    batches, strategy = load_batches(12), start("fragments", 12)
-    with failing_after_exchange(strategy, failed_step + 1), suppress(ConnectionError):
-        train(strategy, batches[: failed_step + 1])
-    strategy.join(Group(0, 1, CPU))
-    strategy.rollback()
-    train(strategy, batches[strategy.state_dict()["steps"] :])
-    assert are_equal(copy_tensors(train(start("fragments", 12), batches)), copy_tensors(strategy))
+def test_restart_from_any_step_is_exact(case: str) -> None:
+    """With fragments, the last step exchanges every one a second time."""
+    batches = load_batches(12)
+    expected = train(start(case, 12), batches)
+    for failed_step in range(12):
+        old, new = start(case, 12), start(case, 12)
+        with failing_after_exchange(old, failed_step + 1), suppress(ConnectionError):
+            train(old, batches[: failed_step + 1])
+        old.rollback()
+        new.load_state_dict(old.state_dict(), old.rank_local_state())
+        train(new, batches[old.state_dict()["steps"] :])
+        assert are_equal(copy_tensors(expected), copy_tensors(new)), failed_step
+        assert copy_unsynced(new) == copy_unsynced(expected)
 
 
 @pytest.mark.parametrize("case", CASES)
 def test_new_rank_starts_from_global_parameters(case: str) -> None:
     old, new = train(start(case), load_batches(4)), start(case)
-    new.load_state_dict(old.state_dict())
+    new.load_state_dict(old.state_dict(), {})
     assert are_equal(list(old.replicated_tensors()), list(new.model.parameters()))
     assert not new.optimizer.state
     assert new.learning_rate == old.learning_rate != 0.01

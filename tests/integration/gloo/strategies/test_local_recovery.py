@@ -13,7 +13,6 @@ pytest.importorskip("torch")
 
 from disttrain_contract.env import RunConfig
 from disttrain_contract.messages import GroupAborted, Restore
-from disttrain_runtime.recovery.flags import MAX_SKIPPED_STEPS
 from support.cases import chosen, more
 from support.harness.gloo_ranks import Ranks, StepGate, checkpoint_digests
 from support.scenarios.local_sgd import SLOW_RING, STEPS, WORLD, config, kill_rank_before_step_13, run, with_pause
@@ -85,8 +84,8 @@ def test_restore_from_checkpoint_is_bit_exact(tmp_path: Path, method: str) -> No
 @pytest.mark.parametrize("method", chosen(METHODS, "roundRobin", "gossip"))
 def test_checkpoint_loads_into_other_world_size(tmp_path: Path, method: str) -> None:
     """Three ranks stop at a sync point after SIGTERM in step 13. Two ranks continue, and then four."""
-    # The ranks may already have exchanged the control flags for step 14, and then skip some exchanges.
-    steps = STEPS + MAX_SKIPPED_STEPS + 4
+    # The ranks may already have exchanged the control flags of the next sync point.
+    steps = STEPS + 4
     job = replace(make_job(method), args=(f"--steps={steps}",))
     gate = StepGate(tmp_path, 13)
     with Ranks(tmp_path / "logs", with_pause(job, tmp_path, 13), WORLD, job_dir=tmp_path / "job") as ranks:
@@ -114,7 +113,9 @@ def test_checkpoint_of_other_method_is_rejected(tmp_path: Path) -> None:
 
 def test_rank_notices_abort_between_sync_points(tmp_path: Path) -> None:
     """No collective fails between sync points, and the next one may be far away."""
-    job = with_pause(config("modelAveraging", "--steps=3000", every_steps=3000), tmp_path, 5, rank=0)
+    job = with_pause(
+        config("modelAveraging", "--steps=3000", every_steps=3000, synchronous_steps=1), tmp_path, 5, rank=0
+    )
     job = replace(job, args=tuple(a for a in job.args if a != f"--steps={STEPS}"))
     gate = StepGate(tmp_path, 5)
     with Ranks(tmp_path / "logs", job, 2, job_dir=tmp_path / "job", supervised=True) as ranks:
@@ -123,3 +124,22 @@ def test_rank_notices_abort_between_sync_points(tmp_path: Path) -> None:
         gate.open()
         aborted = ranks.wait_for(lambda rank, body: rank == 0 and isinstance(body, GroupAborted))
         assert 6 <= aborted.failure.step < 3000
+
+
+@pytest.mark.parametrize(
+    ("method", "fields", "ahead"),
+    [
+        ("asyncRing", {"max_staleness": 4, "global_sync_every_steps": 16}, 4),
+        ("parameterServer", {"max_staleness": 3}, 3),
+        *more(("modelAveraging", {"every_steps": 8}, 6), ("diLoCo", {"every_steps": 8}, 6)),
+    ],
+)
+def test_rank_does_not_wait_for_slow_one(tmp_path: Path, method: str, fields: dict[str, Any], ahead: int) -> None:
+    """Rank 1 pauses in the second step after a sync point, and rank 0 gets as far ahead as the method allows."""
+    slow, fast = StepGate(tmp_path, 17), StepGate(tmp_path, 17 + ahead)
+    job = config(method, "--steps=32", f"--gate_dir={tmp_path}", f"--gate_steps=[{17 + ahead},17]", **fields)
+    job = replace(job, entrypoint="support.tasks.local_sgd:build_with_gate_per_rank", args=job.args[1:])
+    with Ranks(tmp_path / "logs", job, 2, job_dir=tmp_path / "job", supervised=True) as ranks:
+        with slow, fast:
+            pass
+        assert ranks.wait_for_exit() == [0, 0], ranks.output(0)

@@ -6,7 +6,7 @@ Each section is one table of cases and one test:
    equivalent to one. A local SGD method is compared with the same method on unsharded replicas, which the method's own
    test file compares with its formula.
 2. A whole job also ends with the same optimizer state, loss and evaluation metrics as a single process.
-3. A job recovers when ranks are killed.
+3. A job recovers when ranks are killed, or when all restart.
 4. A job resumes from a checkpoint.
 """
 
@@ -44,9 +44,12 @@ from support.scenarios.jobs import (
     TWO_PER_WORKER,
     assert_bitwise_equal,
     assert_state_close,
+    assert_succeeds,
+    interrupt,
     kill_and_recover,
     list_restores,
     load_state,
+    open_for_good,
     run_job,
     start_paused,
     with_args,
@@ -569,6 +572,33 @@ def test_job_recovers_from_killed_ranks(tmp_path: Path, failure: Failure) -> Non
     if failure.exact:
         run_job(tmp_path, "baseline", config, world, env=env)
         assert_bitwise_equal(tmp_path, failure.last_step)
+
+
+OWN_STATES = {
+    "topK": (buddy_job("replicated", "allReduce", "top10%"), 2, 8, 8),
+    "fragments-topK": (buddy_job("replicated", "fragments", "top10%"), 2, 7, 6),
+    "roundRobin": (buddy_job("replicated", "roundRobin"), 2, 7, 6),
+    "tensor-powerSGD": (buddy_job("tensor", "allReduce", "rank1"), 4, 7, 8),
+    "hybrid-gossip": (buddy_job("hybrid", "gossip"), 4, 7, 6),
+    "parameterServer-topK": (server_job(COMPRESSORS["top10%"]), 3, 20, SYNC_EVERY_STEPS),
+}
+"""Job whose ranks have their own residuals or moments, world size, the interrupted call, and the restored step."""
+
+
+@pytest.mark.parametrize("job", select(OWN_STATES, "topK", "fragments-topK"))
+def test_survivors_keep_their_own_state(tmp_path: Path, job: tuple[RunConfig, int, int, int]) -> None:
+    """All ranks restart, but none is lost."""
+    config, world, call, step = job
+    env = TWO_PER_WORKER if world == 4 else {}
+    last_step = run_job(tmp_path, "baseline", config, world, env=env).reports.progress.step
+    ranks, gate = start_paused(tmp_path, config, world, call, rank=1, env=env)
+    with ranks:
+        interrupt(ranks, paused_rank=1, incarnation=2)
+        open_for_good(gate)
+        ranks.restart(incarnation=2)
+        assert_succeeds(ranks)
+    assert list_restores(ranks) == [(0, "none"), (step, "survivor")]
+    assert_bitwise_equal(tmp_path, last_step)
 
 
 # 4. Resuming from a checkpoint

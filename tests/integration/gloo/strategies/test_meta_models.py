@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import replace
-from functools import partial
+from functools import partial, partialmethod
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -27,13 +26,15 @@ from disttrain_contract.strategy import Parallelism, StrategyConfig
 from disttrain_runtime.distributed.group import leave_group
 from disttrain_runtime.distributed.rendezvous import single_rank_group
 from disttrain_runtime.errors import TaskError
+from disttrain_runtime.strategies import Strategy
 from disttrain_runtime.strategies.parallel.fsdp import apply_fsdp
 from disttrain_runtime.task import Task
 from support.cases import chosen
 from support.harness.gloo_group import run_on_ranks
 from support.harness.gloo_ranks import Ranks, StepGate
+from support.scenarios.jobs import kill_ranks
 from support.scenarios.reference import find_differences, train_reference
-from support.scenarios.strategies import InjectedAbort, JoinGroup, RankTrainer
+from support.scenarios.strategies import JoinGroup, RankTrainer
 from support.tasks.parallel import build
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(200)]
@@ -135,17 +136,13 @@ def test_hub_models_are_materialized_shard_by_shard(tmp_path: Path) -> None:
     assert len(results) == 7 and not any(results.values()), results
 
 
-def reload_after_interruption(join_group: JoinGroup) -> list[str]:
-    """Fail after the model was partitioned anew, and continue from the shard that the rank offers then."""
-    trainer = RankTrainer(join_group, FULL, replace(build_task(), optimizer=ADAM)).train(range(2))
-    strategy = trainer.strategy
-    with patch.object(strategy, "_join_shard", side_effect=InjectedAbort), suppress(InjectedAbort):
-        strategy.load_shard_state_dict(strategy.shard_state_dict())
-    strategy.rollback()
-    strategy.load_shard_state_dict(strategy.shard_state_dict())
-    state = trainer.train(range(2, 4)).strategy.full_state_dict().get("model")
-    trainer.done()
-    return find_differences(state, *train_reference(replace(build_task(False), optimizer=ADAM))) if state else []
+def partition_twice(join_group: JoinGroup) -> list[str]:
+    """Start from the values that the model was built with a second time, as after the repair of a checkpoint."""
+    start = Strategy.broadcast_initial_state
+    with patch.object(Strategy, "broadcast_initial_state", partialmethod(start, is_provisional=True)):
+        trainer = RankTrainer(join_group, FULL, build_task(False))
+    trainer.strategy.broadcast_initial_state()
+    return compare_with_plain_loop(trainer, build_task(False))
 
 
 ADAM = partial(torch.optim.AdamW, lr=0.01, eps=1e-4, weight_decay=0.1)
@@ -174,7 +171,7 @@ def train_branches(join_group: JoinGroup) -> list[str]:
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("scenario", [reload_after_interruption, train_branches])
+@pytest.mark.parametrize("scenario", [partition_twice, train_branches])
 def test_sharded_scenario_matches_plain_loop(scenario: Any) -> None:
     assert run_on_ranks(2, scenario)[0] == []
 
@@ -182,8 +179,8 @@ def test_sharded_scenario_matches_plain_loop(scenario: Any) -> None:
 @pytest.mark.more
 @pytest.mark.parametrize(
     ("meta", "every_steps", "world", "restored"),
-    [(True, 2, 2, "volume"), (True, 100, 2, "none"), (False, 100, 2, "none"), (False, 100, 1, "none")],
-    ids=["checkpoint", "initializer", "weights-of-new-rank", "entrypoint-again"],
+    [(True, 2, 2, "volume"), (True, 100, 2, "none"), (False, 100, 1, "none")],
+    ids=["checkpoint", "initializer", "built-weights"],
 )
 def test_survivor_recovers_without_buddy(
     tmp_path: Path, meta: bool, every_steps: int, world: int, restored: str
@@ -198,11 +195,7 @@ def test_survivor_recovers_without_buddy(
     )
     with Ranks(tmp_path / "logs", config, 2, job_dir=tmp_path / "job", supervised=True) as ranks:
         gate.wait_for_rank()
-        ranks.kill(1)
-        gate.open()
-        gate.path.unlink()
-        gate.path.touch()  # The replacement of the rank passes the gate.
-        ranks.wait_for_abort(0)
+        kill_ranks(ranks, gate, 1)
         ranks.restart(incarnation=2, world=world)
         assert ranks.wait_for_exit()[:world] == [0] * world, ranks.output(0)
     assert [restore.source for restore in ranks.reports.restores] == ["none", restored]

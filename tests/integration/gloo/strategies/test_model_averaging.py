@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from copy import deepcopy
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -56,35 +58,26 @@ def test_batch_statistics_are_averaged(tmp_path: Path) -> None:
 
 
 def test_snapshot_survives_aborted_average() -> None:
-    for restored, alternates_buffers in run_on_ranks(2, abort_sync_points, 3):
-        assert restored == [True] * 3
-        assert alternates_buffers
+    assert run_on_ranks(2, abort_sync_point, 8) == [True, True]
 
 
-def abort_sync_points(join_group: JoinGroup, count: int) -> tuple[list[bool], bool]:
-    """Abort each sync point once, after the averages were computed.
+def abort_sync_point(join_group: JoinGroup, finished: int) -> bool:
+    """Abort the sync point after `finished` steps, when the averages have been computed.
 
-    Returns:
-        Whether each rollback restored the weights, and whether consecutive snapshots used different memory.
+    Assert that the state is that of the previous sync point, and return whether the snapshots alternated buffers.
     """
-    errors: list[Exception] = []
-
-    def before_update() -> None:
-        if errors:
-            raise errors.pop()
-
+    before_update = Mock()
     options = StrategyConfig(synchronization=Synchronization(method="modelAveraging", every_steps=2))
     trainer = RankTrainer(
         join_group, options, build_deterministic_task(), hooks=StrategyHooks(before_update=before_update)
     )
-    restored, addresses = [], []
-    for first in range(0, 2 * count, 2):
-        synced = trainer.train(range(first, first + 2)).weights
-        addresses.append(trainer.strategy.state_dict()["model"]["0.weight"].data_ptr())
-        errors.append(ConnectionError())
-        with pytest.raises(ConnectionError):
-            trainer.train(range(first + 2, first + 4))
-        trainer.strategy.rollback()
-        restored.append(torch.equal(trainer.weights, synced))
-    trainer.done()
-    return restored, addresses[0] != addresses[1]
+    addresses = []
+    for first in range(0, finished - 2, 2):
+        addresses.append(trainer.train(range(first, first + 2)).strategy.state_dict()["model"]["0.weight"].data_ptr())
+    synced = deepcopy([trainer.strategy.model.state_dict(), trainer.strategy.optimizer.state_dict()["state"]])
+    before_update.side_effect = ConnectionError
+    with pytest.raises(ConnectionError):
+        trainer.train(range(finished - 2, finished))
+    state, _ = trainer.leave_state()
+    torch.testing.assert_close([state["model"], state["optimizer"]["state"]], synced, rtol=0, atol=0)
+    return addresses[-1] != addresses[-2]

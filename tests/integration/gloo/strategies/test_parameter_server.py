@@ -169,8 +169,8 @@ def test_replica_drops_residuals_when_one_rank_loses_its_own(tmp_path: Path) -> 
 
 def is_snapshot_unchanged_by_updates(join_group: JoinGroup) -> bool:
     trainer = RankTrainer(join_group, with_servers(), build_deterministic_task()).train(range(SYNC_EVERY_STEPS))
+    trainer = RankTrainer(join_group, with_servers(), build_deterministic_task(), state=trainer.leave_state())
     strategy = trainer.strategy
-    strategy.load_state_dict(deepcopy(strategy.state_dict()))
     before = deepcopy(strategy.state_dict())
     trainer.train(range(SYNC_EVERY_STEPS, SYNC_EVERY_STEPS + 2))
     unchanged = all(map(torch.equal, collect_tensors(before), collect_tensors(strategy.state_dict())))
@@ -210,7 +210,7 @@ def test_restored_servers_follow_current_learning_rate() -> None:
         for strategy in (old, new):
             strategy.join(Group(0, 1, CPU))
             strategy.broadcast_initial_state()
-        new.load_state_dict(old.state_dict())
+        new.load_state_dict(old.state_dict(), {})
         new.reapply_hyperparameters(4)
         assert new.learning_rate == 0.01
 

@@ -25,7 +25,7 @@ from support.scenarios.jobs import (
     JOB,
     assert_bitwise_equal,
     assert_state_close,
-    assert_succeeds,
+    kill_and_recover,
     load_state,
     run_job,
     start_paused,
@@ -67,14 +67,7 @@ def test_zero_bubble_with_activation_checkpointing_is_bitwise_equal(tmp_path: Pa
 def test_survivors_restart_from_initial_model_without_any_copy(tmp_path: Path) -> None:
     config = replace(TWO_STAGES, buddy_every_steps=0)
     run_job(tmp_path, "baseline", config, 2)
-    ranks, gate = start_paused(tmp_path, config, 2, 3 * 4)
-    with ranks:
-        ranks.kill(1)
-        gate.open()
-        ranks.restart(incarnation=2)
-        gate.wait_for_rank()  # The replacement reaches the gate too.
-        gate.open()
-        assert_succeeds(ranks)
+    kill_and_recover(*start_paused(tmp_path, config, 2, 3 * 4), 1)
     assert_bitwise_equal(tmp_path)
 
 

@@ -92,10 +92,10 @@ def test_parameter_server_keeps_unsharded_parameters_identical() -> None:
 
 
 @pytest.mark.more
-def test_replaced_rank_keeps_unsharded_parameters_identical(tmp_path: Path) -> None:
-    """The replacement receives its shard from a replica with different optimizer moments."""
+def test_replaced_rank_keeps_unsharded_parameters_identical() -> None:
+    """The replacement has no optimizer moments, so the other rank of its replica must drop its own."""
     case = two_replicas(Compression(), method="diLoCo", every_steps=3)
-    results = run_on_ranks(4, train_after_replacing_rank, case, tmp_path)
+    results = run_on_ranks(4, train_after_replacing_rank, case)
     for one, other in (results[:2], results[2:]):
         assert one == other
         assert one[1], "averaging changed a mask of -inf"

@@ -128,7 +128,7 @@ def test_compiled_model_is_saved_without_prefix() -> None:
         for m in (UnusedLayerModel(), torch.compile(UnusedLayerModel()))
     )
     assert compiled.state_dict()["model"].keys() == plain.state_dict()["model"].keys()
-    compiled.load_state_dict(plain.state_dict())
+    compiled.load_state_dict(plain.state_dict(), {})
     assert compiled.fingerprint() == plain.fingerprint()
 
 
