@@ -11,7 +11,6 @@ import errno
 import hashlib
 import json
 import logging
-import math
 import time
 from collections.abc import Callable, Collection
 from contextlib import suppress
