@@ -110,8 +110,9 @@ def describe_obstacle(snapshot: JobSnapshot, status: Status, now: datetime) -> s
         return stall.message
     timeout = _compute_timeout(snapshot)
     if is_restored and not all(pod.report is not None and pod.report.is_idle for pod in pods):
-        if not status.joins_survivors:
-            return None  # The next method would repeat that work, and lose steps.
+        # The next method would repeat that work, and lose steps. A task's agents find its hangs by themselves.
+        if not status.joins_survivors or snapshot.job.spec.runs_task:
+            return None
         timeout *= BUSY_FACTOR
     awaits_bucket = not is_restored and _has_outage(snapshot, status)  # The next method would wait for it too.
     if awaits_bucket or (deadline := _find_deadline(snapshot, status, timeout, now)) is None or deadline > now:

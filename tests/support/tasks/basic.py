@@ -5,16 +5,18 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch import Tensor, nn
 from torch.utils.data import Dataset
 
 from disttrain_runtime import ignore_state
-from disttrain_runtime.task import Loss, Task
+from disttrain_runtime.task import Loss, Task, TaskEvent
 
 
 class Points(Dataset[tuple[Tensor, Tensor]]):
@@ -195,6 +197,20 @@ def build_worsening(steps: int = 24) -> Task:
         batch_size=8,
         steps=steps,
     )
+
+
+def build_with_final_change(ranks: list[int], wait_file: Path | None = None) -> Task:
+    """Build a task whose `on_end` doubles the weight on some ranks, as a merge of adapters would change it."""
+    task = build_worsening(steps=10)
+
+    def on_end(event: TaskEvent) -> None:
+        if dist.get_rank() in ranks:
+            task.model.weight.data.mul_(2)
+        print(f"final weight {task.model.weight.item():.2f}", flush=True)
+        if wait_file is not None:
+            BlockingPoints(wait_file)[2]
+
+    return replace(task, on_end=on_end)
 
 
 class Ledger(nn.Module):

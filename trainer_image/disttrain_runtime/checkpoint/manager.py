@@ -185,7 +185,7 @@ class CheckpointManager(ABC):
         *,
         own_step: int = 0,
         has_later_call: bool = False,
-        loads_copies: bool = False,
+        copy_owner: int = 0,
     ) -> StartingPoint:
         """Claim the volume, apply the resume policy, and choose and report where the call starts. Rank zero only.
 
@@ -196,7 +196,7 @@ class CheckpointManager(ABC):
             read_step: Returns the step of a checkpoint that the script names, for the report.
             own_step: The step whose state the script has already loaded. It wins if it is the newer one.
             has_later_call: Whether the state of another call is in memory, so that a finished one is only passed.
-            loads_copies: Whether the ranks can load the state that an agent has stored from its memory.
+            copy_owner: The call's `Label.owner` if the ranks can load what an agent has stored from its memory.
 
         Raises:
             RunChangedError: The checkpoints are from a different run.
@@ -219,9 +219,9 @@ class CheckpointManager(ABC):
             message = replace(message, step=start.step, source="script" if start.step else "none")
         self.committed_step = start.step if start.is_verified else None
         self._store.last_save = StepTime(start.step, self._clock())
-        can_load = loads_copies and not (start.is_finished or self._config.identity.rejects_survivors_since)
+        can_load = copy_owner and not (start.is_finished or self._config.identity.rejects_survivors_since)
         world_size = self._config.rank_info.world_size
-        if can_load and self._volume and (stored := take_stored_copy(self._volume, start.step, world_size)):
+        if can_load and self._volume and (stored := take_stored_copy(self._volume, start.step, world_size, copy_owner)):
             start = StartingPoint(stored_copy=str(stored[0]), step=stored[1])
             message = replace(message, step=start.step, source="volume", digest="")
             self._store.last_save = StepTime(start.step - 1, -math.inf)
@@ -330,6 +330,11 @@ class CheckpointManager(ABC):
     def is_saving(self, step: int) -> bool:
         """Return whether the save of `step` is in progress."""
         return bool(self._drafts) and step == self._last_draft.step
+
+    @property
+    def is_saving_best(self) -> bool:
+        """Whether the step that `protect_best` has named first is being saved."""
+        return any(map(self.is_saving, (self._store.best_steps or ())[:1]))
 
     def has_checkpoint(self, step: int) -> bool:
         """Return whether `step` is on the volume or being written. Without a volume, every step counts."""

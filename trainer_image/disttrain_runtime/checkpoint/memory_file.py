@@ -207,15 +207,18 @@ def _open_call(job_dir: Path, call: int) -> Volume:
     return Volume(job_dir, "" if call == TASK_CALL else f"{CALL_PREFIX}{call:04d}")
 
 
-def take_stored_copy(volume: Volume, after_step: int, world_size: int) -> tuple[Path, int] | None:
+def take_stored_copy(volume: Volume, after_step: int, world_size: int, owner: int = 0) -> tuple[Path, int] | None:
     """Return the path and the step of the newest intact copy after `after_step`, and count an attempt to load it.
 
     It gets one attempt fewer than a copy in memory, because the operator ends a job after the third equal error.
+    A copy of a `Task` must have this `Label.owner`. That of a script is identified by the directory of its call.
     """
     for path in sorted(volume.checkpoints.glob(f"{STORED_PREFIX}*.*"), reverse=True):
         with suppress(OSError), path.open("r+b") as file:
             label = read_label(file.fileno())
             if label is None or label.step <= after_step or label.attempts >= MAX_ATTEMPTS - 1:
+                continue
+            if label.call == TASK_CALL and label.owner != owner:
                 continue
             keys = (label.get_state_key(rank) for rank in range(min(label.num_ranks, world_size)))
             is_complete = all(read_stored_state(volume.checkpoints, key) is not None for key in keys)

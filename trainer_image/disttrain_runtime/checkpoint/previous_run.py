@@ -144,6 +144,7 @@ def _has_started(volume: Volume, recorded: RunRecord | None, run: RunRecord, pol
 def _has_checkpoints(volume: Volume) -> bool:
     patterns = (
         f"{REPLACING}*",
+        f"{STORED_PREFIX}*",
         f"{paths.CALL_PREFIX}*/step-*",
         f"{paths.CALL_PREFIX}*/{REPLACING}*",
         f"{paths.CALL_PREFIX}*/{STORED_PREFIX}*",

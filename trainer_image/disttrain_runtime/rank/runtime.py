@@ -55,7 +55,7 @@ class RankRuntime:
 
     Attributes:
         config: The configuration of the current incarnation. That of a spare is replaced at its promotion.
-        sockets: The sockets of the current group, or None between groups.
+        sockets: The sockets of the current group, or None before it forms and after it is left.
         stop_requested: Whether SIGTERM has arrived since `handle_sigterm`.
         on_blocked: Called repeatedly on the control thread while all ranks must restart and a step still waits for an
             aborted collective, unless the script has installed a SIGTERM handler since `handle_sigterm`.
@@ -283,7 +283,7 @@ class RankRuntime:
         )
 
     def is_cancelled(self) -> bool:
-        """Return whether this rank should stop waiting, because it must stop or join another group."""
+        """Return whether this rank should stop waiting, because it must stop or its group is being replaced."""
         return self.is_superseded() or self.stop_requested
 
     def _set_sockets(self, sockets: GroupSockets | None) -> None:

@@ -61,13 +61,14 @@ class StateFinder:
 
     def _ask_rank_zero(self, named: Path | None, read_step: Callable[[Path], int], own_step: int) -> StartingPoint:
         message = None
+        buddies = self._copies.buddies
         if self._group.is_rank_zero:
             found = self._checkpoints.restore(
                 named,
                 read_step,
                 own_step=own_step,
                 has_later_call=self._copies.has_other_call,
-                loads_copies=self._copies.buddies is not None and not self._call.is_sharded,
+                copy_owner=buddies.owner if buddies is not None and not self._call.is_sharded else 0,
             )
             message = json.dumps([asdict(found), self._checkpoints.find_call_name()], default=str).encode()
         fields, self._checkpoints.call_name = json.loads(self._group.broadcast_bytes(message))

@@ -35,6 +35,8 @@ logger = logging.getLogger(__name__)
 
 COMMIT_SECONDS = 0.5
 """How long a restart waits for a checkpoint that is being committed. The next group saves again if it is given up."""
+BEST_COMMIT_SECONDS = 30.0
+"""The same for the step with the best evaluation, which the next group can no longer save."""
 
 
 class Survivor:
@@ -121,7 +123,9 @@ class Survivor:
         is_safe = is_kept and not (self._checkpoints.is_enabled and self._checkpoints.has_unsaved_call)
         if is_safe and self._protection.waits_for_restart and runtime.wait_for_restart():
             with suppress(Exception):
-                self._checkpoints.wait_briefly(COMMIT_SECONDS)
+                self._checkpoints.wait_briefly(
+                    BEST_COMMIT_SECONDS if self._checkpoints.is_saving_best else COMMIT_SECONDS
+                )
             runtime.exit_for_restart()
         self._save_without_group(point)
 

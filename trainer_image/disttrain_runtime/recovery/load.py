@@ -1,7 +1,8 @@
 """Load: `StateRestorer` is the one place where state is restored, and compared with what was live when it was kept.
 
 The client puts its own part in place: that of `load_state` from memory, or that of its files in a checkpoint.
-`confirm_restore` adds the optimizers and the tracked state, and checks all of it.
+`confirm_restore` adds the optimizers and the tracked state, and checks all of it. `TaskTrainer._restore` is the
+shortest client.
 """
 
 from __future__ import annotations
@@ -47,6 +48,11 @@ class StateRestorer:
             self.start = Start(step=found.step, checkpoint=None if found.stored_copy else found)
         self._runtime.checks.set_restored_step(self.start.step)
         return self.start
+
+    @property
+    def is_from_volume(self) -> bool:
+        """Whether the state was stored, so that an earlier job with other settings may have made it."""
+        return self.start.checkpoint is not None or bool(self._stored_copy)
 
     @property
     def loads_optimizers(self) -> bool:

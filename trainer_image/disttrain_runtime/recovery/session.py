@@ -399,7 +399,8 @@ class TrainingSession:
         if self.restorer.start.checkpoint is None:
             self._copies.detach()
         self.status.report(self.steps.step, is_final=True)
-        self.protection.compare_replicas(is_final=True)
+        if not self._call.is_task:  # A task compares them before its last callback, which may change some.
+            self.protection.compare_replicas(is_final=True)
         self._publish_checks()
         if self._copies.buddies is not None:
             self._copies.buddies.wait()

@@ -151,7 +151,7 @@ class TaskTrainer:
             strategy.broadcast_initial_state()
         session.track_state(self._state.build_roots())
         session.restorer.confirm_restore()
-        if checkpoint is not None:
+        if session.restorer.is_from_volume:
             strategy.reapply_hyperparameters(start.step)
         self._report_limits(world_size if start.step < self._task.total_steps else None)
         self.monitor.begin()

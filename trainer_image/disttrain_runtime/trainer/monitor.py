@@ -32,6 +32,10 @@ HISTORY_POINTS = 50
 """The number of training steps that a run records. This is enough for a curve and costs no measurable time."""
 
 
+class _StopRequestedError(Exception):
+    """Ends the evaluation of a single rank, which needs no agreement to stop."""
+
+
 class TaskMonitor:
     """Evaluates a task and records its metrics.
 
@@ -115,13 +119,22 @@ class TaskMonitor:
     def evaluate_if_due(self) -> None:
         """Evaluate and report the result, after any checkpoint of this step. Collective."""
         step = self._session.steps.step
-        if self._is_evaluation_due(step):
+        if not self._is_evaluation_due(step):
+            return
+        try:
             self._evaluate(is_final=False)
-            self._session.status.report(step, is_final=False)
+        except _StopRequestedError:
+            self._saver.save_before_stop()
+            self._session.stop()
+        self._session.status.report(step, is_final=False)
 
     def finish(self) -> None:
         """Evaluate the result, and call `Task.on_end`. Collective."""
         self._evaluate(is_final=True)
+        self._runtime.heartbeat.enter(Phase.COORDINATING)
+        self._session.protection.compare_replicas(is_final=True)
+        if self._task.on_end is not None:
+            self._state.record_result()
         with self._session.status.progress.paused():
             self._callbacks.finish(self._session.steps.step, self.eval_metrics)
 
@@ -210,6 +223,9 @@ class TaskMonitor:
         can_save_alone = is_whole and self._session.steps.sync_point is not None
         if runtime.is_superseded() or (runtime.stop_requested and can_save_alone and not self.is_complete):
             raise PeerGoneError("the process group ended during an evaluation")
+        steps = self._session.steps
+        if runtime.stop_requested and strategy.group.world_size == 1 and steps.num_steps and not self.is_complete:
+            raise _StopRequestedError
         runtime.heartbeat.enter(phase)
 
     def _stop_early(self) -> None:

@@ -21,10 +21,12 @@ from disttrain_runtime.checkpoint.sharing import FileWriter, SnapshotFile
 from disttrain_runtime.checkpoint.task.checkpoints import TaskCheckpoints
 from disttrain_runtime.checkpoint.task.lazy import read_tensors
 from disttrain_runtime.checkpoint.task.snapshot import SnapshotBuffers, make_static_files
+from disttrain_runtime.errors import RecoveryError
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.client import MemoryState, SessionClient, SyncPoint
 from disttrain_runtime.recovery.rng import RNG_SCHEME
 from disttrain_runtime.recovery.snapshot.tracker import StateRoots
+from disttrain_runtime.serialization.digests import digest_state
 from disttrain_runtime.serialization.frozen import digest_each
 from disttrain_runtime.strategies.combined_optimizer import list_optimizers
 from disttrain_runtime.strategies.strategy import Strategy
@@ -71,6 +73,7 @@ class TaskState(SessionClient):
         # With privacy, an attribute may hold activations, which must not leave this rank without noise.
         self.is_tracked = not (strategy.is_sharded or sync.uses_snapshot or sync.owns_update or strategy.privacy)
         self.open_evaluation: int | None = None
+        self._result: dict[str, str] | None = None
         self._built = {} if strategy.is_sharded else digest_each(strategy.frozen_tensors()[MODEL])
         """The digests of the frozen parameters that every process has without loading them."""
 
@@ -126,6 +129,12 @@ class TaskState(SessionClient):
     @override
     def roll_back(self) -> None:
         self._strategy.rollback()
+        if self._result is not None and self._result != digest_state(self._strategy.state_dict()):
+            raise RecoveryError("Task.on_end has changed the state of the last step")
+
+    def record_result(self) -> None:
+        """Keep what changes from now on out of a recovery, which would save it as the result of training."""
+        self._result = digest_state(self._strategy.state_dict())
 
     @override
     def state_dict(self, point: SyncPoint) -> Mapping[str, Any]:

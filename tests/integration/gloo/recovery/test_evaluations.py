@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import signal
 import time
 from collections.abc import Mapping
@@ -237,18 +238,41 @@ def test_checkpoint_does_not_wait_for_evaluation(tmp_path: Path) -> None:
 
 
 @pytest.mark.more
-def test_sigterm_cancels_evaluation_and_saves(tmp_path: Path) -> None:
+@pytest.mark.parametrize("world", [1, WORLD])
+def test_sigterm_cancels_evaluation_and_saves(tmp_path: Path, world: int) -> None:
     """The evaluation may outlast the grace period, and no checkpoint was due at its step."""
     trigger = tmp_path / "begun"
     config = replace(
         TASK, args=(*TASK.args, f"--eval_wait_file={trigger}"), evaluation=EvaluationConfig(every_steps=10),
         checkpoint=CheckpointConfig(every_steps=100),
     )  # fmt: skip
-    with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", supervised=True) as ranks:
+    with Ranks(tmp_path / "logs", config, world, job_dir=tmp_path / "job", supervised=True) as ranks:
         wait_for_evaluation(ranks, trigger)
-        for rank in range(WORLD):
+        for rank in range(world):
             ranks.kill(rank, signal.SIGTERM)
         trigger.touch()
-        assert ranks.wait_for_exit() == [143] * WORLD, ranks.output(0)
+        assert ranks.wait_for_exit() == [143] * world, ranks.output(0)
     assert steps_on_volume(tmp_path / "job") == [10]
     assert not list_evaluations(ranks.reports)
+
+
+def test_on_end_may_change_one_replica(tmp_path: Path) -> None:
+    config = RunConfig(entrypoint="support.tasks.basic:build_with_final_change", args=("--ranks=[0]",))
+    ranks = run(tmp_path, tmp_path / "job", config)
+    assert "final weight 4.00" in ranks.output(0) and "final weight 2.00" in ranks.output(1)
+
+
+def test_change_in_on_end_is_not_recovered_as_the_result(tmp_path: Path) -> None:
+    trigger = tmp_path / "begun"
+    args = ("--ranks=[0,1]", f"--wait_file={trigger}")
+    config = RunConfig(entrypoint="support.tasks.basic:build_with_final_change", args=args)
+    with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", supervised=True) as ranks:
+        wait_for_evaluation(ranks, trigger)
+        while "final weight" not in ranks.output(0):
+            time.sleep(0.01)
+        ranks.kill(1)
+        trigger.touch()
+        ranks.restart(incarnation=2)
+        assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(0)
+    assert ranks.reports.restores[-1].source == "volume"
+    assert re.findall(r"final weight (\S+)", ranks.output(0)) == ["4.00", "4.00"]

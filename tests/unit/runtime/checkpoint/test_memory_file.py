@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from disttrain_runtime.checkpoint.memory_file import (
+    TASK_CALL,
     Label,
     StateKey,
     store_copy,
@@ -70,3 +71,11 @@ def test_copy_needs_the_state_of_each_rank(tmp_path: Path, volume: Volume) -> No
     assert take_stored_copy(volume, 0, 2) is not None
     (volume.checkpoints / StateKey(4, 7, 1).file_name).write_bytes(b"damaged")
     assert take_stored_copy(volume, 0, 2) is None
+
+
+def test_copy_of_another_task_is_not_loaded(tmp_path: Path) -> None:
+    volume = Volume(tmp_path)
+    volume.create()
+    assert store(tmp_path, replace(LABEL, call=TASK_CALL, owner=5)) == 7
+    assert take_stored_copy(volume, 0, 2, owner=9) is None
+    assert take_stored_copy(volume, 0, 2, owner=5) is not None
