@@ -14,12 +14,15 @@ import torch
 
 from disttrain_contract.checkpoint_files import StoredCheckpoint
 from disttrain_contract.env import CheckpointConfig, RunConfig
+from disttrain_contract.failures import FailureClass
+from disttrain_contract.messages import Failure
 from support.checkpoints import flip_last_bit
 from support.harness.gloo_ranks import Ranks
 from support.scenarios.jobs import (
     STEPS,
     assert_state_close,
     kill_and_recover,
+    kill_ranks,
     list_restores,
     load_checkpoint,
     load_state,
@@ -93,19 +96,29 @@ def test_checkpoint_replaces_changed_frozen_parameters(tmp_path: Path, before: s
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("is_changed", [False, True])
-def test_replacement_continues_with_survivors_frozen_parameters(tmp_path: Path, is_changed: bool) -> None:
+def test_restart_from_memory_keeps_frozen_file(tmp_path: Path) -> None:
     config = make_config(tmp_path)
     run_job(tmp_path, "baseline", config, 2)
     ranks, gate = start_paused(tmp_path, config, 2, 7)
-    if is_changed:
-        (tmp_path / "changed").touch()
     kill_and_recover(ranks, gate, 0)
     assert list_restores(ranks)[-1][1] == "survivor"
     assert_equal(load_state(tmp_path, "job"), load_state(tmp_path, "baseline"))
     assert (get_step(tmp_path, 5) / "frozen-model.safetensors").samefile(
         get_step(tmp_path, STEPS) / "frozen-model.safetensors"
     )
+
+
+@pytest.mark.more
+def test_restart_from_memory_refuses_changed_frozen_parameters(tmp_path: Path) -> None:
+    """Survivors do not leave the parameters that each process builds, so only a checkpoint has the original ones."""
+    ranks, gate = start_paused(tmp_path, make_config(tmp_path), 2, 7)
+    with ranks:
+        (tmp_path / "changed").touch()
+        kill_ranks(ranks, gate, 0)
+        ranks.restart(incarnation=2)
+        assert 0 not in ranks.wait_for_exit()
+    assert ranks.reports.all_failed_with("model.0.weight")
+    assert FailureClass.RECOVERY in {failure.failure_class for failure in ranks.reports.of(Failure)}
 
 
 @pytest.mark.more

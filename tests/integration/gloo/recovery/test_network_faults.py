@@ -70,6 +70,7 @@ def test_group_continues_without_partitioned_rank(
         gate.wait_for_rank()
         network.partition(*directions)
         gate.open()
+        gate.remove()
         ranks.restart(incarnation=2, members=(0, 1))
         ranks.wait_for(
             lambda _, body: isinstance(body, Restore) and body == Restore(step=7, source="survivor", is_restarted=True)
