@@ -204,6 +204,8 @@ class TaskTrainer:
         monitor = self.monitor
         if session.steps.num_steps == 1 and session.checkpoints.is_enabled:
             self._state.check_checkpoint()
+        if session.checks.is_pending:
+            self._state.report_lost_buffers(session.checks)
         monitor.record_sync_point()
         flags = session.run_sync_point()
         if monitor.is_complete:

@@ -22,13 +22,16 @@ from disttrain_runtime.checkpoint.task.checkpoints import TaskCheckpoints
 from disttrain_runtime.checkpoint.task.lazy import read_tensors
 from disttrain_runtime.checkpoint.task.snapshot import SnapshotBuffers, make_static_files
 from disttrain_runtime.errors import RecoveryError
+from disttrain_runtime.rank.checks import RecoveryChecks
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.client import MemoryState, SessionClient, SyncPoint
+from disttrain_runtime.recovery.dtensors import is_dtensor
 from disttrain_runtime.recovery.rng import RNG_SCHEME
 from disttrain_runtime.recovery.snapshot.tracker import StateRoots
-from disttrain_runtime.serialization.digests import digest_state
+from disttrain_runtime.serialization.digests import digest_state, find_differences, summarize_names
 from disttrain_runtime.serialization.frozen import digest_each
 from disttrain_runtime.strategies.combined_optimizer import list_optimizers
+from disttrain_runtime.strategies.parallel.shard import persistent_buffers
 from disttrain_runtime.strategies.strategy import Strategy
 from disttrain_runtime.strategies.train_state import MODEL, OPTIMIZER
 from disttrain_runtime.task.sampler import SampleOrder
@@ -36,7 +39,7 @@ from disttrain_runtime.torch_compat.pytree import tree_map_only
 from disttrain_runtime.trainer.evaluations import Evaluations
 from disttrain_runtime.trainer.stream import Stream
 
-_STRATEGY, _STREAM, _RESULTS, _DUE_STEP = "strategy", "stream", "results", "due_step"
+_STRATEGY, _STREAM, _RESULTS, _DUE_STEP, _RANK = "strategy", "stream", "results", "due_step", "rank"
 
 
 class TaskState(SessionClient):
@@ -73,6 +76,7 @@ class TaskState(SessionClient):
         # With privacy, an attribute may hold activations, which must not leave this rank without noise.
         self.is_tracked = not (strategy.is_sharded or sync.uses_snapshot or sync.owns_update or strategy.privacy)
         self.open_evaluation: int | None = None
+        self._has_peer_buffers = False
         self._result: dict[str, str] | None = None
         self._built = {} if strategy.is_sharded else digest_each(strategy.frozen_tensors()[MODEL])
         """The digests of the frozen parameters that every process has without loading them."""
@@ -146,7 +150,7 @@ class TaskState(SessionClient):
             state[MODEL] = _omit(state[MODEL], *(name for name in frozen if frozen[name] == self._built.get(name)))
         results = _omit(self._evaluations.results, self.open_evaluation)
         loop = {_RESULTS: results, _DUE_STEP: self._evaluations.due_step, **self._get_stream_state()}
-        return {_STRATEGY: _to_plain(state), **loop}
+        return {_STRATEGY: _to_plain(state), _RANK: self._strategy.group.rank, **loop}
 
     @override
     def rank_state_dict(self, point: SyncPoint) -> Mapping[str, Any]:
@@ -212,6 +216,22 @@ class TaskState(SessionClient):
         if not strategy.is_sharded:
             state = {**state, MODEL: {**strategy.frozen_tensors()[MODEL], **state[MODEL]}}
         strategy.load_state_dict(state, loaded.rank_state)
+        self._has_peer_buffers = loaded.state[_RANK] != strategy.group.rank
+
+    def report_lost_buffers(self, checks: RecoveryChecks) -> None:
+        """Report it if rank zero, whose buffers the result has, has got those of another rank. Collective.
+
+        Call this after the first new step, which shows the buffers that differ between the ranks.
+        """
+        if self.is_tracked:
+            return
+        model = self._strategy.model
+        group = self._strategy.group
+        kept = {id(buffer) for buffer in persistent_buffers(model) if not (is_dtensor(buffer) or buffer.is_meta)}
+        own = digest_state({name: buffer for name, buffer in model.named_buffers() if id(buffer) in kept})
+        first = json.loads(group.broadcast_bytes(json.dumps(own if self._has_peer_buffers else {}).encode()))
+        if names := [name for name in find_differences(first, own) if name in own]:
+            checks.add_not_restored(f"rank 0's own values of {summarize_names(names)}")
 
 
 def _omit(state: Mapping[Any, Any], *keys: object) -> dict[Any, Any]:
