@@ -163,7 +163,8 @@ class Ranks:
         """Send a signal to one rank. SIGKILL also takes the memory of its pod, and waits for the exit."""
         pid = self.processes[rank].pid
         assert pid is not None
-        os.kill(pid, number)
+        if self.processes[rank].is_alive():
+            os.kill(pid, number)
         if number == signal.SIGKILL:
             self.processes[rank].join()
             self._memory[rank].clear()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import shutil
+import signal
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import zip_longest
@@ -19,7 +20,7 @@ from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.exits import ExitCode
 from disttrain_contract.strategy import Privacy, StrategyConfig, Synchronization
 from support.cases import more
-from support.harness.gloo_ranks import Ranks
+from support.harness.gloo_ranks import DEADLINE, Ranks
 from support.scenarios.jobs import (
     assert_succeeds,
     list_restores,
@@ -62,8 +63,9 @@ def run_with_failure(folder: Path, job: RunConfig, sample: int, victim: int, wor
     """Let the rank that gets this sample die, and finish the job on `to` ranks."""
     job = with_args(job, f"--kill_at={sample}", f"--marker={folder / 'killed'}")
     with Ranks(folder / "logs", job, world, job_dir=folder / "job", supervised=True) as ranks:
-        ranks.wait_for_abort(*(rank for rank in range(world) if rank != victim))
-        ranks.processes[victim].join()
+        ranks.processes[victim].join(DEADLINE)
+        assert ranks.processes[victim].exitcode == -signal.SIGKILL, ranks.output(victim)
+        ranks.kill(victim)  # Its pod is lost too.
         ranks.restart(incarnation=2, world=to)
         assert ranks.wait_for_exit()[:to] == [0] * to, ranks.output(0) + ranks.output(1)
     return ranks
