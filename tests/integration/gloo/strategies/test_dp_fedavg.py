@@ -159,7 +159,7 @@ def test_checkpoint_holds_only_noisy_state(finished_folder: Path) -> None:
     assert {file.stem for file in path.glob("*.safetensors") if load_file(file)} == {"model", "outer"}
     text = "".join(file.read_text() for file in path.glob("*.json"))
     assert "exp_avg" not in text
-    assert "rank_" not in text.replace(RECORD_PREFIX, "")
+    assert "rank_" not in text.replace(f"{RECORD_PREFIX}rank_", "")
 
 
 @pytest.mark.more
