@@ -3,7 +3,8 @@
 The training thread pushes and pulls. One thread per remote server receives its parameters. On a server rank, another
 thread receives the gradients, updates the parameters and sends them out. Each thread knows the number of steps until
 the next sync point and ends there. If the group is aborted, the threads fail on their closed connections, and the
-training thread raises that error the next time it waits.
+training thread raises that error the next time it waits. It never waits for a send itself, because gloo can lose one
+whose receiver has died (docs/design/0018).
 """
 
 from __future__ import annotations
@@ -101,8 +102,10 @@ class SyncInterval:
         self._changed = Condition()
         self._local_gradients: SimpleQueue[Message] = SimpleQueue()
         """Gradients from this rank to its own server."""
-        self._pushes: list[_Transfer] = []
-        self._threads: list[Thread] = []
+        self._pushes: SimpleQueue[list[_Transfer]] = SimpleQueue()
+        self._completed_pushes = 0
+        self._running_threads = 0
+        self._start_thread(self._complete_pushes)
         for index in range(len(self._partitions)):
             if index != self._index:
                 self._start_thread(partial(self._receive_parameters, index))
@@ -115,31 +118,41 @@ class SyncInterval:
 
     def push(self, gradients: Sequence[Tensor]) -> None:
         """Start sending one local gradient per parameter to the servers, after the previous push has completed."""
-        _wait_and_release(self._pushes)
+        self._wait_until(lambda: self._completed_pushes == self._pushed)
+        sends = []
         for index, partition in enumerate(self._topology.split(gradients)):
             message = self._encode(partition, index)
             if index == self._index:
                 self._local_gradients.put(message)
             else:
                 dst = self._topology.replica_ranks[index]
-                self._pushes.append((message, self._send(message.values, dst, _GRADIENT_TAG)))
+                sends.append((message, self._send(message.values, dst, _GRADIENT_TAG)))
+        self._pushes.put(sends)
         self._pushed += 1
 
     def finish(self) -> None:
         """Wait until all updates of the interval are in the model and the threads have ended."""
-        _wait_and_release(self._pushes)
         self._pull(0)
-        for thread in self._threads:
-            thread.join()
-        if self._error is not None:
-            raise self._error
+        self._wait_until(lambda: not self._running_threads)
+
+    def _wait_until(self, condition: Callable[[], bool]) -> None:
+        """Wait for the threads to fulfill a condition, and raise the error of any."""
+        with self._changed:
+            self._changed.wait_for(lambda: self._error or condition())
+            if self._error is not None:
+                raise self._error
+
+    def _complete_pushes(self) -> None:
+        for _ in range(self._length):
+            _wait_and_release(self._pushes.get())
+            with self._changed:
+                self._completed_pushes += 1
+                self._changed.notify_all()
 
     def _pull(self, staleness: int) -> int:
         required = max(0, self._pushed - staleness)
+        self._wait_until(lambda: all(version >= required for version in self._versions))
         with self._changed:
-            self._changed.wait_for(lambda: self._error or all(version >= required for version in self._versions))
-            if self._error is not None:
-                raise self._error
             targets = [required] * len(self._versions) if self._exact_staleness else list(self._versions)
             due = [
                 [queue.popleft() for _ in range(len(queue) - (newest - target))]
@@ -239,12 +252,14 @@ class SyncInterval:
             try:
                 target()
             except Exception as error:
-                with self._changed:
-                    self._error = error
-                    self._changed.notify_all()
+                self._error = error
+            with self._changed:
+                self._running_threads -= 1
+                self._changed.notify_all()
 
-        self._threads.append(Thread(target=run, daemon=True))
-        self._threads[-1].start()
+        with self._changed:
+            self._running_threads += 1
+        Thread(target=run, daemon=True).start()
 
 
 def _wait(transfer: _Transfer) -> Message:
