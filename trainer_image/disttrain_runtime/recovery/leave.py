@@ -99,10 +99,11 @@ class Survivor:
             RecoveryError: The interrupted step has changed something that cannot be undone.
         """
         runtime = self._runtime
+        failed_step = self._steps.step  # The rollback lowers it if the last steps had no sync point.
         is_cause = not (is_peer_failure(error) or is_group_aborted() or runtime.must_restart)
         if is_cause:  # This must reach the agent before the errors that the abort raises on the other ranks.
             logger.warning("this rank failed in NCCL", exc_info=error)
-            runtime.report_group_aborted(error, self._steps.step, None)
+            runtime.report_group_aborted(error, failed_step, None)
         runtime.leave_failed_group()
         if self._copies.buddies is not None:
             self._copies.buddies.cancel()
@@ -112,7 +113,7 @@ class Survivor:
         finally:
             self._copies.leave_rank_file(self._steps)
         if not is_cause and not runtime.stop_requested:
-            runtime.report_group_aborted(error, self._steps.step, point.step if point is not None else None)
+            runtime.report_group_aborted(error, failed_step, point.step if point is not None else None)
         # A step whose checks are still pending may be wrong, and the source of this group is still there.
         if point is None or runtime.checks.is_unverified(point.step):
             return
