@@ -242,7 +242,7 @@ def test_old_torch_refuses_task(cluster: Cluster) -> None:
 
 
 @pytest.mark.more
-def test_task_recovers_in_process(cluster: Cluster) -> None:
+def test_task_recovers_from_memory(cluster: Cluster) -> None:
     task = submit(
         cluster,
         "task",

@@ -114,7 +114,7 @@ def test_loop_survives_kill_drain_and_loss_of_all_pods(cluster: Cluster) -> None
 
 
 @pytest.mark.more
-def test_in_process_cannot_be_changed(cluster: Cluster) -> None:
+def test_from_memory_cannot_be_changed(cluster: Cluster) -> None:
     cluster.apply(job("plain", command=["python", "train.py"], suspend=True))
     changed = job("plain", command=["python", "train.py"], suspend=True, recovery={"fromMemory": False})
     assert "fromMemory" in cluster.refused(changed)

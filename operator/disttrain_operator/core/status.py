@@ -521,9 +521,8 @@ def _update_running(snapshot: JobSnapshot, status: Status, now: datetime) -> Sta
     status = set_job_condition(snapshot, status, kind, True, "Running", message, now)
     status = replace(status, first_run=status.first_run or now)
     if is_true(status.conditions, ConditionType.RESTARTING):
-        # Whether a command has recovered is known only from what its ranks report.
-        reason = "Recovered" if snapshot.job.spec.runs_task else "Restarted"
-        status = set_job_condition(snapshot, status, ConditionType.RESTARTING, False, reason, message, now)
+        # Whether the program has recovered is known only from what its ranks report.
+        status = set_job_condition(snapshot, status, ConditionType.RESTARTING, False, "Restarted", message, now)
     return status
 
 

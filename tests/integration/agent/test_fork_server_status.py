@@ -14,8 +14,8 @@ from disttrain_operator.core.model import Status
 from support.harness.planner_loop import PlannerLoop
 from tests.support.fakes.rank import BLOCK
 from tests.support.fakes.task_agent import (
-    RECONFIGURABLE_RANK,
     SHORT_SPARE_DELAY,
+    SURVIVING_RANK,
     TASK,
     USE_FAKE_WORKER,
     find_fork_servers,
@@ -35,7 +35,7 @@ async def test_condition_and_spare_follow_fork_server(
     gate.touch()
     only_in_server = "import sys\nif 'disttrain_runtime.agent.forkserver.server' in sys.orig_argv: block()"
     monkeypatch.setenv("WHEN_IMPORTED", BLOCK.format(path=str(gate)) + only_in_server)
-    monkeypatch.setenv("DISTTRAIN_PROGRAM", RECONFIGURABLE_RANK)
+    monkeypatch.setenv("DISTTRAIN_PROGRAM", SURVIVING_RANK)
     with closing(PlannerLoop(rig, tmp_path, TASK)) as loop:
         (agent,) = loop.agents
         loop.start(
@@ -60,7 +60,7 @@ async def test_recovery_with_spare_does_not_wait_for_fork_server(
 ) -> None:
     gate = tmp_path / "gate"
     monkeypatch.setenv("WHEN_IMPORTED", BLOCK.format(path=str(gate)) + "block()")
-    monkeypatch.setenv("DISTTRAIN_PROGRAM", RECONFIGURABLE_RANK)
+    monkeypatch.setenv("DISTTRAIN_PROGRAM", SURVIVING_RANK)
     with closing(PlannerLoop(rig, tmp_path, TASK)) as loop:
         (agent,) = loop.agents
         loop.start(
@@ -68,9 +68,9 @@ async def test_recovery_with_spare_does_not_wait_for_fork_server(
             + SHORT_SPARE_DELAY
             + "from disttrain_runtime.agent.forkserver import client; client.READY_SECONDS = 300\n"
         )
-        await loop.run_until(lambda _: agent.output.count("] up ") == 3)
+        await loop.run_until(lambda _: agent.output.count("] up ") == 4)
         gate.touch()
         os.kill(find_fork_servers(agent)[0], signal.SIGKILL)
         await loop.run_until(get_warning)
         os.kill(int(agent.output.split("[rank 1] up ")[1].split()[0]), signal.SIGKILL)
-        await loop.run_until(lambda _: "incarnation 2: started 1" in agent.output, seconds=20)
+        await loop.run_until(lambda _: "incarnation 2: started 2" in agent.output, seconds=20)

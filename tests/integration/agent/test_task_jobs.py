@@ -1,4 +1,4 @@
-"""Tests real agents that run a task: forked ranks, reconfiguration and spares."""
+"""Tests real agents that run a task: forked ranks and spares."""
 
 from __future__ import annotations
 
@@ -11,9 +11,11 @@ from dataclasses import replace
 from disttrain_contract.env import RunConfig
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import AgentState, Assignment
+from disttrain_runtime.checkpoint.memory_file import FILES_PER_RANK
 from tests.support.fakes.task_agent import (
-    RECONFIGURABLE_RANK,
+    REPORT_MEMORY_MODE,
     SLEEPING_RANK,
+    SURVIVING_RANK,
     UID,
     find_fork_servers,
     find_lines,
@@ -77,30 +79,25 @@ async def test_fork_server_exit_does_not_affect_ranks(
     assert failure and failure.failure_class is FailureClass.SIGNAL
 
 
-async def test_live_ranks_are_reconfigured_in_place(connected_agent: Callable[..., AgentProcess], rig: Rig) -> None:
-    agent = start_task(connected_agent, RECONFIGURABLE_RANK)
-    await rig.until(lambda: rig.hub.assign(UID, make_assignment(1)))
-    await until(lambda: all(find_lines(agent, f"[rank {rank}] up") for rank in (0, 1)))
-    pids = {rank: find_lines(agent, f"[rank {rank}] up")[0] for rank in (0, 1)}
-    await rig.until(lambda: rig.hub.assign(UID, make_assignment(2)))
-    for rank, pid in pids.items():
-        await until(lambda r=rank, p=pid: f"2 {r} {p}" in find_lines(agent, f"[rank {r}] reconfigured"))  # type: ignore[misc]
+def list_promoted(agent: AgentProcess) -> set[str]:
+    return {pid for rank in (0, 1) for pid in find_lines(agent, f"[rank {rank}] promoted")}
 
 
-async def test_spare_replaces_failed_rank(connected_agent: Callable[..., AgentProcess], rig: Rig) -> None:
-    agent = start_task(connected_agent, RECONFIGURABLE_RANK, fast_spares=True)
+async def test_all_ranks_restart_from_spares(connected_agent: Callable[..., AgentProcess], rig: Rig) -> None:
+    agent = start_task(connected_agent, SURVIVING_RANK, fast_spares=True)
     await rig.until(lambda: rig.hub.assign(UID, make_assignment(1)))
-    await until(lambda: find_lines(agent, "[spare] up") and find_lines(agent, "[rank 1] up"), "the first spare")
-    spare = find_lines(agent, "[spare] up")[0]
+    await until(lambda: len(find_lines(agent, "[spare] up")) == 2 and find_lines(agent, "[rank 1] up"), "two spares")
+    spares = set(find_lines(agent, "[spare] up"))
     os.kill(int(find_lines(agent, "[rank 1] up")[0]), signal.SIGKILL)
     await until(lambda: rig.hub.report_of(UID).report.state is AgentState.FAILED)
-    await rig.until(lambda: rig.hub.assign(UID, make_assignment(2)))
-    await until(lambda: f"2 1 {spare}" in find_lines(agent, "[rank 1] reconfigured"), "the spare to be promoted")
-    await until(lambda: len(find_lines(agent, "[spare] up")) == 2, "the next spare")
+    await rig.until(lambda: rig.hub.assign(UID, replace(make_assignment(2), joins_survivors=True)))
+    await until(lambda: list_promoted(agent) == spares, "both to be promoted")
+    assert agent.output.index("[rank 0] left") < agent.output.index("] promoted")
+    await until(lambda: len(find_lines(agent, "[spare] up")) == 4, "the next spares")
 
 
 async def test_spare_exit_is_ignored(connected_agent: Callable[..., AgentProcess], rig: Rig) -> None:
-    agent = start_task(connected_agent, RECONFIGURABLE_RANK, fast_spares=True)
+    agent = start_task(connected_agent, SURVIVING_RANK, fast_spares=True)
     await rig.until(lambda: rig.hub.assign(UID, make_assignment(1)))
     await until(lambda: find_lines(agent, "[spare] up"))
     os.kill(int(find_lines(agent, "[spare] up")[0]), signal.SIGKILL)
@@ -111,23 +108,19 @@ async def test_spare_exit_is_ignored(connected_agent: Callable[..., AgentProcess
 
 async def test_standby_prestarts_ranks(connected_agent: Callable[..., AgentProcess], rig: Rig) -> None:
     agent = start_task(
-        lambda run: connected_agent(run).configure(worker_index=3, workers=3), RECONFIGURABLE_RANK, fast_spares=True
+        lambda run: connected_agent(run).configure(worker_index=3, workers=3), SURVIVING_RANK, fast_spares=True
     )
     await until(lambda: len(find_lines(agent, "[spare] up")) == 2, "a spare for each of its ranks")
     spares = set(find_lines(agent, "[spare] up"))
     assignment = replace(make_assignment(1), group_rank=0)
     await rig.until(lambda: rig.hub.assign(UID, assignment))
-    await until(
-        lambda: len(find_lines(agent, "[rank 0] reconfigured") + find_lines(agent, "[rank 1] reconfigured")) == 2,
-        "both to be promoted",
-    )
-    assigned_pids = [line.split()[-1] for rank in (0, 1) for line in find_lines(agent, f"[rank {rank}] reconfigured")]
-    assert set(assigned_pids) == spares
+    await until(lambda: list_promoted(agent) == spares and find_lines(agent, "[rank 1] files"), "both to be promoted")
+    assert find_lines(agent, "[rank 1] files") == [str(2 * FILES_PER_RANK)]
 
 
 async def test_unassigned_pod_prestarts_ranks(connected_agent: Callable[..., AgentProcess], rig: Rig) -> None:
     """When the group grows, all other workers wait for this pod's ranks."""
-    agent = start_task(connected_agent, RECONFIGURABLE_RANK, fast_spares=True)
+    agent = start_task(connected_agent, SURVIVING_RANK, fast_spares=True)
     await rig.until(lambda: rig.hub.assign(UID, Assignment(job_uid="job-uid", incarnation=3)))
     await until(lambda: len(find_lines(agent, "[spare] up")) == 2, "a spare for each of its ranks")
 
@@ -168,29 +161,29 @@ async def test_spare_respects_memory_limit(connected_agent: Callable[..., AgentP
         await until(lambda: not (group / "cgroup.procs").read_text())
 
 
-LATE_FAILURE = """
-import os, socket
+LATE_FAILURE = (
+    REPORT_MEMORY_MODE
+    + """
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import Failure, RankEvent, encode_rank_message
+from disttrain_contract.messages import Failure
 if os.environ['DISTTRAIN_INCARNATION'] == '2':
     os._exit(0)
-control = socket.socket(fileno=os.dup(int(os.environ['DISTTRAIN_REPORT_FD'])))
-print('up', os.getpid(), flush=True)
-control.makefile().readline()
+messages.readline()
 if os.environ['RANK'] == '1':
     os._exit(0)
 failure = Failure(rank=0, local_rank=0, exit_code=1, failure_class=FailureClass.CODE, message='late failure')
 control.send(encode_rank_message(RankEvent.FAILURE, failure))
 os._exit(1)
 """
+)
 
 
 async def test_replacement_does_not_inherit_failure(connected_agent: Callable[..., AgentProcess], rig: Rig) -> None:
     """The rank fails after its group has ended, and its replacement succeeds."""
     agent = start_task(connected_agent, LATE_FAILURE)
     await rig.until(lambda: rig.hub.assign(UID, make_assignment(1)))
-    await until(lambda: agent.output.count("] up ") >= 2)
-    await rig.until(lambda: rig.hub.assign(UID, replace(make_assignment(2), membership=None)))
+    await until(lambda: rig.hub.report_of(UID).report.surviving_ranks == 2)
+    await rig.until(lambda: rig.hub.assign(UID, replace(make_assignment(2), membership=None, joins_survivors=True)))
     await until(lambda: not [p for p in agent.ranks if p not in find_fork_servers(agent)], "both ranks to end")
     await rig.until(lambda: rig.hub.assign(UID, make_assignment(2)))
     await until(lambda: "incarnation 2: started 2" in agent.output)

@@ -21,7 +21,7 @@ TRAINING = Report(
     state=AgentState.RUNNING,
     progress=Progress(step=2),
     surviving_ranks=1,
-    instrumentation=Instrumentation(integration="Trainer", recovery=RecoveryMode.IN_PROCESS),
+    instrumentation=Instrumentation(integration="Trainer", recovery=RecoveryMode.MEMORY),
 )
 
 
@@ -80,7 +80,7 @@ async def test_job_deletion_ends_handover(harness: OperatorHarness) -> None:
     survivor, evicted = await harness.run_job("mnist")
     survivor.send_report(TRAINING)
     evicted.send_report(TRAINING)
-    await harness.driver.until(lambda: "InProcess" in kubectl("get", "dtj/mnist", "-n", "team", "-o", "json"))
+    await harness.driver.until(lambda: '"Memory"' in kubectl("get", "dtj/mnist", "-n", "team", "-o", "json"))
     body = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": "mnist-1", "namespace": "team"}}
     kubectl("create", "--raw", PODS.path("team", "mnist-1", "eviction"), "-f", "-", text=json.dumps(body))
     evicted.send_report(replace(TRAINING, holds_sigterm=True))

@@ -88,19 +88,19 @@ def test_killed_rank_loses_no_step(tmp_path, step, arguments):
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("in_process", [True, False])
-def test_kill_during_a_save(tmp_path, in_process):
+@pytest.mark.parametrize("from_memory", [True, False])
+def test_kill_during_a_save(tmp_path, from_memory):
     """The row `kill-save 0 5 hf_trainer.py --resume`. The script itself names the torn checkpoint-20."""
     command = with_fault("kill-save", 0, 5, "hf_trainer.py", "--resume")
     with LocalRun(
-        tmp_path, command, workers=2, recovery={"fromMemory": in_process}, env={"STEP_SECONDS": "0.1"}
+        tmp_path, command, workers=2, recovery={"fromMemory": from_memory}, env={"STEP_SECONDS": "0.1"}
     ) as run:
         status = run.wait()["status"]
 
     assert status["state"] == "Succeeded"
     assert run.digests == reference_digests("hf_trainer.py")
-    assert list_restores(run) == ["memory 20" if in_process else "checkpoint 10"]
-    assert in_process or "checkpoint skipped: step 20" in run.log
+    assert list_restores(run) == ["memory 20" if from_memory else "checkpoint 10"]
+    assert from_memory or "checkpoint skipped: step 20" in run.log
 
 
 @pytest.mark.more

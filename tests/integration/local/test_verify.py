@@ -49,7 +49,7 @@ def test_long_task_is_stopped_and_identical(tmp_path: Path) -> None:
     assert (report["ranks"], report["steps"], report["hasFinalWeights"]) == (2, 8, False)
     assert [row["lostSteps"] for row in report["faults"]] == [0, 0, 2, 0]
     assert all(row["recoverSeconds"] is not None for row in report["faults"])
-    assert [row["method"] for row in report["faults"]] == ["InProcess", "InProcess", "Checkpoint", "Checkpoint"]
+    assert [row["method"] for row in report["faults"]] == ["Memory", "Memory", "Checkpoint", "Checkpoint"]
     assert {"batches", "weights"} <= set(report["compared"])
 
 

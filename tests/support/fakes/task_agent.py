@@ -34,17 +34,30 @@ def find_fork_servers(agent: AgentProcess) -> list[int]:
     return [p for p in children(agent.pid) if b"forkserver.server" in command_line(p)]
 
 
-RECONFIGURABLE_RANK = """
+REPORT_MEMORY_MODE = """
 import json, os, socket
+from disttrain_contract.messages import Instrumentation, RankEvent, RecoveryMode, encode_rank_message
+control = socket.socket(fileno=os.dup(int(os.environ['DISTTRAIN_REPORT_FD'])))
+messages = control.makefile()
+if 'DISTTRAIN_SPARE' in os.environ:
+    print('up', os.getpid(), flush=True)
+    os.environ.update(json.loads(messages.readline())['environment'])
+    print('promoted', os.getpid(), flush=True)
+mode = Instrumentation(integration='Task', recovery=RecoveryMode.MEMORY)
+control.send(encode_rank_message(RankEvent.INSTRUMENTATION, mode))
+"""
+SURVIVING_RANK = (
+    REPORT_MEMORY_MODE
+    + """
 from disttrain_runtime.rank.heartbeat import Phase, Heartbeat
 heartbeat = Heartbeat.from_env(os.environ)
-for step in range(4): heartbeat.enter(Phase.LOADING, step)  # Under a memory limit, spares wait for these steps.
-control = socket.socket(fileno=os.dup(int(os.environ['DISTTRAIN_REPORT_FD'])))
+for step in range(4): heartbeat.enter(Phase.LOADING, step)  # Spares wait for these steps.
+print('files', len(os.environ['DISTTRAIN_SHARD_FILES'].split(':')))
 print('up', os.getpid(), flush=True)
-for line in control.makefile():
-    message = json.loads(line)
-    print('reconfigured', message['incarnation'], (message['environment'] or {}).get('RANK'), os.getpid(), flush=True)
+while not json.loads(messages.readline())['must_restart']: pass
+print('left', flush=True)
 """
+)
 SHORT_SPARE_DELAY = "from disttrain_runtime.agent import spares; spares.SPARE_DELAY_SECONDS = 0.1\n"
 
 

@@ -5,7 +5,7 @@ from disttrain_contract.verification import PlannedFault
 
 def make_result(*cells):
     faults = [
-        {"fault": fault, "verdict": verdict, "recoveryExact": exact, "method": "InProcess", "lostSteps": 0}
+        {"fault": fault, "verdict": verdict, "recoveryExact": exact, "method": "Memory", "lostSteps": 0}
         for fault, (verdict, exact) in zip(PlannedFault, cells, strict=True)
     ]
     return {"commit": "abc", "versions": {"torch": "2"}, "faults": faults}
@@ -27,7 +27,7 @@ def test_difference_is_silent_unless_condition_is_false():
 def test_unrecoverable_cell_fails():
     results = {RECIPES[0]: EXACT | {"faults": [cell | {"recoverable": "False"} for cell in EXACT["faults"]]}}
     assert count_cells(results) == CellCounts(total=4, identical=0, silent=0)
-    assert format_page(results).count("**Failed** (InProcess, Recoverable is False)") == 4
+    assert format_page(results).count("**Failed** (Memory, Recoverable is False)") == 4
 
 
 def test_held_out_recipe_keeps_first_result():

@@ -30,7 +30,7 @@ from support.snapshots import (
 REPLICATED = Instrumentation(integration="Trainer", recovery=RecoveryMode.MEMORY)
 SHARDED = replace(REPLICATED, can_resize=False)
 KILLED = failed("killed by SIGKILL", FailureClass.SIGNAL, 137, rank=1)
-FROM_MEMORY = Restore(step=25, source="survivor", call=1, is_restarted=True)
+FROM_MEMORY = Restore(step=25, source="survivor", call=1)
 MODELS = pytest.mark.parametrize(
     ("attached", "has_survivors"), [(REPLICATED, True), (SHARDED, False)], ids=["replicated", "sharded"]
 )
@@ -184,3 +184,34 @@ def test_oom_kill_clears_memory_only_with_storage(has_storage: bool) -> None:
     job.plan(20, survivor, oom_killed)
     assignments = get_assignments(job.plan(40, survivor, oom_killed)).values()
     assert [a.membership and a.membership.was_oom_killed for a in assignments] == [has_storage] * 2
+
+
+@pytest.mark.parametrize("has_storage", [True, False])
+def test_eviction_before_first_step_stops_others_only_with_storage(has_storage: bool) -> None:
+    job = make_job(workers=2, is_remote_only=has_storage, status=running(2, instrumentation=REPLICATED))
+    evicted = replace(starting(1, terminating=True), deleting=True)
+    assignments = get_assignments(run_plan(job, starting(0, restore=FROM_MEMORY), evicted))
+    assert [a.stop_ranks for a in assignments.values()] == [True] * has_storage
+
+
+def test_shrink_without_storage_waits_for_first_step() -> None:
+    job = make_job(workers=1, min_workers=1, status=running(2, members=(0, 1), instrumentation=REPLICATED))
+    assert run_plan(job, starting(0, restore=FROM_MEMORY), starting(1)).status.incarnation == 2
+    status = run_plan(job, training(0, 2, step=26), training(1, 2)).status
+    assert (status.members, status.joins_survivors) == ((0,), True)
+
+
+def test_resize_after_oom_kill_saves_together() -> None:
+    job = CommandJob(min_workers=1, is_remote_only=True)
+    job.plan(10, training(0, step=25), crashed(1, failure=failed("killed for lack of memory", FailureClass.OOM)))
+    pods = training(0, 2, step=26, restore=FROM_MEMORY), training(1, 2)
+    job.plan(100, *pods)
+    job.job = replace(job.job, spec=replace(job.job.spec, workers=1))
+    job.plan(101, *pods)
+    assert (job.status.members, job.status.joins_survivors) == ((0,), False)
+
+
+def test_fully_sharded_resize_does_not_use_memory() -> None:
+    job = CommandJob(min_workers=1, resize_needs_checkpoint=True)
+    job.plan(10, training(0, step=25), dead(1))
+    assert (job.status.members, job.status.joins_survivors) == ((0,), False)

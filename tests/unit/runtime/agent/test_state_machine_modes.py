@@ -1,4 +1,4 @@
-"""Tests the agent's state machine with a command, whose ranks report their recovery mode while they run."""
+"""Tests the agent's state machine with ranks that report their recovery mode while they run."""
 
 from __future__ import annotations
 
@@ -34,32 +34,22 @@ from tests.support.harness.agent_simulator import (
     assign,
     assign_waiting,
     failure,
+    join,
     members,
 )
 
 
-def join(event: Assigned) -> Assigned:
-    return Assigned(replace(event.assignment, joins_survivors=True))
-
-
-def running(*in_process: int) -> AgentSimulator:
+def running(*survivors: int) -> AgentSimulator:
     pod = AgentSimulator()
     pod.send(assign(1))
-    for rank in in_process:
-        pod.send(RankModeChanged(rank, in_process=True))
+    for rank in survivors:
+        pod.send(RankModeChanged(rank, can_wait=True, can_save=True))
     return pod
-
-
-def test_in_process_rank_survives() -> None:
-    pod = running(0, 1)
-    assert pod.send(RankExited(0, failure())) == ()
-    assert pod.send(join(assign(2))) == (AbortGroup(2), StartRanks(members(2), 0))
-    assert pod.agent.kept == pod.agent.survivors == {1}
 
 
 def test_rank_that_left_training_is_stopped() -> None:
     pod = running(0, 1)
-    pod.send(RankModeChanged(1, in_process=False))
+    pod.send(RankModeChanged(1, can_wait=False))
     assert pod.send(RankExited(0, failure())) == (TerminateRanks(),)
 
 
@@ -71,7 +61,7 @@ def test_survivors_restart_unless_the_group_joins_them() -> None:
 
 def test_survivor_gets_time_to_save() -> None:
     pod = running()
-    pod.send(RankModeChanged(1, in_process=False, can_save=True))
+    pod.send(RankModeChanged(1, can_wait=False, can_save=True))
     assert pod.send(assign_waiting(2)) == (AbortGroup(2, must_restart=True), TerminateRanks())
     assert pod.send(Tick(), after=5.0) == ()
     assert (pod.agent.incarnation, pod.agent.ranks_with_state) == (1, {1})
@@ -79,17 +69,17 @@ def test_survivor_gets_time_to_save() -> None:
     assert pod.send(Tick(), after=2.0) == (KillRanks(),), "the other rank has nothing to save"
 
 
-def test_rank_before_training_is_replaced_beside_a_survivor() -> None:
+def test_rank_before_training_is_killed_beside_a_survivor() -> None:
     pod = running(1)
     assert pod.send(join(assign(2))) == (AbortGroup(2), KillRanks(frozenset({0})))
-    assert pod.send(RankExited(0, None)) == (StartRanks(members(2), 0),)
-    assert (pod.agent.kept, pod.agent.next_deadline()) == ({1}, None)
+    assert pod.send(RankExited(0, None)) == (RESTART_FROM_MEMORY,)
+    assert pod.agent.kept == {1}
 
 
-def test_survivor_that_leaves_training_while_waiting_is_replaced() -> None:
+def test_survivor_that_leaves_training_while_waiting_is_killed() -> None:
     pod = running(0, 1)
     pod.send(join(assign_waiting(2)))
-    pod.send(RankModeChanged(0, in_process=False))
+    pod.send(RankModeChanged(0, can_wait=False))
     assert pod.send(join(assign(2))) == (KillRanks(frozenset({0})),)
     assert pod.agent.kept == {1}
 
@@ -108,7 +98,7 @@ def waiting_in_memory_mode() -> AgentSimulator:
     """Return a pod whose ranks have left a failed group, while the next one is not complete."""
     pod = running()
     for rank in (0, 1):
-        pod.send(RankModeChanged(rank, in_process=True, can_save=True))
+        pod.send(RankModeChanged(rank, can_wait=True, can_save=True))
     assert pod.send(join(assign_waiting(2))) == (AbortGroup(2),)
     return pod
 
@@ -127,7 +117,7 @@ def test_memory_ranks_wait_for_the_group() -> None:
 
 def test_ranks_start_after_all_memory_ranks_have_exited() -> None:
     pod = exiting_in_memory_mode()
-    assert pod.send(RankModeChanged(0, in_process=False)) == pod.send(RankExited(1, None)) == ()
+    assert pod.send(RankModeChanged(0, can_wait=False)) == pod.send(RankExited(1, None)) == ()
     assert pod.send(RankExited(0, failure())) == (StartRanks(members(2), 0),)
     assert (pod.state, pod.agent.failure, pod.agent.next_deadline()) == (AgentState.RUNNING, None, None)
     assert not pod.agent.kept
@@ -135,7 +125,7 @@ def test_ranks_start_after_all_memory_ranks_have_exited() -> None:
 
 def test_memory_rank_restarts_beside_a_dead_one() -> None:
     pod = running()
-    pod.send(RankModeChanged(1, in_process=True, can_save=True))
+    pod.send(RankModeChanged(1, can_wait=True, can_save=True))
     assert pod.send(RankExited(0, failure())) == ()
     assert pod.send(join(assign(2))) == (AbortGroup(2), RESTART_FROM_MEMORY)
     assert pod.send(RankExited(1, None)) == (StartRanks(members(2), 0),)
@@ -202,14 +192,12 @@ MODE_EVENTS = st.one_of(
     st.sampled_from([lambda: running(0), waiting_in_memory_mode, exiting_in_memory_mode]),
     st.lists(MODE_EVENTS, max_size=30),
 )
-def test_only_in_process_ranks_enter_the_next_group(
-    create_pod: Callable[[], AgentSimulator], events: list[AgentEvent]
-) -> None:
+def test_no_rank_enters_the_next_group(create_pod: Callable[[], AgentSimulator], events: list[AgentEvent]) -> None:
     pod = create_pod()
     for event in filter(pod.is_possible, events):
         live = pod.agent.live - {event.local_rank} if isinstance(event, RankExited) else pod.agent.live
         if any(isinstance(action, StartRanks) for action in pod.send(event, after=0.5)):
-            assert live == pod.agent.kept <= pod.agent.in_process - pod.agent.can_save
+            assert not live
         if pod.agent.live and pod.agent.stop_reason is not None and pod.agent.exit_code is None:
             assert pod.agent.kill_at is not None
     pod.shut_down()

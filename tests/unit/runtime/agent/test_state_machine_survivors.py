@@ -1,4 +1,4 @@
-"""Tests the agent's state machine with ranks that recover in process and so outlive their group."""
+"""Tests the agent's state machine with ranks that outlive their group."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from disttrain_runtime.agent.state_machine import (
     ABANDON_SECONDS,
     UNKILLABLE_SECONDS,
     AbortGroup,
+    AgentConfig,
     AgentEvent,
     Assigned,
     ConnectionChanged,
@@ -21,6 +22,7 @@ from disttrain_runtime.agent.state_machine import (
     RankExited,
     RankFailed,
     RankGroupAborted,
+    RankModeChanged,
     StartRanks,
     TerminateRanks,
     Tick,
@@ -35,40 +37,39 @@ from tests.support.harness.agent_simulator import (
     assign_stop,
     assign_waiting,
     failure,
+    join,
     members,
 )
 
-RECOVERING = replace(CONFIG, runs_task=True)
+RESTART = AbortGroup(2, must_restart=True, restores_memory=True)
 PEER_LOST = failure(1, FailureClass.NETWORK)
 
 
-def running() -> AgentSimulator:
-    pod = AgentSimulator(RECOVERING)
+def running(config: AgentConfig = CONFIG) -> AgentSimulator:
+    pod = AgentSimulator(config)
     pod.send(assign(1))
+    report_memory_mode(pod)
     return pod
 
 
-def test_only_failed_rank_is_replaced() -> None:
-    pod = running()
-    assert pod.send(RankExited(0, failure())) == ()
-    assert pod.state is AgentState.FAILED and pod.agent.live == {1}
-    assert pod.send(assign(2)) == (AbortGroup(2), StartRanks(members(2), 0))
-    assert pod.state is AgentState.RUNNING and pod.agent.failure is None
+def report_memory_mode(pod: AgentSimulator) -> None:
+    for rank in pod.agent.live:
+        pod.send(RankModeChanged(rank, can_wait=True, can_save=True))
 
 
 def test_remote_failure_keeps_all_ranks() -> None:
     pod = running()
     assert pod.send(RankGroupAborted(1, PEER_LOST)) == ()
     assert pod.state is AgentState.FAILED and pod.agent.failure == PEER_LOST
-    assert pod.send(assign_waiting(2)) == (AbortGroup(2),), "peers must notice at once"
+    assert pod.send(join(assign_waiting(2))) == (AbortGroup(2),), "peers must notice at once"
     assert (pod.state, pod.agent.live) == (AgentState.IDLE, {0, 1})
-    assert pod.send(assign(2)) == (StartRanks(members(2), 0),)
+    assert pod.send(join(assign(2))) == (RESTART,)
 
 
 def test_assignment_may_precede_failure_report() -> None:
     pod = running()
-    assert pod.send(assign(2)) == (AbortGroup(2), StartRanks(members(2), 0))
-    assert pod.send(RankGroupAborted(0, PEER_LOST)) == () or pod.agent.failure == PEER_LOST
+    assert pod.send(join(assign(2))) == (AbortGroup(2), RESTART)
+    assert pod.send(RankGroupAborted(0, PEER_LOST)) == () and pod.agent.failure is None
 
 
 def test_root_cause_replaces_secondary_failure() -> None:
@@ -100,7 +101,9 @@ def test_secondary_failure_is_reported_after_all_ranks_or_delay() -> None:
 def test_reported_ranks_reset_with_incarnation() -> None:
     pod = running()
     pod.send(RankGroupAborted(0, PEER_LOST))
-    pod.send(assign(2))
+    for event in (join(assign(2)), RankExited(0, None), RankExited(1, None)):
+        pod.send(event)
+    report_memory_mode(pod)
     pod.send(RankGroupAborted(1, PEER_LOST))
     assert pod.agent.reported_state is AgentState.RUNNING
 
@@ -108,8 +111,8 @@ def test_reported_ranks_reset_with_incarnation() -> None:
 def test_failing_rank_must_exit_before_restart() -> None:
     pod = running()
     assert pod.send(RankFailed(0, failure())) == ()
-    assert pod.send(assign(2)) == (AbortGroup(2),)
-    assert pod.send(RankExited(0, failure())) == (StartRanks(members(2), 0),)
+    assert pod.send(join(assign(2))) == (AbortGroup(2),)
+    assert pod.send(RankExited(0, failure())) == (RESTART,)
 
 
 def test_only_failing_rank_is_killed() -> None:
@@ -121,47 +124,44 @@ def test_only_failing_rank_is_killed() -> None:
 def test_rank_exits_while_waiting() -> None:
     pod = running()
     pod.send(RankGroupAborted(0, PEER_LOST))
-    pod.send(assign_waiting(2))
+    pod.send(join(assign_waiting(2)))
     assert pod.send(RankExited(0, failure())) == ()
-    assert pod.send(assign(2)) == (StartRanks(members(2), 0),)
+    assert pod.send(join(assign(2))) == (RESTART,)
 
 
 def test_all_ranks_exit_while_waiting() -> None:
     pod = running()
-    pod.send(assign_waiting(2))
+    pod.send(join(assign_waiting(2)))
     pod.send(RankExited(0, failure()))
     assert pod.send(RankExited(1, failure())) == ()
-    assert pod.send(assign(2)) == (StartRanks(members(2), 0),)
+    assert pod.send(join(assign(2))) == (StartRanks(members(2), 0),)
 
 
 def test_group_rank_comes_from_assignment() -> None:
-    pod = AgentSimulator(RECOVERING)
+    pod = AgentSimulator()
     assignment = Assignment(job_uid="job", incarnation=1, membership=members(1), group_rank=1)
     assert pod.send(Assigned(assignment)) == (StartRanks(members(1), 1),)
 
 
 def test_excluded_pod_stops_ranks() -> None:
-    pod = AgentSimulator(replace(RECOVERING, worker_index=1))
-    pod.send(assign(1))
-    assert pod.send(assign(2, workers=1)) == (TerminateRanks(),)
+    pod = running(replace(CONFIG, worker_index=1))
+    assert pod.send(join(assign(2, workers=1))) == (TerminateRanks(),)
     pod.send(RankExited(0, None))
     assert pod.send(RankExited(1, None)) == ()
     assert pod.state is AgentState.IDLE
-    assert pod.send(assign(3)) == (StartRanks(members(3), 1),), "the pod can rejoin"
+    assert pod.send(join(assign(3))) == (StartRanks(members(3), 1),), "the pod can rejoin"
 
 
 def test_excluded_ranks_get_short_deadline() -> None:
-    pod = AgentSimulator(replace(RECOVERING, worker_index=1))
-    pod.send(assign(1))
-    assert pod.send(assign_resize(2, workers=1)) == (TerminateRanks(),)
+    pod = running(replace(CONFIG, worker_index=1))
+    assert pod.send(join(assign_resize(2, workers=1))) == (TerminateRanks(),)
     assert pod.agent.next_deadline() == pod.now + ABANDON_SECONDS
 
 
-def test_stopping_ranks_are_not_reconfigured() -> None:
-    pod = AgentSimulator(replace(RECOVERING, worker_index=1))
-    pod.send(assign(1))
-    pod.send(assign(2, workers=1))
-    assert pod.send(assign(3)) == ()
+def test_stopping_ranks_are_not_kept() -> None:
+    pod = running(replace(CONFIG, worker_index=1))
+    pod.send(join(assign(2, workers=1)))
+    assert pod.send(join(assign(3))) == ()
     pod.send(RankExited(0, None))
     assert pod.send(RankExited(1, None)) == (StartRanks(members(3), 1),)
 
@@ -182,7 +182,7 @@ def test_ranks_wait_indefinitely_while_disconnected() -> None:
     assert pod.send(Tick(), after=10 * GIVE_UP_SECONDS) == () and pod.agent.live == {1}
     pod.send(ConnectionChanged(True))
     assert pod.send(Tick(), after=GIVE_UP_SECONDS - 1) == (), "the operator needs time to respond"
-    assert pod.send(assign(2)) == (AbortGroup(2), StartRanks(members(2), 0))
+    assert pod.send(join(assign(2))) == (AbortGroup(2), RESTART)
 
 
 def test_disconnect_resets_timeout() -> None:
@@ -196,22 +196,27 @@ def test_disconnect_resets_timeout() -> None:
 
 def test_stop_while_waiting_sends_sigterm() -> None:
     pod = running()
-    pod.send(assign_waiting(2))
+    pod.send(join(assign_waiting(2)))
     assert pod.send(assign_stop(2)) == (TerminateRanks(),)
     pod.send(RankExited(0, None))
     assert pod.send(RankExited(1, None)) == (ExitAgent(143),)
 
 
-def test_standalone_does_not_reconfigure() -> None:
-    pod = AgentSimulator(replace(RECOVERING, standalone=True))
-    pod.send(assign(1))
+def test_standalone_keeps_no_ranks() -> None:
+    pod = running(replace(CONFIG, standalone=True))
     assert pod.send(RankGroupAborted(1, PEER_LOST)) == (TerminateRanks(),)
 
 
-@given(st.lists(st.tuples(EVENTS | st.builds(RankGroupAborted, st.integers(0, 1), st.just(PEER_LOST)),
-                          st.sampled_from([0.0, 0.5, 3.0, 61.0])), max_size=40))  # fmt: skip
+SURVIVOR_EVENTS = st.one_of(
+    EVENTS.map(lambda event: join(event) if isinstance(event, Assigned) else event),
+    st.builds(RankGroupAborted, st.integers(0, 1), st.just(PEER_LOST)),
+    st.builds(RankModeChanged, st.integers(0, 1), st.just(True), st.just(True)),
+)
+
+
+@given(st.lists(st.tuples(SURVIVOR_EVENTS, st.sampled_from([0.0, 0.5, 3.0, 61.0])), max_size=40))
 def test_invariants_hold_for_any_events(events: list[tuple[AgentEvent, float]]) -> None:
-    pod, incarnations, exits = AgentSimulator(RECOVERING), [0], 0
+    pod, incarnations, exits = running(), [1], 0
     for event, after in events:
         if not pod.is_possible(event):
             continue
@@ -231,9 +236,9 @@ def test_invariants_hold_for_any_events(events: list[tuple[AgentEvent, float]]) 
             )
 
 
-@given(st.lists(EVENTS | st.builds(RankGroupAborted, st.integers(0, 1), st.just(PEER_LOST)), max_size=20))
+@given(st.lists(SURVIVOR_EVENTS, max_size=20))
 def test_agent_always_exits_after_sigterm(events: list[AgentEvent]) -> None:
-    pod = AgentSimulator(RECOVERING)
+    pod = running()
     for event in filter(pod.is_possible, events):
         pod.send(event)
     pod.shut_down()
@@ -243,7 +248,7 @@ def test_unkillable_rank_makes_pod_exit() -> None:
     """The rank is blocked in the kernel, for example on a GPU, so it cannot be replaced."""
     pod = running()
     pod.send(RankFailed(0, failure()))
-    assert pod.send(assign(2)) == (AbortGroup(2),), "rank 0 still exists"
+    assert pod.send(join(assign(2))) == (AbortGroup(2),), "rank 0 still exists"
     assert pod.send(Tick(), after=ABANDON_SECONDS) == (KillRanks(frozenset({0})),)
     assert pod.send(Tick(), after=UNKILLABLE_SECONDS - 1) == ()
     assert pod.send(Tick(), after=1) == (TerminateRanks(),), "the other ranks may save"
@@ -252,7 +257,7 @@ def test_unkillable_rank_makes_pod_exit() -> None:
 
 def test_new_standby_stops_ranks() -> None:
     pod = running()
-    standby = Assigned(Assignment(job_uid="job", incarnation=2, planned=True))
+    standby = Assigned(Assignment(job_uid="job", incarnation=2, planned=True, joins_survivors=True))
     assert pod.send(standby) == (TerminateRanks(),)
     pod.send(RankExited(0, None))
     assert pod.send(RankExited(1, None)) == () and pod.state is AgentState.IDLE

@@ -28,8 +28,19 @@ def test_command_accepts_runtime_features(spec: dict[str, Any]) -> None:
 @pytest.mark.parametrize(
     ("recovery", "expected"), [({}, True), ({"fromMemory": True}, True), ({"fromMemory": False}, False)]
 )
-def test_in_process_recovery_is_an_opt_out(recovery: dict[str, Any], expected: bool) -> None:
+def test_recovery_from_memory_is_an_opt_out(recovery: dict[str, Any], expected: bool) -> None:
     assert parse_job(job(recovery=recovery)).run.recovers_from_memory is expected
+
+
+def test_task_may_switch_off_memory() -> None:
+    task = job(entrypoint="digits.task:build", recovery={"fromMemory": False})
+    del task["spec"]["command"]
+    assert check(task) == []
+
+
+@pytest.mark.parametrize(("old", "new"), [("inProcess", "fromMemory"), ("inProcessTimeoutSeconds", "timeoutSeconds")])
+def test_old_field_names_its_replacement(old: str, new: str) -> None:
+    assert f"renamed. Use spec.recovery.{new} instead" in str(check(job(recovery={old: 1})))
 
 
 def test_rules_opt_in_to_failing_on_hangs_and_nan() -> None:

@@ -1,4 +1,4 @@
-"""Tests when the new ranks of a command join survivors, and the fallback to a restart of all ranks."""
+"""Tests when the next group continues with the state of survivors, and the fallback to the other methods."""
 
 from __future__ import annotations
 
@@ -212,18 +212,6 @@ def test_persistent_error_fails_the_job(kind: FailureClass, message: str) -> Non
             replace(crashed(1, number, error), uid=f"new-{attempt}", incarnation=number),
         )
     assert job.status.state == "Failed"
-
-
-def test_task_restarts_after_failed_check() -> None:
-    job = CommandJob()
-    job.job = replace(job.job, spec=replace(job.job.spec, runs_task=True))
-    job.plan(10, survivor(0, step=25), crashed(1, failure=KILLED))
-    pods = survivor(0, 2), crashed(1, 2, failed("it differs", FailureClass.RECOVERY))
-    job.plan(11, *pods)
-    assert_fallback(job, "InProcess")
-    assert [(a.restarts_task, a.membership) for a in get_assignments(job.plan(12, *pods)).values()] == [
-        (True, None)
-    ] * 2
 
 
 def test_finished_call_does_not_complete_recovery() -> None:
