@@ -7,7 +7,16 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import AgentState, Assignment, Checkpoint, Failure, Progress, Report
+from disttrain_contract.messages import (
+    AgentState,
+    Assignment,
+    Checkpoint,
+    Failure,
+    Instrumentation,
+    Progress,
+    RecoveryMode,
+    Report,
+)
 from disttrain_operator.core.actions import Assign, CreatePod, Event, Plan
 from disttrain_operator.core.conditions import Condition, ConditionType, find
 from disttrain_operator.core.goodput import switch_bucket
@@ -26,6 +35,7 @@ from disttrain_operator.core.plan import plan
 from disttrain_operator.manifests.status import from_wire, to_wire
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
+REPLICATED_TASK = Instrumentation(integration="Task", recovery=RecoveryMode.MEMORY)
 
 
 def later(seconds: float) -> datetime:
@@ -111,6 +121,13 @@ def done(index: int, incarnation: int = 1, **fields: Any) -> Pod:
 
 def dead(index: int, code: int = 137, reason: str = "Error", report: Report | None = None, **fields: Any) -> Pod:
     return make_pod(index, exit=ContainerExit(exit_code=code, reason=reason, report=report), **fields)
+
+
+def with_survivor(pod: Pod) -> Pod:
+    """Return the pod with a rank that can leave its state in memory."""
+    assert pod.agent is not None
+    report = replace(pod.agent.report, instrumentation=REPLICATED_TASK, surviving_ranks=1, ranks_with_state=1)
+    return replace(pod, agent=replace(pod.agent, report=report))
 
 
 def make_checkpoint(step: int, incarnation: int = 1, size: int = 0) -> Checkpoint:

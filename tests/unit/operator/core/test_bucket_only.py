@@ -11,6 +11,7 @@ from disttrain_operator.core import failure, fallback, relocation
 from disttrain_operator.core.conditions import ConditionType
 from disttrain_operator.core.model import ClaimSpec, ContainerExit, JobSnapshot, Pod
 from support.snapshots import (
+    REPLICATED_TASK,
     CommandJob,
     active,
     condition,
@@ -94,7 +95,7 @@ def test_worker_moves_if_bucket_works(runs_task: bool, copy: RemoteCopy | None, 
     ("workers", "claim", "hands_over"), [(2, None, True), (1, None, False), (1, ClaimSpec(name="c"), True)]
 )
 def test_handover_needs_another_replica(workers: int, claim: ClaimSpec | None, hands_over: bool) -> None:
-    status = running(checkpoint=SAVED, members=tuple(range(workers)))
+    status = running(checkpoint=SAVED, members=tuple(range(workers)), instrumentation=REPLICATED_TASK)
     job = make_job(workers=workers, status=status, claim=claim, is_remote_only=claim is None)
     snapshot = JobSnapshot(job=job, steps_per_second=10)
     assert (relocation.compute_handover_seconds(snapshot, status, active(0, grace_seconds=30)) > 0) == hands_over

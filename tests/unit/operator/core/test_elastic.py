@@ -32,6 +32,7 @@ from support.snapshots import (
     run_plan,
     running,
     starting,
+    with_survivor,
 )
 
 GROW_TIME, PARTIAL_GROW_TIME = (
@@ -134,7 +135,7 @@ def test_scale_down_keeps_ready_members() -> None:
 def test_drained_member_is_not_awaited_if_state_is_replicated() -> None:
     """Rank 0 writes the checkpoint, and a large one would take its whole grace period."""
     peer = failed("rank 0 was asked to stop", FailureClass.NETWORK, code=143, ago=0.3)
-    pods = active(0, deleting=True, disrupted="drained"), crashed(1, failure=peer), crashed(2, failure=peer)
+    pods = active(0, deleting=True, disrupted="drained"), *(with_survivor(crashed(i, failure=peer)) for i in (1, 2))
     smaller = run_plan(make_elastic_job(running()), *pods).status
     assert (smaller.members, smaller.attempts, smaller.last_recovery.cause) == ((1, 2), 0, "drained")
     assert run_plan(make_job(standby=1, status=running()), *pods, idle(3, 1)).status.members == (3, 1, 2)
@@ -274,7 +275,7 @@ def test_rank_failure_does_not_shrink_group() -> None:
 
 
 def test_group_grows_after_minimum_run_time() -> None:
-    pods = active(0, 2, step=1), idle(1, 2), active(2, 2, step=1)
+    pods = with_survivor(active(0, 2, step=1)), idle(1, 2), with_survivor(active(2, 2, step=1))
     early = run_plan(small(), *pods, now=later(3))
     assert (early.status.incarnation, early.requeue_at, early.actions) == (2, GROW_TIME, ())
     grown = run_plan(small(), *pods, now=GROW_TIME)
@@ -282,7 +283,7 @@ def test_group_grows_after_minimum_run_time() -> None:
     assert grown.status.state == "Resizing" and [e.reason for e in grown.events if not e.warning] == ["Resized"]
     after = run_plan(replace(small(), status=grown.status), *pods, now=GROW_TIME)
     assert [(a.group_rank, a.membership.workers) for a in get_assignments(after).values()] == [(0, 3), (1, 3), (2, 3)]
-    assert all(a.planned for a in get_assignments(after).values()), "the ranks get time to save"
+    assert all(a.planned and a.joins_survivors for a in get_assignments(after).values())
 
 
 def test_late_growth_does_not_trigger_startup_deadline() -> None:

@@ -24,6 +24,7 @@ from support.snapshots import (
     make_report,
     run_plan,
     running,
+    with_survivor,
 )
 
 PEER_CLOSED = failed("Connection closed by peer", FailureClass.NETWORK, ago=9.0)
@@ -56,11 +57,11 @@ def test_terminating_pod_stops_other_pods(peer: Pod, deleting: bool) -> None:
     assert (decision.status.incarnation, decision.status.attempts) == (1, 0)
 
 
-def test_task_ranks_are_not_stopped_or_awaited() -> None:
-    job = make_job(workers=2, standby=1, status=running())
-    assert not get_assignments(run_plan(job, active(0), make_terminating_pod(1, deleting=True), idle(2, 1)))
-    job = restart(job, active(0), EVICTED, idle(2, 1))
-    assert list_started(run_plan(job, active(0), idle(2, 1))) == ["uid-0", "uid-2"]
+def test_survivors_are_not_stopped_or_awaited() -> None:
+    job, survivor = make_job(workers=2, standby=1, status=running()), with_survivor(active(0))
+    assert not get_assignments(run_plan(job, survivor, make_terminating_pod(1, deleting=True), idle(2, 1)))
+    job = restart(job, survivor, EVICTED, idle(2, 1))
+    assert list_started(run_plan(job, survivor, idle(2, 1))) == ["uid-0", "uid-2"]
 
 
 def test_evicted_standby_stops_nobody() -> None:

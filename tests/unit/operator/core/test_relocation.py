@@ -15,6 +15,7 @@ from disttrain_operator.core.conditions import ConditionType
 from disttrain_operator.core.model import ClaimSpec, NodeFailure, Pod
 from support.snapshots import (
     NOW,
+    REPLICATED_TASK,
     CommandJob,
     active,
     condition,
@@ -87,7 +88,8 @@ def test_device_error_is_blamed_unless_peer_died(other: FailureClass, blamed: in
 
 
 def plan_move(*pods: Pod, **spec: Any) -> Plan:
-    job = make_job(workers=2, status=running(members=(0, 1)), **spec)
+    attached = REPLICATED_TASK if spec.get("runs_task", True) else None
+    job = make_job(workers=2, status=running(members=(0, 1), instrumentation=attached), **spec)
     return run_plan(job, *pods, unhealthy_nodes={"bad": "the condition GPUMissing"})
 
 
@@ -130,7 +132,8 @@ def test_worker_stays_if_move_would_harm_job(spec: dict[str, Any]) -> None:
 
 def plan_eviction(*pods: Pod, save: float = 1, spec: dict[str, Any] | None = None, **fields: Any) -> Plan:
     checkpoint = Checkpoint(step=4, digest="d", path="p", incarnation=1, time="", seconds=save)
-    job = make_job(workers=2, status=running(members=(0, 1), checkpoint=checkpoint), **spec or {})
+    status = running(members=(0, 1), checkpoint=checkpoint, instrumentation=REPLICATED_TASK)
+    job = make_job(workers=2, status=status, **spec or {})
     return run_plan(job, *pods, **{"steps_per_second": 1.0, **fields})
 
 
