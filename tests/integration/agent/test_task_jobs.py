@@ -182,7 +182,7 @@ async def test_replacement_does_not_inherit_failure(connected_agent: Callable[..
     """The rank fails after its group has ended, and its replacement succeeds."""
     agent = start_task(connected_agent, LATE_FAILURE)
     await rig.until(lambda: rig.hub.assign(UID, make_assignment(1)))
-    await until(lambda: rig.hub.report_of(UID).report.surviving_ranks == 2)
+    await until(lambda: (report := rig.hub.report_of(UID).report) and report.surviving_ranks == 2)
     await rig.until(lambda: rig.hub.assign(UID, replace(make_assignment(2), membership=None, joins_survivors=True)))
     await until(lambda: not [p for p in agent.ranks if p not in find_fork_servers(agent)], "both ranks to end")
     await rig.until(lambda: rig.hub.assign(UID, make_assignment(2)))
