@@ -20,8 +20,8 @@ TASK = {
 TRAINER = {"command": ["python", "train.py"]}
 
 
-def assert_copies_are_off(status: dict[str, Any], mode: str) -> None:
-    assert (status["state"], status["instrumentation"]["recovery"]) == ("Succeeded", mode)
+def assert_copies_are_off(status: dict[str, Any]) -> None:
+    assert (status["state"], status["instrumentation"]["recovery"]) == ("Succeeded", "Checkpoint")
     assert "killed for lack of memory, and the copies take" in status["instrumentation"]["message"]
 
 
@@ -36,13 +36,13 @@ def test_copies_stay_off_after_oom_kill(tmp_path: Path) -> None:
         with LocalRun(tmp_path, command, env={"FAULTS": "1:forward:7"}, recovery={"resumeLoops": True}, **spec) as run:
             cgroup.enter(run.process.pid)
             status = run.wait()["status"]
-    assert_copies_are_off(status, "Checkpoint")
+    assert_copies_are_off(status)
     assert status["recovery"]["last"]["restoredStep"] == 4
 
 
-@pytest.mark.parametrize(("spec", "mode"), [(TASK, "InProcess"), (TRAINER, "Checkpoint")], ids=["task", "trainer"])
-def test_status_reports_disabled_copies(tmp_path: Path, spec: dict[str, Any], mode: str) -> None:
+@pytest.mark.parametrize("spec", [TASK, TRAINER], ids=["task", "trainer"])
+def test_status_reports_disabled_copies(tmp_path: Path, spec: dict[str, Any]) -> None:
     script = (SCRIPTS / "fsdp_faults.py").read_text()
     (tmp_path / "train.py").write_text(f"import os\nos.environ['{WAS_OOM_KILLED}'] = '1'\n{script}")
     with LocalRun(tmp_path, workers=1, processesPerWorker=2, **spec) as run:
-        assert_copies_are_off(run.wait()["status"], mode)
+        assert_copies_are_off(run.wait()["status"])

@@ -159,4 +159,4 @@ def test_task_restarts_after_failed_checks(tmp_path: Path) -> None:
         status = run.wait()["status"]
     last = status["recovery"]["last"]
     assert (status["state"], last["class"], last["restoredStep"]) == ("Succeeded", "Signal", 4)
-    assert re.fullmatch("InProcess: .*optimizer.*; SurvivorCheckpoint: .*", last["fallback"])
+    assert re.fullmatch("Memory: .*optimizer.*; Memory: .*", last["fallback"])

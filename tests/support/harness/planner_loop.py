@@ -12,6 +12,7 @@ from pathlib import Path
 
 from dev.ports import allocate_port
 from disttrain_contract.env import RunConfig
+from disttrain_contract.messages import Restore
 from disttrain_operator.core.actions import Assign
 from disttrain_operator.core.model import JobSnapshot, Status
 from disttrain_operator.core.plan import plan
@@ -25,15 +26,16 @@ from tests.support.harness.agent_server import Rig, pod
 class PlannerLoop:
     """A job whose pods are local agents. Assignments are delivered; pods are never created or deleted."""
 
-    def __init__(self, rig: Rig, folder: Path, run: RunConfig, workers: int = 1) -> None:
-        self.job = make_job(workers=workers, status=starting())
+    def __init__(self, rig: Rig, folder: Path, run: RunConfig, workers: int = 1, *, has_volume: bool = True) -> None:
+        self.job = make_job(workers=workers, status=starting(members=tuple(range(workers))))
         self.agents: list[AgentProcess] = []
         self._rig = rig
         self._ports: dict[int, int] = defaultdict(allocate_port)
+        volume = folder / "volume" if has_volume else None
         for index in range(workers):
             (folder / str(index)).mkdir()
             url = f"wss://localhost:{rig.port}"
-            agent = AgentProcess(folder / str(index), run, url, rig.certificates.ca, volume=folder / "volume")
+            agent = AgentProcess(folder / str(index), run, url, rig.certificates.ca, volume=volume)
             agent.write_token(f"token-of-{index}")
             self.agents.append(agent.configure(worker_index=index, workers=workers))
 
@@ -65,6 +67,22 @@ class PlannerLoop:
         (pid,) = (found.pid for found in find_ranks(self.agents[0].pid) if found.rank == rank)
         os.kill(pid, number)
         return await self.run_until(lambda s: s.last_recovery and s.last_recovery.recover_seconds is not None)
+
+    async def resize(self, workers: int) -> Restore:
+        """Change the number of workers, and return what the new group has restored, once it has made a step."""
+        self.job = replace(self.job, spec=replace(self.job.spec, workers=workers, min_workers=1))
+        await self.run_until(lambda s: len(s.members) == workers)
+
+        def find_restore() -> Restore | None:
+            report = self._rig.view(str(self.status.members[0])).report
+            return (
+                report.restore if report and report.incarnation == self.status.incarnation and report.progress else None
+            )
+
+        await self.run_until(lambda _: find_restore())
+        restore = find_restore()
+        assert restore is not None
+        return restore
 
     def _reconcile(self) -> Status:
         pods = tuple(

@@ -1,4 +1,4 @@
-"""Tests killed, stopped and frozen ranks with the real planner, real agents and gloo ranks."""
+"""Tests failed ranks and resizes with the real planner, real agents and gloo ranks."""
 
 from __future__ import annotations
 
@@ -53,6 +53,22 @@ async def test_signaled_rank_is_recovered(rig: Rig, tmp_path: Path, strategy: st
     assert status.recoveries == 1 and status.last_recovery is not None
     assert status.last_recovery.rank == 1
     assert status.last_recovery.failure_class == CLASSES[fault]
+    assert (status.last_recovery.method, status.last_recovery.fallback) == ("Memory", None)
+
+
+@pytest.mark.parametrize("strategy", ["allReduce", *more("modelAveraging", "pipeline")])
+async def test_resize_without_volume_loses_no_step(rig: Rig, tmp_path: Path, strategy: str) -> None:
+    """With the pipeline, each worker has one stage, so the smaller group has no replica."""
+    workers = 4 if strategy == "pipeline" else 2
+    run = replace(RUNS[strategy], processes_per_worker=1, elastic=True)
+    with closing(PlannerLoop(rig, tmp_path, run, workers, has_volume=False)) as loop:
+        loop.start()
+        await loop.run_until(lambda s: s.progress)
+        for size in (workers // 2, workers):
+            step = (await loop.run_until(lambda s: s.progress)).progress.step
+            restore = await loop.resize(size)
+            assert restore.source in ("survivor", "buddy") and restore.step >= step
+    assert (loop.status.recoveries, loop.status.lost_steps) == (0, None)
 
 
 @pytest.mark.more
