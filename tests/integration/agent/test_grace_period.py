@@ -99,7 +99,8 @@ BLOCKED_SURVIVOR = """
 import time, torch
 from disttrain_contract.messages import RecoveryMode
 from disttrain_runtime.agent.state_machine import ABANDON_SECONDS
-from disttrain_runtime.checkpoint.framework import CallIdentity, checkpoints
+from disttrain_runtime.checkpoint import manager
+from disttrain_runtime.checkpoint.framework import CallIdentity
 from disttrain_runtime.rank.connection import connect
 from disttrain_runtime.recovery.client import TrainingCall
 from disttrain_runtime.recovery.check import Protection
@@ -115,8 +116,8 @@ Protection.mode = RecoveryMode.MEMORY
 class Client:
     def train(self, start):
         torch.optim.SGD([torch.ones(1)]).step()  # This starts the thread that samples the stack.
-        seal = checkpoints.seal_draft
-        checkpoints.seal_draft = lambda *args: delay_commit() or seal(*args)
+        seal = manager.seal_draft
+        manager.seal_draft = lambda *args: delay_commit() or seal(*args)
         session.checkpoints.commit(session.checkpoints.create_draft(1), 1)
         session.steps.begin_step()
         print("blocked", flush=True)

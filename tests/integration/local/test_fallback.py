@@ -150,7 +150,7 @@ def test_long_set_up_is_no_deadlock(tmp_path: Path) -> None:
 def test_task_restarts_after_failed_checks(tmp_path: Path) -> None:
     """Rank 1 loads every step after the fourth wrongly, from a survivor and from a checkpoint."""
     gate = StepGate(tmp_path, 6)
-    args = ["--fault=optimizer", f"--gate-dir={tmp_path}", "--trigger-steps=[6]"]
+    args = ["--fault=weights", f"--gate-dir={tmp_path}", "--trigger-steps=[6]"]
     spec = {"workers": 1, "processesPerWorker": 2, "checkpoint": {"everySteps": 4, "async": False}}
     with LocalRun(tmp_path, entrypoint="support.tasks.lossy:build", args=args, **spec) as run:
         gate.wait_for_rank()
@@ -159,4 +159,4 @@ def test_task_restarts_after_failed_checks(tmp_path: Path) -> None:
         status = run.wait()["status"]
     last = status["recovery"]["last"]
     assert (status["state"], last["class"], last["restoredStep"]) == ("Succeeded", "Signal", 4)
-    assert re.fullmatch("Memory: .*optimizer.*; Memory: .*", last["fallback"])
+    assert re.fullmatch("Memory: .*weight.*; Memory: .*", last["fallback"])
