@@ -171,7 +171,9 @@ class CommandJob:
     """
 
     def __init__(self, workers: int = 2, **spec: Any) -> None:
-        self.job = make_job(workers=workers, status=running(members=tuple(range(workers))), runs_task=False, **spec)
+        self.job = make_job(
+            workers=workers, status=running(members=tuple(range(workers))), **{"runs_task": False, **spec}
+        )
         self.events: list[Event] = []
 
     @property

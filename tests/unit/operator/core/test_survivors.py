@@ -166,6 +166,13 @@ def test_fallback_without_new_step(is_idle: bool, seconds: int) -> None:
     assert_fallback(job, f"no new step within {seconds} s")
 
 
+def test_busy_task_has_no_timeout() -> None:
+    """Its first sync point may be many steps away."""
+    job = start_joining(runs_task=True)
+    job.plan(5000, survivor(0, 2, restore=FROM_SURVIVOR), survivor(1, 2))
+    assert job.status.incarnation == 2
+
+
 def test_transfer_with_progress_extends_timeout() -> None:
     job = start_joining()
     pods = survivor(0, 2, transfer_seconds=1000), replacement(1)
