@@ -55,9 +55,9 @@ def lose_rank_1(ranks: Ranks) -> None:
 
 
 @pytest.mark.quick
-@pytest.mark.parametrize(("victim", "extra"), [(1, ()), (0, PLAIN), *more((2, ()))])
+@pytest.mark.parametrize(("victim", "extra"), [(1, ()), (0, PLAIN), *more((2, ()), (0, ("--width=20000",)))])
 def test_killed_rank_loses_no_step_and_changes_no_bit(tmp_path: Path, victim: int, extra: tuple[str, ...]) -> None:
-    """This includes rank 0, which hosts the store, reports progress and saves checkpoints."""
+    """This includes rank 0, which hosts the store, reports progress and saves checkpoints, and large buffers."""
     config = replace(TASK, args=(*TASK.args, *extra))
     ranks, _ = start_paused(tmp_path, pause_step=13, rank=victim, config=config)
     with ranks:

@@ -229,8 +229,8 @@ class CarriedState:
     def _select_values(self, entries: Mapping[str, Encoded], room: int) -> dict[str, Encoded]:
         values = {}
         for size, key in sorted((entry.nbytes, key) for key, entry in entries.items() if not entry.is_abridged):
-            is_small = _is_tiny(entries[key]) or (key not in self._compared_keys and size <= SMALL_BYTES)
-            if size <= room and (is_small or key in self.rank_local_keys) and key not in self._updated_keys:
+            may_differ = _is_tiny(entries[key]) or key not in self._compared_keys or key in self.rank_local_keys
+            if size <= room and may_differ and key not in self._updated_keys:
                 values[key] = entries[key]
                 room -= size
         return values
