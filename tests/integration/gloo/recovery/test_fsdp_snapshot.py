@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import json
 
 import pytest
 import torch
@@ -88,10 +89,12 @@ class Loop:
         for _ in range(steps):
             self.optimizer.zero_grad()
             (self.model(self.batch, fault) * self.averages.teacher(self.batch)).backward()
-            rows = group.all_gather_bytes(self.state.carried.check_step(world_size=2))
+            self.state.carried.check_step(world_size=2)
+            checksums = self.state.carried.checksums
+            first, second = map(json.loads, group.all_gather_bytes(json.dumps(checksums).encode()))
             self.optimizer.step()
             self.averages.update(self.weights)
-            self.state.carried.set_rows(rows)
+            self.state.carried.add_comparison(checksums, (key for key, _ in first.items() ^ second.items()))
             self.state.capture()
         return self
 
@@ -152,7 +155,7 @@ def carry(join_group, folder):
     old = Loop().train(group, 3)
     old.evaluate()
     old.model.train()
-    old.state.prepare_save(group, at_sync_point=False)(folder)
+    old.state.prepare_save(group, at_sync_point=False)(folder.joinpath)
     group.barrier()
     from_memory, from_checkpoint, from_other_rank = (old.create_replacement() for _ in range(3))
     from_memory.state.load(clone_state(old.state.pack(RankState(b""), 0)), None, is_resized=False, can_refuse=True)
