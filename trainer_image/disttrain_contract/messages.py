@@ -212,8 +212,6 @@ class Restore:
     """The number of the script's `train()` or `fit()` call, each of which counts steps from 0. 0 if it is unknown."""
     is_earlier_call: bool = False
     """Whether the call had finished, and the state of a later one is in memory."""
-    is_restarted: bool = False
-    """Whether state from memory was loaded by new processes only."""
     survivor_incarnation: int = 0
     """If a survivor of this job wrote the checkpoint without its group, the incarnation of that group. Otherwise 0."""
 

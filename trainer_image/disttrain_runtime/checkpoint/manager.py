@@ -264,7 +264,7 @@ class CheckpointManager(ABC):
         if schedule is not None:
             self._store.last_save = StepTime(schedule[0], self._clock() - schedule[1])
         call = paths.parse_call_number(self.call_name)
-        self._reporter.report_restore(Restore(step=step, source=source, call=call, is_restarted=True))
+        self._reporter.report_restore(Restore(step=step, source=source, call=call))
 
     def _claim(self, fence: Fence, step: int) -> None:
         """Fence older incarnations, in the background thread. If the volume fails, the next save reports that."""
@@ -365,7 +365,18 @@ class CheckpointManager(ABC):
             draft.mkdir(parents=self._store.is_remote_only, exist_ok=True)
             return [self._writer.write(draft, name, file) for name, file in files.items()]
 
-        return self._executor.submit(write)
+        def write_or_make_room() -> list[FileEntry]:
+            try:
+                return write()
+            except OSError as error:
+                if error.errno not in space.FULL_ERRNOS or not self._is_owner:
+                    raise
+            for name in files:
+                (draft / name).unlink(missing_ok=True)
+            self._make_room()
+            return write()
+
+        return self._executor.submit(write_or_make_room)
 
     def create_draft(self, step: int) -> Path | None:
         """Return an empty directory on the volume for the checkpoint of `step`, into which any rank may write.

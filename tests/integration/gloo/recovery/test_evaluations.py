@@ -141,7 +141,7 @@ def test_kill_in_final_evaluation_loses_no_step_without_volume(
         ranks.wait_for_abort(1)
         ranks.restart(incarnation=2)
         assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(0)
-    assert ranks.reports.restores[-1] == Restore(step=STEPS, source="survivor", is_restarted=True)
+    assert ranks.reports.restores[-1] == Restore(step=STEPS, source="survivor")
     assert build_history(ranks.reports)["evalLoss"] == undisturbed["evalLoss"][-1:]
 
 

@@ -62,7 +62,7 @@ def test_another_rank_sends_state_when_source_dies(tmp_path: Path) -> None:
         ranks.kill(0)
         ranks.restart(incarnation=3)
         assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(1)
-    assert ranks.reports.restores == [Restore(step=13, source="survivor", is_restarted=True)]
+    assert ranks.reports.restores == [Restore(step=13, source="survivor")]
     assert checkpoint_digests(tmp_path / "job", STEPS) == train_large_model_undisturbed(tmp_path)
 
 
@@ -84,7 +84,7 @@ def test_transfer_is_repeated_when_destination_dies(tmp_path: Path) -> None:
         gate.open()  # The send races with the death, so gloo may lose it (design record 0018).
         ranks.restart(incarnation=3)
         assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(0)
-    assert ranks.reports.restores[-1] == Restore(step=13, source="survivor", is_restarted=True)
+    assert ranks.reports.restores[-1] == Restore(step=13, source="survivor")
     assert checkpoint_digests(tmp_path / "job", STEPS) == train_large_model_undisturbed(tmp_path)
 
 
@@ -133,5 +133,5 @@ def test_rank_that_is_one_step_behind_catches_up(tmp_path: Path, ahead: int, beh
         assert steps[ahead] == 14 and (behind == dead or steps[behind] == 13)
         ranks.restart(incarnation=2)
         assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(behind)
-    assert ranks.reports.restores[-1] == Restore(step=14, source="survivor", is_restarted=True)
+    assert ranks.reports.restores[-1] == Restore(step=14, source="survivor")
     assert checkpoint_digests(tmp_path / "job", STEPS) == run_undisturbed(tmp_path, make_config(tmp_path))

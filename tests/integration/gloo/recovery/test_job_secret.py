@@ -46,5 +46,5 @@ def test_replacement_with_wrong_secret_gets_no_state(tmp_path: Path, victim: int
         ranks._start = start
         ranks.restart(incarnation=3)
         assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(0)
-    assert ranks.reports.restores[-1] == Restore(step=13, source="survivor", is_restarted=True)
+    assert ranks.reports.restores[-1] == Restore(step=13, source="survivor")
     assert checkpoint_digests(tmp_path / "job", STEPS) == run_undisturbed(tmp_path, config)

@@ -72,9 +72,7 @@ def test_group_continues_without_partitioned_rank(
         gate.open()
         gate.remove()
         ranks.restart(incarnation=2, members=(0, 1))
-        ranks.wait_for(
-            lambda _, body: isinstance(body, Restore) and body == Restore(step=7, source="survivor", is_restarted=True)
-        )
+        ranks.wait_for(lambda _, body: isinstance(body, Restore) and body == Restore(step=7, source="survivor"))
         ranks.processes[0].join(60)
         assert ranks.processes[0].exitcode == 0, ranks.output(0)
         assert ranks.processes[2].is_alive(), "it waits for a group that is gone"
@@ -105,7 +103,7 @@ def test_partitioned_rank_zero_rejoins_as_another_rank(tmp_path: Path, network: 
         ranks.restart(incarnation=3, members=(1, 2, 0))
         assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(1)
     none, second, third = ranks.reports.restores
-    assert (none.source, second) == ("none", Restore(step=7, source="survivor", is_restarted=True))
+    assert (none.source, second) == ("none", Restore(step=7, source="survivor"))
     assert third.source == "survivor" and third.step in (14, 15, 16)
     assert [(c.step, c.incarnation) for c in ranks.reports.checkpoints] == [(18, 3)]
     seen = load_file(tmp_path / "job" / "checkpoints" / "step-00000018" / "model.safetensors")["seen"]

@@ -67,7 +67,7 @@ def test_killed_rank_loses_no_step_and_changes_no_bit(tmp_path: Path, victim: in
         assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(0)
     failures = {(body.failure.failure_class, body.failure.step) for body in ranks.reports.of(GroupAborted)}
     assert failures == {(FailureClass.NETWORK, 13)}
-    assert ranks.reports.restores[-1] == Restore(step=13, source="survivor", is_restarted=True)
+    assert ranks.reports.restores[-1] == Restore(step=13, source="survivor")
     assert checkpoint_digests(tmp_path / "job", STEPS) == run_undisturbed(tmp_path, config)
 
 
@@ -77,7 +77,7 @@ def test_resized_cache_buffer_does_not_break_rollback(tmp_path: Path) -> None:
     config = replace(TASK, args=(*TASK.args, "--cached=true"))
     ranks, _ = start_paused(tmp_path, pause_step=16, config=config)
     lose_rank_1(ranks)
-    assert ranks.reports.restores[-1] == Restore(step=16, source="survivor", is_restarted=True)
+    assert ranks.reports.restores[-1] == Restore(step=16, source="survivor")
     assert checkpoint_digests(tmp_path / "job", STEPS) == run_undisturbed(tmp_path, config)
 
 
@@ -87,7 +87,7 @@ def test_kill_between_microbatches_changes_no_bit(tmp_path: Path) -> None:
     config = replace(TASK, strategy=StrategyConfig(accumulate=2))
     ranks, _ = start_paused(tmp_path, pause_step=2 * 13 + 1, config=config)
     lose_rank_1(ranks)
-    assert ranks.reports.restores[-1] == Restore(step=13, source="survivor", is_restarted=True)
+    assert ranks.reports.restores[-1] == Restore(step=13, source="survivor")
     assert checkpoint_digests(tmp_path / "job", STEPS) == run_undisturbed(tmp_path, config)
 
 

@@ -205,7 +205,7 @@ def run_with_and_without_failure(folder: Path, config: RunConfig) -> None:
     """Run "job", in which rank 1 of 3 is replaced in step 13, and an undisturbed "baseline"."""
     ranks, gate = start_paused(folder, config, 3, 13, rank=1)
     kill_and_recover(ranks, gate, 1)
-    assert ranks.reports.restores[-1] == Restore(step=13, source="survivor", is_restarted=True)
+    assert ranks.reports.restores[-1] == Restore(step=13, source="survivor")
     run_job(folder, "baseline", config, 3)
 
 

@@ -47,7 +47,7 @@ def test_recovery_is_bit_exact_without_rank_local_state(tmp_path: Path, method: 
     with kill_rank_before_step_13(tmp_path, job) as ranks:
         ranks.restart(incarnation=2)
         assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(0)
-    assert ranks.reports.restores[-1] == Restore(step=12, source="survivor", is_restarted=True)
+    assert ranks.reports.restores[-1] == Restore(step=12, source="survivor")
     assert checkpoint_digests(tmp_path / "job", STEPS) == checkpoint_digests(tmp_path / "undisturbed", STEPS)
 
 
@@ -61,7 +61,7 @@ def test_training_continues_without_dead_ranks_local_state(tmp_path: Path, metho
             ranks.kill(2)
         ranks.restart(incarnation=2, world=world)
         assert ranks.wait_for_exit()[:world] == [0] * world, ranks.output(0)
-    assert ranks.reports.restores[-1] == Restore(step=12, source="survivor", is_restarted=True)
+    assert ranks.reports.restores[-1] == Restore(step=12, source="survivor")
     assert ranks.reports.progress.metrics["accuracy"] > 0.6
 
 

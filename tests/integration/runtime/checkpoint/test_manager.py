@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -106,6 +107,15 @@ def test_full_volume_fails_one_save_and_frees_room(job: CheckpointDir, is_from_m
     assert rank.committed_step != 5 and not rank.has_checkpoint(5)
     assert list_names(job) == ["step-00000001", "step-00000003"]
     assert isinstance(rank.save(6), Checkpoint) and rank.problem is None
+
+
+def test_save_is_repeated_after_room_is_made(job: CheckpointDir) -> None:
+    for step in (1, 2):
+        job.save(step)
+    rank = start_rank(job)
+    with replace(FULL, persistent=False).injected():
+        assert isinstance(rank.save(3), Checkpoint)
+    assert list_names(job) == ["step-00000002", "step-00000003"]
 
 
 def test_restored_checkpoint_counts_as_verified(job: CheckpointDir) -> None:
