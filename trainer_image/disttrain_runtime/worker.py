@@ -7,6 +7,7 @@ It reads the configuration, builds the task, runs `TaskTrainer` and turns the ou
 
 from __future__ import annotations
 
+import logging
 import os
 import signal
 import sys
@@ -29,6 +30,8 @@ from disttrain_runtime.recovery.rng import RngStream, reseed
 from disttrain_runtime.system.process import process_name, set_process_name
 from disttrain_runtime.trainer.entrypoint import build_task
 from disttrain_runtime.trainer.loop import TaskTrainer
+
+logger = logging.getLogger("disttrain_runtime.worker")  # This module runs as __main__.
 
 _KEEP_ALIVE: list[object] = []
 """Objects that must live until `leave`, because the destructor of a failed process group can wait for dead peers."""
@@ -67,7 +70,10 @@ def _run(runtime: RankRuntime) -> int:
     trainer = None
     if runtime.config.spare:
         # A spare learns which GPU to use only with its rank.
-        trainer = None if torch.cuda.is_available() else _build_trainer(runtime)
+        try:
+            trainer = None if torch.cuda.is_available() else _build_trainer(runtime)
+        except Exception as error:  # The task's code may need a variable such as RANK.
+            logger.info("this spare builds the task only when it has a rank, because that raised %r", error)
         if not runtime.wait_for_promotion():
             return ExitCode.STOPPED
     (trainer or _build_trainer(runtime)).run()

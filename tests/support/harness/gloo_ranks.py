@@ -188,6 +188,11 @@ class Ranks:
             environment = self._environment(rank, number, leader=numbers[0])
             self.processes[number : number + 1] = [self._start(number, environment)]
 
+    def promote(self, number: int, variables: Mapping[str, str]) -> None:
+        """Give a process that was started as a spare its rank, and further variables."""
+        environment = self._environment(number, number, leader=0) | dict(variables)
+        self._send(number, Reconfigure(incarnation=1, environment=environment))
+
     def announce_incarnation(self, incarnation: int, *recipients: int) -> None:
         """Announce a new incarnation to all living processes, or to those in `recipients`."""
         for number, process in enumerate(self.processes):

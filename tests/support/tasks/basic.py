@@ -262,6 +262,11 @@ def build_ledger(
     )
 
 
+def build_from_variable() -> Task:
+    """Build a task that needs a variable which only a rank has."""
+    return build_worsening(steps=int(os.environ["TEST_STEPS"]))
+
+
 def build_non_task() -> Any:
     """Return something that is not a task."""
     return {"model": None}

@@ -262,7 +262,7 @@ class RankRuntime:
             sys.stderr.write(f"TaskError: {error}\n")  # The frames would only show where the runtime checks.
         elif self._prints_failures and failure.failure_class not in SECONDARY_CLASSES:
             sys.stderr.write(failure.traceback or f"{type(error).__name__}: {failure.message}\n")
-        elif self._prints_failures:
+        elif self._prints_failures and not self.is_supervised:  # An agent reports the cause instead.
             sys.stderr.write(f"{type(error).__name__}: {failure.message}\n")
         if self._aborted_sockets is not None:
             self._aborted_sockets.close_after_linger()

@@ -15,7 +15,7 @@ pytest.importorskip("torch")
 from safetensors.numpy import load_file
 
 from dev.overlays import ensure_overlay
-from disttrain_contract.env import CheckpointConfig, RunConfig
+from disttrain_contract.env import SPARE, CheckpointConfig, RunConfig
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import GroupAborted, RecoveryReport, Restore
 from disttrain_contract.strategy import StrategyConfig
@@ -249,3 +249,11 @@ def test_single_rank_grows_without_volume(tmp_path: Path) -> None:
     assert list_restores(ranks)[-1] in ((step, "survivor") for step in (13, 14, 15))
     expected = run_job(tmp_path, "undisturbed", config, 1).reports.progress.metrics["evalLoss"]
     assert ranks.reports.progress.metrics["evalLoss"] == pytest.approx(expected, rel=1e-4)
+
+
+def test_spare_that_cannot_build_the_task_waits_for_its_rank(tmp_path: Path) -> None:
+    config = RunConfig(entrypoint="support.tasks.basic:build_from_variable")
+    with Ranks(tmp_path / "logs", config, 1, supervised=True, env={SPARE: "1"}) as ranks:
+        ranks.promote(0, {"TEST_STEPS": "3"})
+        assert ranks.wait_for_exit() == [0], ranks.output(0)
+    assert ranks.reports.progress.step == 3 and "KeyError('TEST_STEPS')" in ranks.output(0)
