@@ -30,6 +30,7 @@ BENCHMARKS = {
     "storm": "recovery.storm",
     "storm_ddp": "recovery.storm",
     "storm_fsdp": "recovery.storm",
+    "storm_loop": "recovery.storm",
     "task_throughput": "scripts.throughput",
     "trainer_recovery": "scripts.recovery",
 }

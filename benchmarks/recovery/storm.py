@@ -1,6 +1,6 @@
 """Check that random faults on the cluster leave the training result bit-identical.
 
-    make bench NAME=storm OPTIONS='--workload fsdp --seconds 600'
+    make bench NAME=storm OPTIONS='--workload loop --seconds 600'
 
 Two jobs with the same spec run one after the other. The first suffers killed and stopped ranks, killed, evicted and
 frozen pods, drained and disconnected nodes, killed operators, full disks and corrupt checkpoints. The second runs
@@ -8,7 +8,8 @@ undisturbed. The exit code is 0 if the faults continued for the full duration an
 printed seed reproduces the sequence of faults. The results go to storm.json, .md and .png, or to storm_WORKLOAD.*.
 
 The default workload is a `Task`, whose result is every file of its last checkpoint. `ddp` and `fsdp` are an unchanged
-Trainer script, which stops soon after the last fault. Its result is the weights on every rank.
+Trainer script, and `loop` is a plain DDP loop with `resumeLoops`. A script stops soon after the last fault, and its
+result is the weights on every rank.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from typing import Any
 
 from benchmarks import report
 from benchmarks.recovery.faults import RECOVERY_TIMEOUT, InjectionError, inject_fault
-from benchmarks.scripts.cluster import build_script_spec, upload_script
+from benchmarks.scripts.cluster import LOOP_SCRIPT, build_script_spec, upload_script
 from dev.access import environment, run
 from dev.cluster.progress import print_line, step
 from disttrain.sdk import errors
@@ -54,8 +55,8 @@ STEPS_PER_SECOND = 40
 """Steps to train per second of faults, so that training outlasts them. Two cores ran 57 without faults, 20 with."""
 SCRIPT_MEGABYTES = 16
 """Shards of this state are large enough to be sent to their buddies in the background."""
-FINAL_STEPS = {"ddp": 1000, "fsdp": 150}
-"""Steps of the Trainer script after the last fault. They must outlast the delay of the status."""
+FINAL_STEPS = {"ddp": 1000, "fsdp": 150, "loop": 1000}
+"""Steps of a script after the last fault. They must outlast the delay of the status."""
 
 
 def main() -> int:
@@ -65,7 +66,7 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=None)
     parser.add_argument("--steps", type=int, help=f"steps of the Task (default: {STEPS_PER_SECOND} per second)")
     parser.add_argument("--standby", type=int, default=0)
-    parser.add_argument("--workload", choices=("task", "ddp", "fsdp"), default="task")
+    parser.add_argument("--workload", choices=("task", *FINAL_STEPS), default="task")
     parser.add_argument("--faults", nargs="+", choices=list(WEIGHTS), default=[], help="the first faults")
     args = parser.parse_args()
     seed = args.seed if args.seed is not None else random.SystemRandom().randrange(1_000_000)
@@ -112,6 +113,7 @@ def reset_namespace(env: dict[str, str]) -> None:
 def build_job(name: str, workload: str, steps: int, standby: int) -> dict[str, Any]:
     """Return a long job on a size-limited volume that can be filled safely."""
     volume = {"size": "64Mi", "storageClassName": "disttrain-sized"}
+    recovery: dict[str, Any] = {"budget": {"failures": 1000, "windowSeconds": 86400}}
     program: dict[str, Any]
     if workload == "task":
         program = {
@@ -124,19 +126,21 @@ def build_job(name: str, workload: str, steps: int, standby: int) -> dict[str, A
             "WRAPPER": workload, "MEGABYTES": SCRIPT_MEGABYTES, "BATCH": 1, "STEP_LOG": "/dev/null",
             "LAST_STEP_FILE": f"{CHECKPOINT_MOUNT}/{name}/last-step",
         }  # fmt: skip
-        program = build_script_spec(name, settings) | {"checkpoint": {"volume": volume | {"size": "256Mi"}}}
+        checkpoint = {"volume": volume | {"size": "256Mi"}}
+        if workload == "loop":  # It never saves by itself, and a full disk is noticed only in a save.
+            program = build_script_spec(name, settings, LOOP_SCRIPT) | {"checkpoint": checkpoint | {"everySteps": 50}}
+            recovery["resumeLoops"] = True
+        else:
+            program = build_script_spec(name, settings) | {"checkpoint": checkpoint}
     return {
         "apiVersion": "disttrain.dev/v1alpha1", "kind": "DistTrainJob",
         "metadata": {"name": name, "namespace": NAMESPACE},
-        "spec": {
-            **program, "workers": WORKERS, "standby": standby,
-            "recovery": {"budget": {"failures": 1000, "windowSeconds": 86400}},
-        },
+        "spec": {**program, "workers": WORKERS, "standby": standby, "recovery": recovery},
     }  # fmt: skip
 
 
 def set_last_step(cluster: Cluster, name: str, last_step: int) -> None:
-    """Tell the Trainer script where to stop."""
+    """Tell the script where to stop."""
     job = cluster.job(name)
     job.wait_step(1, JOB_TIMEOUT)
 
@@ -149,7 +153,7 @@ def set_last_step(cluster: Cluster, name: str, last_step: int) -> None:
 
 
 def read_weight_digests(cluster: Cluster, name: str) -> dict[str, str]:
-    """Return the digest that each rank of the Trainer script has printed."""
+    """Return the digest that each rank of the script has printed."""
 
     def read() -> dict[str, str]:
         logs = cluster.kubectl("logs", f"--selector={labels.JOB}={name}", "--tail=100", check=False).stdout

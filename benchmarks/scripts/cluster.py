@@ -1,4 +1,4 @@
-"""What the benchmarks that run the Trainer script on the local two-node cluster share."""
+"""What the benchmarks that run a script on the local two-node cluster share."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ from disttrain_contract.paths import CHECKPOINT_MOUNT
 from tests.support.harness.cluster import Cluster
 
 FILES = ("benchmarks/scripts/trainer_script.py", "benchmarks/scripts/workload.py", "benchmarks/recovery/step_log.py")
-"""The script and the modules that it imports."""
+"""The Trainer script and the modules that it imports."""
+LOOP_SCRIPT = "benchmarks/scripts/storm_loop_script.py"
 
 
 @contextmanager
@@ -36,17 +37,18 @@ def create_namespace(name: str) -> Iterator[Cluster]:
 
 def upload_script(cluster: Cluster) -> None:
     """Create the ConfigMap that `build_script_spec` mounts."""
-    cluster.kubectl("create", "configmap", "code", *(f"--from-file={access.REPOSITORY / file}" for file in FILES))
+    options = (f"--from-file={access.REPOSITORY / file}" for file in (*FILES, LOOP_SCRIPT))
+    cluster.kubectl("create", "configmap", "code", *options)
 
 
-def build_script_spec(name: str, settings: Mapping[str, object]) -> dict[str, Any]:
-    """Return the fields with which the job `name` runs the script. The settings become BENCH_* variables."""
-    items = [{"key": Path(file).name, "path": file} for file in FILES]
+def build_script_spec(name: str, settings: Mapping[str, object], script: str = FILES[0]) -> dict[str, Any]:
+    """Return the fields with which the job `name` runs a script. The settings become BENCH_* variables."""
+    items = [{"key": Path(file).name, "path": file} for file in (*FILES, LOOP_SCRIPT)]
     variables = {"PYTHONPATH": "/code", "BENCH_FOLDER": f"{CHECKPOINT_MOUNT}/{name}"}
     variables |= {f"BENCH_{key}": str(value) for key, value in settings.items()}
     return {
         "image": access.image("stock", access.environment()),
-        "command": ["python", f"/code/{FILES[0]}"],
+        "command": ["python", f"/code/{script}"],
         "env": [{"name": key, "value": value} for key, value in variables.items()],
         "volumes": [{"name": "code", "configMap": {"name": "code", "items": items}}],
         "volumeMounts": [{"name": "code", "mountPath": "/code"}],

@@ -1,0 +1,55 @@
+"""A plain DDP loop with dropout, shuffled epochs and a schedule. It has no checkpoint code and imports no disttrain."""
+
+from __future__ import annotations
+
+import hashlib
+import itertools
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
+
+from benchmarks.scripts import workload
+
+
+def train(model: nn.Module, last_step_file: Path) -> None:
+    """Train until the step in a file, which may appear during training."""
+    wrapper = nn.parallel.DistributedDataParallel(model)
+    optimizer = torch.optim.AdamW(model.parameters(), 1e-4)
+    scheduler = torch.optim.lr_scheduler.CosineAnnealingWarmRestarts(optimizer, 500)
+    dataset = TensorDataset(workload.build_sequences())
+    sampler: DistributedSampler[tuple[torch.Tensor, ...]] = DistributedSampler(dataset)
+    loader = DataLoader(dataset, workload.BATCH, sampler=sampler)
+    torch.manual_seed(1 + dist.get_rank())
+    step = 0
+    for epoch in itertools.count():
+        sampler.set_epoch(epoch)
+        for (tokens,) in loader:
+            optimizer.zero_grad()
+            loss = nn.functional.cross_entropy(wrapper(tokens[:, :-1]).transpose(1, 2), tokens[:, 1:])
+            loss.backward()
+            optimizer.step()
+            scheduler.step()
+            step += 1
+            if last_step_file.exists() and last_step_file.read_text() == f"{step}\n":
+                return
+
+
+def main() -> None:
+    """Train, and print a digest of the weights."""
+    assert workload.LAST_STEP_FILE, "BENCH_LAST_STEP_FILE is not set"
+    dist.init_process_group("gloo")
+    torch.manual_seed(0)
+    width = workload.get_width()
+    blocks = [nn.TransformerEncoderLayer(width, 4, 4 * width, batch_first=True) for _ in range(workload.LAYERS)]
+    model = nn.Sequential(nn.Embedding(workload.VOCABULARY, width), *blocks, nn.Linear(width, workload.VOCABULARY))
+    train(model, Path(workload.LAST_STEP_FILE))
+    weights = b"".join(parameter.detach().numpy().tobytes() for parameter in model.parameters())
+    print(f"final rank={dist.get_rank()} digest={hashlib.sha256(weights).hexdigest()}", flush=True)
+    dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main()
