@@ -16,7 +16,6 @@ from typing import Any
 RESULTS = Path(__file__).parent / "results"
 BENCHMARKS = {
     "buddy_memory": "strategies.shard_memory",
-    "checkpoint_run_time": "checkpoint.run_time",
     "device_waits": "scripts.device_waits",
     "edit_to_step": "startup.samples",
     "fsdp_recovery": "scripts.recovery",
@@ -26,12 +25,10 @@ BENCHMARKS = {
     "partition": "recovery.partition",
     "script_throughput": "scripts.throughput",
     "shard_peak_memory": "strategies.shard_memory",
-    "steps_under_faults": "scripts.faults",
     "storm": "recovery.storm",
     "storm_ddp": "recovery.storm",
     "storm_fsdp": "recovery.storm",
     "storm_loop": "recovery.storm",
-    "task_throughput": "scripts.throughput",
     "trainer_recovery": "scripts.recovery",
 }
 """Maps each result file to the module whose `build_report` presents it."""

@@ -1,1 +1,1 @@
-"""Benchmarks of checkpoint speed and integrity."""
+"""The benchmark of checkpoint integrity."""

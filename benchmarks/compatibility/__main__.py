@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor, as_completed
 from pathlib import Path
 
 from benchmarks.compatibility.catalog import RECIPES, Recipe, RecipeError, read_versions, verify_recipe
-from benchmarks.compatibility.table import Result, count_cells, format_page, update_result
+from benchmarks.compatibility.table import Result, count_cells, format_page
 from benchmarks.targets import record_target
 
 REPOSITORY = Path(__file__).resolve().parents[2]
@@ -74,7 +74,7 @@ def main() -> int:
         for future in as_completed(futures):
             recipe = futures[future]
             try:
-                stored[recipe.name] = update_result(recipe, stored.get(recipe.name), future.result())
+                stored[recipe.name] = future.result()
             except RecipeError as error:
                 print(error, file=sys.stderr)
                 has_failed = True

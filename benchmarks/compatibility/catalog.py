@@ -25,7 +25,6 @@ class Recipe:
     Attributes:
         name: The file's name without its suffix.
         packages: The distributions whose versions the table shows.
-        is_held_out: Whether it was written after the recovery was finished. The table then also shows its first result.
         program: The tool's command, which gets the configuration file as its last argument.
         variables: The environment variables that the command needs, as `NAME=value`.
         overlay: The overlay with the libraries.
@@ -34,7 +33,6 @@ class Recipe:
 
     name: str
     packages: tuple[str, ...]
-    is_held_out: bool = False
     program: str = "python"
     variables: tuple[str, ...] = ()
     overlay: str = "libraries"
@@ -90,12 +88,12 @@ RECIPES = (
         variables=("AXOLOTL_DO_NOT_TRACK=1",),
         overlay="axolotl",
     ),
-    Recipe("timm_mixup", ("timm", "lightning", "torchmetrics"), is_held_out=True),
-    Recipe("lightning_gan", ("lightning",), is_held_out=True),
-    Recipe("peft_adalora", ("peft", "transformers"), is_held_out=True),
-    Recipe("whisper_best_model", ("transformers",), is_held_out=True),
-    Recipe("trainer_pruning", ("transformers",), is_held_out=True),
-    Recipe("loop_lstm", (), is_held_out=True, options=("--resume-loops",)),
+    Recipe("timm_mixup", ("timm", "lightning", "torchmetrics")),
+    Recipe("lightning_gan", ("lightning",)),
+    Recipe("peft_adalora", ("peft", "transformers")),
+    Recipe("whisper_best_model", ("transformers",)),
+    Recipe("trainer_pruning", ("transformers",)),
+    Recipe("loop_lstm", (), options=("--resume-loops",)),
 )
 
 

@@ -73,13 +73,6 @@ def count_cells(results: Mapping[Any, Result]) -> CellCounts:
     return CellCounts(len(cells), sum(map(_is_identical, cells)), sum(map(_is_silent, cells)))
 
 
-def update_result(recipe: Recipe, previous: Result | None, result: Result) -> Result:
-    """Return what to store for a new result. A held-out recipe keeps its first one as well."""
-    if not recipe.is_held_out:
-        return result
-    return {**result, "firstTry": (previous or {}).get("firstTry", result)}
-
-
 def format_page(results: Mapping[Recipe, Result], programs: Mapping[str, Result] | None = None) -> str:
     """Return the page as Markdown, given the results of the recipes and those of public programs."""
     counts = count_cells(results)
@@ -89,14 +82,6 @@ def format_page(results: Mapping[Recipe, Result], programs: Mapping[str, Result]
         "status saying so.\n",
         *_format_table(results),
     ]
-    if first := {recipe: result["firstTry"] for recipe, result in results.items() if "firstTry" in result}:
-        passed = sum(all(map(_is_identical, result["faults"])) for result in first.values())
-        lines += [
-            "\n## First results of held-out recipes\n",
-            "The recipes marked † were written after the recovery was finished, to show how it handles a new script. "
-            f"{passed} of {len(first)} passed at the first try.\n",
-            *_format_table(first),
-        ]
     lines += _format_programs(programs) if programs else []
     return "\n".join(lines) + "\n" + _TOOLS + _SHARDED
 
@@ -127,7 +112,7 @@ def _format_table(rows: Mapping[Recipe, Result]) -> list[str]:
         link = f"[{recipe.description}](../benchmarks/compatibility/recipes/{recipe.file})"
         versions = ", ".join(f"{name} {version}" for name, version in result["versions"].items())
         by_fault = {cell["fault"]: _format_cell(cell) for cell in result["faults"]}
-        cells = [link + " †" * recipe.is_held_out, versions, *(by_fault[fault] for fault in _FAULTS), result["commit"]]
+        cells = [link, versions, *(by_fault[fault] for fault in _FAULTS), result["commit"]]
         lines.append(f"| {' | '.join(cells)} |")
     return lines
 

@@ -17,18 +17,19 @@ from benchmarks.checkout import build_environment, check_out
 from benchmarks.recovery.session import EVERY_STEPS, START_SECONDS, compute_step_seconds, inject_and_wait, wait_for_step
 from benchmarks.recovery.step_log import StepLog
 from benchmarks.recovery.systems.base import Run, System
-from benchmarks.recovery.throughput import TIMED_STEPS, check_cadence
 from benchmarks.scripts.results import MEGABYTES, TargetResult, create_work_directory, publish
 from benchmarks.scripts.systems import OURS, SHARED_ENV, LocalDisttrain
-from benchmarks.scripts.throughput import estimate_ratio, time_steps
+from benchmarks.scripts.throughput import WARM_UP_STEPS, estimate_ratio, time_steps
 from benchmarks.startup.samples import Sample, build_report, list_seconds
 from benchmarks.targets import is_met
 from dev.access import REPOSITORY
+from disttrain_contract.history import RecordKind, decode_records
 
 BASELINE = "6f03d2dd"
 RECOVERY_TRIALS = 7
 RECOVERY_MEGABYTES = 400
 THROUGHPUT_PAIRS = 6
+TIMED_STEPS = 80
 
 
 def publish_recovery(name: str, target: str, samples: Sequence[Sample], note: str) -> None:
@@ -80,6 +81,15 @@ def compare_recovery(systems: Mapping[str, System], directory: Path, count: int)
     step_seconds = statistics.median(sample["step"] for sample in samples)
     note = f"Steps lost: {lost[OURS]}, and {lost[BASELINE]} in the baseline. A step takes {step_seconds:.2f} s."
     publish_recovery("task_recovery", "<= 1.25", samples, note)
+
+
+def check_cadence(run: Run, steps: int) -> None:
+    """Exit unless the job has committed a checkpoint for each interval of the timed steps."""
+    (history,) = run.folder.rglob("history.jsonl")
+    records = decode_records(history.read_bytes())
+    saved = {record.step // run.every_steps for record in records if record.kind == RecordKind.CHECKPOINT}
+    if not saved >= set(range(1, (WARM_UP_STEPS + steps) // run.every_steps)):
+        raise SystemExit(f"disttrain has skipped a checkpoint, so the disk is too busy; the logs are in {run.folder}")
 
 
 def compare_throughput(systems: Mapping[str, System], directory: Path, pairs: int) -> None:

@@ -1,8 +1,7 @@
 """The time from SIGKILL of one rank to the first new step.
 
 All ranks restart from memory. `trainer_recovery` and `lightning_recovery` must lose no step, and `fsdp_recovery`
-repeats the steps since the last copy. The checks of a recovery are always on, so the first also gives
-`checked_recovery`.
+repeats the steps since the last copy.
 
 The systems take turns. In each turn one job runs and is killed several times, at the same points for both systems.
 """
@@ -35,7 +34,6 @@ from benchmarks.scripts.results import (
     create_work_directory,
     publish,
     publish_other_size,
-    record_result,
 )
 from benchmarks.scripts.systems import (
     BASELINE,
@@ -56,7 +54,6 @@ EVERY_STEPS = 20
 """The script's own checkpoint interval, as in `make bench NAME=own-loop` at this size."""
 SETTLE_SECONDS = 3.0
 TARGETS = {"trainer": "<= 0.1", "lightning": "<= 0.1", "fsdp": "<= 0.25"}
-CHECKED_TARGET = "<= 0.05"
 FSDP_KILL_DISTANCE = 20
 """The mean number of steps between two kills of one job."""
 
@@ -126,12 +123,12 @@ def _select(samples: Sequence[Sample], name: str, key: str) -> list[float]:
     return [sample[key] for sample in samples if sample["arm"] == name]
 
 
-def summarize(samples: Sequence[Sample], framework: str, target: str = "") -> TargetResult:
+def summarize(samples: Sequence[Sample], framework: str) -> TargetResult:
     """Compare the medians. Without sharding, the target also requires that disttrain has lost no step."""
     seconds = {name: statistics.median(_select(samples, name, "new_at")) for name in (OURS, BASELINE)}
     lost = {name: sum(_select(samples, name, "recomputed")) for name in (OURS, BASELINE)}
     ratio = seconds[OURS] / seconds[BASELINE]
-    target = target or TARGETS[framework]
+    target = TARGETS[framework]
     is_sharded = framework == "fsdp"
     note = f"Steps lost in all trials: {lost[OURS]}{'' if is_sharded else ' (must be 0)'}"
     note += f", and {lost[BASELINE]} with torchrun."
@@ -183,8 +180,6 @@ def main() -> None:
         publish_other_size(name, options.megabytes, samples, build_report(samples), result)
         return
     publish(name, samples, build_report(samples), result, is_full_run=is_full_run)
-    if options.framework == "trainer" and is_full_run:
-        record_result("checked_recovery", summarize(samples, "trainer", CHECKED_TARGET))
 
 
 if __name__ == "__main__":

@@ -1,7 +1,6 @@
 """`script_throughput`: the steps per second of an unchanged Trainer script without faults, relative to torchrun.
 
-Each pair starts one job per system. The timed steps follow a warm-up and include the script's own checkpoints. The
-checks of a recovery are always on, so the same run also gives `checked_throughput`.
+Each pair starts one job per system. The timed steps follow a warm-up and include the script's own checkpoints.
 
 `fsdp_throughput` shards a larger model, and takes several samples from each job. Pausing two jobs in turn would be no
 substitute, because disttrain schedules its copies by the clock.
@@ -28,7 +27,6 @@ from benchmarks.scripts.results import (
     create_work_directory,
     publish,
     publish_other_size,
-    record_result,
 )
 from benchmarks.scripts.systems import (
     BASELINE,
@@ -118,14 +116,14 @@ def estimate_ratio(ours: Sequence[float], baseline: Sequence[float]) -> tuple[fl
     return math.exp(mean), math.exp(mean - margin), math.exp(mean + margin)
 
 
-def summarize(samples: Sequence[Sample], min_step_seconds: float = MIN_STEP_SECONDS) -> TargetResult:
+def summarize(samples: Sequence[Sample]) -> TargetResult:
     """Compare the pairs. The target is met if the median of their ratios meets it."""
     ours = _list_speeds(samples, OURS)
     baseline = _list_speeds(samples, BASELINE)
     mean, low, high = estimate_ratio(ours, baseline)
     ratio = statistics.median(a / b for a, b in zip(ours, baseline, strict=True))
     step_seconds = 1 / statistics.median(baseline)
-    caveat = "" if step_seconds >= min_step_seconds else " That is shorter than the 100 ms that the target assumes."
+    caveat = "" if step_seconds >= MIN_STEP_SECONDS else " That is shorter than the 100 ms that the target assumes."
     return TargetResult(
         value=ratio,
         target=f">= {LIMIT}",
@@ -188,11 +186,6 @@ def main() -> None:
         publish_other_size("script_throughput", options.megabytes, samples, build_report(samples), result)
         return
     publish("script_throughput", samples, build_report(samples), result, is_full_run=is_full_run)
-    if is_full_run:
-        pairs = zip(_list_speeds(samples, OURS), _list_speeds(samples, BASELINE), strict=True)
-        median = statistics.median(ours / baseline for ours, baseline in pairs)
-        note = f"The median of the pairs of `script_throughput`. {result.note}"
-        record_result("checked_throughput", replace(result, value=median, met=median >= LIMIT, note=note))
 
 
 if __name__ == "__main__":

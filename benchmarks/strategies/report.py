@@ -31,13 +31,12 @@ def table(results: Results) -> str:
 
 
 def strategies(rows: Mapping[str, Results]) -> str:
-    """Return the table with one line per strategy."""
-    lines = [
-        f"| strategy | ranks | bytes / step | formula | deviation | ≤ {BYTES_TOLERANCE:.0%} "
-        f"| ms / step | bare | ratio | ≥ {RATIO} | ratio of CPU time "
-        f"| ms / long step | bare | ratio | ≥ {RATIO} | peak MB | bare | accuracy |",
-        f"|{'---|' * 18}",
-    ]
+    """Return the table with one line per strategy, without the columns that were not measured."""
+    lines = [[
+        "strategy", "ranks", "bytes / step", "formula", "deviation", f"≤ {BYTES_TOLERANCE:.0%}",
+        "ms / step", "bare", "ratio", f"≥ {RATIO}", "ratio of CPU time",
+        "ms / long step", "bare", "ratio", f"≥ {RATIO}", "peak MB", "bare", "accuracy",
+    ]]  # fmt: skip
     for name, row in rows.items():
         cells = [
             *_traffic_cells(row.get("counts")),
@@ -45,8 +44,9 @@ def strategies(rows: Mapping[str, Results]) -> str:
             *_timing_cells(row.get("long"))[:-1],
         ]
         memory = _memory(row.get("counts"))
-        lines.append(f"| {' | '.join([name, *cells, *memory, _accuracy(name, row.get('accuracy'))])} |")
-    return "\n".join(lines)
+        lines.append([name, *cells, *memory, _accuracy(name, row.get("accuracy"))])
+    columns = [(title, "---", *cells) for title, *cells in zip(*lines, strict=True) if any(cells)]
+    return "\n".join(f"| {' | '.join(line)} |" for line in zip(*columns, strict=True))
 
 
 def verdict(passed: bool) -> str:

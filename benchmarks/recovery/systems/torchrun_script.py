@@ -35,24 +35,14 @@ def main() -> None:
         torch.autograd.backward(recorder.loss(ddp_model(inputs), targets))
         optimizer.step()
         if rank == 0 and optimizer.finished % every == 0:
-            save(file, {"model": model.state_dict(), "optimizer": optimizer.state_dict()}, fsync="fsync" in settings)
+            save(file, {"model": model.state_dict(), "optimizer": optimizer.state_dict()})
 
 
-def save(file: Path, state: dict[str, object], *, fsync: bool) -> None:
+def save(file: Path, state: dict[str, object]) -> None:
     """Save atomically. Like most scripts, the recovery benchmarks skip fsync, which favors the baseline."""
     temporary = file.with_suffix(f".{os.getpid()}")
     torch.save(state, temporary)
-    if fsync:
-        _sync(temporary)
     temporary.replace(file)
-    if fsync:
-        _sync(file.parent)
-
-
-def _sync(path: Path) -> None:
-    fd = os.open(path, os.O_RDONLY)
-    os.fsync(fd)
-    os.close(fd)
 
 
 if __name__ == "__main__":

@@ -1,5 +1,5 @@
-from benchmarks.compatibility.catalog import RECIPES, SCRIPTS, Recipe
-from benchmarks.compatibility.table import CellCounts, count_cells, format_page, update_result
+from benchmarks.compatibility.catalog import RECIPES, SCRIPTS
+from benchmarks.compatibility.table import CellCounts, count_cells, format_page
 from disttrain_contract.verification import PlannedFault
 
 
@@ -28,12 +28,3 @@ def test_unrecoverable_cell_fails():
     results = {RECIPES[0]: EXACT | {"faults": [cell | {"recoverable": "False"} for cell in EXACT["faults"]]}}
     assert count_cells(results) == CellCounts(total=4, identical=0, silent=0)
     assert format_page(results).count("**Failed** (Memory, Recoverable is False)") == 4
-
-
-def test_held_out_recipe_keeps_first_result():
-    recipe = Recipe("vit", (), is_held_out=True)
-    stored = None
-    for result in (MIXED, EXACT, EXACT):
-        stored = update_result(recipe, stored, result)
-    page = format_page({recipe: stored})
-    assert "4 of 4 cells are identical" in page and "0 of 1 passed at the first try" in page

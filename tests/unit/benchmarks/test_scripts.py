@@ -4,14 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from benchmarks.recovery.step_log import StepRecord
-from benchmarks.scripts import faults, recovery, throughput
-
-
-def test_repeated_steps_do_not_count() -> None:
-    steps = [1, 2, 3, 4, 3, 4, 5, 6]
-    records = [StepRecord(step, rank, 2, rank, at, "-", ()) for at, step in enumerate(steps) for rank in (0, 1)]
-    assert faults.count_steps(records, start=0, end=6) == (4, 2)
+from benchmarks.scripts import recovery, throughput
 
 
 @pytest.mark.parametrize(("seconds", "lost", "met"), [(0.5, 0, True), (0.5, 1, False), (1.5, 0, False)])
