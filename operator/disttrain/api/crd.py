@@ -192,7 +192,8 @@ def _suspension_observed_rule() -> Schema:
 def crd() -> Schema:
     """Return the CustomResourceDefinition."""
     spec = structural(DistTrainJobSpec, "spec")
-    status = structural(DistTrainJobStatus, "status")
+    # kstatus takes an object without a status for ready, so Helm and Flux would not wait for a new job.
+    status = structural(DistTrainJobStatus, "status") | {"default": {"observedGeneration": 0}}
     return {
         "apiVersion": "apiextensions.k8s.io/v1",
         "kind": "CustomResourceDefinition",

@@ -145,7 +145,7 @@ class Recovery(ApiModel):
         description="Seconds without progress after which a rank counts as hung. Its stack is saved, it is killed and "
         "the job recovers. For a Task, the default is the larger of 1.8 s and five times the 99th "
         "percentile of the step time, and 60 s while loading data. Startup, the first steps, saving and evaluation "
-        "get more time. If unset, a hang of an unchanged script only sets the Stalled condition, unless a rule has "
+        "get more time. If unset, a hang of an unchanged script only sets the Stuck condition, unless a rule has "
         "onReason Hang. A command that reports no steps counts as hung when none of its processes has used CPU or "
         "written output for this long. Existing pods keep their value, so suspend and resume the job to apply a "
         "change.",

@@ -12,14 +12,18 @@ from disttrain.api.schema import MAX_WORKERS, ApiModel
 Text = Annotated[str, Field(max_length=32768)]
 Time = Annotated[str, Field(json_schema_extra={"format": "date-time"})]
 
+KSTATUS_CONDITIONS = ("Reconciling", "Stalled")
+"""These conditions only repeat the state for Helm and Flux, so they are not shown to people."""
+
 
 class Condition(ApiModel):
     """A standard Kubernetes condition (metav1.Condition)."""
 
     type: Annotated[str, Field(max_length=316)] = Field(
         description="Admitted, WorkersReady, StandbyReady, NodesHealthy, SameImage, PreflightPassed, Running, "
-        "Restarting, Checkpointed, RemoteCopied, Recoverable, RestoreSourceValid, RecoveryExact, Stalled, Straggler, "
-        "Learning, Suspended, Succeeded or Failed."
+        "Restarting, Checkpointed, RemoteCopied, Recoverable, RestoreSourceValid, RecoveryExact, Stuck, Straggler, "
+        "Learning, Suspended, Succeeded or Failed. For Helm and Flux, Reconciling is True until the job has finished, "
+        "and Stalled is True once it has failed."
     )
     status: Literal["True", "False", "Unknown"] = Field(description="True, False or Unknown.")
     observed_generation: int | None = Field(
@@ -324,7 +328,7 @@ class Goodput(ApiModel):
         None, description="Time spent on new steps. For a program that reports no steps, all time while it runs."
     )
     checkpoint_stall_seconds: float | None = Field(None, description="Time for which checkpoints blocked training.")
-    stalled_seconds: float | None = Field(None, description="Time during which the Stalled condition applied.")
+    stalled_seconds: float | None = Field(None, description="Time during which the Stuck condition applied.")
     detecting_seconds: float | None = Field(
         None, description="Time between failures and their detection by the operator."
     )
@@ -350,9 +354,13 @@ class DistTrainJobStatus(ApiModel):
     """The state of the job, as observed by the operator."""
 
     observed_generation: int | None = Field(
-        None, description="The generation of the spec on which this status is based."
+        None, description="The generation of the spec on which this status is based, or 0 if the job is new."
     )
-    state: str | None = Field(None, description="A one-word summary for display. Programs should read the conditions.")
+    state: str | None = Field(
+        None,
+        description="A one-word summary. A finished job has Succeeded or Failed, which never changes again. All other "
+        "values are for display.",
+    )
     conditions: list[Condition] | None = Field(
         None,
         max_length=32,

@@ -365,14 +365,16 @@ def _format_node_failures(job: Job) -> str:
 
 
 def _print_conditions(console: Console, job: Job, now: datetime, printed: list[str]) -> None:
+    from disttrain.api.status import KSTATUS_CONDITIONS
     from disttrain.cli.render import formatting
     from disttrain.sdk.job import parse_time
 
-    if not job.status.conditions:
+    conditions = [c for c in job.status.conditions or () if c.type not in KSTATUS_CONDITIONS]
+    if not conditions:
         return
     _print_title(console, "Conditions")
     grid = _make_table("TYPE", "STATUS", "REASON", "SINCE", "MESSAGE")
-    for c in job.status.conditions:
+    for c in conditions:
         since = formatting.format_age(parse_time(c.last_transition_time), now)
         grid.add_row(c.type, c.status, c.reason, since, _abbreviate_repeat(c.message, printed))
     _print_table(console, grid)

@@ -102,7 +102,7 @@ class FollowView:
                 self.print_line(f"→ {suggestion}")
 
     def _warn_if_no_status(self) -> None:
-        has_no_status = self.job is not None and not self.job.raw.get("status")
+        has_no_status = self.job is not None and not self.job.has_status
         if has_no_status and not self._warned_no_status and time.monotonic() - self._start_time > NO_STATUS_SECONDS:
             self._warned_no_status = True
             self.print_line(advice.NO_STATUS, "bad")

@@ -168,7 +168,7 @@ def _cells(job: Job, now: datetime, wide: bool, namespaces: bool, note: str) -> 
     from rich.text import Text
 
     from disttrain.cli.render import formatting
-    from disttrain.cli.render.palette import state_style
+    from disttrain.cli.render.palette import TONES, state_style
     from disttrain.sdk.escape import escape_control_chars
 
     progress = job.status.progress
@@ -176,7 +176,10 @@ def _cells(job: Job, now: datetime, wide: bool, namespaces: bool, note: str) -> 
     if namespaces:
         yield job.namespace
     yield job.name
-    yield Text(job.state + note, style=state_style(job.state))
+    if job.succeeded and job.has_non_finite_weights:
+        yield Text(f"{job.state} (NaN weights){note}", style=TONES["bad"])
+    else:
+        yield Text(job.state + note, style=state_style(job.state))
     yield formatting.format_workers(job)
     yield formatting.format_steps(job)
     yield formatting.format_number(progress.loss if progress is not None else None)

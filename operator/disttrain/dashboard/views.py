@@ -27,7 +27,7 @@ _PROBLEMS = (
     ("Admitted", "False"),
     ("WorkersReady", "False"),
     ("Restarting", "True"),
-    ("Stalled", "True"),
+    ("Stuck", "True"),
     ("Straggler", "True"),
     ("NodesHealthy", "False"),
     ("SameImage", "False"),

@@ -77,6 +77,11 @@ class Job:
         return DistTrainJobStatus.model_validate(escape_strings(self.raw.get("status") or {}), extra="ignore")
 
     @property
+    def has_status(self) -> bool:
+        """Whether an operator has written the status. Until then it has only the API server's default."""
+        return bool((self.raw.get("status") or {}).keys() - {"observedGeneration"})
+
+    @property
     def state(self) -> str:
         """A one-word summary for display."""
         return "Deleting" if self.deleting else self.status.state or "Pending"

@@ -37,7 +37,7 @@ class ConditionType(StrEnum):
     """About the files or ranks from which the state was taken. It says nothing about what was loaded from them."""
     RECOVERY_EXACT = "RecoveryExact"
     """Present only after a recovery or a resume."""
-    STALLED = "Stalled"
+    STUCK = "Stuck"
     """Present only if an unchanged script has stopped making steps at some point."""
     STRAGGLER = "Straggler"
     LEARNING = "Learning"
@@ -45,6 +45,10 @@ class ConditionType(StrEnum):
     SUSPENDED = "Suspended"
     SUCCEEDED = "Succeeded"
     FAILED = "Failed"
+    KSTATUS_RECONCILING = "Reconciling"
+    """Present, and True, until the job has finished. Without it, Helm and Flux take the job for ready."""
+    KSTATUS_STALLED = "Stalled"
+    """Present, and True, once the job has failed. It is the only way to tell Helm and Flux of a failure."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -31,7 +31,7 @@ def select_bucket(spec: Spec, status: Status) -> TimeBucket | None:
     running = is_true(conditions, ConditionType.RUNNING)
     if _is_queued(status):
         return TimeBucket.QUEUED
-    if running and is_true(conditions, ConditionType.STALLED):
+    if running and is_true(conditions, ConditionType.STUCK):
         return TimeBucket.STALLED
     last = status.last_recovery
     if last is not None and last.incarnation < status.incarnation:

@@ -59,7 +59,6 @@ from disttrain_operator.core.failure import MemberFailure
 from disttrain_operator.core.members import all_member_pods, default_members, find_bucket_problem, member_indices
 from disttrain_operator.core.model import JobSnapshot, Pod, Status, TimeBucket
 from disttrain_operator.core.status import (
-    compute_state,
     list_events,
     next_claim_warning,
     next_connect_warning,
@@ -67,6 +66,7 @@ from disttrain_operator.core.status import (
     set_job_condition,
     update_committed,
     update_conditions,
+    update_summary,
 )
 from disttrain_operator.core.wording import format_count
 
@@ -306,13 +306,13 @@ def _update_derived_fields(snapshot: JobSnapshot, status: Status, now: datetime)
     is_untouched = status is job.status
     if progress.has_new_checkpoint(snapshot, status):  # A group that is stopping or has failed can still commit one.
         status = update_committed(snapshot, status, now)
-    status = replace(status, state=compute_state(status))
+    status = update_summary(snapshot, status, now)
     if status.incarnation != job.status.incarnation:
         status = replace(status, finished=())
     if not conditions.is_true(status.conditions, ConditionType.RUNNING) and (
-        conditions.is_true(status.conditions, ConditionType.STALLED)
+        conditions.is_true(status.conditions, ConditionType.STUCK)
     ):
-        status = set_job_condition(snapshot, status, ConditionType.STALLED, False, "StallEnded", "the group ended", now)
+        status = set_job_condition(snapshot, status, ConditionType.STUCK, False, "StallEnded", "the group ended", now)
     if is_untouched:
         return status
     status = exactness.update_exactness(snapshot, status, now)

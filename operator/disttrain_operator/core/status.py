@@ -49,8 +49,10 @@ STARTED_OVER = "StartedOver"
 NON_FINITE_WEIGHTS = "NonFiniteWeights"
 FORK_SERVER_UNAVAILABLE = "ForkServerUnavailable"
 MAX_STACK_LENGTH = 2500
-"""The number of characters at the end of a stack that the Stalled condition shows."""
+"""The number of characters at the end of a stack that the Stuck condition shows."""
 
+_OUTCOMES = frozenset({"Succeeded", "Failed"})
+_KSTATUS_TYPES = frozenset({ConditionType.KSTATUS_RECONCILING, ConditionType.KSTATUS_STALLED})
 _WARNING_REASONS = frozenset(
     {
         STARTED_OVER,
@@ -76,7 +78,7 @@ _WARNING_TRANSITIONS = frozenset(
         (ConditionType.RECOVERABLE, "False"),
         (ConditionType.RESTORE_SOURCE_VALID, "False"),
         (ConditionType.RECOVERY_EXACT, "False"),
-        (ConditionType.STALLED, "True"),
+        (ConditionType.STUCK, "True"),
         (ConditionType.STRAGGLER, "True"),
         (ConditionType.LEARNING, "False"),
         (ConditionType.FAILED, "True"),
@@ -130,17 +132,31 @@ def update_conditions(snapshot: JobSnapshot, status: Status, now: datetime) -> S
     status = _update_checkpointed(snapshot, status, now)
     status = _update_remote_copied(snapshot, status, now)
     status = _update_restore_source(snapshot, status, now)
-    status = _update_stalled(snapshot, status, now)
+    status = _update_stuck(snapshot, status, now)
     status = _update_straggler(snapshot, status, now)
     return _update_learning(snapshot, status, now)
 
 
+def update_summary(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
+    """Summarize the conditions in the state, and in the one condition that kstatus needs, if any."""
+    state = compute_state(status)
+    failed = find(status.conditions, ConditionType.FAILED)
+    kind = None
+    if failed is not None and failed.status == "True":
+        kind = ConditionType.KSTATUS_STALLED
+        status = set_job_condition(snapshot, status, kind, True, failed.reason, failed.message, now)
+    elif state not in _OUTCOMES:
+        kind = ConditionType.KSTATUS_RECONCILING
+        status = set_job_condition(snapshot, status, kind, True, state, f"the job has not finished ({state})", now)
+    return replace(status, state=state, conditions=remove_condition(status.conditions, *_KSTATUS_TYPES - {kind}))
+
+
 def compute_state(status: Status) -> str:
-    """Summarize the conditions in one word for the STATE column."""
+    """Summarize the conditions in one word. It is Succeeded or Failed exactly if that condition is True."""
     if is_true(status.conditions, ConditionType.FAILED):
         return "Failed"
     if is_true(status.conditions, ConditionType.SUCCEEDED):
-        return "SucceededWithNaN" if has_non_finite_weights(status) else "Succeeded"
+        return "Succeeded"
     suspended = find(status.conditions, ConditionType.SUSPENDED)
     if suspended is not None and suspended.reason in _SUSPEND_REASONS:
         return suspended.reason
@@ -150,13 +166,14 @@ def compute_state(status: Status) -> str:
     if is_true(status.conditions, ConditionType.RUNNING):
         if _is_stale(status):
             return STATUS_STALE
-        if is_true(status.conditions, ConditionType.STALLED):
-            return "Stalled"
+        if is_true(status.conditions, ConditionType.STUCK):
+            return "Stuck"
         return NON_FINITE_WEIGHTS if has_non_finite_weights(status) else "Running"
     if group.is_resizing(status):
         return "Resizing"
     ready = find(status.conditions, ConditionType.WORKERS_READY)
-    if ready is not None and ready.status == "False" and ready.reason not in {*_ROUTINE_REASONS, "Stopped"}:
+    # The reason can come from a kubelet or a scheduler, and must not look like an outcome.
+    if ready is not None and ready.status == "False" and ready.reason not in {*_ROUTINE_REASONS, *_OUTCOMES, "Stopped"}:
         return ready.reason
     return "Restarting" if is_true(status.conditions, ConditionType.RESTARTING) else "Starting"
 
@@ -190,7 +207,7 @@ def _is_warning(condition: Condition) -> bool:
 
 
 def _needs_event(old: Condition | None, new: Condition) -> bool:
-    if new.reason in _REASONS_WITHOUT_EVENT:
+    if new.reason in _REASONS_WITHOUT_EVENT or new.type in _KSTATUS_TYPES:
         return False
     if new.reason in _SUSPEND_REASONS and new.type is not ConditionType.SUSPENDED:
         return False
@@ -663,9 +680,9 @@ def _update_restore_source(snapshot: JobSnapshot, status: Status, now: datetime)
 # Training health
 
 
-def _update_stalled(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
+def _update_stuck(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
     """Report a script that makes no steps, with the stack of the rank that is most likely the cause."""
-    kind = ConditionType.STALLED
+    kind = ConditionType.STUCK
     if (hang := script_health.find_stall(snapshot)) is not None:
         stack = f"\n{keep_last_lines(hang.stall.traceback, MAX_STACK_LENGTH).rstrip()}" if hang.stall.traceback else ""
         message = f"rank {hang.stall.rank} on {hang.pod.name}: {hang.message}{stack}"

@@ -111,10 +111,10 @@ def test_hang_behind_shell_is_reported_and_clears(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(PAUSES)
     command = ["bash", "-c", "python -c 'print(1)' && python train.py; true"]
     with LocalRun(tmp_path, command, workers=2, launch="PerRank") as run:
-        run.wait_until(lambda: run.condition("Stalled").get("status") == "True")
-        message = run.condition("Stalled")["message"]
+        run.wait_until(lambda: run.condition("Stuck").get("status") == "True")
+        message = run.condition("Stuck")["message"]
         (tmp_path / "continue").touch()
-        run.wait_until(lambda: run.condition("Stalled").get("status") != "True")
+        run.wait_until(lambda: run.condition("Stuck").get("status") != "True")
         (tmp_path / "finish").touch()
         job = run.wait()
     assert message.startswith("rank 1 ") and "after step 6" in message and 'train.py", line 1' in message

@@ -41,10 +41,7 @@ def test_script_that_starts_over_is_not_called_recovered(tmp_path: Path) -> None
 def test_success_with_nan_weights_is_reported(tmp_path: Path) -> None:
     with LocalRun(tmp_path, with_fault("nan", 1, 25, "ddp_loop.py"), workers=2) as run:
         job = run.wait()
-    assert (job["status"]["state"], find_condition(job, "Succeeded")["reason"]) == (
-        "SucceededWithNaN",
-        "NonFiniteWeights",
-    )
+    assert (job["status"]["state"], find_condition(job, "Succeeded")["reason"]) == ("Succeeded", "NonFiniteWeights")
     assert "the model is unusable" in run.log
 
 

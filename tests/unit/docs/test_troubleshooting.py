@@ -28,7 +28,7 @@ NOT_REASONS = {
     # Values of the spec.
     "All", "Always", "Fail", "Ignore", "None", "RestartGroup", "ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod",
     # Values of other status fields.
-    "Failed", "Resizing", "Stalled", "Succeeded", "SucceededWithNaN", "Task", "Trainer", "Lightning",
+    "Failed", "Resizing", "Stuck", "Succeeded", "Task", "Trainer", "Lightning",
     "Loop", "Script",
     # Words in the status of claims and pods.
     "Bound", "Mi", "StorageClass", "ContainerCannotRun", "OOMKilled", "StartError",

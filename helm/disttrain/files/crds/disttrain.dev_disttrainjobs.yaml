@@ -1750,7 +1750,7 @@ spec:
                     description: Seconds without progress after which a rank counts as hung. Its stack is saved, it is killed
                       and the job recovers. For a Task, the default is the larger of 1.8 s and five times the 99th percentile
                       of the step time, and 60 s while loading data. Startup, the first steps, saving and evaluation get more
-                      time. If unset, a hang of an unchanged script only sets the Stalled condition, unless a rule has onReason
+                      time. If unset, a hang of an unchanged script only sets the Stuck condition, unless a rule has onReason
                       Hang. A command that reports no steps counts as hung when none of its processes has used CPU or written
                       output for this long. Existing pods keep their value, so suspend and resume the job to apply a change.
                   buddyEverySteps:
@@ -1876,10 +1876,11 @@ spec:
             properties:
               observedGeneration:
                 type: integer
-                description: The generation of the spec on which this status is based.
+                description: The generation of the spec on which this status is based, or 0 if the job is new.
               state:
                 type: string
-                description: A one-word summary for display. Programs should read the conditions.
+                description: A one-word summary. A finished job has Succeeded or Failed, which never changes again. All other
+                  values are for display.
               conditions:
                 maxItems: 32
                 type: array
@@ -1899,8 +1900,9 @@ spec:
                   properties:
                     type:
                       description: Admitted, WorkersReady, StandbyReady, NodesHealthy, SameImage, PreflightPassed, Running,
-                        Restarting, Checkpointed, RemoteCopied, Recoverable, RestoreSourceValid, RecoveryExact, Stalled, Straggler,
-                        Learning, Suspended, Succeeded or Failed.
+                        Restarting, Checkpointed, RemoteCopied, Recoverable, RestoreSourceValid, RecoveryExact, Stuck, Straggler,
+                        Learning, Suspended, Succeeded or Failed. For Helm and Flux, Reconciling is True until the job has
+                        finished, and Stalled is True once it has failed.
                       maxLength: 316
                       type: string
                     status:
@@ -2493,7 +2495,7 @@ spec:
                     description: Time for which checkpoints blocked training.
                   stalledSeconds:
                     type: number
-                    description: Time during which the Stalled condition applied.
+                    description: Time during which the Stuck condition applied.
                   detectingSeconds:
                     type: number
                     description: Time between failures and their detection by the operator.
@@ -2522,6 +2524,8 @@ spec:
                           description: When the interval began.
                           format: date-time
                           type: string
+            default:
+              observedGeneration: 0
         x-kubernetes-validations:
         - rule: size(self.metadata.name) <= 52
           message: metadata.name must have at most 52 characters, because pods are named NAME-INDEX and a host name has at

@@ -87,9 +87,9 @@ def _script_advice(job: Job) -> Iterator[str]:
             "the script has lost steps; to continue its loops where they stopped, without changing it, use "
             "--resume-loops or spec.recovery.resumeLoops"
         )
-    if job.is_condition_true("Stalled"):
+    if job.is_condition_true("Stuck"):
         yield (
-            "the Stalled condition shows the stack of the stuck rank; to restart a job that hangs, add "
+            "the Stuck condition shows the stack of the stuck rank; to restart a job that hangs, add "
             "{onReason: Hang, action: RestartGroup} to spec.recovery.rules"
         )
     restarting = job.condition("Restarting")
@@ -139,7 +139,7 @@ def _suggestions(job: Job, command: Callable[[str], str], blocked: Sequence[str]
         yield f"after fixing the cause: {command('delete')} --wait, then submit it again; {_describe_rerun(job)}"
     elif job.suspended:
         yield f"resume it: {command('resume')}"
-    elif not job.raw.get("status"):
+    elif not job.has_status:
         yield NO_STATUS
     elif (admitted := job.condition("Admitted")) is not None and admitted.status == "False":
         yield from blocked if admitted.reason == PODS_RELEASED and blocked else [admitted.message]

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from datetime import datetime
 
-from disttrain.api.status import Condition
+from disttrain.api.status import KSTATUS_CONDITIONS, Condition
 from disttrain.cli import session
 from disttrain.sdk.job import Event, Job, parse_time
 from disttrain.sdk.updates import EventOccurred, JobDeleted, JobUpdated, Tick, Update
@@ -26,7 +26,7 @@ ORDER = (
     "RemoteCopied",
     "NodesHealthy",
     "SameImage",
-    "Stalled",
+    "Stuck",
     "Straggler",
     "Learning",
     "WorkersReady",
@@ -49,7 +49,7 @@ BAD = frozenset(
         ("NodesHealthy", "False"),
         ("SameImage", "False"),
         ("PreflightPassed", "False"),
-        ("Stalled", "True"),
+        ("Stuck", "True"),
         ("Straggler", "True"),
         ("Learning", "False"),
     }
@@ -108,7 +108,7 @@ class ProgressLog:
                 return []
 
     def _changes(self, job: Job) -> Iterator[LogEntry]:
-        conditions = {c.type: c for c in job.status.conditions or ()}
+        conditions = {c.type: c for c in job.status.conditions or () if c.type not in KSTATUS_CONDITIONS}
         for kind in sorted(conditions, key=lambda k: ORDER.index(k) if k in ORDER else len(ORDER)):
             condition = conditions[kind]
             current = (condition.status, condition.reason, condition.message)

@@ -48,7 +48,7 @@ const TONES = {
   neutral: [
     "Pending", "Queued", "Starting", "Preparing", "Suspending", "Suspended", "Deleting", "ContainerCreating", "Gone",
   ],
-  bad: ["Failed", "SucceededWithNaN", "NonFiniteWeights"],
+  bad: ["Failed", "NonFiniteWeights"],
 };
 
 export function statePill(state) {

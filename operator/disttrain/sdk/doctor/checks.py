@@ -185,7 +185,7 @@ def check_operator(state: ClusterState, now: datetime) -> Iterator[Finding]:
 
 def _is_ignored(job: Job, now: datetime) -> bool:
     is_ours = job.spec.get("managedBy") in (None, CONTROLLER_NAME)
-    return is_ours and not job.raw.get("status") and not job.deleting and _is_overdue(job.raw, now)
+    return is_ours and not job.has_status and not job.deleting and _is_overdue(job.raw, now)
 
 
 def _check_deployments(operators: Sequence[Raw], namespace: str) -> Iterator[Finding]:

@@ -121,9 +121,9 @@ def test_hang_is_reported_and_not_productive() -> None:
     job.plan(10, script(0, step=1), script(1))
     job.plan(49, script(0, step=25, stall=WAITING), script(1))
     assert job.status.state == "Running", "the cause is not known yet"
-    stalled = condition(job.plan(50, script(0, step=25, stall=WAITING), script(1, stall=STUCK)), ConditionType.STALLED)
+    stalled = condition(job.plan(50, script(0, step=25, stall=WAITING), script(1, stall=STUCK)), ConditionType.STUCK)
     assert stalled.message.startswith("rank 1 on mnist-1: no step for 30 s") and "load_batch" in stalled.message
-    assert (job.status.state, job.status.incarnation, list_warnings(job)) == ("Stalled", 1, ["Hang"])
+    assert (job.status.state, job.status.incarnation, list_warnings(job)) == ("Stuck", 1, ["Hang"])
     job.plan(100, script(0, step=26), script(1))
     assert job.status.state == "Running"
     assert [job.count_seconds(b, 110) for b in (TimeBucket.STALLED, TimeBucket.PRODUCTIVE)] == [80.0, 20.0]
@@ -140,10 +140,10 @@ def test_hang_is_reported_and_not_productive() -> None:
 def test_job_opts_in_to_acting_on_hangs(spec: dict[str, Any], state: str) -> None:
     job = CommandJob(**spec)
     job.plan(50, script(0, stall=WAITING), script(1, stall=replace(STUCK, busy=True)))
-    assert job.status.state == "Stalled", "the rank may be evaluating"
+    assert job.status.state == "Stuck", "the rank may be evaluating"
     decision = job.plan(60, script(0, stall=WAITING), script(1, stall=STUCK))
     assert (job.status.state, job.recovery.rank, job.recovery.traceback) == (state, 1, STUCK.traceback)
-    assert condition(decision, ConditionType.STALLED).status == "False"
+    assert condition(decision, ConditionType.STUCK).status == "False"
 
 
 def test_success_with_nan_weights_is_reported() -> None:
@@ -152,7 +152,7 @@ def test_success_with_nan_weights_is_reported() -> None:
     assert (job.status.state, list_warnings(job)) == ("NonFiniteWeights", ["NonFiniteWeights"])
     job.plan(11, script(0, step=30))  # The finished pod was removed.
     succeeded = condition(job.plan(20, finished(0, step=40)), ConditionType.SUCCEEDED)
-    assert (job.status.state, succeeded.status, succeeded.reason) == ("SucceededWithNaN", "True", "NonFiniteWeights")
+    assert (job.status.state, succeeded.status, succeeded.reason) == ("Succeeded", "True", "NonFiniteWeights")
     assert succeeded.message.startswith("the model's weights are NaN")
 
 

@@ -764,9 +764,9 @@ def test_finished_connected_worker_is_counted_once() -> None:
 
 def test_secondary_failure_waits_for_root_cause() -> None:
     peer = failed("Connection closed by peer", FailureClass.NETWORK, rank=0, ago=0.01)
-    job = make_job(workers=2, status=running())
+    job = make_job(workers=2, status=run_plan(make_job(workers=2, status=running()), active(0), active(1)).status)
     first = run_plan(job, crashed(0, failure=peer), active(1))
-    assert first.status == replace(job.status, state="Running"), "nothing is written at first"
+    assert first.status == job.status, "nothing is written at first"
     assert first.requeue_at == later(0.09)
     assert "waiting for the state of mnist-1" in first.reason
     second = run_plan(job, crashed(0, failure=replace(peer, seconds_ago=0.1)), active(1))
