@@ -9,9 +9,12 @@ from pathlib import Path
 import pytest
 
 from dev.access import environment
+from dev.cluster import addresses
+from dev.cluster.paths import current_paths
 from support.documentation import Quickstart, read_dashboard
 from support.harness.cluster import Cluster
 from support.harness.local_run import build_environment
+from support.harness.s3_server import BUCKET, S3Server
 
 pytestmark = [pytest.mark.cluster, pytest.mark.more, pytest.mark.timeout(1500)]
 
@@ -22,7 +25,7 @@ def quickstart(cluster: Cluster, tmp_path: Path) -> Quickstart:
     config = json.loads(cluster.kubectl("config", "view", "--minify", "--flatten", "--output=json").stdout)
     config["contexts"][0]["context"]["namespace"] = cluster.namespace
     (tmp_path / "kubeconfig").write_text(json.dumps(config))
-    variables = {"KUBECONFIG": str(tmp_path / "kubeconfig"), "PATH": environment()["PATH"]}
+    variables = {"KUBECONFIG": str(tmp_path / "kubeconfig"), "PATH": environment()["PATH"], "BUCKET": BUCKET}
     return Quickstart(tmp_path, build_environment(variables))
 
 
@@ -55,3 +58,19 @@ def test_quickstart_on_cluster(cluster: Cluster, quickstart: Quickstart) -> None
 
     quickstart.run("run")
     assert download_model(quickstart) == recovered, "the weights differ from those of an undisturbed run"
+
+
+def test_quickstart_with_bucket(
+    cluster: Cluster, quickstart: Quickstart, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    if cluster.kubeconfig != current_paths().kubeconfig:
+        pytest.skip("only the pods of the local cluster can reach a server on this machine")
+    with S3Server(tmp_path_factory.mktemp("s3"), addresses.HOST) as server:
+        lines = (f"{name}={value}\n" for name, value in server.env.items())
+        (quickstart.directory.parent / "bucket.env").write_text("".join(lines))
+        with quickstart.start("bucket") as run:
+            run.wait_for_output("job quickstart created")
+            quickstart.run("kill")
+            assert "FromSurvivor" in run.wait()
+        assert cluster.list("pvc") == []
+        download_model(quickstart)

@@ -22,7 +22,8 @@ from support.helm import CHART, Helm
 
 pytestmark = [pytest.mark.server, pytest.mark.timeout(300)]
 
-PREVIOUS = "647bbbdec24198337fab00257bf0f621f7b2d96c"
+PREVIOUS = "6f03d2dd422a9a17bd7ac26ca2e1f427f08c3372"
+"""Version 0.2.0."""
 OLDEST = "d165d53e0585c43ded1e49c4b4339f17b2136d65"
 """This version has no node scores and no goodput breakdown, and it writes a different status."""
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import shlex
 from collections.abc import Iterator
@@ -100,10 +101,17 @@ def test_commands_use_existing_options() -> None:
     assert unknown == []
 
 
+def test_readme_has_the_latest_results() -> None:
+    targets = json.loads((ROOT / "benchmarks/results/targets.json").read_text())
+    for name in ("trainer_recovery", "loop_recovery", "script_throughput"):
+        cells = f"| {targets[name]['ours']} | {targets[name]['baseline'].removesuffix(' (torchrun)')} |"
+        assert cells in (ROOT / "README.md").read_text(), f"copy the result of {name} into the README's table"
+
+
 def test_every_quickstart_command_is_tested() -> None:
     """The local and the cluster test of the quickstart run these blocks."""
     blocks = read_quickstart_blocks()
     files, local = {"train.py", "requirements.txt"}, {"local", "local-dashboard"}
-    assert set(blocks) == files | local | {"run", "kill", "dashboard", "download", "clean"}
+    assert set(blocks) == files | local | {"run", "bucket", "kill", "dashboard", "download", "clean"}
     commands = [block for block in list_code_blocks(DOCS / "quickstart.md", "sh") if block.startswith("disttrain")]
     assert set(commands) <= set(blocks.values())

@@ -6,7 +6,7 @@ process, initializes CUDA or looks for the rendezvous. After the promotion it ca
 behaves like a replacement that was started earlier.
 
 Most of these actions are seen through the interpreter's audit events (PEP 578). Native code raises none, so the common
-native writers are wrapped. See docs/design/0039-own-loops-and-script-spares.md.
+native writers are wrapped. See docs/design/0039-script-spares.md.
 """
 
 from __future__ import annotations
