@@ -54,6 +54,8 @@ class FailureClass(StrEnum):
     """The program wrote to a directory of the image, or of a read-only volume, without permission. Never retried."""
     VOLUME_FULL = "VolumeFull"
     """A save has waited for room on the job's volume in vain. Never retried."""
+    STALE_FILE = "StaleFile"
+    """A pod of a job without a volume has read an outdated copy of a file. Never retried."""
     SOURCE = "SourceError"
     """`spec.source` cannot be fetched or unpacked. Never retried."""
     PACKAGES = "PackageError"
@@ -62,7 +64,7 @@ class FailureClass(StrEnum):
 
 NEVER_RETRIED = frozenset({
     FailureClass.ENTRYPOINT, FailureClass.UNUSABLE_IMAGE, FailureClass.PATH_NOT_WRITABLE, FailureClass.SOURCE,
-    FailureClass.PACKAGES, FailureClass.INEXACT, FailureClass.VOLUME_FULL,
+    FailureClass.PACKAGES, FailureClass.INEXACT, FailureClass.VOLUME_FULL, FailureClass.STALE_FILE,
 })  # fmt: skip
 """Failures that only a change to the job can fix. They fail the job unless a recovery rule says otherwise."""
 NEVER_CHARGED = frozenset({FailureClass.NODE, FailureClass.POD, FailureClass.REMOTE_OUTAGE})

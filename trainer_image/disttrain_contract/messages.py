@@ -188,6 +188,14 @@ class RemoteCopy:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class FileWarning:
+    """Why the result of a job without a volume can differ from that with a shared directory."""
+
+    reason: str
+    message: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Restore:
     """The state from which an incarnation started."""
 
@@ -373,6 +381,7 @@ class Report:
     remote_copy: RemoteCopy | None = None
     uploaded_digest: str = ""
     """The last uploaded checkpoint, if a problem with the pod's other files has taken its place in `remote_copy`."""
+    file_warning: FileWarning | None = None
     previous_step: int = 0
     """The last step that a rank of the pod completed in the previous incarnation, or 0 if that is unknown."""
     restore: Restore | None = None
@@ -606,6 +615,8 @@ def truncate_report(report: Report) -> Report:
     if copy is not None:
         texts = {name: getattr(copy, name)[:MAX_TEXT] for name in ("url", "digest", "message")}
         copy = replace(copy, reason=copy.reason[:MAX_METRIC_NAME], **texts)
+    if (warning := report.file_warning) is not None:
+        warning = FileWarning(reason=warning.reason[:MAX_METRIC_NAME], message=warning.message[:MAX_TEXT])
     if restore is not None:
         skipped = tuple(text[:MAX_TEXT] for text in restore.skipped[:MAX_SKIPPED])
         texts = {
@@ -622,6 +633,7 @@ def truncate_report(report: Report) -> Report:
         checkpoint=checkpoint,
         checkpoint_problem=problem,
         remote_copy=copy,
+        file_warning=warning,
         uploaded_digest=report.uploaded_digest[:100],
         restore=restore,
         recovery=_truncate_recovery(report.recovery, MAX_FINDINGS),
@@ -711,6 +723,7 @@ def _shrink_report(report: Report) -> Iterator[Report]:
         recovery=reduced.recovery,
         failure=reduced.failure,
         non_finite=report.non_finite if reduced.failure is None else None,
+        file_warning=report.file_warning if reduced.failure is None else None,
         terminating=report.terminating,
     )
     yield reduced

@@ -61,6 +61,12 @@ class RunChangedError(EntrypointError):
     failure_class = FailureClass.RUN_CHANGED
 
 
+class StaleFileError(EntrypointError):
+    """A pod without a volume has read a file that another pod had replaced, so the result would be wrong."""
+
+    failure_class = FailureClass.STALE_FILE
+
+
 class StorageError(WorkerError):
     """The checkpoint volume cannot be used, so the job would run unprotected."""
 

@@ -28,6 +28,7 @@ FailureReason = Literal[
     "UnusableImage",
     "PathNotWritable",
     "VolumeFull",
+    "StaleFile",
     "SourceError",
     "PackageError",
 ]

@@ -21,7 +21,8 @@ class Condition(ApiModel):
 
     type: Annotated[str, Field(max_length=316)] = Field(
         description="Admitted, WorkersReady, StandbyReady, NodesHealthy, SameImage, PreflightPassed, Running, "
-        "Restarting, Checkpointed, RemoteCopied, Recoverable, RestoreSourceValid, RecoveryExact, Stuck, Straggler, "
+        "Restarting, Checkpointed, RemoteCopied, FilesConsistent, Recoverable, RestoreSourceValid, RecoveryExact, "
+        "Stuck, Straggler, "
         "Learning, Suspended, Succeeded or Failed. For Helm and Flux, Reconciling is True until the job has finished, "
         "and Stalled is True once it has failed."
     )

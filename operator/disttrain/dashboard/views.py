@@ -35,6 +35,7 @@ _PROBLEMS = (
     ("Learning", "False"),
     ("Checkpointed", "False"),
     ("RemoteCopied", "False"),
+    ("FilesConsistent", "False"),
 )
 _WARNING_REASONS = frozenset({"ClaimTooSmall", "GracePeriodTooShort", "ForkServerUnavailable"})
 """Problems that leave their condition True."""

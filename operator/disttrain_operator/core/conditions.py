@@ -31,6 +31,8 @@ class ConditionType(StrEnum):
     CHECKPOINTED = "Checkpointed"
     REMOTE_COPIED = "RemoteCopied"
     """Present only if checkpoints are copied to remote storage."""
+    FILES_CONSISTENT = "FilesConsistent"
+    """Present, and False, only once the lack of a shared directory can have changed the result."""
     RECOVERABLE = "Recoverable"
     """Present only once the ranks have tested whether a recovery would restore their state."""
     RESTORE_SOURCE_VALID = "RestoreSourceValid"

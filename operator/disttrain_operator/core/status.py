@@ -26,7 +26,7 @@ from disttrain_operator.core import (
 )
 from disttrain_operator.core.actions import Event
 from disttrain_operator.core.conditions import Condition, ConditionType, find, is_true, remove_condition, set_condition
-from disttrain_operator.core.members import find_remote_copy, member_indices
+from disttrain_operator.core.members import find_remote_copy, list_current_reports, member_indices
 from disttrain_operator.core.model import ImageVersion, JobSnapshot, Pod, Status
 from disttrain_operator.core.scheduling import ONE_NODE_FIXES, describe_node_shortage, is_volume_wait
 from disttrain_operator.core.wording import format_count, keep_last_lines
@@ -75,6 +75,7 @@ _WARNING_TRANSITIONS = frozenset(
         (ConditionType.RESTARTING, "True"),
         (ConditionType.CHECKPOINTED, "False"),
         (ConditionType.REMOTE_COPIED, "False"),
+        (ConditionType.FILES_CONSISTENT, "False"),
         (ConditionType.RECOVERABLE, "False"),
         (ConditionType.RESTORE_SOURCE_VALID, "False"),
         (ConditionType.RECOVERY_EXACT, "False"),
@@ -131,6 +132,7 @@ def update_conditions(snapshot: JobSnapshot, status: Status, now: datetime) -> S
     status = _update_restart_outcome(snapshot, status, now)
     status = _update_checkpointed(snapshot, status, now)
     status = _update_remote_copied(snapshot, status, now)
+    status = _update_files_consistent(snapshot, status, now)
     status = _update_restore_source(snapshot, status, now)
     status = _update_stuck(snapshot, status, now)
     status = _update_straggler(snapshot, status, now)
@@ -645,8 +647,7 @@ def _update_remote_copied(snapshot: JobSnapshot, status: Status, now: datetime) 
     current = find(status.conditions, kind)
     is_remote_only = snapshot.job.spec.is_remote_only
     if is_remote_only and current is not None and current.status == "False" and not (copy and copy.reason):
-        # Any pod may have had the problem, and an overwritten file stays lost.
-        if current.reason == "ConflictingFiles" or not progress.has_all_reports(snapshot):
+        if not progress.has_all_reports(snapshot):  # Any pod may have had the problem.
             return status
         if copy is None and is_true(status.conditions, ConditionType.RUNNING):
             message = "no pod reports a problem with the bucket"
@@ -665,6 +666,15 @@ def _update_remote_copied(snapshot: JobSnapshot, status: Status, now: datetime) 
             snapshot, status, kind, False, "RemoteNotDeleted", f"{message}, but {copy.message}", now
         )
     return set_job_condition(snapshot, status, kind, True, "Copied", message, now)
+
+
+def _update_files_consistent(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
+    warnings = [report.file_warning for report in list_current_reports(snapshot) if report.file_warning is not None]
+    if not warnings:
+        return status
+    warning = max(warnings, key=lambda warning: len(warning.message))  # The pod that finishes last knows the most.
+    kind = ConditionType.FILES_CONSISTENT
+    return set_job_condition(snapshot, status, kind, False, warning.reason, warning.message, now)
 
 
 def _update_restore_source(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:

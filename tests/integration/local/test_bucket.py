@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import random
 import re
 import signal
+import time
 import uuid
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -14,7 +16,7 @@ import pytest
 from disttrain_runtime.checkpoint.remote.store import Store, connect
 from disttrain_runtime.checkpoint.remote.view import list_job_files
 from support.harness.gloo_ranks import StepGate
-from support.harness.local_run import SCRIPTS, LocalRun, reference_digests, with_fault
+from support.harness.local_run import OUT, SCRIPTS, LocalRun, reference_digests, with_fault
 from support.harness.s3_server import BUCKET, S3Server
 
 pytestmark = [pytest.mark.torch, pytest.mark.more]
@@ -37,6 +39,34 @@ for step in resumable(range(600)):
         print(step, file=file)
     time.sleep(0.2 * os.path.exists("slow"))
     optimizer.step()
+"""
+SHARED_DIRECTORY_LOOP = """
+import glob, os, time, torch, torch.distributed as dist
+
+os.chdir(os.environ["DISTTRAIN_JOB_DIR"])
+dist.init_process_group("gloo")
+rank = dist.get_rank()
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
+optimizer = torch.optim.SGD(model.parameters())
+for epoch in range(5):
+    model(torch.ones(4)).sum().backward()
+    optimizer.step()
+"""
+LOAD_AFTER_BARRIER = """
+    if rank == 0:
+        torch.save(model.state_dict(), {save})
+    dist.barrier()
+    model.load_state_dict(torch.load({load}))
+    dist.barrier()
+"""
+MERGE_AFTER_BARRIER = """
+os.makedirs("parts", exist_ok=True)
+torch.save(model(torch.ones(4)), f"parts/{rank}.pt")
+dist.barrier()
+while not os.path.exists(os.environ["GO"]):
+    time.sleep(0.1)
+if rank == 0:
+    torch.save([torch.load(name) for name in glob.glob("parts/*.pt")], "predictions.pt")
 """
 
 
@@ -87,6 +117,7 @@ def test_framework_survives_the_loss_of_all_pods(bucket: Bucket, script: str) ->
     assert status["state"] == "Succeeded"
     assert status["recovery"]["last"]["restoredStep"] > 0
     assert run.condition("RecoveryExact")["status"] == "True"
+    assert "SharedFolder" not in str(status)
     assert run.digests == reference_digests(script, *([] if is_trainer else ["--devices", "2"]))
     assert bucket.find("out/checkpoint-40/rng_state_1.pth" if is_trainer else r"out/.*\.ckpt")
     assert b"final rank=1" in bucket.read(bucket.find(r"logs/.*/rank-1.*\.log")[-1])
@@ -133,7 +164,54 @@ def test_conflicting_files_are_reported(bucket: Bucket) -> None:
     script = APPENDING_LOOP.replace("steps-{rank}", "steps").replace("print(step,", "print(rank,")
     with bucket.start_script(script) as run:
         assert run.wait()["status"]["checkpoint"]["uploaded"]
-    assert run.condition("RemoteCopied")["reason"] == "ConflictingFiles"
+    assert run.condition("FilesConsistent")["reason"] == "ConflictingFiles"
+
+
+@pytest.mark.parametrize(
+    ("save", "load", "name"),
+    [('"latest.pt"', '"latest.pt"', "latest.pt"), ('f"{epoch}.pt"', 'max(glob.glob("*.pt"))', "0.pt")],
+    ids=["name", "glob"],
+)
+def test_stale_read_fails_job(bucket: Bucket, save: str, load: str, name: str) -> None:
+    with bucket.start_script(SHARED_DIRECTORY_LOOP + LOAD_AFTER_BARRIER.format(save=save, load=load)) as run:
+        assert run.wait()["status"]["incarnation"] == 2
+    failed = run.condition("Failed")
+    assert (failed["reason"], run.exit_code) == ("StaleFile", 1)
+    assert name in failed["message"] and "ReadWriteMany" in failed["message"]
+
+
+def test_shared_folder_is_reported_while_job_runs(bucket: Bucket) -> None:
+    go = bucket.folder / "go"
+    with bucket.start_script(SHARED_DIRECTORY_LOOP + MERGE_AFTER_BARRIER, env={"GO": str(go)}) as run:
+        assert "write into parts" in run.wait_until(lambda: run.condition("FilesConsistent"))["message"]
+        go.touch()
+        run.wait()
+    assert "check the result: several pods write into parts" in run.log
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("form", ["dcp", "files", "in-place"])
+def test_pod_losses_never_mix_steps(bucket: Bucket, form: str) -> None:
+    generator = random.Random(form)
+    arguments = ["--format", form, "--steps", "3000"]
+    command = ["python", str(SCRIPTS / "sharded_saves.py"), "--output-dir", OUT, *arguments]
+    (bucket.folder / "slow").touch()
+    with bucket.start(command, recovery=NO_BUDGET) as run:
+        for _ in range(10):
+            saves = run.log.count("saving rank=0") + generator.randint(1, 4)
+            run.wait_until(lambda saves=saves: run.log.count("saving rank=0") >= saves)
+            time.sleep(generator.choice([0.2, 0.6, 3]) * generator.random())
+            starts = run.log.count("loaded rank")
+            run.kill_worker(*generator.choice([[0], [1], [1], [0, 1]]))
+            run.wait_until(lambda starts=starts: run.log.count("loaded rank") >= starts + 2)
+        (bucket.folder / "slow").unlink()
+        status = run.wait(400)["status"]
+    loaded = set(re.findall(r"loaded rank=\d incarnation=(\d+) step=(\d+)", run.log))
+    steps = [int(step) for _, step in sorted(loaded, key=lambda found: int(found[0]))]
+    assert len(loaded) == len(dict(loaded)) == 11, sorted(loaded)
+    assert steps == sorted(steps) and len(set(steps)) > 3, steps
+    assert status["state"] == "Succeeded"
+    assert run.digests == reference_digests("sharded_saves.py", *arguments)
 
 
 def test_survivor_uploads_its_checkpoint(bucket: Bucket) -> None:

@@ -79,7 +79,7 @@ from disttrain_runtime.system.devices import count_visible_gpus, resolve_process
 from disttrain_runtime.system.memory import MemoryMonitor, find_memory_cgroup
 
 if TYPE_CHECKING:
-    from disttrain_runtime.agent.file_sync import FileSync
+    from disttrain_runtime.agent.bucket.file_sync import FileSync
     from disttrain_runtime.agent.operator_client import OperatorClient
 
 logger = logging.getLogger(__name__)
@@ -130,6 +130,7 @@ class App:
             worker_index=worker.worker_index,
             stop_seconds=compute_stop_seconds(worker.run.grace_seconds),
             standalone=not worker.operator_url,
+            needs_files=worker.run.checkpoint.is_remote_only,
         )
         self._runs_task = worker.run.entrypoint is not None
         self._agent = sm.AgentSnapshot()
@@ -140,8 +141,7 @@ class App:
         self._exit_code: asyncio.Future[int] = self._loop.create_future()
         self._client: OperatorClient | None = None
         self._file_sync = self._create_file_sync() if worker.run.checkpoint.is_remote_only else None
-        self._held_assignment: Assignment | None = None
-        """The assignment whose ranks start when the pod has the job's files."""
+        self._integration = ""
         self._is_storing_result = self._file_sync is not None
         self._is_terminating = False
 
@@ -187,6 +187,7 @@ class App:
                 digest = report.remote_copy.digest if report.remote_copy is not None else ""
                 report = replace(report, remote_copy=problem, uploaded_digest=digest)
             report = replace(report, is_importing=report.is_importing or self._file_sync.is_prefetching)
+            report = replace(report, file_warning=self._file_sync.warning)
         if self._is_storing_result and report.state is AgentState.FINISHED:
             report = replace(report, state=AgentState.RUNNING)
         return replace(report, launch=self._command.state, fork_server_error=fork_server_error)
@@ -244,42 +245,41 @@ class App:
     # A job without a volume
 
     def _create_file_sync(self) -> FileSync:
-        from disttrain_runtime.agent.file_sync import FileSync  # Other jobs save its imports.
+        from disttrain_runtime.agent.bucket.file_sync import FileSync  # Other jobs save its imports.
 
         def on_change() -> None:
-            self._release_assignment()
+            self._update_file_sync()
             self._notify_operator(urgent=False)
 
         return FileSync(self._worker, lambda: self._loop.call_soon_threadsafe(on_change))
 
     def _on_assignment(self, assignment: Assignment) -> None:
-        """Handle an assignment, but without its group for as long as the pod lacks the job's files."""
-        members = assignment.membership
-        group_rank = self._worker.worker_index if assignment.group_rank is None else assignment.group_rank
-        is_member = members is not None and group_rank < members.workers and assignment.job_uid == self._worker.job_uid
-        self._held_assignment = None
-        if self._file_sync is not None and is_member and assignment.incarnation > self._agent.started_incarnation:
-            self._held_assignment = replace(assignment, group_rank=group_rank)
-            assignment = replace(self._held_assignment, membership=None)
         self._is_terminating |= assignment.stop is not None
         self._handle(sm.Assigned(assignment))
 
-    def _release_assignment(self) -> None:
-        held = self._held_assignment
-        if held is None or held.membership is None or self._file_sync is None:
+    def _update_file_sync(self) -> None:
+        """Exchange files with the other pods once the old ranks have exited, and then let the new ones start."""
+        agent, file_sync = self._agent, self._file_sync
+        if file_sync is None or agent.assignment is None:
             return
-        if held.incarnation != self._agent.incarnation or self._is_stopping():
+        if self._is_terminating:
+            file_sync.announce_exit()
+        members, group_rank = agent.assignment.membership, sm.get_group_rank(self._config, agent.assignment)
+        if self._is_stopping():
             return
-        self._file_sync.join(
-            incarnation=held.incarnation,
-            group_rank=held.group_rank or 0,
-            workers=held.membership.workers,
-            keeps_ranks=held.joins_survivors,
-            run=self._describe_run(held.membership),
-        )
-        if self._file_sync.ready_incarnation == held.incarnation:
-            self._held_assignment = None
-            self._handle(sm.Assigned(held))
+        if agent.live:
+            if file_sync.failure is not None and self._is_running():
+                self._fail_ranks(file_sync.failure)
+        elif agent.is_standby or (members is not None and group_rank >= members.workers):
+            file_sync.leave_group()
+        elif members is not None and agent.files_incarnation < members.incarnation:
+            # The runtime resumes a framework or a task by itself, whereas a loop may first load the script's files.
+            needs_files = not agent.assignment.joins_survivors or self._integration == "Loop"
+            file_sync.join(
+                members.incarnation, group_rank, members.workers, self._describe_run(members), needs_files=needs_files
+            )
+            if file_sync.ready_incarnation == members.incarnation:
+                self._handle(sm.FilesReady(members.incarnation))
 
     async def _store_files(self, file_sync: FileSync, code: int) -> int:
         """Make the last upload, and return the exit code. Only a result waits for longer than the grace period."""
@@ -363,12 +363,7 @@ class App:
         if self._agent != before:
             self._schedule_tick()
             self._notify_operator()
-        if self._file_sync is not None:
-            if self._agent.is_standby:
-                self._file_sync.leave_group()
-            if self._is_terminating:
-                self._file_sync.announce_exit()
-            self._release_assignment()
+        self._update_file_sync()
 
     def _begin_incarnation(self) -> None:
         self._previous_step = max([self._exited_step, *map(_read_step, self._supervisor.ranks)])
@@ -561,6 +556,7 @@ class App:
             self._history.record(body, self._agent.incarnation)
 
     def _on_rank_mode(self, local_rank: int, attached: Instrumentation) -> None:
+        self._integration = attached.integration if attached.outlives_group else self._integration
         had_survivors = bool(self._agent.can_wait)
         self._record_mode(local_rank, attached)
         if self._runs_task:  # Its spares do not depend on what the ranks do.

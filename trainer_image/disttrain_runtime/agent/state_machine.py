@@ -54,6 +54,8 @@ class AgentConfig:
     """The time from SIGTERM to SIGKILL in an orderly stop, in which the ranks may save a checkpoint."""
     standalone: bool = False
     """There is no operator, so there will be no further incarnation."""
+    needs_files: bool = False
+    """The job has no volume, so the ranks of each incarnation start only after `FilesReady`."""
 
 
 class StopReason(Enum):
@@ -77,6 +79,8 @@ class AgentSnapshot:
     """The latest accepted assignment."""
     started_incarnation: int = 0
     """The latest incarnation whose ranks were started."""
+    files_incarnation: int = 0
+    """The latest incarnation whose files the pod has."""
     live: frozenset[int] = frozenset()
     """Local ranks that have a process."""
     failing: frozenset[int] = frozenset()
@@ -211,9 +215,15 @@ class Tick:
     """What a saving rank has read and written since SIGTERM or the previous tick."""
 
 
-AgentEvent = (
-    Assigned | RankFailed | RankGroupAborted | RankModeChanged | RankExited | ConnectionChanged | SigtermReceived | Tick
-)
+@dataclass(frozen=True, slots=True)
+class FilesReady:
+    """A pod without a volume has the files with which an incarnation starts."""
+
+    incarnation: int
+
+
+_RankEvent = RankFailed | RankGroupAborted | RankModeChanged | RankExited
+AgentEvent = Assigned | _RankEvent | ConnectionChanged | SigtermReceived | Tick | FilesReady
 
 
 @dataclass(frozen=True, slots=True)
@@ -289,6 +299,8 @@ def _dispatch(config: AgentConfig, agent: AgentSnapshot, event: AgentEvent, now:
         case SigtermReceived(may_hand_over):
             holds = may_hand_over and agent.sigterm_at is None and _can_keep_training(agent)
             return (replace(agent, sigterm_at=now), ()) if holds else _shut_down(config, agent, now)
+        case FilesReady(incarnation):
+            return _reconcile(config, replace(agent, files_incarnation=incarnation), now)
         case Tick(saved_bytes):
             return _on_tick(config, _extend_deadline(config, agent, saved_bytes, now), now)
 
@@ -389,7 +401,7 @@ def _reconcile(config: AgentConfig, agent: AgentSnapshot, now: float) -> Transit
     if assignment is None or agent.stop_reason is StopReason.STOP:
         return agent, ()
     members = assignment.membership
-    group_rank = _get_group_rank(config, assignment)
+    group_rank = get_group_rank(config, assignment)
     abort: tuple[AgentAction, ...] = ()
     if assignment.incarnation > agent.incarnation:
         # A pod that becomes a standby stops its ranks too, because their state would be stale when it rejoins.
@@ -435,6 +447,8 @@ def _start_ranks(
 ) -> Transition:
     """Start the ranks of the group, once the survivors have left their state and exited."""
     if not agent.live:
+        if config.needs_files and agent.files_incarnation < members.incarnation:
+            return agent, ()
         agent = replace(agent, state=AgentState.RUNNING, started_incarnation=members.incarnation)
         return agent, (StartRanks(members, group_rank),)
     # SIGTERM would make the ranks write a checkpoint. After an OOM kill they must, because the memory is cleared.
@@ -443,7 +457,8 @@ def _start_ranks(
     return agent, (AbortGroup(members.incarnation, must_restart=True, restores_memory=not members.was_oom_killed),)
 
 
-def _get_group_rank(config: AgentConfig, assignment: Assignment) -> int:
+def get_group_rank(config: AgentConfig, assignment: Assignment) -> int:
+    """Return the pod's position in the assigned group, which is beyond its end for a standby."""
     return assignment.group_rank if assignment.group_rank is not None else config.worker_index
 
 

@@ -16,11 +16,11 @@ from pathlib import Path
 import torch
 
 from disttrain_contract import paths
-from disttrain_runtime.checkpoint.remote.job_files import Signature, read_signature
 from disttrain_runtime.config import WorkerConfig
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import StorageError
 from disttrain_runtime.rank.heartbeat import Heartbeat
+from disttrain_runtime.system.durable import Signature, read_signature
 
 CHUNK = 16 * 1024 * 1024
 

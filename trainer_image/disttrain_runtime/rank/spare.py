@@ -25,6 +25,7 @@ from typing import Any
 from disttrain_contract import env
 from disttrain_contract.exits import ExitCode
 from disttrain_contract.messages import decode_reconfigure
+from disttrain_contract.paths import PACKAGES
 from disttrain_runtime.rank.import_hooks import when_imported
 from disttrain_runtime.system.process import process_name, set_process_name
 from disttrain_runtime.torch_compat.lazy import OPEN_SAVE_FILE, call_on_cuda_init
@@ -70,13 +71,15 @@ def install() -> None:
     # The first call writes a test file.
     temporary_root = Path(tempfile.gettempdir())
     private = list[Path]()
+    # Without a volume, the pod gets the current files only when the ranks restart.
+    job_dir = _resolve(os.environ[env.JOB_DIR]) if env.has_private_job_dir(os.environ) else None
 
     def audit(event: str, arguments: tuple[Any, ...]) -> None:
         if not _is_waiting:  # An audit hook cannot be removed.
             return
         if event == "tempfile.mkdtemp" and (path := _resolve(arguments[0])).parent == temporary_root.resolve():
             private.append(path)  # Libraries probe the file system in such a directory when they are imported.
-        elif has_side_effect(event, arguments, private):
+        elif has_side_effect(event, arguments, private) or (event == "open" and _is_data(arguments[0], job_dir)):
             wait_for_promotion(f"{event} {_describe(event, arguments)}".strip())
 
     class Environment(type(os.environ)):  # type: ignore[misc]
@@ -119,6 +122,13 @@ def has_side_effect(event: str, arguments: tuple[Any, ...], private_directories:
         return not (isinstance(arguments[1], tuple) and arguments[1][1] == 0)  # urllib3 tests for IPv6 with port 0.
     changed = list_changed_paths(event, arguments)
     return event in _EXTERNAL_EVENTS or any(not any(map(path.is_relative_to, private_directories)) for path in changed)
+
+
+def _is_data(file: Any, job_dir: Path | None) -> bool:
+    """Return whether a file is in this job directory, and is neither code nor part of an installed package."""
+    if job_dir is None or isinstance(file, int) or not (path := _resolve(file)).is_relative_to(job_dir):
+        return False
+    return path.suffix != ".py" and "__pycache__" not in path.parts and not path.is_relative_to(job_dir / PACKAGES)
 
 
 def list_changed_paths(event: str, arguments: tuple[Any, ...]) -> list[Path]:

@@ -25,6 +25,13 @@ PAGE_BYTES = 4096
 """The alignment that direct I/O needs for file offsets and sizes."""
 _DIRECT_CHUNK = 64 * 1024 * 1024
 """A direct write waits for the disk, so it must be large enough to keep the disk's queue full."""
+Signature = tuple[int, int, int, int]
+"""The inode, size, modification time and mode of a file."""
+
+
+def read_signature(status: os.stat_result) -> Signature:
+    """Return what shows that a file has changed."""
+    return status.st_ino, status.st_size, status.st_mtime_ns, status.st_mode
 
 
 def write_file(path: Path, parts: Iterable[bytes | memoryview], mode: int = 0o644) -> tuple[int, str]:

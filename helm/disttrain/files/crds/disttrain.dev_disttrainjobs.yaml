@@ -1706,6 +1706,7 @@ spec:
                           - UnusableImage
                           - PathNotWritable
                           - VolumeFull
+                          - StaleFile
                           - SourceError
                           - PackageError
                           type: string
@@ -1900,9 +1901,9 @@ spec:
                   properties:
                     type:
                       description: Admitted, WorkersReady, StandbyReady, NodesHealthy, SameImage, PreflightPassed, Running,
-                        Restarting, Checkpointed, RemoteCopied, Recoverable, RestoreSourceValid, RecoveryExact, Stuck, Straggler,
-                        Learning, Suspended, Succeeded or Failed. For Helm and Flux, Reconciling is True until the job has
-                        finished, and Stalled is True once it has failed.
+                        Restarting, Checkpointed, RemoteCopied, FilesConsistent, Recoverable, RestoreSourceValid, RecoveryExact,
+                        Stuck, Straggler, Learning, Suspended, Succeeded or Failed. For Helm and Flux, Reconciling is True
+                        until the job has finished, and Stalled is True once it has failed.
                       maxLength: 316
                       type: string
                     status:

@@ -171,6 +171,8 @@ def _model_locations(job: Job) -> Iterator[str]:
 def _describe_remote_copy(job: Job) -> Iterator[str]:
     if (copied := job.condition("RemoteCopied")) is not None:
         yield f"remote storage: {copied.message}"
+    if (files := job.condition("FilesConsistent")) is not None:
+        yield f"check the result: {files.message}"
 
 
 def _describe_rerun(job: Job) -> str:

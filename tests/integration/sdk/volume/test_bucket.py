@@ -14,8 +14,8 @@ import pytest
 from disttrain.sdk import Bucket, Client, errors
 from disttrain.sdk.volume.manifest import AccessRequest, build_bucket_pod
 from disttrain_operator.manifests.pod import RuntimeImage
+from disttrain_runtime.agent.bucket.job_files import PodFiles
 from disttrain_runtime.checkpoint.remote.checkpoints import RemoteCheckpoints
-from disttrain_runtime.checkpoint.remote.job_files import PodFiles
 from disttrain_runtime.checkpoint.remote.store import connect
 from disttrain_runtime.checkpoint.remote.view import list_job_files
 from disttrain_runtime.run_record import RunRecord
@@ -39,8 +39,9 @@ class Worker:
         self.url = f"s3://{BUCKET}/{uuid.uuid4().hex}"
         self.store = connect(f"{self.url}/ml/mnist")
         self._files = PodFiles(lambda: self.store, directory, RUN.job_uid)
-        self._files.begin(1, 0, RUN, "Always")
+        self._files.begin(1, 0, 1, RUN, "Always")
         self._files.write_base(RUN, "Always")
+        self._files.enter()
         self._files.upload()
 
     def save(self, name: str, data: bytes) -> None:

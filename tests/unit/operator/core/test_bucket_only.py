@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from disttrain_contract.messages import RemoteCopy
+from disttrain_contract.messages import FileWarning, RemoteCopy
 from disttrain_operator.core import failure, fallback, relocation
 from disttrain_operator.core.conditions import ConditionType
 from disttrain_operator.core.model import ClaimSpec, ContainerExit, JobSnapshot, Pod
@@ -52,12 +52,19 @@ def test_suspension_counts_only_uploaded_checkpoint(copy: RemoteCopy | None, los
 
 
 @pytest.mark.parametrize("first", [COPIED, None])
-@pytest.mark.parametrize(("reason", "afterwards"), [("RemoteUnreachable", "True"), ("ConflictingFiles", "False")])
-def test_problem_of_any_pod_is_shown(first: RemoteCopy | None, reason: str, afterwards: str) -> None:
+def test_problem_of_any_pod_is_shown(first: RemoteCopy | None) -> None:
     job = CommandJob(is_remote_only=True)
-    decision = job.plan(1, report_copy(0, first), report_copy(1, replace(OUTAGE, reason=reason)))
-    assert condition(decision, ConditionType.REMOTE_COPIED).reason == reason
-    assert condition(job.plan(2, report_copy(0, first), active(1)), ConditionType.REMOTE_COPIED).status == afterwards
+    decision = job.plan(1, report_copy(0, first), report_copy(1, OUTAGE))
+    assert condition(decision, ConditionType.REMOTE_COPIED).reason == "RemoteUnreachable"
+    assert condition(job.plan(2, report_copy(0, first), active(1)), ConditionType.REMOTE_COPIED).status == "True"
+
+
+def test_file_warning_stays() -> None:
+    job = CommandJob(is_remote_only=True)
+    warning = FileWarning(reason="SharedFolder", message="several pods write into parts")
+    decision = job.plan(1, active(0), make_pod(1, make_report(file_warning=warning)))
+    assert [event.warning for event in decision.events if event.reason == "SharedFolder"] == [True]
+    assert condition(job.plan(2, done(0), done(1)), ConditionType.FILES_CONSISTENT).message == warning.message
 
 
 def test_first_download_and_last_upload_have_no_timeout() -> None:

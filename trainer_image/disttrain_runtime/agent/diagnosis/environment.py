@@ -31,7 +31,7 @@ _SHARED_CLAIM_ADVICE = (
 _MISSING_FILE = re.compile("FileNotFoundError|No such file or directory")
 _PRIVATE_DIRECTORY_ADVICE = (
     "this job has no volume, so a pod gets the files of other pods only when all ranks restart. If another pod writes "
-    "this file, write it on LOCAL_RANK 0 of each pod, or use a ReadWriteMany volume"
+    "this file, write it on LOCAL_RANK 0 of each pod, or use a ReadWriteMany volume (EFS, Filestore or Azure Files)"
 )
 _WRITE_ERRORS = tuple(
     re.compile(pattern)

@@ -2,8 +2,7 @@
 
     <url>/files/0001-0003-1f2e3d4c/work/out/model.safetensors   one version of a file, which never changes
     <url>/index/0001-0003-<job UID>/base.json                   all files at the start of the first job's incarnation 3
-    <url>/index/0001-0003-<job UID>/start-0.json                what worker 0 has brought to that incarnation
-    <url>/index/0001-0003-<job UID>/latest-0.json               what it has stored since
+    <url>/index/0001-0003-<job UID>/latest-0.json               what worker 0 has stored since
 
 The job's files are those of the newest base, with the changes that follow it. A late write of an older incarnation
 therefore changes nothing, and each pod's changes appear all at once.
@@ -13,20 +12,21 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass, field, replace
+from typing import Any
 
 from disttrain_runtime.checkpoint.remote.store import Store, StoreError
 
 FILES = "files"
 INDEX = "index"
 BASE = "base.json"
-START = "start-"
 LATEST = "latest-"
 MAX_INDEX_BYTES = 512 * 1024 * 1024
-CLOCK_SKEW_NS = 10_000_000
 _INDEX_KEY = re.compile(rf"{INDEX}/(\d+)-(\d+)-([^/]+)/([^/]+)")
 _READ_ATTEMPTS = 5
+_CONCURRENT_READS = 8
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -46,6 +46,8 @@ class StoredFile:
     """The last version of another pod that the writer had."""
     first_version: int = 0
     """The writer's first version since all pods last had the same files."""
+    worker: int = 0
+    """The group rank of the writer."""
 
     @property
     def is_deleted(self) -> bool:
@@ -72,16 +74,49 @@ class Generation:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Snapshot:
+    """A state of a pod's files, which it had from `start` to at least `end`, in nanoseconds since the epoch."""
+
+    start: int = 0
+    end: int = 0
+    replaced: Mapping[str, StoredFile] = field(default_factory=dict)
+    """The entries that the previous snapshot had instead. Version 0 stands for no entry."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FileRead:
+    """The last time at which a pod opened a file for reading, in nanoseconds since the epoch."""
+
+    time: int
+    sha256: str
+    listings: Mapping[str, int]
+    """When it had last listed each of the file's folders."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Index:
-    """Files by their path in the job's directory. Only a base has `run` and `job_uids`."""
+    """Files by their path in the job's directory: all of them in a base, or else the changes of one pod."""
 
     files: Mapping[str, StoredFile] = field(default_factory=dict)
+
+    # Only in a base
     run: str = ""
     """The encoded `RunRecord` of the job."""
     job_uids: tuple[str, ...] = ()
     """The jobs that have worked on this run, with the current one last."""
-    reads: Mapping[str, StoredFile] = field(default_factory=dict)
-    """The downloaded files that the pod has opened. `version` is when it last did."""
+    workers: int = 0
+    rolled_back: tuple[str, ...] = ()
+    """The files whose newest version this job has had to leave out."""
+
+    # Only in the index of a pod
+    worker: int = 0
+    snapshots: tuple[Snapshot, ...] = (Snapshot(),)
+    """The states to which the files can return, oldest first. The last one is `files`."""
+    is_final: bool = False
+    """Whether the pod's ranks have ended, and it has uploaded everything."""
+    has_succeeded: bool = False
+    reads: Mapping[str, FileRead] = field(default_factory=dict)
+    misses_reads: bool = False
 
 
 Listing = Mapping[Generation, list[str]]
@@ -101,26 +136,24 @@ def write_index(store: Store, path: str, index: Index) -> None:
     store.put(path, json.dumps(asdict(index)).encode())
 
 
-def read_indexes(store: Store, *, at_start_of: Generation | None = None) -> list[Index]:
-    """Return the newest base and the changes after it, or those that the pods have brought to a generation.
-
-    Raises:
-        StoreError: The index cannot be read.
-    """
+def read_indexes(store: Store) -> list[Index]:
+    """Return the newest base, followed by the changes of each pod since. Raises StoreError."""
     for _ in range(_READ_ATTEMPTS):
         listing = list_generations(store)
         base = max((generation for generation in listing if BASE in listing[generation]), default=None)
         if base is None:
             return [Index()]
-        keys = [base.locate(BASE)]
-        for generation, names in sorted(listing.items()):
-            if generation >= base and generation.job_uid == base.job_uid:
-                kinds = (START,) if generation == at_start_of else (START, LATEST)
-                keys += [generation.locate(name) for name in sorted(names) if name.startswith(kinds)]
-        found = {key: data for key in keys if (data := store.get(key, MAX_INDEX_BYTES)) is not None}
-        if len(found) == len(keys):  # Otherwise a newer generation has just replaced them.
-            return [decode_index(data, f"{store.url}/{key}") for key, data in found.items()]
+        keys = [base.locate(name) for name in sorted(listing[base]) if name == BASE or name.startswith(LATEST)]
+        if len(indexes := read_index_files(store, keys)) == len(keys):  # Otherwise a newer base has replaced them.
+            return indexes
     raise StoreError("RemoteFailed", f"{store.url}/{INDEX} lists files that do not exist: check the storage service")
+
+
+def read_index_files(store: Store, keys: Sequence[str]) -> list[Index]:
+    """Return those of these index files that exist. Raises StoreError."""
+    with ThreadPoolExecutor(_CONCURRENT_READS) as pool:
+        found = zip(keys, pool.map(lambda key: store.get(key, MAX_INDEX_BYTES), keys), strict=True)
+        return [_decode_index(data, f"{store.url}/{key}") for key, data in found if data is not None]
 
 
 def merge_indexes(indexes: list[Index]) -> Index:
@@ -133,45 +166,18 @@ def merge_indexes(indexes: list[Index]) -> Index:
     return replace(indexes[0], files=files)
 
 
-def find_conflicts(own: Mapping[str, StoredFile], others: Iterable[Index]) -> list[str]:
-    """Return the files to which two pods have given different contents without seeing each other's version."""
-    return sorted({
-        name
-        for index in others
-        for name, other in index.files.items()
-        if (file := own.get(name)) is not None
-        and file.key and other.key and file.sha256 != other.sha256
-        and other.version > file.downloaded_version and file.version > other.downloaded_version
-        and not (_is_put_back(file) or _is_put_back(other))
-    })  # fmt: skip
+def _decode_index(data: bytes, url: str) -> Index:
+    def decode_files(entries: Mapping[str, Any]) -> dict[str, StoredFile]:
+        if any({"", ".", ".."} & set(name.split("/")) for name in entries):
+            raise ValueError("a path leaves the job's directory")
+        return {name: StoredFile(**file) for name, file in entries.items()}
 
-
-def _is_put_back(file: StoredFile) -> bool:
-    """Return whether a file is older than the one it replaced, as after each pod has undone an interrupted save."""
-    return 0 < file.modified_ns < file.downloaded_version
-
-
-def find_stale_reads(indexes: list[Index]) -> list[str]:
-    """Return the files of which a pod has read its own copy after another pod had changed them."""
-    return sorted({
-        name
-        for reader in indexes
-        for name, read in reader.reads.items()
-        for writer in indexes
-        if writer is not reader and (file := writer.files.get(name)) is not None
-        and file.key and file.sha256 != read.sha256 and file.version > read.downloaded_version
-        and file.first_version < read.version + CLOCK_SKEW_NS
-    })  # fmt: skip
-
-
-def decode_index(data: bytes, url: str) -> Index:
-    """Parse the index file at `url`. Raises StoreError."""
     try:
         body = json.loads(data)
-        files = {name: StoredFile(**file) for name, file in body["files"].items()}
-        if any({"", ".", ".."} & set(name.split("/")) for name in files):
-            raise ValueError("a path leaves the job's directory")
-        reads = {name: StoredFile(**file) for name, file in body["reads"].items()}
-        return Index(files=files, reads=reads, run=body["run"], job_uids=tuple(body["job_uids"]))
+        snapshots = body.get("snapshots") or [{"replaced": {}}]
+        body["snapshots"] = tuple(Snapshot(**s | {"replaced": decode_files(s["replaced"])}) for s in snapshots)
+        body["reads"] = {name: FileRead(**read) for name, read in body["reads"].items() if "time" in read}
+        body |= {name: tuple(body.get(name, ())) for name in ("job_uids", "rolled_back")}
+        return Index(**body | {"files": decode_files(body["files"])})
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         raise StoreError("RemoteFailed", f"{url} is damaged ({error}): restore it, or use another job name") from None

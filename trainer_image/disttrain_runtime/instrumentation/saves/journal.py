@@ -22,6 +22,8 @@ from disttrain_runtime.instrumentation import records
 
 FEATURE = "protection of the script's saves"
 _NOTE = re.compile(r"(/[^./]*|\.(txt|jsonl?|ya?ml|toml|[ct]sv|md|html|png|jpe?g|gif|svg|pdf|wav|mp\d))(\.te?mp)?$")
+_LOG_OR_CACHE = re.compile(r"(^|/)(__pycache__|\.cache|\.triton|torchinductor_[^/]*|wandb)/|tfevents|\.(log|lock)$")
+_TAIL_BYTES = 64 * 1024
 Action = Literal["write", "tensors", "done", "remove", "mkdir", "step", "exit"]
 """`tensors` and `done` enclose a call of `torch.save` or safetensors. `step` shows that all ranks have finished the
 save, and `exit` that this rank has written all that it meant to."""
@@ -124,6 +126,11 @@ def is_state(path: str) -> bool:
     return _NOTE.search(path) is None
 
 
+def is_log_or_cache(path: str) -> bool:
+    """Return whether a file is no part of any save."""
+    return _LOG_OR_CACHE.search(path) is not None
+
+
 def read_version(path: str | Path) -> str:
     """Return the size and the modification time of a file, the target of a symbolic link, or else an empty string."""
     with suppress(OSError, ValueError):
@@ -163,6 +170,17 @@ def read_entries(paths: Iterable[Path]) -> list[Entry]:
                 entry = Entry(**json.loads(line))
                 entries.append(replace(entry, path=entry.path and str(Path(root, entry.path))))
     return entries
+
+
+def has_open_save(path: Path) -> bool:
+    """Return whether the rank of this journal has changed files, and has made no step since."""
+    with suppress(OSError), path.open("rb") as file:
+        file.seek(max(0, path.stat().st_size - _TAIL_BYTES))
+        for line in reversed(file.read().splitlines()):
+            with suppress(ValueError, TypeError):
+                if not (entry := Entry(**json.loads(line))).is_background:
+                    return entry.action not in ("step", "exit")
+    return False
 
 
 def shorten(path: Path, length: int) -> None:

@@ -38,10 +38,7 @@ MAX_STREAK = 3
 SPARE_COPIES = 2
 """Files are kept only if the volume has room for this many times their size, besides once for each rank that writes."""
 _EVENTS = frozenset({"open", "os.rename", "os.remove", "os.mkdir", "os.link", "os.symlink"})
-_NO_SAVE = re.compile(
-    r"^/(dev/|proc/|sys/|tmp/tmp\w{8}\b)|(^|/)(__pycache__|\.cache|\.triton|torchinductor_[^/]*|wandb)/"
-    r"|tfevents|\.(log|lock)$"
-)
+_NO_FILE = re.compile(r"/(dev/|proc/|sys/|tmp/tmp\w{8}\b)")
 _WRITERS = frozenset({*sys.stdlib_module_names, "torch", "safetensors"})
 """The packages that write files for their callers."""
 
@@ -196,7 +193,8 @@ class SaveRecorder:
             self._record(target + name, "write")
 
     def _record(self, path: str | None, action: Action, *, is_overwritten: bool = False) -> None:
-        if path is None or _NO_SAVE.search(path.removeprefix(os.environ.get(env.JOB_DIR, os.sep) + os.sep)):
+        name = (path or "").removeprefix(os.environ.get(env.JOB_DIR, os.sep) + os.sep)
+        if path is None or _NO_FILE.match(name) or journal.is_log_or_cache(name):
             return
         if self.earlier_steps.get(path, 0) > self._step and journal.read_version(path):
             self._keep_later_save(path, is_overwritten=is_overwritten)

@@ -14,7 +14,6 @@ import sys
 import uuid
 from collections.abc import Collection, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -90,9 +89,6 @@ def _check_read(path: str) -> None:
 
 
 def _inspect(last: Save, earlier: list[Save]) -> LoadGuard:
-    is_private = env.has_private_job_dir(os.environ)
-    if is_private:  # A lost pod may have finished its part without uploading it.
-        last = replace(last, is_finished=False, exited_ranks=last.exited_ranks | last.stepped_ranks)
     # Without common records, the pods could resume from different steps.
     is_shared = env.JOB_DIR in os.environ or os.environ.get("GROUP_WORLD_SIZE", "1") == "1"
     if not _get_note(last.name, "settled").exists() and (is_shared or _is_undone(last)):
@@ -101,7 +97,7 @@ def _inspect(last: Save, earlier: list[Save]) -> LoadGuard:
                 fcntl.lockf(lock, fcntl.LOCK_EX)
             _undo_what_is_needed(last, earlier)
     guard = LoadGuard(last, earlier, can_fall_back=is_shared)
-    if is_private:
+    if env.has_private_job_dir(os.environ):
         guard.assume_reads_of_other_pods([*earlier, last])
     return guard
 

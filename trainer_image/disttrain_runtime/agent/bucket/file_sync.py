@@ -16,18 +16,18 @@ from functools import partial
 from pathlib import Path
 
 from disttrain_contract.env import WorkerEnv
-from disttrain_contract.messages import Failure, RemoteCopy
+from disttrain_contract.messages import Failure, FileWarning, RemoteCopy
+from disttrain_runtime.agent.bucket.job_files import PodFiles
 from disttrain_runtime.agent.launch import get_job_directory
-from disttrain_runtime.checkpoint.remote.job_files import PodFiles
 from disttrain_runtime.checkpoint.remote.mirror import OUTAGES, make_remote_error
 from disttrain_runtime.checkpoint.remote.store import StoreError, connect
-from disttrain_runtime.errors import FencedError, StorageError, WorkerError
+from disttrain_runtime.errors import FencedError, StaleFileError, StorageError, WorkerError
 from disttrain_runtime.run_record import RunRecord
 
 logger = logging.getLogger(__name__)
 
 UPLOAD_SECONDS = 5.0
-"""The pause between two uploads."""
+"""The interval of the uploads. All pods begin them at the same time, so that their files belong together."""
 MAX_DELAY_SECONDS = 30.0
 """How long an upload waits for the script to finish writing."""
 RESULT_WAIT_SECONDS = 300.0
@@ -47,8 +47,6 @@ class JoinRequest:
     incarnation: int
     group_rank: int
     workers: int
-    keeps_ranks: bool
-    """Whether ranks of an earlier incarnation continue, in this pod or in another one."""
     run: RunRecord
 
 
@@ -57,7 +55,8 @@ class FileSync:
 
     Attributes:
         ready_incarnation: The latest incarnation whose ranks may start, or must fail with `failure`.
-        failure: Why the pod cannot get the job's files or, once `is_closed`, could not store its own.
+        failure: Why the ranks must not start or go on or, once `is_closed`, why the pod has not succeeded.
+        warning: Why the result can differ from that with a shared directory, for the status.
         problem: The current trouble with the bucket, for the status.
         is_prefetching: Whether the first download is still in progress.
         is_closed: Whether the last upload has ended.
@@ -71,36 +70,43 @@ class FileSync:
         self._on_change = on_change
         self._wake = threading.Event()
         self._request: JoinRequest | None = None
+        self._announced: JoinRequest | None = None
         self._joined: JoinRequest | None = None
-        self._group_rank: int | None = None
-        """The worker whose files this pod has."""
+        self._is_member = False
         self._is_closing = False
+        self._is_result = False
         self._has_uploaded_all = threading.Event()
         self._heartbeat = threading.Thread(target=self._send_exit_heartbeats, name="exit-heartbeat", daemon=True)
         self.ready_incarnation = 0
         self.failure: Failure | None = None
+        self.warning: FileWarning | None = None
         self.problem: RemoteCopy | None = None
         self.is_prefetching = True
         self.is_closed = False
         self._retry_until = 0.0
         threading.Thread(target=self._run, name="file-sync", daemon=True).start()
 
-    def join(self, *, incarnation: int, group_rank: int, workers: int, keeps_ranks: bool, run: RunRecord) -> None:
-        """Enter an incarnation. Call this once the ranks that do not continue have exited. It may be repeated."""
-        request = JoinRequest(incarnation, group_rank, workers, keeps_ranks, run)
-        if self._request is not None and request.incarnation <= self._request.incarnation:
+    def join(self, incarnation: int, group_rank: int, workers: int, run: RunRecord, *, needs_files: bool) -> None:
+        """Enter an incarnation. Call this once the ranks of the previous one have exited. It may be repeated.
+
+        Without `needs_files`, the ranks of a pod that keeps its place do not wait for the bucket.
+        """
+        previous = self._request
+        if previous is not None and incarnation <= previous.incarnation:
             return
         self.failure = None
-        if request.keeps_ranks and request.group_rank == self._group_rank:
-            self.ready_incarnation = request.incarnation
-        self._request = request
+        self._request = JoinRequest(incarnation, group_rank, workers, run)
+        keeps_place = previous is not None and self._is_member and previous.group_rank == group_rank
+        if keeps_place and not needs_files and self._joined is not None:
+            self.ready_incarnation = incarnation
+        self._is_member = True
         self._wake.set()
 
     def leave_group(self) -> None:
         """Record that the pod has become a standby, whose files will be out of date."""
-        if self._group_rank is not None:
+        if self._is_member:
+            self._is_member = False
             self._wake.set()
-        self._group_rank = None
 
     def announce_exit(self) -> None:
         """Make the next incarnation wait for the last upload of this pod."""
@@ -110,6 +116,7 @@ class FileSync:
     def close(self, *, is_result: bool) -> None:
         """Start the last upload, which waits during an outage."""
         self._retry_until = time.monotonic() + RESULT_WAIT_SECONDS * is_result
+        self._is_result = is_result
         self._is_closing = True
         self._wake.set()
 
@@ -121,7 +128,7 @@ class FileSync:
             is_last = self._is_closing
             if request is None and not is_last:
                 with suppress(Exception):  # The group then waits only for the latest changes when this pod joins it.
-                    self._files.download()
+                    self._files.prefetch()
             self.is_prefetching = False
             error = self._attempt(request, is_last=is_last)
             is_outage = isinstance(error, StoreError) and error.reason in OUTAGES
@@ -130,25 +137,35 @@ class FileSync:
             is_awaited = request is not None and self.ready_incarnation < request.incarnation
             if error is None or isinstance(error, WorkerError) or failed_attempts >= _ATTEMPTS:
                 if is_last:
-                    self._finish(error)
+                    if error is not None or request is self._joined or not self._is_result:
+                        self._finish(error)
                 elif error is not None and request is not None and request is self._request and is_awaited:
                     self.failure = _to_failure(error, "training was not started")
                     self.ready_incarnation = request.incarnation
-                    self._joined = request
+                elif isinstance(error, StaleFileError) and request is self._request:
+                    self.failure = _to_failure(error, "")
             self._on_change()
-            self._wake.wait(UPLOAD_SECONDS if error is None else RETRY_SECONDS)
+            pause = UPLOAD_SECONDS - time.time() % UPLOAD_SECONDS  # noqa: TID251 - other pods have this clock too
+            self._wake.wait(pause if error is None else RETRY_SECONDS)
 
     def _attempt(self, request: JoinRequest | None, *, is_last: bool) -> Exception | None:
         try:
-            if request is not None and request is not self._joined:
-                self._join(request)
-                if not is_last:
+            # A result counts only in the incarnation that has made it.
+            must_join = self._is_result if is_last else self._is_member and self.failure is None
+            if request is not None and request is not self._joined and must_join:
+                self._join(request, is_last=is_last)
+                if not is_last or request is not self._joined:
                     self.problem = None
                     return None
             if is_last:
                 self._upload(is_final=True)
-            elif request is not None:
+            elif not self._is_member and self._joined is not None:
+                self._upload(is_final=True)
+                self._joined = None
+            elif request is not None and request is self._joined:
                 self._upload_between_saves()
+            if request is self._joined and request is not None and (self._is_result if is_last else self._is_member):
+                self._check_files(request, is_last=is_last)
         except WorkerError as error:
             return error
         except Exception as error:
@@ -160,34 +177,50 @@ class FileSync:
         self.problem = None
         return None
 
-    def _join(self, request: JoinRequest) -> None:
+    def _join(self, request: JoinRequest, *, is_last: bool) -> None:
         files = self._files
-        was_member = self._group_rank is not None
-        files.begin(request.incarnation, request.group_rank, request.run, self._resume, was_member=was_member)
-        self.problem = None
-        if request.group_rank == 0 and not files.is_ready(0):
+
+        def wait_until(condition: Callable[[], bool]) -> bool:
+            pause = POLL_SECONDS
+            while not condition():
+                if self._wake.wait(pause):
+                    return False
+                pause = min(1.1 * pause, RETRY_SECONDS)
+            return request is self._request and is_last == self._is_closing
+
+        if request is not self._announced:
+            files.begin(request.incarnation, request.group_rank, request.workers, request.run, self._resume)
+            self.problem = None
+            with suppress(FencedError):  # The group has gone on without this pod.
+                self._upload(is_final=True)
+            files.announce_ready()
+            self._announced = request
+        if request.group_rank == 0 and not files.has_base():
+            if not wait_until(files.has_all_workers):
+                return
             self._wait_for_exits()
             files.write_base(request.run, self._resume)
-        self._upload(is_final=False)
-        if self.ready_incarnation < request.incarnation:
-            pause = POLL_SECONDS
-            while not files.is_ready(0 if request.keeps_ranks else request.workers):
-                if self._wake.wait(pause) or self._is_closing:
-                    return
-                pause = min(1.1 * pause, RETRY_SECONDS)
-            if self._is_closing or request is not self._request:
-                return
-            files.download()
-            self._group_rank = request.group_rank
-            self.ready_incarnation = max(self.ready_incarnation, request.incarnation)
-            self._on_change()
+        if not wait_until(files.has_base):
+            return
+        files.enter(has_ranks=self.ready_incarnation >= request.incarnation)
         self._joined = request
+        self.ready_incarnation = max(self.ready_incarnation, request.incarnation)
+        self._on_change()
         if request.group_rank == 0:
             with suppress(StoreError):
-                files.delete_leftovers(is_complete=files.is_ready(request.workers))
+                files.delete_leftovers()
+            self._check_files(request, is_last=False)
+
+    def _check_files(self, request: JoinRequest, *, is_last: bool) -> None:
+        """Compare the files of all pods. The first worker does it while they run, and each pod when it has finished."""
+        if (is_last or request.group_rank == 0) and (warning := self._files.compare_pods()) is not None:
+            if self.warning is None or warning.reason != self.warning.reason:
+                logger.warning("%s", warning.message)
+            self.warning = warning
 
     def _upload(self, *, is_final: bool) -> None:
-        if not any(self._files.upload(is_final=is_final) for _ in range(3 * _ATTEMPTS)):
+        has_succeeded = is_final and self._is_result and self._request is self._joined
+        if not any(self._files.upload(is_final=is_final, has_succeeded=has_succeeded) for _ in range(3 * _ATTEMPTS)):
             raise OSError("files keep changing during their upload. Keep temporary files in $TMPDIR")
 
     def _upload_between_saves(self) -> None:
@@ -223,25 +256,7 @@ class FileSync:
         if self._heartbeat.is_alive():
             self._heartbeat.join()
         self.failure = _to_failure(error, "the program finished, but its files were not stored") if error else None
-        with suppress(StoreError, WorkerError, OSError):
-            if error is None and self._group_rank is not None and (message := self._describe_conflicts()):
-                logger.warning("%s", message)
-                self.problem = RemoteCopy(step=0, url=self._url, reason="ConflictingFiles", message=message)
         self.is_closed = True
-
-    def _describe_conflicts(self) -> str:
-        written, read = self._files.find_conflicts()
-        if read:
-            return (
-                f"a pod has read an old copy of {', '.join(read[:3])} after another pod had changed it, so the result "
-                "may be wrong. Load the file on the rank that writes it and broadcast it, or use a ReadWriteMany volume"
-            )
-        if written:
-            return (
-                f"several pods have written {', '.join(written[:3])}, and only the last version is kept. Without a "
-                "volume, write each file from one rank, or put the rank into its name"
-            )
-        return ""
 
 
 def _to_failure(error: Exception, consequence: str) -> Failure:

@@ -1,0 +1,8 @@
+"""Keeps the job directory of a pod without a volume in the bucket. See docs/design/0062-bucket-only.md.
+
+- `file_sync`: the thread that joins each incarnation and uploads every few seconds.
+- `job_files`: one pod's directory and its copy in the bucket.
+- `cut`: chooses the files that all pods had at one moment.
+- `conflicts`: finds what a script has done that needs a shared directory.
+- `kinds`: tells the script's files from logs and from the runtime's records.
+"""
