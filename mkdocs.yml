@@ -75,6 +75,7 @@ nav:
           - Launch lines: guides/launch.md
           - Run a job again: guides/rerun.md
           - Hyperparameter search: guides/tune.md
+          - In a pipeline: guides/pipelines.md
       - Observe:
           - Get the results: guides/results.md
           - Dashboard: guides/dashboard.md

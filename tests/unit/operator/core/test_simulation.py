@@ -1,8 +1,9 @@
 """Runs the planner against a randomized simulation with lost requests, stale watches and operator crashes.
 
 The invariants are that the job finishes, incarnations only increase, a failure is charged at most once, two
-incarnations never train together, no two pods share a group rank, and a standby's failure is not charged. Once the
-faults stop, the group returns to its desired size and the planner makes no further changes.
+incarnations never train together, no two pods share a group rank, and a standby's failure is not charged. A job has
+one outcome, which is final. Once the faults stop, the group returns to its desired size and the planner makes no
+further changes.
 """
 
 from __future__ import annotations
@@ -10,16 +11,37 @@ from __future__ import annotations
 import random
 from dataclasses import dataclass, replace
 from datetime import timedelta
+from typing import Any
 
 import pytest
 
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import AgentState, Checkpoint, Failure, Progress, Report, Restore
+from disttrain_contract.messages import (
+    AgentState,
+    Checkpoint,
+    EarlyTermination,
+    Failure,
+    NonFinite,
+    Progress,
+    Report,
+    Restore,
+)
 from disttrain_operator.core import finish
 from disttrain_operator.core.actions import Assign, CreateClaim, CreatePod, CreateService, DeleteJob, DeletePod, Plan
 from disttrain_operator.core.conditions import ConditionType, is_true
-from disttrain_operator.core.model import AgentView, ContainerExit, Job, JobSnapshot, NodeFailure, Pod, Status
+from disttrain_operator.core.model import (
+    AgentView,
+    ContainerExit,
+    Job,
+    JobSnapshot,
+    NodeFailure,
+    Pod,
+    Rule,
+    RuleAction,
+    Status,
+)
 from disttrain_operator.core.plan import plan
+from disttrain_operator.manifests.status import to_wire
 from support.cases import chosen
 from support.snapshots import NOW, make_job
 
@@ -50,7 +72,7 @@ class SimPod:
 
     def report(self, sim: Sim) -> Report:
         is_rank_zero = self.rank == 0 and self.joined == self.accepted == sim.trained_by
-        step = Progress(step=sim.step) if is_rank_zero else None
+        step = Progress(step=sim.step, ended=sim.ended) if is_rank_zero else None
         save = sim.saved if is_rank_zero else None
         return Report(
             incarnation=self.accepted,
@@ -59,6 +81,7 @@ class SimPod:
             progress=step,
             checkpoint=save,
             restore=self.restore,
+            non_finite=sim.non_finite if self.joined else None,
         )
 
     def observe(self, sim: Sim) -> Pod:
@@ -70,6 +93,7 @@ class SimPod:
         return Pod(
             name=self.name, uid=self.uid, index=self.index, incarnation=self.incarnation, ip=self.ip, node="node-1",
             deleting=self.deleting, exit=self.exit, agent=agent if self.exit is None else None,
+            waiting=None if self.ip else sim.waiting,
         )  # fmt: skip
 
 
@@ -82,6 +106,9 @@ class Sim:
         self.now, self.serial, self.service = NOW, 0, False
         self.step, self.trained_by, self.saved, self.fence = 0, 0, None, 0
         self.faults = 0
+        self.ended: EarlyTermination | None = None
+        self.non_finite: NonFinite | None = None
+        self.waiting: tuple[str, str] | None = None
 
     # The operator's actions
     def execute(self, actions: tuple[object, ...]) -> None:
@@ -268,6 +295,68 @@ def test_job_always_finishes(seed: int, fault_rate: float, spec: dict[str, objec
     pytest.fail(f"seed {seed}: still {job.status.state} in incarnation {job.status.incarnation}; pods {sim.pods}")
 
 
+NAN = NonFinite(rank=0, step=1, message="the weights are NaN")
+FAIL_ON_NAN = (Rule(action=RuleAction.FAIL, reason=FailureClass.NON_FINITE),)
+ENDINGS: dict[str, tuple[str, dict[str, Any], dict[str, Any]]] = {
+    # The expected reason: the outcome, fields of the job, and attributes of the simulation.
+    "WorkersFinished": ("Succeeded", {}, {"waiting": ("Failed", "a kubelet may give any reason")}),
+    "EarlyStop": ("Succeeded", {}, {"ended": EarlyTermination(reason="EarlyStop", message="no improvement")}),
+    "NonFiniteWeights": ("Succeeded", {}, {"non_finite": NAN}),
+    "NonFinite": ("Failed", {"rules": FAIL_ON_NAN}, {"non_finite": NAN}),
+    "BudgetExhausted": ("Failed", {"max_failures": 0}, {"steps": 10**9, "max_faults": 10**9}),
+    "DeadlineExceeded": ("Failed", {"active_deadline": timedelta(seconds=20)}, {"steps": 10**9}),
+    "StartupDeadlineExceeded": ("Failed", {"startup_deadline": timedelta(seconds=0.01)}, {}),
+}
+
+
+def compute_kstatus(generation: int, wire: dict[str, Any]) -> str:
+    """Return what kstatus makes of a status. tests/integration/apiserver/test_outcomes.py runs the real one."""
+    if wire.get("observedGeneration", 0) != generation:
+        return "InProgress"
+    verdicts = {"Reconciling": "InProgress", "Stalled": "Failed"}
+    found = (verdicts[c["type"]] for c in wire["conditions"] if c["type"] in verdicts and c["status"] == "True")
+    return next(found, "Current")
+
+
+def read_outcome(job: Job) -> tuple[str, str, str] | None:
+    """Return the state, reason and time of the job's end, after checking that all ways to tell it agree."""
+    wire = to_wire(job.status)
+    ends = [c for c in wire["conditions"] if c["type"] in ("Succeeded", "Failed") and c["status"] == "True"]
+    state = wire.get("state")
+    assert [c["type"] for c in ends] == ([state] if state in ("Succeeded", "Failed") else [])
+    assert ("completionTime" in wire) == bool(ends)
+    expected = {"Succeeded": "Current", "Failed": "Failed"}.get(state, "InProgress")
+    is_current = wire.get("observedGeneration") == job.generation
+    assert compute_kstatus(job.generation, wire) == (expected if is_current else "InProgress")
+    return (state, ends[0]["reason"], wire["completionTime"]) if ends else None
+
+
+@pytest.mark.parametrize("seed", chosen(range(20), 0))
+@pytest.mark.parametrize("reason", ENDINGS)
+def test_job_ends_in_one_final_outcome(seed: int, reason: str) -> None:
+    state, fields, attributes = ENDINGS[reason]
+    sim, lag, job = Sim(seed, 0.1, steps=10), {}, make_job(**{"max_failures": 1000, **fields})
+    vars(sim).update(attributes)
+
+    def toggle_suspension(job: Job) -> Job:
+        return replace(job, generation=job.generation + 1, spec=replace(job.spec, suspend=not job.spec.suspend))
+
+    for _ in range(4000):
+        if sim.random.random() < (0.3 if job.spec.suspend else 0.03):
+            job = toggle_suspension(job)
+        job = run_round(sim, job, lag)
+        if (outcome := read_outcome(job)) is not None:
+            break
+    assert outcome is not None and outcome[:2] == (state, reason)
+
+    for _ in range(20):  # Neither edits nor late reports and faults change the outcome.
+        sim.non_finite = sim.random.choice([NAN, None])
+        sim.advance()
+        job = run_round(sim, toggle_suspension(job), lag)
+        assert read_outcome(job) == outcome
+    assert plan(observe(sim, job, lag), sim.now).status.observed_generation == job.generation
+
+
 @pytest.mark.parametrize("seed", chosen(range(20), 0, 1))
 @pytest.mark.parametrize("spec", SPECS.values(), ids=SPECS.keys())
 def test_group_converges_after_faults_stop(seed: int, spec: dict[str, object]) -> None:
@@ -318,6 +407,8 @@ def check(snapshot: JobSnapshot, decision: Plan) -> None:
         assert decision.actions == (), "a plan that changes the incarnation has no actions"
     else:
         assert new.members == old.members, "members change only with the incarnation"
+    if finish.is_finished(new):
+        return  # The failure that ends a job is recorded without a recovery.
     if new.attempts != old.attempts:
         assert new.recoveries > old.recoveries
         assert new.last_recovery.pod in {f"mnist-{i}" for i in old.members}
