@@ -147,6 +147,7 @@ def test_forbidden_sections_are_omitted(recovered: FakeApi, cli: Cli) -> None:
 
 def test_job_without_status(api: FakeApi, cli: Cli) -> None:
     api.put(JOBS, job())
+    api.status("mnist", observedGeneration=0)  # The default of the CRD.
     done = cli("describe", "mnist")
     assert done.code == 0
     assert "none, so a failure can restart training from step 0" in done.out

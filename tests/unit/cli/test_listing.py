@@ -10,7 +10,7 @@ import threading
 import pytest
 import yaml
 
-from support.api_objects import job
+from support.api_objects import condition, job
 from support.cli import Cli
 from support.fakes.api import JOBS, FakeApi, until
 
@@ -39,6 +39,12 @@ def test_table_columns(two_jobs: FakeApi, cli: Cli) -> None:
     header, row = rows(cli("list").out)
     assert header == ["NAME", "STATE", "WORKERS", "STEP", "LOSS", "RECOVERIES", "AGE"]
     assert row[:6] == ["mnist", "Running", "2/3", "5/10", "0.1235", "1"]
+
+
+def test_success_with_nan_weights_is_marked(two_jobs: FakeApi, cli: Cli) -> None:
+    conditions = [condition("Learning", "False", "NonFiniteWeights"), condition("Succeeded", "True")]
+    two_jobs.status("mnist", state="Succeeded", conditions=conditions)
+    assert "Succeeded (NaN weights)" in cli("list").out
 
 
 def test_wide_and_all_namespaces(two_jobs: FakeApi, cli: Cli) -> None:
