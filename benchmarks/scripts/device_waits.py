@@ -52,12 +52,12 @@ def _read_waits(folder: Path) -> list[list[int]]:
 def summarize(samples: Sequence[Sample]) -> TargetResult:
     """Return the result of the worst loop and rank."""
     worst = max((sample["waits"][MEASURED] for sample in samples), key=sum)
-    mean = statistics.mean(worst)
+    mean, usual = statistics.mean(worst), statistics.mode(worst)
     return TargetResult(
         value=mean,
         target="<= 1",
         met=mean <= 1,
-        ours=f"1 in {worst.count(1)} of {len(worst)} steps",
+        ours=f"{usual} in {worst.count(usual)} of {len(worst)} steps",
         baseline="the same script under torchrun",
         n=1,
         note=f"The mean on the simulated GPU. A step with a periodic check has up to {max(worst)}. Saves are excluded.",
