@@ -33,6 +33,7 @@ from disttrain_operator.kube.lookups import Lookups
 from disttrain_operator.kube.metrics import Metrics
 from disttrain_operator.kube.nodes import NodeWatch
 from disttrain_operator.kube.owned import OwnedKind, OwnedObjects
+from disttrain_operator.kube.pod_events import read_pod_events
 from disttrain_operator.kube.recorder import Recorder
 from disttrain_operator.kube.resync import Resync
 from disttrain_operator.kube.tls import Certificates
@@ -134,6 +135,7 @@ class Operator:
             workloads=self.workloads,
             gang=self.settings.gang,
             read_scale_ups=partial(read_scale_ups, self.cluster),
+            read_pod_events=partial(read_pod_events, self.cluster),
             trusted_nodes=self.settings.trusted_nodes,
             unhealthy_nodes=self.nodes.problems,
             node_sizes=self.nodes.sizes,

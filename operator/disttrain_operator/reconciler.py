@@ -47,6 +47,7 @@ from disttrain_operator.kube.kinds import JOBS, POD_GROUPS, Api, Raw
 from disttrain_operator.kube.lookups import Children, Lookups
 from disttrain_operator.kube.metrics import Metrics
 from disttrain_operator.kube.owned import OwnedObjects, OwnedRecord
+from disttrain_operator.kube.pod_events import ReadEvents, SandboxWatch
 from disttrain_operator.kube.pod_retries import PodRetries
 from disttrain_operator.kube.pod_timers import PodTimers
 from disttrain_operator.kube.rate_limit import TokenBucket
@@ -95,6 +96,7 @@ class JobMemory:
     pod_create_error: str | None = None
     pod_retries: PodRetries = field(default_factory=PodRetries)
     pod_timers: PodTimers = field(default_factory=PodTimers)
+    sandboxes: SandboxWatch = field(default_factory=SandboxWatch)
     seen_indices: set[int] = field(default_factory=set)
     """The worker indices for which this process has seen a pod."""
     write_limiter: TokenBucket = field(default_factory=TokenBucket)
@@ -119,6 +121,7 @@ class Reconciler:
         workloads: The connection to Kueue, or None without a cluster.
         gang: How jobs get all their pods or none.
         read_scale_ups: Returns `JobSnapshot.scale_ups` for a namespace.
+        read_pod_events: Returns the events of a pod. A local run has none.
         trusted_nodes: Nodes that are never avoided.
         unhealthy_nodes: `NodeWatch.problems`, which the watch keeps up to date.
         node_sizes: `NodeWatch.sizes`.
@@ -142,6 +145,7 @@ class Reconciler:
     workloads: Workloads | None = None
     gang: GangPolicy = field(default_factory=GangPolicy)
     read_scale_ups: Callable[[str], Awaitable[dict[str, datetime]]] | None = None
+    read_pod_events: ReadEvents | None = None
     trusted_nodes: frozenset[str] = frozenset()
     unhealthy_nodes: dict[str, str] = field(default_factory=dict)
     node_sizes: dict[str, Amounts] = field(default_factory=dict)
@@ -190,7 +194,10 @@ class Reconciler:
         children = await self._get_children(key, job, now, pods_only=pods_only)
         memory = self._get_memory(key, job)
         memory.seen_indices.update(pod.index for pod in pods if not pod.foreign)
-        snapshot = self._build_snapshot(job, memory.pod_timers.update(pods, now), children, memory)
+        timed = memory.pod_timers.update(pods, now)
+        if self.read_pod_events is not None:
+            timed = await memory.sandboxes.update(timed, job.namespace, self.read_pod_events, now)
+        snapshot = self._build_snapshot(job, timed, children, memory)
         snapshot = replace(snapshot, queue=queue)
         decision = await self._plan(snapshot, now)
         memory.speed_window = pacing.update_speed_window(memory.speed_window, decision.status, now)
@@ -224,6 +231,7 @@ class Reconciler:
             self.lookups.next_expiry(key),
             self.workloads.next_retry(key) if self.workloads is not None else None,
             memory.pod_timers.next_deadline,
+            memory.sandboxes.next_read,
             now + RECHECK_INTERVAL if pods_only else owned_check,
             memory.pod_retries.next_retry,
             memory.ca_retry_at,

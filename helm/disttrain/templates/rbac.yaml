@@ -59,7 +59,7 @@
 # Events for `kubectl describe`.
 - apiGroups: [events.k8s.io]
   resources: [events]
-  verbs: [create, list]  # The list shows whether an autoscaler is adding a node for a worker.
+  verbs: [create, list]  # The list shows whether an autoscaler is adding a node, and why a volume does not mount.
 {{- end }}
 {{- if .Values.rbac.create }}
 {{- $name := include "disttrain.fullname" . }}

@@ -21,6 +21,7 @@ from disttrain_contract import names, paths
 from disttrain_contract.env import JOB_DIR, LOCAL_IMAGE, RESERVED
 from disttrain_operator.manifests import raw, template
 from disttrain_operator.manifests.errors import SpecError
+from disttrain_operator.manifests.pod import IMAGE_NAME
 
 Manifest = dict[str, Any]
 
@@ -139,6 +140,8 @@ def _flatten_template(job: Manifest) -> tuple[Manifest, list[str]]:
     dropped += [f"containers[{names.CONTAINER}].{n}" for n in trainer if n not in (*template.CONTAINER_FIELDS, "name")]
     kept = {"metadata": merged.get("metadata", {}), "spec": {_GRACE: pod[_GRACE]} if _GRACE in pod else {}}
     spec = {"image": LOCAL_IMAGE} | template.fill_short_fields(job["spec"])
+    if not IMAGE_NAME.fullmatch(str(spec["image"])):  # A placeholder must not stop a run that needs no image.
+        spec["image"] = LOCAL_IMAGE
     if "template" in spec:
         spec["template"] = kept
         if errors := check(job | {"spec": spec}):

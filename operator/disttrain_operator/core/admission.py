@@ -45,7 +45,7 @@ def find_rejection(snapshot: JobSnapshot) -> Rejection | None:
     if claim is None:
         if requested.size is not None:
             return None  # The operator creates it.
-        message = f"spec.checkpoint.volume.claimName: there is no {name}. The job starts once you create it"
+        message = f"spec.checkpoint.volume.claimName: there is no {name}. Create it"
         return Rejection("ClaimNotFound", message, retryable=True)
     if claim.deleting:
         message = f"{name} is being deleted. Wait until it is gone or use another claim"

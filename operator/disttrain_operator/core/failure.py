@@ -65,6 +65,8 @@ class MemberFailure:
     """See `Pod.node_at_fault`."""
     is_awaited: bool = False
     """The other ranks are known to wait for this one, even if its stall looks like a wait too."""
+    is_before_trainer: bool = False
+    """An init container has failed, or the container runtime could not start the trainer."""
 
     @property
     def is_secondary(self) -> bool:
@@ -428,6 +430,7 @@ def _from_dead_pod(pod: Pod, job: Job) -> MemberFailure:
     if report is not None and report.failure is not None and report.incarnation in (0, incarnation) and not evicted:
         return _from_report(pod, report.failure)
     failure_class, message = classify_dead_pod(pod, is_remote_only=job.spec.is_remote_only)
+    is_init = pod.exit is not None and pod.exit.init_container is not None
     return MemberFailure(
         index=pod.index,
         pod=pod.name,
@@ -435,11 +438,12 @@ def _from_dead_pod(pod: Pod, job: Job) -> MemberFailure:
         node=pod.node,
         failure_class=failure_class,
         message=message,
-        exit_code=pod.exit.exit_code if pod.exit and pod.exit.init_container is None else None,
+        exit_code=pod.exit.exit_code if pod.exit and not is_init else None,
         step=_get_step(pod),
         seconds_ago=pod.exited_seconds,
         traceback=_extract_traceback(pod.exit),
         node_at_fault=failure_class is FailureClass.NODE and pod.node_at_fault,
+        is_before_trainer=failure_class is FailureClass.IMAGE or (is_init and failure_class not in _LOST_CLASSES),
     )
 
 

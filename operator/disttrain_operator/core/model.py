@@ -509,6 +509,10 @@ class Pod:
     """Whether the pod is lost because its node is unreachable, rejected it, or has not completed its deletion."""
     waiting: tuple[str, str] | None = None
     """The reason, such as ImagePullBackOff or Unschedulable, and the message while the container cannot start."""
+    waiting_seconds: float = 0.0
+    """For how long the pod is known to have been unable to start."""
+    lacks_sandbox: bool = False
+    """Whether the kubelet has yet to mount the pod's volumes or to set up its network, and gives no reason."""
     pending_claim_template: str | None = None
     """A ResourceClaimTemplate from which the pod's device claim has not been created yet."""
     image_digest: str | None = ""

@@ -130,7 +130,9 @@ def _score_one_job(failures: tuple[NodeFailure, ...], max_faulty: int, now: date
     blamed = list(faulty)[:max_faulty]
     for f in failures:
         decay = 0.5 ** (max(timedelta(0), now - f.at) / HALF_LIFE)
-        if f.failure_class is FailureClass.NODE or (f.failure_class is FailureClass.HARDWARE and f.node in blamed):
+        # A pod that could not start counts only for its own job, whose next pod should try another node.
+        is_certain = f.failure_class in (FailureClass.NODE, FailureClass.IMAGE)
+        if is_certain or (f.failure_class is FailureClass.HARDWARE and f.node in blamed):
             certain[f.node] += CERTAIN_WEIGHT * decay
         elif f.failure_class is not FailureClass.HARDWARE:
             suspicious[f.node] += SUSPICIOUS_WEIGHT * decay

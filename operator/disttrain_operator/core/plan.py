@@ -50,6 +50,7 @@ from disttrain_operator.core import (
     runtime,
     script_health,
     standby,
+    startup,
     timing,
     waiting,
 )
@@ -88,7 +89,8 @@ def plan(snapshot: JobSnapshot, now: datetime) -> Plan:
     Returns:
         The status to write, the actions to execute after that, the events to record, and when to plan again.
     """
-    decision = queueing.apply_admission(snapshot, _decide(queueing.limit_to_quota(snapshot), now), now)
+    limited = queueing.limit_to_quota(snapshot)
+    decision = queueing.apply_admission(snapshot, startup.limit_wait(limited, _decide(limited, now), now), now)
     status = _update_derived_fields(snapshot, decision.status, now)
     if decision.requeue_at != now:  # Otherwise the status is written first.
         decision = replace(decision, actions=(*decision.actions, *membership.answer_sigterms(snapshot, status)))

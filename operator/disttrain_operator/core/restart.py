@@ -26,6 +26,7 @@ from disttrain_operator.core import (
     program,
     progress,
     relocation,
+    startup,
     survivors,
     timing,
 )
@@ -200,6 +201,10 @@ def _decide(snapshot: JobSnapshot, cause: MemberFailure, pods_to_replace: tuple[
             f"{format_count(len(usage.charges), 'failure')}, but spec.recovery.budget.failures is {spec.max_failures}"
         )
         return finish.fail(snapshot, status, now, "BudgetExhausted", f"{limit}; last: {message}")
+    has_never_started = cause.is_before_trainer and not progress.has_run(status)
+    if has_never_started and status.attempts >= startup.MAX_ATTEMPTS and not spec.has_rule_for(cause.failure_class):
+        message = f"the job has not started in {status.attempts} attempts; last: {cause.message}"
+        return finish.fail(snapshot, status, now, startup.START_FAILED, message)
     is_stuck = charged and not progressed
     suspect = _find_suspect_pod(snapshot, previous, cause) if is_stuck and previous is not None else None
     has_failed_elsewhere = any(
@@ -333,9 +338,10 @@ def _record_node_failure(
 ) -> tuple[NodeFailure, ...]:
     """Add the failure to the node failures if the node may be at fault. An Ignore rule overrides a mere suspicion."""
     is_suspect = cause.is_node_suspect and action is not RuleAction.IGNORE
-    if cause.node is None or not (cause.node_at_fault or is_suspect):
+    if cause.node is None or not (cause.node_at_fault or is_suspect or cause.is_before_trainer):
         return status.node_failures
-    new = NodeFailure(cause.node, cause.failure_class, _get_detection_time(recovery))
+    failure_class = FailureClass.IMAGE if cause.is_before_trainer else cause.failure_class
+    new = NodeFailure(cause.node, failure_class, _get_detection_time(recovery))
     return node_health.record_failure(status.node_failures, new, now)
 
 

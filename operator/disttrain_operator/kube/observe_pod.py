@@ -13,6 +13,7 @@ from typing import Any
 from disttrain_contract import labels, messages, names
 from disttrain_contract.messages import Report
 from disttrain_operator.core.model import ContainerExit, Pod
+from disttrain_operator.core.startup import CRASH_LOOP
 from disttrain_operator.manifests import raw
 from disttrain_operator.manifests.meta import parse_time
 
@@ -25,6 +26,8 @@ STOP_DEADLINE_SECONDS = 1
 """The value of `activeDeadlineSeconds` that makes the kubelet stop a pod at once."""
 _DIGEST = re.compile(r"sha\d+:[0-9a-f]{32,128}$")
 MAX_MESSAGE = 1000
+_MAX_INIT_OUTPUT = 700
+"""Leaves room for the names, so that the last line of the output survives the limit on a failure's cause."""
 _UNREACHABLE_REASONS = frozenset({"NodeLost"})
 _DISRUPTION_REASONS = frozenset(
     {"Evicted", "Preempting", "Preempted", "NodeLost", "Shutdown", "NodeShutdown", "Terminated"}
@@ -47,6 +50,7 @@ def parse_pod(obj: Raw) -> Pod:
     ca = raw.text(raw.obj(meta, "annotations"), labels.OPERATOR_CA)
     has_worker_name = index is not None and name == names.pod_name(raw.text(pod_labels, labels.JOB) or "", index)
     is_orphan = has_worker_name and not meta.get("ownerReferences")
+    waiting = (_check_kueue_gate(obj) or _parse_waiting(obj)) if terminated is None else None
     return Pod(
         name=name,
         uid=raw.text(meta, "uid") or "",
@@ -68,7 +72,8 @@ def parse_pod(obj: Raw) -> Pod:
         disrupted=_describe_disruption(name, status),
         node_at_fault="deletionTimestamp" not in meta and (_is_node_unreachable(status) or _was_rejected(status)),
         scheduled_at=parse_time(_get_true_condition(status, "PodScheduled").get("lastTransitionTime")),
-        waiting=(_check_kueue_gate(obj) or _parse_waiting(status)) if terminated is None else None,
+        waiting=waiting,
+        lacks_sandbox=waiting is None and _lacks_sandbox(status),
         pending_claim_template=_find_pending_claim_template(obj),
         running_seconds=0.0 if "running" in raw.obj(_get_trainer_status(status), "state") else None,
         image_digest=_read_image_digest(_get_trainer_status(status)),
@@ -167,7 +172,7 @@ def _find_failed_init_container(status: Raw) -> ContainerExit | None:
         return None
     # The first to exit, because its failure stops the sidecars.
     name, details = min(failed, key=lambda f: raw.text(f[1], "finishedAt") or "")
-    message = (raw.text(details, "message") or "")[-MAX_MESSAGE:]
+    message = (raw.text(details, "message") or "").strip()[-_MAX_INIT_OUTPUT:]
     return ContainerExit(
         exit_code=raw.integer(details, "exitCode") or 1,
         reason=raw.text(details, "reason") or "",
@@ -258,8 +263,27 @@ def _check_kueue_gate(obj: Raw) -> tuple[str, str] | None:
     )
 
 
-def _parse_waiting(status: Raw) -> tuple[str, str] | None:
+def _lacks_sandbox(status: Raw) -> bool:
+    conditions = ((c.get("type"), c.get("status")) for c in raw.objects(status, "conditions"))
+    return status.get("phase") == "Pending" and ("PodReadyToStartContainers", "False") in conditions
+
+
+def _describe_crash_loop(obj: Raw) -> str | None:
+    """Describe a sidecar that keeps the next container from starting, in the same words until it ends again."""
+    containers = raw.objects(raw.obj(obj, "spec"), "initContainers")
+    sidecars = [c.get("name") for c in containers if c.get("restartPolicy") == "Always"]
+    statuses = list(raw.objects(raw.obj(obj, "status"), "initContainerStatuses"))[::-1]
+    last: Raw = next((c for c in statuses if "waiting" not in raw.obj(c, "state") or raw.obj(c, "lastState")), {})
+    ended = raw.obj(raw.obj(last, "state"), "terminated") or raw.obj(raw.obj(last, "lastState"), "terminated")
+    if not ended or last.get("started") or last.get("name") not in sidecars:
+        return None
+    output = (raw.text(ended, "message") or raw.text(ended, "reason") or "").strip()[-_MAX_INIT_OUTPUT:]
+    return f"sidecar {last['name']} ended at {ended.get('finishedAt')} with exit code {ended.get('exitCode')}: {output}"
+
+
+def _parse_waiting(obj: Raw) -> tuple[str, str] | None:
     """Return the kubelet's or the scheduler's reason and message if the trainer or an init container cannot start."""
+    status = raw.obj(obj, "status")
     trainer = raw.obj(_get_trainer_status(status), "state")
     inits = (
         []
@@ -269,8 +293,11 @@ def _parse_waiting(status: Raw) -> tuple[str, str] | None:
     for prefix, container_state in [("", trainer), *inits]:
         waiting = raw.obj(container_state, "waiting")
         reason = raw.text(waiting, "reason")
-        if reason is not None and reason not in _NORMAL_WAITING_REASONS:
+        has_crashed = bool(prefix) and reason in (CRASH_LOOP, "RunContainerError")
+        if reason is not None and reason not in _NORMAL_WAITING_REASONS and not has_crashed:
             return reason, (prefix + (raw.text(waiting, "message") or (reason if prefix else "")))[:MAX_MESSAGE]
+    if inits and (crash := _describe_crash_loop(obj)) is not None:
+        return CRASH_LOOP, crash[:MAX_MESSAGE]
     for condition in raw.objects(status, "conditions"):
         if condition.get("type") == "PodScheduled" and condition.get("status") == "False":
             message = raw.text(condition, "message") or ""

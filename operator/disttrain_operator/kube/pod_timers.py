@@ -1,4 +1,4 @@
-"""Adds durations to a job's pods: how long each has been running, and how long ago it exited.
+"""Adds durations to a job's pods: how long each has been unable to start or running, and how long ago it exited.
 
 It also marks a pod as lost if it is *overdue*: still terminating `DELETION_TIMEOUT` after the end of its grace period.
 The reconciler measures these times on its own clock from the first observation, because a node's clock may differ.
@@ -11,6 +11,7 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 
 from disttrain_operator.core.model import Pod
+from disttrain_operator.core.startup import COUNTED_BY_ATTEMPT
 from disttrain_operator.core.timing import earliest
 
 DELETION_TIMEOUT = timedelta(seconds=30)
@@ -21,6 +22,16 @@ A healthy kubelet removes it within seconds. One that hangs in an unmount does n
 _EPSILON = timedelta(milliseconds=1)
 
 
+@dataclass(frozen=True, slots=True)
+class _Wait:
+    """Since when a pod has been unable to start on its node or without one, and when its reason last changed."""
+
+    node: str | None
+    waiting: tuple[str, str]
+    since: datetime
+    changed: datetime
+
+
 @dataclass(slots=True)
 class PodTimers:
     """When the state changes of one job's pods were first observed. The timers restart with the operator."""
@@ -28,6 +39,7 @@ class PodTimers:
     _exited_since: dict[str, datetime] = field(default_factory=dict)
     _deleting_since: dict[str, datetime] = field(default_factory=dict)
     _running_since: dict[str, datetime] = field(default_factory=dict)
+    _waits: dict[str, _Wait] = field(default_factory=dict)
     next_deadline: datetime | None = None
     """When the next terminating pod becomes overdue. The job must be reconciled again then."""
 
@@ -38,6 +50,7 @@ class PodTimers:
             p.uid: self._running_since.get(p.uid, now) for p in pods if p.running_seconds is not None
         }
         self._deleting_since = {p.uid: self._deleting_since.get(p.uid, now) for p in pods if p.deleting}
+        self._waits = {p.uid: self._continue_wait(p, p.waiting, now) for p in pods if p.waiting is not None}
         deadlines = {
             p.uid: self._deleting_since[p.uid] + timedelta(seconds=p.grace_seconds) + DELETION_TIMEOUT
             for p in pods
@@ -47,7 +60,16 @@ class PodTimers:
         timed = (self._set_durations(p, now) for p in pods)
         return tuple(_mark_lost(p) if deadlines.get(p.uid, now) < now else p for p in timed)
 
+    def _continue_wait(self, pod: Pod, waiting: tuple[str, str], now: datetime) -> _Wait:
+        wait = self._waits.get(pod.uid)
+        if wait is None or wait.node != pod.node:
+            return _Wait(pod.node, waiting, now, now)
+        return wait if wait.waiting == waiting else replace(wait, waiting=waiting, changed=now)
+
     def _set_durations(self, pod: Pod, now: datetime) -> Pod:
+        if (wait := self._waits.get(pod.uid)) is not None:
+            end = wait.changed if wait.waiting[0] in COUNTED_BY_ATTEMPT else now
+            pod = replace(pod, waiting_seconds=(end - wait.since).total_seconds())
         if (since := self._running_since.get(pod.uid)) is not None:
             pod = replace(pod, running_seconds=(now - since).total_seconds())
         if (since := self._deleting_since.get(pod.uid)) is not None:

@@ -28,8 +28,7 @@ async def read_runtime(api: Api, namespace: str, ref: RuntimeRef) -> Runtime | R
         where = f" in namespace {namespace}" if is_namespaced else ""
         other = labels.CLUSTER_RUNTIME if is_namespaced else labels.RUNTIME
         return RuntimeProblem(
-            f"there is no {ref.describe()}{where}. The job starts once it is created. If it is a {other}, submit the "
-            "job again with that kind",
+            f"there is no {ref.describe()}{where}. Create it. If it is a {other}, submit the job again with that kind",
             is_missing=True,
         )
     except Rejected as error:

@@ -53,7 +53,15 @@ _RESERVED_TRAINER_FIELDS = {
     "restartPolicyRules": "Remove it, and see spec.recovery",
     "terminationMessagePath": "Remove it",
 }
+_REPORT_OUTPUT = {"terminationMessagePolicy": "FallbackToLogsOnError"}
+"""Puts the end of a failed container's log into the pod's status, from where it reaches that of the job."""
 _PYTHON = re.compile(r"(.*/)?python[\d.]*t?")
+_NAME_PART = r"[a-z0-9]+(([._]|__|-+)[a-z0-9]+)*"
+IMAGE_NAME = re.compile(
+    rf"(([A-Za-z0-9.-]+|\[[0-9A-Fa-f:]+\])(:\d+)?/)?{_NAME_PART}(/{_NAME_PART})*(:\w[\w.-]{{0,127}})?(@[\w+.-]+:\w+)?",
+    re.ASCII,
+)
+"""Matches every name that the kubelet accepts. The API server does not check the name at all."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -121,6 +129,7 @@ def build_template(job: Job, endpoint: AgentEndpoint, index: int = 0, avoid: Seq
     if job.template.type_error is not None:
         raise SpecError(*job.template.type_error)
     _check_reserved_fields(job)
+    _check_image_names(job)
     return {
         "metadata": {
             "labels": {**job.labels, **job.template.labels, **child_labels(job), labels.COMPONENT: "worker"},
@@ -149,6 +158,16 @@ def _check_reserved_fields(job: Job) -> None:
     reserved = {mount["mountPath"] for mount in _list_runtime_mounts(job, set())} - _REPLACEABLE_MOUNTS
     if taken := sorted(reserved & _list_mount_paths(job)):
         raise SpecError("spec.volumeMounts", f"disttrain mounts its own volume at {taken[0]}. Choose another mountPath")
+
+
+def _check_image_names(job: Job) -> None:
+    for kind in ("containers", "initContainers"):
+        for container in raw.objects(job.template.spec, kind):
+            if (image := raw.text(container, "image")) and not IMAGE_NAME.fullmatch(image):
+                name = container.get("name")
+                path = "spec.image" if name == names.CONTAINER else f"{TEMPLATE_PATH}.{kind}[{name}].image"
+                problem = "is an invalid image name. Write [REGISTRY/]NAME[:TAG][@DIGEST], with NAME in lowercase"
+                raise SpecError(path, f"{image!r} {problem}")
 
 
 def _build_pod_spec(job: Job, index: int, endpoint: AgentEndpoint, avoid: Sequence[str]) -> Manifest:
@@ -187,7 +206,7 @@ def _build_pod_spec(job: Job, index: int, endpoint: AgentEndpoint, avoid: Sequen
         **{name: value for name, value in extended.items() if value},
         "restartPolicy": "Never",
         "securityContext": context,
-        "initContainers": [*map(secure, raw.items(requested, "initContainers")), installer],
+        "initContainers": [*(_REPORT_OUTPUT | secure(c) for c in raw.items(requested, "initContainers")), installer],
         "containers": [trainer, *(secure(c) for c in requested["containers"] if c is not wanted.fields)],
         "volumes": [*raw.items(requested, "volumes"), *volumes],
     }
@@ -274,7 +293,7 @@ def _build_init_container(
         "imagePullPolicy": image.pull_policy,
         "command": ["cp", "-R", *(f"{BUNDLE_SOURCE}/{part}" for part in parts), str(paths.BUNDLE)],
         "workingDir": "/",
-        "terminationMessagePolicy": "FallbackToLogsOnError",
+        **_REPORT_OUTPUT,
         "securityContext": build_container_security_context() | {"readOnlyRootFilesystem": True},
     }
     user = trainer["securityContext"].get("runAsUser", pod_context.get("runAsUser"))
@@ -320,7 +339,7 @@ def _find_explicit_python(job: Job) -> str | None:
 def _build_container(job: Job, index: int, endpoint: AgentEndpoint) -> Manifest:
     pod_name = names.pod_name(job.name, index)
     container: Manifest = {
-        "terminationMessagePolicy": "FallbackToLogsOnError",  # An agent that cannot start writes no message.
+        **_REPORT_OUTPUT,  # An agent that cannot start writes no message.
         **job.template.trainer.fields,
         "command": list(AGENT),
         "env": container_env(job, pod_name, index, operator_url=endpoint.url, operator_ca=endpoint.ca),

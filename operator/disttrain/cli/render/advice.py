@@ -14,6 +14,7 @@ from disttrain_contract.failures import FailureClass
 from disttrain_contract.paths import step_dir_name
 from disttrain_operator.core.refusal import INVALID_POD, POD_NOT_ALLOWED
 from disttrain_operator.core.scheduling import PODS_RELEASED
+from disttrain_operator.core.startup import START_FAILED
 
 NO_STATUS = "the job has no status yet; check that the operator is running: disttrain doctor"
 EXACTNESS_GUIDE = "docs/guides/exact-recovery.md"
@@ -31,6 +32,10 @@ def for_job(job: Job, prog: str = "disttrain") -> list[str]:
         if failed.reason == INVALID_POD and (runtime := job.spec.get("runtimeRef")):
             fix += f". If the field is not in your job, it comes from the runtime {runtime['name']}"
         return [pending.add_namespace(fix, job.namespace), f"then {command('delete')} --wait, and start it again"]
+    if job.failed and (failed := job.condition("Failed")) and failed.reason == START_FAILED:
+        pull = next((reason for reason in pending.IMAGE_PULL_REASONS if f": {reason}: " in failed.message), "")
+        fixes = pending.explain_pending(pull, failed.message, job.spec) if pull else ["correct what the message names"]
+        return [*fixes, f"then {command('delete')} --wait, and start it again"]
     if job.failed and "archive" in (job.spec.get("source") or {}):
         return [*_script_advice(job), *_failed_run_suggestions(job, command)]
     return [*_script_advice(job), *_suggestions(job, command, blocked)]

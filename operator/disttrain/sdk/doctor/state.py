@@ -17,6 +17,7 @@ from disttrain.sdk.runtimes import build_sample_pod
 from disttrain.sdk.transport import Request, Transport
 from disttrain.sdk.volume.manifest import AccessRequest, build_access_pod, build_bucket_pod
 from disttrain_contract import labels
+from disttrain_operator.manifests.errors import SpecError
 
 Raw = Mapping[str, Any]
 T = TypeVar("T")
@@ -121,6 +122,8 @@ class StateReader:
             message = check_pod_on_server(self._transport, build_sample_pod(spec, endpoint, self._namespace))
         except errors.Invalid as invalid:
             message = "; ".join(f"{error.field} {error.message}".strip() for error in invalid.fields)
+        except SpecError as error:
+            message = str(error)
         refusals = {"workers": message} if message else {}
         helpers = {
             purpose: build_access_pod(

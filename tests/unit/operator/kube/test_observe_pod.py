@@ -186,9 +186,18 @@ def test_init_container_waiting_reason_is_reported() -> None:
 
 def test_crashing_sidecar_does_not_fail_pod() -> None:
     """Since Kubernetes 1.29 an init container can keep running beside the trainer."""
-    crashing = init(waiting("CrashLoopBackOff", "back-off 10s"), "istio-proxy")
-    assert parse_pod(make_raw_pod(phase="Pending", **crashing)).waiting is not None, "the trainer waits for it"
-    assert parse_pod(make_raw_pod(**crashing | {"container": {"running": {}}})).waiting is None
+
+    def parse(following: dict[str, Any], trainer: dict[str, Any]) -> Pod:
+        proxy = {"name": "proxy", "state": waiting("CrashLoopBackOff"), "lastState": ended(3, message="no config")}
+        statuses = [proxy, {"name": "fetch", "state": following}]
+        found = make_raw_pod(phase="Pending", initContainerStatuses=statuses, container=trainer)
+        return parse_pod(found | {"spec": {"initContainers": [{"name": "proxy", "restartPolicy": "Always"}]}})
+
+    pending = waiting("PodInitializing")
+    reason, message = parse(pending, pending).waiting or ("", "")
+    assert reason == "CrashLoopBackOff" and message.endswith("exit code 3: no config")
+    assert parse({"running": {}}, pending).waiting is None, "the pod does not wait for the sidecar"
+    assert parse(ended(0), {"running": {}}).waiting is None
     assert parse_pod(make_raw_pod(phase="Pending", **init(ended(1), "istio-proxy"))).exit is None, (
         "the kubelet restarts it"
     )

@@ -36,7 +36,10 @@ def test_unknown_fields_pass_through() -> None:
 def test_other_containers_get_only_security_defaults() -> None:
     sidecar = {"name": "proxy", "image": "p", "restartPolicy": "Always"}
     spec = render({"initContainers": [sidecar], "containers": [{"name": "board", "image": "b"}]})["spec"]
-    assert spec["initContainers"][0] == sidecar | {"securityContext": RESTRICTED}
+    assert spec["initContainers"][0] == sidecar | {
+        "securityContext": RESTRICTED,
+        "terminationMessagePolicy": "FallbackToLogsOnError",
+    }
     assert [c["name"] for c in spec["containers"]] == ["trainer", "board"]
 
 

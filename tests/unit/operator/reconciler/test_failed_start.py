@@ -56,7 +56,8 @@ def diagnose(container: Raw) -> failure.MemberFailure:
     [(8, 0, False), (2, 1, True), *more((1, 0, False), (1, 0, True), (8, 0, True), (2, 1, False))],
 )
 async def test_no_pod_is_created_during_backoff(workers: int, standby: int, restart_operator: bool) -> None:
-    sim = FailedStartSimulator(FAILED_DOWNLOAD, workers=workers, standby=standby)
+    recovery = {"rules": [{"onReason": "CodeError", "action": "RestartGroup"}]}
+    sim = FailedStartSimulator(FAILED_DOWNLOAD, workers=workers, standby=standby, recovery=recovery)
     backoffs: dict[datetime, datetime] = {}
     for _ in range(500):
         now = sim.now
@@ -72,6 +73,14 @@ async def test_no_pod_is_created_during_backoff(workers: int, standby: int, rest
     assert not [at for at, _ in sim.created.values() for until, since in backoffs.items() if since <= at < until]
     failed = find(sim.status.conditions, ConditionType.FAILED)
     assert failed is not None and failed.reason == "BudgetExhausted" and DOWNLOAD_ERROR in failed.message
+
+
+async def test_failing_init_container_gets_four_attempts() -> None:
+    sim = FailedStartSimulator(FAILED_DOWNLOAD, workers=2)
+    await sim.until(lambda w: w.finished, rounds=40)
+    failed = find(sim.status.conditions, ConditionType.FAILED)
+    assert failed is not None and (failed.reason, sim.status.attempts) == ("StartFailed", 4)
+    assert failed.message.endswith(DOWNLOAD_ERROR)
 
 
 async def test_failed_pod_stays_during_backoff() -> None:

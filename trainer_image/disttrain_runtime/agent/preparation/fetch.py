@@ -110,7 +110,7 @@ class SourceFetcher:
     def _wait_for_keys(self, name: str) -> dict[str, bytes]:
         """Return the keys of the mounted object. The mount is optional, so that later pods start without the object."""
         while not (keys := _read_keys(self._mount)):
-            activity = f"{name} does not exist or is empty. The job starts within two minutes after you create it"
+            activity = f"{name} does not exist or is empty. If you create it, the pod sees it within two minutes"
             self.report(Preparation(activity=activity, is_blocked=True))
             time.sleep(_POLL_SECONDS)
         return keys

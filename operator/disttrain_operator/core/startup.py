@@ -1,0 +1,145 @@
+"""Fails a job that can never start, and replaces a pod that cannot start on its node.
+
+Kubernetes retries a missing image, Secret or volume forever. Each such cause gets a time limit here, because another
+controller may still provide what is missing. Waiting for quota, for nodes or for a slow download has no limit. A job
+that has run is never failed for these causes, because it has started before and an outage can end.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from dataclasses import replace
+from datetime import datetime, timedelta
+
+from disttrain_contract.failures import FailureClass
+from disttrain_operator.core import finish, group, node_health, progress, timing
+from disttrain_operator.core.actions import Event, Plan
+from disttrain_operator.core.conditions import ConditionType, find
+from disttrain_operator.core.model import JobSnapshot, NodeFailure, Pod, Status
+
+START_FAILED = "StartFailed"
+CRASH_LOOP = "CrashLoopBackOff"
+FAILED_MOUNT, FAILED_ATTACH, FAILED_SANDBOX = "FailedMount", "FailedAttachVolume", "FailedCreatePodSandBox"
+MAX_ATTEMPTS = 4
+"""How often a job that has never run tries pods that fail before the trainer starts. No back-off exceeds 10 s."""
+MAX_NODES = 3
+"""If pods cannot start on this many nodes, the nodes are not the cause."""
+MISTAKE_LIMIT = timedelta(minutes=1)
+"""The limit if the node has a definite answer, for example that an image or a Secret does not exist."""
+OUTAGE_LIMIT = timedelta(minutes=5)
+"""The limit if a service may be down, or a deployment tool may not have created an object yet."""
+NODE_LIMIT = timedelta(minutes=10)
+"""The limit for attaching a volume or a network. Kubernetes takes six minutes to detach a volume from a lost node."""
+
+_PULL_REASONS = ("ErrImagePull", "ImagePullBackOff", "RegistryUnavailable", "SignatureValidationFailed")
+COUNTED_BY_ATTEMPT = frozenset({*_PULL_REASONS, CRASH_LOOP})
+"""The reasons that a pod keeps showing during the next attempt, which may be a long and successful download."""
+_LIMITS = {
+    "InvalidImageName": timedelta(0),
+    **dict.fromkeys(("ErrImageNeverPull", "CreateContainerConfigError", CRASH_LOOP), MISTAKE_LIMIT),
+    **dict.fromkeys((*_PULL_REASONS, "ImageInspectError", "CreateContainerError", FAILED_MOUNT), OUTAGE_LIMIT),
+    **dict.fromkeys((FAILED_ATTACH, FAILED_SANDBOX), NODE_LIMIT),
+}
+_REFUSED_IMAGE = re.compile(
+    r"not found|manifest unknown|name unknown|does not exist|unauthorized|forbidden|denied|no match for platform|"
+    r"no matching manifest|no basic auth credentials",
+    re.IGNORECASE,
+)
+_MISSING_VOLUME = re.compile(r'(secret|configmap) "[^"]*" not found|references non-existent|hostPath type check failed')
+_MISSING_CLAIM = re.compile(r'persistentvolumeclaim "([^"]*)" not found')
+_MISSING_REFERENCE = re.compile(r'(serviceaccount|RuntimeClass) "[^"]*" not found|no PriorityClass with name')
+_REJECTIONS = frozenset(
+    {"InvalidSpec", "ClaimNotFound", "ClaimReadOnly", "ClaimSinglePod", "RuntimeNotFound", "RuntimeUnusable"}
+)
+
+
+def limit_wait(snapshot: JobSnapshot, decision: Plan, now: datetime) -> Plan:
+    """Return the decision, or another one if the job has waited too long for something that it may never get."""
+    job = snapshot.job
+    status = decision.status
+    is_idle = job.deleting or job.spec.suspend or finish.is_finished(status) or status is job.status
+    if is_idle or decision.requeue_at == now:
+        return decision
+    deadlines: list[datetime | None] = [decision.requeue_at]
+    if not progress.has_run(status) and (rejection := _find_rejection(status)) is not None:
+        since, message = rejection
+        if since + OUTAGE_LIMIT <= now:
+            return _fail(snapshot, status, message, now)
+        deadlines.append(since + OUTAGE_LIMIT)
+    for pod, remaining, message in _list_blocked_members(snapshot):
+        if remaining is not None and remaining > timedelta(0):
+            deadlines.append(now + remaining)
+        elif remaining is not None and (response := _respond(snapshot, status, pod, message, now)) is not None:
+            return response
+    return replace(decision, requeue_at=timing.earliest(*deadlines))
+
+
+def _find_rejection(status: Status) -> tuple[datetime, str] | None:
+    """Return since when and why the job gets no pods, if the cause is a mistake in it or in what it refers to."""
+    admitted = find(status.conditions, ConditionType.ADMITTED)
+    ready = find(status.conditions, ConditionType.WORKERS_READY)
+    if admitted is not None and admitted.reason in _REJECTIONS:
+        cause = admitted
+    elif ready is not None and ready.reason == "PodRefused" and _MISSING_REFERENCE.search(ready.message):
+        cause = ready
+    else:
+        return None
+    resumed = find(status.conditions, ConditionType.SUSPENDED)
+    return max(c.since for c in (cause, admitted, resumed) if c is not None), f"{cause.reason}: {cause.message}"
+
+
+def _list_blocked_members(snapshot: JobSnapshot) -> Iterator[tuple[Pod, timedelta | None, str]]:
+    """Yield each member that cannot start, its remaining time, and the cause. None means until its next attempt."""
+    for pod in group.member_pods(snapshot).values():
+        if pod.deleting or pod.exit is not None or pod.lost is not None:
+            continue
+        preparation = pod.report.preparation if pod.report is not None else None
+        if preparation is not None and preparation.is_blocked:
+            remaining = OUTAGE_LIMIT - timedelta(seconds=pod.running_seconds or 0.0)
+            yield pod, remaining, f"pod {pod.name}: {preparation.activity}"
+        elif pod.waiting is not None and (limit := _find_limit(snapshot, *pod.waiting)) is not None:
+            reason, message = pod.waiting
+            remaining = limit - timedelta(seconds=pod.waiting_seconds)
+            is_timed = reason not in COUNTED_BY_ATTEMPT and not pod.lacks_sandbox
+            is_due = remaining <= timedelta(0)
+            yield pod, remaining if is_timed or is_due else None, f"pod {pod.name}: {reason}: {message}"
+
+
+def _find_limit(snapshot: JobSnapshot, reason: str, message: str) -> timedelta | None:
+    if reason in _PULL_REASONS and _REFUSED_IMAGE.search(message):
+        return MISTAKE_LIMIT
+    if reason == FAILED_MOUNT and _MISSING_VOLUME.search(message):
+        return MISTAKE_LIMIT
+    if missing := _MISSING_CLAIM.search(message):
+        own = snapshot.job.spec.claim
+        return None if own is not None and own.name == missing[1] else OUTAGE_LIMIT  # Its own may wait for quota.
+    return _LIMITS.get(reason)
+
+
+def _respond(snapshot: JobSnapshot, status: Status, pod: Pod, message: str, now: datetime) -> Plan | None:
+    """Replace the pod if another node may help. Otherwise fail the job, or return None if it has run."""
+    has_run = progress.has_run(status)
+    recent = (f for f in status.node_failures if now - f.at < node_health.HALF_LIFE)
+    tried = {f.node for f in recent if f.failure_class is FailureClass.IMAGE}
+    works_elsewhere = has_run or any(_has_started(p) for p in snapshot.pods if not p.foreign)
+    if pod.node is None or _has_started(pod) or not works_elsewhere or pod.node in tried or len(tried) >= MAX_NODES:
+        return None if has_run else _fail(snapshot, status, message, now)
+    # The node's other pods go too, because one that is blocked there later would look like a failed replacement.
+    uids = (p.uid for p in group.member_pods(snapshot).values() if p.node == pod.node and not _has_started(p))
+    failures = node_health.record_failure(status.node_failures, NodeFailure(pod.node, FailureClass.IMAGE, now), now)
+    message = f"{message}; the pod is replaced, on another node than {pod.node} if there is one"
+    return Plan(
+        status=replace(status, replacing=(*status.replacing, *uids), node_failures=failures),
+        events=(Event("PodReplaced", message, warning=True),),
+        requeue_at=now,
+        reason=message,
+    )
+
+
+def _has_started(pod: Pod) -> bool:
+    return pod.running_seconds is not None or pod.agent is not None
+
+
+def _fail(snapshot: JobSnapshot, status: Status, message: str, now: datetime) -> Plan:
+    return finish.fail(snapshot, status, now, START_FAILED, f"the job cannot start: {message}")
