@@ -15,7 +15,8 @@ import pytest
 import yaml
 
 from dev.access import environment, image
-from support.harness.cluster import Cluster
+from disttrain.cli.exits import CliExitCode
+from support.harness.cluster import Cluster, demo_image
 from support.harness.local_run import SCRIPTS, parse_digests
 from support.harness.project import Project
 from support.pretrained import download_vit
@@ -174,6 +175,21 @@ def test_too_little_memory_is_fixed_under_limit_range(project: Project) -> None:
     project.run("run", "--name=first", "--memory=1536Mi", "--", "python", "train.py")
     project.run("cp", "first:model.txt", "model.txt")
     assert (project.directory / "model.txt").read_text() == "400000000"
+
+
+@pytest.mark.more
+def test_quota_on_cpu_limits(project: Project) -> None:
+    cluster = project.cluster
+    hard = {"requests.cpu": "8", "limits.cpu": "8", "requests.memory": "16Gi", "limits.memory": "16Gi"}
+    cluster.apply({"apiVersion": "v1", "kind": "ResourceQuota", "metadata": {"name": "team"}, "spec": {"hard": hard}})
+    cluster.until("the quota counts", lambda: (cluster.get("resourcequota", "team") or {})["status"].get("used"))
+    (project.directory / "train.py").write_text("open('model.txt', 'w').write('done')")
+    line = ["--name=first", "--image", demo_image(), "--", "python", "train.py"]
+    assert "--cpus and --memory" in project.run("run", *line, code=CliExitCode.REFUSED)
+    assert not cluster.kubectl("get", "disttrainjobs,pvc", "-o", "name").stdout
+    project.run("run", "--cpus=0.2", "--memory=1Gi", *line)
+    project.run("cp", "first:model.txt", "model.txt")
+    assert (project.directory / "model.txt").read_text() == "done"
 
 
 @pytest.mark.more

@@ -19,6 +19,8 @@ from disttrain_operator.manifests.template import build_user_template, get_train
 
 Raw = Mapping[str, Any]
 
+_SMALL_CPU_LIMIT = "200m"
+
 
 def add_job_labels(spec: Raw, metadata: Raw) -> Raw:
     """Return a job's spec with the job's own labels in its pod template, because workers inherit them."""
@@ -83,6 +85,8 @@ def _list_variants(pod: Raw, spec: Raw) -> Iterator[Raw]:
 
     (container,) = pod["spec"]["containers"]
     devices = {"limits": {name: n for name, n in container["resources"]["limits"].items() if "/" in name}}
+    memory = container["resources"]["limits"]["memory"]
+    small = merge_templates({"limits": {"cpu": _SMALL_CPU_LIMIT, "memory": memory}}, devices)
     like_trainer = merge_templates(get_compute_resources(get_trainer(worker["spec"])), devices)
     for meta, fields in (
         (pod["metadata"], pod["spec"]),
@@ -90,5 +94,6 @@ def _list_variants(pod: Raw, spec: Raw) -> Iterator[Raw]:
         (metadata, similar),
         (metadata, placed),
     ):
-        for resources in (container["resources"], devices, like_trainer):  # The second gets a LimitRange's defaults.
+        # The second gets a LimitRange's defaults. The third fits a quota that is nearly used up, and any ratio.
+        for resources in (container["resources"], devices, small, like_trainer):
             yield {**pod, "metadata": meta, "spec": fields | {"containers": [container | {"resources": resources}]}}

@@ -42,9 +42,14 @@ _REFUSAL_ADVICE = (
         "a container of spec.template has no image; name it trainer if it runs the training, or give it an image",
     ),
     (
+        r"(maximum|minimum) (cpu|memory) usage per|(cpu|memory) max limit to request ratio",
+        "a LimitRange of the namespace does not allow this size; set --cpus and --memory (spec.resources) within its "
+        "bounds (kubectl describe limitrange)",
+    ),
+    (
         r"(maximum|minimum) \S+ usage per|limit to request ratio",
-        "a LimitRange of the namespace does not allow this size; choose one within its bounds (kubectl describe "
-        "limitrange)",
+        "a LimitRange of the namespace does not allow this size; set spec.resources (run -f) within its bounds "
+        "(kubectl describe limitrange)",
     ),
     (
         r"(?s)(runAsUser|fsGroup).*(range|allowed group)",
@@ -108,13 +113,20 @@ def explain_refusal(message: str) -> str:
         required = " and ".join(dict.fromkeys(re.findall(r"\b(?:(?:limits|requests)\.)?(?:cpu|memory)\b", match[2])))
         containers = [name for names in re.findall(r"for: ([\w,-]+)", match[2]) for name in names.split(",")]
         others = ", ".join(dict.fromkeys(name for name in containers if name not in (INIT_CONTAINER, "trainer")))
-        places = ["in spec.resources"] if "trainer" in containers or not others else []
+        options = " and ".join(option for name, option in _OPTIONS.items() if name in required)
+        places = [f"in spec.resources ({options})"] if "trainer" in containers or not others else []
         places += [f"for {others} in spec.template"] if others else []
         return (
             f"ResourceQuota {match[1]} admits only pods that set {required}; set them {' and '.join(places)}, or ask "
             "an administrator for a LimitRange with defaults"
         )
     return next((advice for pattern, advice in _REFUSAL_ADVICE if re.search(pattern, message)), "")
+
+
+def exceeds_whole_quota(message: str) -> bool:
+    """Return whether an object was refused by a quota that would be too small for it even if it were unused."""
+    match = _QUOTA.search(message)
+    return match is not None and _find_excess(_parse_amounts(match[2]), _parse_amounts(match[4])) is not None
 
 
 def is_routine_warning(event: Event, job: Job) -> bool:
@@ -184,13 +196,17 @@ def _parse_amounts(text: str) -> dict[str, str]:
     return {name: amount for name, _, amount in (part.partition("=") for part in text.split(","))}
 
 
+def _find_excess(requested: Mapping[str, str], limits: Mapping[str, str]) -> str | None:
+    excess = (r for r, n in requested.items() if (quantity.parse(n) or 0) > (quantity.parse(limits.get(r)) or 0))
+    return next(excess, None)
+
+
 def _explain_quota(name: str, requested: Mapping[str, str], used: Mapping[str, str], limits: Mapping[str, str]) -> str:
     inspect = f"ask an administrator to raise it (kubectl describe resourcequota {name})"
-    for resource, amount in requested.items():
-        if (quantity.parse(amount) or 0) > (quantity.parse(limits.get(resource)) or 0):
-            fix = "" if _is_count(resource) else f"lower {_name_quota_setting(resource)}, or "
-            limit = limits.get(resource)
-            return f"ResourceQuota {name} allows {limit} of {resource} in total, but {amount} is needed; {fix}{inspect}"
+    if (resource := _find_excess(requested, limits)) is not None:
+        fix = "" if _is_count(resource) else f"lower {_name_quota_setting(resource)}, or "
+        limit, amount = limits.get(resource), requested[resource]
+        return f"ResourceQuota {name} allows {limit} of {resource} in total, but {amount} is needed; {fix}{inspect}"
     usage = ", ".join(f"{resource}: {used.get(resource)} of {limits.get(resource)} used" for resource in requested)
     if any("storage" in r.replace("ephemeral-storage", "") or "persistentvolumeclaims" in r for r in requested):
         fix = "delete claims that you no longer need, which outlive their jobs (kubectl get pvc)"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import time
 from collections.abc import Iterator
 from typing import Any
@@ -11,7 +12,11 @@ import pytest
 from disttrain.sdk import Client
 from disttrain.sdk.doctor.checks import Finding, run_checks
 from disttrain.sdk.doctor.state import StateReader
+from disttrain.sdk.errors import BadInput
 from disttrain.sdk.helper_pods import add_job_labels
+from disttrain.sdk.run.options import JobOptions
+from disttrain.sdk.run.starter import RunStarter
+from support.cases import more
 from support.harness.apiserver import ApiServer
 from support.harness.operator_harness import OperatorHarness
 from support.snapshots import NOW
@@ -19,6 +24,7 @@ from support.snapshots import NOW
 pytestmark = [pytest.mark.server, pytest.mark.timeout(300)]
 
 ADMISSION = "admissionregistration.k8s.io/v1"
+QUOTA = {"requests.cpu": "8", "limits.cpu": "8", "requests.memory": "16Gi", "limits.memory": "16Gi"}
 
 
 class Rules:
@@ -33,6 +39,12 @@ class Rules:
         metadata = {"name": "rule", "namespace": "team"} | (metadata or {})
         self.server.apply({"apiVersion": version, "kind": kind, "metadata": metadata, **fields})
         self.created.append((kind, metadata["name"], "-n", metadata["namespace"]))
+
+    def add_quota(self, hard: dict[str, str], used: dict[str, str] | None = None) -> None:
+        """Add a quota with the status that the controller manager would give it."""
+        self.add("v1", "ResourceQuota", spec={"hard": hard})
+        patch = json.dumps({"status": {"hard": hard, "used": dict.fromkeys(hard, "0") | (used or {})}})
+        self.server.kubectl("patch", "quota/rule", "-n=team", "--subresource=status", "--type=merge", "-p", patch)
 
     def publish(self, **settings: str) -> None:
         self.add("v1", "ConfigMap", {"name": "disttrain-client"}, data={"image": "operator:1", **settings})
@@ -91,6 +103,58 @@ async def test_limit_range(harness: OperatorHarness, rules: Rules) -> None:
     assert (await create_worker(harness, "limited"))["spec"]["containers"][0]["resources"]["requests"] == requests
     rules.open_volumes({})
     assert rules.check("pods").status == "ok"
+
+
+@pytest.mark.parametrize(
+    ("hard", "limit_range", "cpus", "expected"),
+    [
+        (QUOTA, None, "0.2", "0.2"),
+        (QUOTA, None, None, "(--cpus)"),
+        *more(
+            ({"requests.cpu": "8", "limits.ephemeral-storage": "1Gi"}, None, "1", None),
+            (QUOTA, {"type": "Container", "default": {"cpu": "500m"}}, "1", "1"),
+            (QUOTA, {"type": "Container", "default": {"cpu": "16"}}, "1", "1"),
+            (QUOTA, None, "9", "lower spec.resources (--cpus)"),
+            ({"limits.cpu": "500m", "limits.memory": "2Gi"}, None, "0.5", "0.5"),
+            (None, {"type": "Container", "max": {"cpu": "500m"}}, "1", "set --cpus"),
+            (None, {"type": "Container", "maxLimitRequestRatio": {"cpu": "2"}}, "1", "1"),
+            (None, {"type": "Pod", "max": {"cpu": "2"}}, "1", "1"),
+        ),
+    ],
+)
+def test_run_sets_required_limits_or_refuses(
+    rules: Rules, hard: dict[str, str] | None, limit_range: Any, cpus: str | None, expected: str | None
+) -> None:
+    if hard is not None:
+        rules.add_quota(hard)
+    if limit_range is not None:
+        rules.add("v1", "LimitRange", spec={"limits": [limit_range]})
+    options = JobOptions(command=("true",), image="a", directory=None, claim="rule", cpus=cpus, memory="1Gi")
+    starter = RunStarter(rules.client._cluster, options, lambda _: None)
+    if expected is not None and "--cpus" in expected:
+        with pytest.raises(BadInput, match="pods cannot be created") as refusal:
+            starter.start()
+        assert expected in refusal.value.hint
+    else:
+        assert starter.start(dry_run=True)[0].spec["resources"]["limits"].get("cpu") == expected
+        rules.open_volumes({})
+
+
+@pytest.mark.more
+def test_run_leaves_a_full_quota_to_the_operator(rules: Rules) -> None:
+    rules.add_quota(QUOTA, used={"limits.cpu": "8"})
+    options = JobOptions(command=("true",), image="a", directory=None, claim="rule", cpus="1", memory="1Gi")
+    job, _ = RunStarter(rules.client._cluster, options, lambda _: None).start(dry_run=True)
+    assert job.spec["resources"]["limits"]["cpu"] == "1"
+
+
+async def test_invalid_image_name(harness: OperatorHarness, rules: Rules) -> None:
+    image = "Registry.example.com/Team/Train:{{tag}}"
+    with pytest.raises(BadInput, match="invalid image name"):
+        RunStarter(rules.client._cluster, JobOptions(command=("true",), image=image, directory=None), print).start()
+    harness.start_operator()
+    await harness.submit("unfilled", image=image)
+    assert image in (await harness.condition("unfilled", "Failed", "True"))["message"]
 
 
 @pytest.mark.more

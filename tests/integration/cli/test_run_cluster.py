@@ -63,7 +63,7 @@ class FakeCluster:
         if kind == CLAIMS:
             return self.api.put(CLAIMS, body | {"spec": body["spec"] | {"storageClassName": "standard"}})
         if kind == "pods":
-            return self._start_pod(body)
+            return body if "dryRun" in request.query else self._start_pod(body)
         if problems := check(body):
             raise errors.Invalid("the API server rejected the job", status=422, fields=tuple(problems))
         assert (JOBS, "ml", body["metadata"]["name"]) not in self.api.objects

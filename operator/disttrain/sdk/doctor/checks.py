@@ -394,8 +394,7 @@ def _check_required_settings(quota: Raw, state: ClusterState) -> Iterator[Findin
     matches = filter(None, map(_COMPUTE.fullmatch, quota["spec"].get("hard") or ()))
     if missing := sorted(f"{m[1] or 'requests'}.{m[2]}" for m in matches if m[2] not in defaults[m[1] or "requests"]):
         message = f"ResourceQuota {quota['metadata']['name']} refuses pods that do not set {', '.join(missing)}"
-        options = " or pass --cpus and --memory" if "limits.cpu" not in missing else ""
-        fix = f"set them in spec.resources{options}, or ask an administrator for a LimitRange with defaults"
+        fix = "pass --cpus and --memory or set spec.resources, or ask an administrator for a LimitRange with defaults"
         yield Finding("quotas", Severity.WARNING, message, fix)
 
 

@@ -231,7 +231,7 @@ def _apply_resources(spec: Manifest, options: JobOptions) -> Manifest:
     given = _without_none(**{"cpu": options.cpus, "memory": options.memory, _GPU: gpus})
     if not given or not isinstance(old := spec.get("resources") or {}, Mapping):
         return spec
-    # CPUs get no limit, because throttling one worker slows down all of them.
+    # CPUs get no limit, because throttling one worker slows down all of them. See `fit_to_namespace`.
     added = {
         "requests": _without_none(cpu=options.cpus, memory=options.memory),
         "limits": _without_none(**{"memory": options.memory, _GPU: gpus if options.gpus else None}),

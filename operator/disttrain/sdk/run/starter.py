@@ -22,7 +22,9 @@ from disttrain.sdk.cluster import ClusterClient
 from disttrain.sdk.helper_pods import add_job_labels
 from disttrain.sdk.installation import Installation, find_installation
 from disttrain.sdk.job import Job
+from disttrain.sdk.pod_check import build_endpoint
 from disttrain.sdk.run import storage
+from disttrain.sdk.run.admission import fit_to_namespace
 from disttrain.sdk.run.archive import Archive, pack_files
 from disttrain.sdk.run.draft import (
     IMAGE_VARIABLE,
@@ -88,7 +90,10 @@ class RunStarter:
         job = self._add_cluster_settings(self._read_runtime(self._add_default_bucket(draft)), may_create=not dry_run)
         prefix = job["metadata"]["name"]
         # The API server would take the name of a job that is resumed for an update of its immutable fields.
-        self._client.submit(set_name(job, self._check_name() or generate_name(prefix)), dry_run=True)
+        sample = set_name(job, self._check_name() or generate_name(prefix))
+        self._client.submit(sample, dry_run=True)
+        endpoint = build_endpoint(self._installation)
+        job = set_name(fit_to_namespace(self._transport, sample, endpoint, self._apply_runtime, self._report), prefix)
         self._check_volumes(self._apply_runtime(job["spec"]))
         if previous is not None:
             _check_same_bucket(previous, job)
