@@ -305,6 +305,7 @@ ENDINGS: dict[str, tuple[str, dict[str, Any], dict[str, Any]]] = {
     "NonFinite": ("Failed", {"rules": FAIL_ON_NAN}, {"non_finite": NAN}),
     "BudgetExhausted": ("Failed", {"max_failures": 0}, {"steps": 10**9, "max_faults": 10**9}),
     "DeadlineExceeded": ("Failed", {"active_deadline": timedelta(seconds=20)}, {"steps": 10**9}),
+    "StartFailed": ("Failed", {"invalid": "spec.command: wrong size"}, {}),
     "StartupDeadlineExceeded": ("Failed", {"startup_deadline": timedelta(seconds=0.01)}, {}),
 }
 
@@ -341,8 +342,9 @@ def test_job_ends_in_one_final_outcome(seed: int, reason: str) -> None:
     def toggle_suspension(job: Job) -> Job:
         return replace(job, generation=job.generation + 1, spec=replace(job.spec, suspend=not job.spec.suspend))
 
-    for _ in range(4000):
-        if sim.random.random() < (0.3 if job.spec.suspend else 0.03):
+    for number in range(4000):
+        # Suspensions stop after a while, because each one restarts the time limits.
+        if sim.random.random() < (0.3 if job.spec.suspend else 0.03 if number < 100 else 0):
             job = toggle_suspension(job)
         job = run_round(sim, job, lag)
         if (outcome := read_outcome(job)) is not None:
