@@ -20,6 +20,7 @@ SOURCES = [
     *(path for path in (OPERATOR / "core").glob("*.py") if path.name != "conditions.py"),
     OPERATOR / "reconciler.py",
     *(path for path in (RUNTIME / "checkpoint").rglob("*.py") if path.name != "__init__.py"),
+    RUNTIME / "agent" / "bucket" / "conflicts.py",
     RUNTIME / "trainer" / "early_stop.py",
     RUNTIME / "strategies" / "privacy" / "budget.py",
 ]
