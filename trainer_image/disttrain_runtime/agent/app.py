@@ -262,15 +262,16 @@ class App:
         agent, file_sync = self._agent, self._file_sync
         if file_sync is None or agent.assignment is None:
             return
-        if self._is_terminating:
-            file_sync.announce_exit()
         members, group_rank = agent.assignment.membership, sm.get_group_rank(self._config, agent.assignment)
+        is_excluded = sm.is_excluded(self._config, agent.assignment)
+        if self._is_terminating or is_excluded:
+            file_sync.announce_exit()
         if self._is_stopping():
             return
         if agent.live:
             if file_sync.failure is not None and self._is_running():
                 self._fail_ranks(file_sync.failure)
-        elif agent.is_standby or (members is not None and group_rank >= members.workers):
+        elif is_excluded:
             file_sync.leave_group()
         elif members is not None and agent.files_incarnation < members.incarnation:
             # The runtime resumes a framework or a task by itself, whereas a loop may first load the script's files.

@@ -405,10 +405,10 @@ def _reconcile(config: AgentConfig, agent: AgentSnapshot, now: float) -> Transit
     abort: tuple[AgentAction, ...] = ()
     if assignment.incarnation > agent.incarnation:
         # A pod that becomes a standby stops its ranks too, because their state would be stale when it rejoins.
-        is_excluded = group_rank >= members.workers if members is not None else assignment.group_rank is None
+        must_leave = is_excluded(config, assignment)
         joins_survivors = assignment.joins_survivors
         keeps_ranks = joins_survivors and _awaits_decision(config, agent)
-        if agent.live and (is_excluded or agent.stop_reason is not None or not keeps_ranks):
+        if agent.live and (must_leave or agent.stop_reason is not None or not keeps_ranks):
             if assignment.planned and not joins_survivors:  # The ranks lose whatever they do not save now.
                 return _stop_ranks_gracefully(config, agent, StopReason.ABANDON, now)
             if agent.ranks_with_state and agent.stop_reason is None and not joins_survivors:
@@ -455,6 +455,12 @@ def _start_ranks(
     kill_at = now + max(LEAVE_SECONDS, config.stop_seconds)
     agent = replace(agent, stop_reason=StopReason.ABANDON, kill_at=kill_at, killed=False)
     return agent, (AbortGroup(members.incarnation, must_restart=True, restores_memory=not members.was_oom_killed),)
+
+
+def is_excluded(config: AgentConfig, assignment: Assignment) -> bool:
+    """Return whether the pod has no place in the assigned group."""
+    members = assignment.membership
+    return assignment.group_rank is None if members is None else get_group_rank(config, assignment) >= members.workers
 
 
 def get_group_rank(config: AgentConfig, assignment: Assignment) -> int:

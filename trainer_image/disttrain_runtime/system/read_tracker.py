@@ -17,7 +17,8 @@ from disttrain_runtime.system import syscalls
 MAX_WATCHES = 4096
 """All pods of a user on a node share the kernel's limit."""
 _OPEN, _CLOSE_NOWRITE, _CREATE = 0x20, 0x10, 0x100
-_CHANGES = 0x8 | 0x40 | 0x80 | 0x200  # IN_CLOSE_WRITE, IN_MOVED_FROM, IN_MOVED_TO and IN_DELETE
+_WRITES = 0x8 | 0x80  # IN_CLOSE_WRITE and IN_MOVED_TO
+_REMOVALS = 0x40 | 0x200  # IN_MOVED_FROM and IN_DELETE
 _OVERFLOW, _IGNORED, _IS_DIRECTORY = 0x4000, 0x8000, 0x40000000
 _EVENT = struct.Struct("iIII")
 
@@ -38,7 +39,9 @@ class ReadTracker:
         self._fd: int | None = None
         self._folders: dict[int, str] = {}
         self._own_opens: Counter[str] = Counter()
-        self._opened: dict[str, int] = {}
+        self._listed: dict[str, int] = {}
+        self._opened: dict[str, Read] = {}
+        self._written: dict[str, int] = {}
         self._reads: dict[str, Read] = {}
         self.is_complete = True
 
@@ -51,7 +54,7 @@ class ReadTracker:
                     os.set_blocking(self._fd, False)
                     threading.Thread(target=self._run, args=(self._fd,), name="read-tracker", daemon=True).start()
                 if len(self._folders) < MAX_WATCHES:
-                    mask = _OPEN | _CLOSE_NOWRITE | _CREATE | _CHANGES
+                    mask = _OPEN | _CLOSE_NOWRITE | _CREATE | _WRITES | _REMOVALS
                     self._folders[syscalls.inotify_add_watch(self._fd, os.fsencode(self._root / folder), mask)] = folder
                 else:
                     self.is_complete = False
@@ -72,11 +75,16 @@ class ReadTracker:
             return dict(self._reads)
 
     def clear(self) -> None:
-        """Forget all reads."""
+        """Forget all reads and writes."""
         with self._lock:
             self._handle_events()
-            self._opened.clear()
-            self._reads.clear()
+            for times in (self._listed, self._opened, self._written, self._reads):
+                times.clear()
+
+    def pop_write_time(self, name: str) -> int | None:
+        """Return when a file was first written since the previous call, in nanoseconds since the epoch."""
+        with self._lock:
+            return self._written.pop(name, None)
 
     def _run(self, fd: int) -> None:
         poll = select.poll()
@@ -107,12 +115,18 @@ class ReadTracker:
         elif mask & _OPEN:
             if self._own_opens[name] > 0:
                 self._own_opens[name] -= 1
+            elif is_entry:
+                folders = (str(parent) if parent.name else "" for parent in PurePosixPath(name).parents)
+                self._opened[name] = time.time_ns(), {f: self._listed[f] for f in folders if f in self._listed}
             else:
-                self._opened[name] = time.time_ns()
-        elif mask & _CHANGES:
+                self._listed[name] = time.time_ns()
+        elif mask & (_WRITES | _REMOVALS):
             self._opened.pop(name, None)
             self._reads.pop(name, None)
-        elif mask & _CLOSE_NOWRITE and is_entry and name in self._opened:  # Only now is the mode of the open known.
-            folders = ("" if str(parent) == "." else str(parent) for parent in PurePosixPath(name).parents)
+            if mask & _WRITES:
+                self._written.setdefault(name, time.time_ns())
+            else:
+                self._written.pop(name, None)
+        elif mask & _CLOSE_NOWRITE and name in self._opened:  # Only now is the mode of the open known.
             self._reads.pop(name, None)
-            self._reads[name] = self._opened.pop(name), {f: self._opened[f] for f in folders if f in self._opened}
+            self._reads[name] = self._opened.pop(name)

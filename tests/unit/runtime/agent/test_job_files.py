@@ -36,10 +36,10 @@ def store(tmp_path: Path) -> Store:
 
 
 class Pod:
-    def __init__(self, store: Store, name: str, run: RunRecord = RUN) -> None:
+    def __init__(self, store: Store, name: str, run: RunRecord = RUN, source: str = "work/train.py") -> None:
         self.run = run
         self.directory = Path(store.url.removeprefix("file://")).with_name(name)
-        self.write("work/train.py", "source")
+        self.write(source, "old")
         self.files = PodFiles(lambda: store, self.directory, run.job_uid)
 
     def write(self, name: str, text: str) -> None:
@@ -246,6 +246,7 @@ def test_only_writer_keeps_its_newest_save(store: Store) -> None:
     survivor.write("best.pt", "old")
     synchronize(survivor, lost)
     survivor.write("best.pt", "new")
+    survivor.write("first.json", "This may be a part of a save.")
     assert start(2, survivor, Pod(store, "c"))[1].read_outputs() == {"best.pt": "new"}
 
 
@@ -298,17 +299,41 @@ def test_running_ranks_get_only_newer_copies(store: Store) -> None:
     assert start(3, writer, reader, has_ranks=True)[1].read_outputs() == {"best": "new"}
 
 
-@pytest.mark.parametrize("is_read", [False, True])
-def test_conflicting_writes_are_found(store: Store, is_read: bool) -> None:
+@pytest.mark.parametrize("readers", [0, 1, 2])
+def test_conflicting_writes_are_found(store: Store, readers: int) -> None:
     pods = start(1, Pod(store, "a"), Pod(store, "b"))
     for rank, pod in enumerate(pods):
         pod.write("work/config", "equal")
         pod.write("work/results", f"rank {rank}")
-    assert pods[0].read("work/results" if is_read else "work/config")
+    for rank, pod in enumerate(pods):
+        assert pod.read("work/results" if rank < readers else "work/config")
     synchronize(*pods)
     pods[0].files.compare_pods()  # The ranks may still be at different versions.
-    with pytest.raises(StaleFileError, match="work/results") if is_read else nullcontext():
+    with pytest.raises(StaleFileError, match="work/results") if readers == 1 else nullcontext():
         assert finish(*pods) == "ConflictingFiles"
+
+
+@pytest.mark.parametrize("text", ["old", "newer"])
+def test_stale_read_of_source_fails(store: Store, text: str) -> None:
+    writer, reader = start(1, *(Pod(store, name, source="work/best.pt") for name in "ab"))
+    writer.write("work/best.pt", text)
+    assert reader.read("work/best.pt") == "old"
+    time.sleep(0.05)
+    writer.write("work/best.pt", text)  # The read has followed only the first change.
+    with pytest.raises(StaleFileError, match=r"best\.pt") if text != "old" else nullcontext():
+        assert finish(writer, reader) == ""
+
+
+def test_stale_link_fails(store: Store) -> None:
+    writer, reader = start(1, Pod(store, "a"), Pod(store, "b"))
+    writer.write("out/first/model", "old")
+    (writer.directory / "out/last").symlink_to("first")
+    start(2, writer, reader)
+    (writer.directory / "out/last").unlink()
+    (writer.directory / "out/last").symlink_to("second")
+    assert reader.read("out/last/model") == "old"
+    with pytest.raises(StaleFileError, match="out/last"):
+        finish(writer, reader)
 
 
 @pytest.mark.parametrize("restarts", [False, True])
@@ -338,7 +363,8 @@ def test_choice_from_an_outdated_folder_fails(store: Store) -> None:
     start(2, writer, reader)
     writer.write("out/2/model.pt", "newer")
     synchronize(writer, reader)
-    assert reader.read("out/1/model.pt") == "old"  # A script may load an older file by its name.
+    with (reader.directory / "out/1/model.pt").open():  # A script may load an older file by its name.
+        assert list((reader.directory / "out").iterdir())
     assert finish(writer, reader) == ""
     assert (max((reader.directory / "out").iterdir()) / "model.pt").read_text() == "old"
     with pytest.raises(StaleFileError, match=r"had added out/2/model\.pt"):

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+import itertools
 import posixpath
 import re
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from disttrain_contract.messages import FileWarning
 from disttrain_runtime.agent.bucket.cut import find_cut, has_one_writer
 from disttrain_runtime.agent.bucket.kinds import is_output
-from disttrain_runtime.checkpoint.remote.index import FileRead, Index, StoredFile
+from disttrain_runtime.checkpoint.remote.index import Index, StoredFile
 from disttrain_runtime.errors import StaleFileError
 from disttrain_runtime.instrumentation.saves.journal import get_kind
 
@@ -21,45 +22,69 @@ _RANK_LOCAL = re.compile(r".*/rng_state_\d+\.pth")
 """Each rank of a Trainer reads only its own such file, and only after a restart."""
 _SHARED_VOLUME = "use a ReadWriteMany volume (EFS, Filestore or Azure Files)"
 
-_Changes = dict[str, list[tuple[str, StoredFile]]]
-
 
 def check_reads(base: Index, indexes: Sequence[Index]) -> None:
     """Raise StaleFileError if a pod has read something else than it would have in a shared directory."""
-    changes: _Changes = defaultdict(list)
+    for reader, cause in itertools.chain(_find_outdated_copies(base, indexes), _find_outdated_listings(base, indexes)):
+        raise StaleFileError(
+            f"worker {reader.worker} {cause}, so the result would be wrong. Without a volume, pods do not see each "
+            f"other's files. Load the file on the rank that writes it and broadcast it, or {_SHARED_VOLUME}"
+        )
+
+
+def _find_outdated_copies(base: Index, indexes: Sequence[Index]) -> Iterator[tuple[Index, str]]:
+    writes = defaultdict(list)
+    links = defaultdict(list)
     for index in indexes:
         for name, file in index.files.items():
-            if file.key and is_output(name):
-                changes[get_kind(name)].append((name, file))
+            if file.key and file.first_version:
+                writes[name].append((index, file))
+            elif file.link and (old := base.files.get(name, file).link) not in ("", file.link):
+                links[posixpath.normpath(posixpath.join(posixpath.dirname(name), old))].append((name, file))
     conflicts = find_conflicts(indexes)
     for reader in indexes:
         for name, read in reader.reads.items():
-            for other, file in changes[get_kind(name)]:
-                if file.worker == reader.worker:
-                    continue
-                if other != name:
-                    is_stale = other not in base.files and _has_overlooked(reader, name, read, other, file)
-                    cause = f"chose {name} from a folder in which worker {file.worker} had added {other}"
-                else:
-                    # Pods that both write a file are at different versions until they have finished.
-                    is_different = name in conflicts if name in reader.files else file.sha256 != read.sha256
-                    is_stale = is_different and file.first_version < read.time + ORDER_TOLERANCE_NS
-                    cause = f"read its own copy of {name} after worker {file.worker} had changed that file"
-                if is_stale:
-                    raise StaleFileError(
-                        f"worker {reader.worker} {cause}, so the result would be wrong. Without a volume, pods do not "
-                        f"see each other's files. Load the file on the rank that writes it and broadcast it, or "
-                        f"{_SHARED_VOLUME}"
-                    )
+            if name not in reader.files:
+                changes = [(name, file) for _, file in writes[name] if file.sha256 != read.sha256]
+                changes += [link for path in (name, *_list_folders(name)) for link in links.get(path, ())]
+            else:  # A pod that reads its own version too may have written it for itself, as when each prepares data.
+                changes = [(name, f) for other, f in writes[name] if name in conflicts and name not in other.reads]
+            for changed, file in changes:
+                if file.worker != reader.worker and file.first_version < read.time + ORDER_TOLERANCE_NS:
+                    yield reader, f"read its own copy of {changed} after worker {file.worker} had changed that file"
 
 
-def _has_overlooked(reader: Index, name: str, read: FileRead, other: str, file: StoredFile) -> bool:
-    """Return whether a pod has listed a folder that lacked a new file, and then read a downloaded one of that kind."""
-    folder = posixpath.commonpath([name, other])
-    if name in reader.files or file.first_version >= read.listings.get(folder, 0) + ORDER_TOLERANCE_NS:
-        return False
-    entry = posixpath.join(folder, other.removeprefix(folder).lstrip("/").partition("/")[0])
-    return not any(f"{own}/".startswith(f"{entry}/") for own in reader.files)
+def _find_outdated_listings(base: Index, indexes: Sequence[Index]) -> Iterator[tuple[Index, str]]:
+    """Find the pods that have listed a folder that lacked a new file, and then read a downloaded one of that kind."""
+    added: dict[tuple[str, str], dict[str, tuple[str, StoredFile]]] = defaultdict(dict)
+    for index in indexes:
+        for name, file in index.files.items():
+            if file.key and name not in base.files and is_output(name):
+                folders = _list_folders(name)
+                for entry, folder in zip((name, *folders), folders, strict=False):
+                    added[get_kind(name), folder][entry] = name, file
+    downloaded = _list_paths(base.files) if added else set()
+    for reader in indexes:
+        latest = {
+            (get_kind(name), folder): (listed, name)
+            for name, read in reader.reads.items()
+            for folder, listed in (read.listings.items() if name in base.files and name not in reader.files else ())
+        }
+        own = _list_paths(reader.files) if latest else set()
+        for key, (listed, name) in latest.items():
+            for entry, (other, file) in added.get(key, {}).items():
+                if entry not in downloaded and entry not in own and file.first_version < listed + ORDER_TOLERANCE_NS:
+                    yield reader, f"chose {name} from a folder in which worker {file.worker} had added {other}"
+
+
+def _list_paths(files: Mapping[str, StoredFile]) -> set[str]:
+    return {path for name in files for path in (name, *_list_folders(name))}
+
+
+def _list_folders(name: str) -> list[str]:
+    """Return the folders of a file from the innermost to the job's directory, which is the empty string."""
+    parts = name.split("/")
+    return ["/".join(parts[:length]) for length in reversed(range(len(parts)))]
 
 
 def find_conflicts(indexes: Sequence[Index]) -> set[str]:

@@ -14,7 +14,7 @@ from dataclasses import replace
 
 from disttrain_runtime.agent.bucket.kinds import is_output
 from disttrain_runtime.checkpoint.remote.index import Index, StoredFile, merge_indexes
-from disttrain_runtime.instrumentation.saves.journal import get_kind
+from disttrain_runtime.instrumentation.saves.journal import get_kind, is_state
 
 MAX_CLOCK_SKEW_NS = 250_000_000
 """How far the clocks of two nodes may differ."""
@@ -47,8 +47,11 @@ def choose_files(base: Index, indexes: Sequence[Index]) -> tuple[Mapping[str, St
     newest = merge_indexes([base, *indexes]).files
     positions = find_cut(indexes, base.workers)
     files = merge_indexes([base, *map(_roll_back, indexes, positions)]).files
-    if has_one_writer([base, *indexes]) and _list_kinds(newest) <= _list_kinds(files):
-        return newest, {}  # No other pod had a part in the earlier saves of this kind.
+    if has_one_writer([base, *indexes]):  # No other pod had a part in the earlier saves of the same kinds.
+        known = set(map(get_kind, files))
+        new = {name for name, file in newest.items() if file.key and is_output(name) and get_kind(name) not in known}
+        if not any(map(is_state, new)):
+            files = {name: file for name, file in newest.items() if name not in new}
     return files, {name: file for name, file in newest.items() if not file.is_deleted and file != files.get(name)}
 
 
@@ -62,7 +65,3 @@ def _roll_back(index: Index, position: int) -> Index:
     for snapshot in reversed(index.snapshots[position + 1 :]):
         files.update(snapshot.replaced)
     return replace(index, files={name: file for name, file in files.items() if file.version})
-
-
-def _list_kinds(files: Mapping[str, StoredFile]) -> set[str]:
-    return {get_kind(name) for name, file in files.items() if is_output(name) and not file.is_deleted}

@@ -76,7 +76,7 @@ class FileSync:
         self._is_closing = False
         self._is_result = False
         self._has_uploaded_all = threading.Event()
-        self._heartbeat = threading.Thread(target=self._send_exit_heartbeats, name="exit-heartbeat", daemon=True)
+        self._heartbeat: threading.Thread | None = None
         self.ready_incarnation = 0
         self.failure: Failure | None = None
         self.warning: FileWarning | None = None
@@ -110,7 +110,9 @@ class FileSync:
 
     def announce_exit(self) -> None:
         """Make the next incarnation wait for the last upload of this pod."""
-        if self._heartbeat.ident is None and not self._has_uploaded_all.is_set():
+        if self._is_member and not self.is_closed and not (self._heartbeat and self._heartbeat.is_alive()):
+            self._has_uploaded_all.clear()
+            self._heartbeat = threading.Thread(target=self._send_exit_heartbeats, name="exit-heartbeat", daemon=True)
             self._heartbeat.start()
 
     def close(self, *, is_result: bool) -> None:
@@ -134,16 +136,15 @@ class FileSync:
             is_outage = isinstance(error, StoreError) and error.reason in OUTAGES
             is_patient = is_outage or time.monotonic() < self._retry_until
             failed_attempts = failed_attempts + 1 if error is not None and not is_patient else 0
-            is_awaited = request is not None and self.ready_incarnation < request.incarnation
-            if error is None or isinstance(error, WorkerError) or failed_attempts >= _ATTEMPTS:
-                if is_last:
-                    if error is not None or request is self._joined or not self._is_result:
-                        self._finish(error)
-                elif error is not None and request is not None and request is self._request and is_awaited:
-                    self.failure = _to_failure(error, "training was not started")
-                    self.ready_incarnation = request.incarnation
-                elif isinstance(error, StaleFileError) and request is self._request:
-                    self.failure = _to_failure(error, "")
+            is_decided = error is None or isinstance(error, WorkerError) or failed_attempts >= _ATTEMPTS
+            is_current = request is self._request and self._is_member
+            prevents_training = is_current and (request is not self._joined or isinstance(error, StaleFileError))
+            if is_decided and is_last:
+                if error is not None or request is self._joined or not self._is_result:
+                    self._finish(error)
+            elif is_decided and error is not None and request is not None and prevents_training:
+                self.failure = _to_failure(error, "training was not started")
+                self.ready_incarnation = request.incarnation
             self._on_change()
             pause = UPLOAD_SECONDS - time.time() % UPLOAD_SECONDS  # noqa: TID251 - other pods have this clock too
             self._wake.wait(pause if error is None else RETRY_SECONDS)
@@ -159,9 +160,8 @@ class FileSync:
                     return None
             if is_last:
                 self._upload(is_final=True)
-            elif not self._is_member and self._joined is not None:
-                self._upload(is_final=True)
-                self._joined = None
+            elif not self._is_member:
+                self._leave()
             elif request is not None and request is self._joined:
                 self._upload_between_saves()
             if request is self._joined and request is not None and (self._is_result if is_last else self._is_member):
@@ -193,6 +193,7 @@ class FileSync:
             self.problem = None
             with suppress(FencedError):  # The group has gone on without this pod.
                 self._upload(is_final=True)
+            self._has_uploaded_all.set()  # The pod was about to leave, but is a member again.
             files.announce_ready()
             self._announced = request
         if request.group_rank == 0 and not files.has_base():
@@ -210,6 +211,14 @@ class FileSync:
             with suppress(StoreError):
                 files.delete_leftovers()
             self._check_files(request, is_last=False)
+
+    def _leave(self) -> None:
+        has_files, self._joined = self._joined is not None, None
+        try:
+            if has_files:
+                self._upload(is_final=True)
+        finally:
+            self._has_uploaded_all.set()
 
     def _check_files(self, request: JoinRequest, *, is_last: bool) -> None:
         """Compare the files of all pods. The first worker does it while they run, and each pod when it has finished."""
@@ -252,8 +261,9 @@ class FileSync:
             self._has_uploaded_all.wait(EXIT_HEARTBEAT_SECONDS)
 
     def _finish(self, error: Exception | None) -> None:
+        self._is_member = False
         self._has_uploaded_all.set()
-        if self._heartbeat.is_alive():
+        if self._heartbeat is not None:
             self._heartbeat.join()
         self.failure = _to_failure(error, "the program finished, but its files were not stored") if error else None
         self.is_closed = True

@@ -112,6 +112,7 @@ class PodFiles:
         self._signatures = {name: read_signature(s) for name, s in self._scan().items() if not kinds.is_pod_log(name)}
         """The files as they were when they were last uploaded or downloaded."""
         self._source = frozenset(self._signatures)
+        self._source_digests: dict[str, str] = {}
         self._stored: dict[str, StoredFile] = {}
         self._changes: dict[str, StoredFile] = {}
         self._snapshots = [Snapshot()]
@@ -375,11 +376,13 @@ class PodFiles:
         old = self._stored.get(name, StoredFile())
         own = self._changes.get(name)
         version = max(file.version, old.version + 1, self._base.files.get(name, old).version + 1)
+        first = min(version, self._reads.pop_write_time(name) or version)
+        is_same = file.is_deleted or (file.key and file.sha256 == old.sha256)
         self._stored[name] = self._changes[name] = replace(
             file,
             version=version,
             downloaded_version=own.downloaded_version if own else old.version,
-            first_version=(own.first_version if own else 0) or version * bool(file.key),
+            first_version=(own.first_version if own else 0) or (0 if is_same else first),
             worker=self._worker,
         )
         if file.is_deleted and name not in self._base.files and name not in self._source:
@@ -388,11 +391,22 @@ class PodFiles:
             self._obsolete.add(old.key)
 
     def _describe_reads(self, reads: Mapping[str, Read]) -> dict[str, FileRead]:
-        names = [name for name in reads if name in self._stored and kinds.is_output(name)][-MAX_READS:]
+        names = (name for name in reads if name in self._stored or (name in self._source and not name.endswith(".py")))
         return {
-            name: FileRead(time=reads[name][0], sha256=self._stored[name].sha256, listings=reads[name][1])
-            for name in names
+            name: FileRead(time=reads[name][0], sha256=self._read_digest(name), listings=reads[name][1])
+            for name in list(filter(kinds.is_output, names))[-MAX_READS:]
         }
+
+    def _read_digest(self, name: str) -> str:
+        if name in self._stored:
+            return self._stored[name].sha256
+        if name not in self._source_digests:
+            digest = hashlib.sha256()
+            with suppress(OSError), self._open(name) as file:
+                while chunk := file.read(CHUNK):
+                    digest.update(chunk)
+            self._source_digests[name] = digest.hexdigest()
+        return self._source_digests[name]
 
     def _commit(self, store: Store, generation: Generation, index: Index) -> None:
         if index == self._committed and not index.is_final:

@@ -45,7 +45,7 @@ class StoredFile:
     downloaded_version: int = 0
     """The last version of another pod that the writer had."""
     first_version: int = 0
-    """The writer's first version since all pods last had the same files."""
+    """When the writer first gave it other contents in this incarnation, or 0 if it has not."""
     worker: int = 0
     """The group rank of the writer."""
 
