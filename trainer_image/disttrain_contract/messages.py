@@ -196,8 +196,30 @@ class FileWarning:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Training:
+    """Identifies a part of a command that counts its steps from 0: a script's own loop, or a `train()` or `fit()` call.
+
+    A restarted command may skip finished parts or change its arguments, so neither `key` nor `position` is enough.
+    """
+
+    script: str
+    """The file name of the script."""
+    key: str
+    """The number of the call's checkpoint directory, or else a hash of the script's arguments."""
+    launcher: int = 0
+    """The number of launchers that the command had completed. The agent sets it."""
+    index: int = 0
+    """The number of trainings since that launcher or the command began. The agent sets it."""
+
+    @property
+    def position(self) -> tuple[int, int]:
+        """Its place in the order of the command."""
+        return self.launcher, self.index
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Restore:
-    """The state from which an incarnation started."""
+    """The state from which an incarnation, or the latest training of its command, started."""
 
     step: int
     source: str
@@ -222,6 +244,8 @@ class Restore:
     """Whether the call had finished, and the state of a later one is in memory."""
     survivor_incarnation: int = 0
     """If a survivor of this job wrote the checkpoint without its group, the incarnation of that group. Otherwise 0."""
+    training: Training | None = None
+    """None for a task."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -623,7 +647,9 @@ def truncate_report(report: Report) -> Report:
             name: getattr(restore, name)[:MAX_TEXT]
             for name in ("source", "digest", "kept", "inherited_path", "archive_path")
         }
-        restore = replace(restore, skipped=skipped, **texts)
+        training = restore.training
+        training = training and replace(training, script=training.script[:MAX_DIGEST], key=training.key[:MAX_DIGEST])
+        restore = replace(restore, skipped=skipped, training=training, **texts)
     if failure is not None:
         texts = {"message": failure.message[:MAX_TEXT], "traceback": failure.traceback[-MAX_TRACEBACK:]}
         failure = replace(failure, stall=_truncate_stall(failure.stall), **texts)

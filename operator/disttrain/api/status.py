@@ -265,6 +265,15 @@ class RecoveryChecksStatus(ApiModel):
     )
 
 
+class TrainingStatus(ApiModel):
+    """A part of a command that counts its steps from 0, such as one of several scripts or `fit()` calls."""
+
+    script: Text | None = Field(None, description="The file name of the script.")
+    key: Text | None = Field(None, description="Tells the training from the others of the same script.")
+    launcher: int | None = Field(None, description="The number of launchers that the command had completed.")
+    index: int | None = Field(None, description="The number of trainings since that launcher or the command began.")
+
+
 class RecoveryStatus(ApiModel):
     """The job's failure history."""
 
@@ -279,6 +288,9 @@ class RecoveryStatus(ApiModel):
     checks: RecoveryChecksStatus | None = Field(None, description="What was verified after recoveries and resumes.")
     joins_survivors: bool | None = Field(
         None, description="True if surviving ranks of a command waited with their state for the current incarnation."
+    )
+    training: TrainingStatus | None = Field(
+        None, description="The furthest training that a command has reached. Only this one can lose steps in a restart."
     )
     startup_seconds: float | None = Field(
         None, description="Time that a command took to reach its first step. The default recovery timeout uses it."

@@ -61,6 +61,8 @@ def _is_script_recomputing(spec: Spec, status: Status, last: Recovery) -> bool:
     """Return whether an observed script, whose recovery ends with its first step, is still repeating lost steps."""
     if program.is_managed(spec, status) or not last.lost_steps or status.progress is None:
         return False
+    if status.goodput.current is TimeBucket.PRODUCTIVE:
+        return False  # The low step is that of the command's next training.
     return status.incarnation == last.incarnation + 1 and status.progress.step <= (last.step or 0)
 
 

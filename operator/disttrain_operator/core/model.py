@@ -18,7 +18,15 @@ from types import MappingProxyType
 
 from disttrain_contract.env import RunConfig
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import Checkpoint, Instrumentation, Progress, RecoveryMode, Report, SourceVersion
+from disttrain_contract.messages import (
+    Checkpoint,
+    Instrumentation,
+    Progress,
+    RecoveryMode,
+    Report,
+    SourceVersion,
+    Training,
+)
 from disttrain_operator.core.conditions import Condition
 from disttrain_operator.core.scheduling import Amounts
 from disttrain_operator.core.template import PodTemplate
@@ -394,6 +402,8 @@ class Status:
     """The job's copy of the runtime in `spec.runtimeRef`."""
     joins_survivors: bool = False
     """Whether this incarnation continues with the state of surviving ranks. See `survivors`."""
+    training: Training | None = None
+    """The furthest training in which a command has made a step, and so the one that a restart has to continue."""
     startup_seconds: float | None = None
     """How long the program took from its start to its first step, when that was last measured."""
     recoveries: int = 0

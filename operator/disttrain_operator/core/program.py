@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import PurePosixPath
 
-from disttrain_contract.messages import Checkpoint, Instrumentation, RecoveryMode, Report, Restore
+from disttrain_contract.messages import Checkpoint, Instrumentation, RecoveryMode, Report, Restore, Training
 from disttrain_contract.paths import parse_call_number
 from disttrain_operator.core.conditions import ConditionType, is_true
 from disttrain_operator.core.model import Spec, Status
@@ -79,6 +79,28 @@ def get_call(checkpoint: Checkpoint | None) -> int:
 def is_earlier_call(restore: Restore, status: Status) -> bool:
     """Return whether a restarted script is passing a training call before the one that it was interrupted in."""
     return restore.is_earlier_call or 0 < restore.call < get_call(status.checkpoint)
+
+
+def precedes_training(restore: Restore, status: Status) -> bool:
+    """Return whether a restarted command is passing a training before the one that it was interrupted in."""
+    return is_earlier_call(restore, status) or _compare_training(restore, status.training) < 0
+
+
+def begins_next_training(restore: Restore, status: Status) -> bool:
+    """Return whether a command starts a training that it had not reached before, which loses no steps."""
+    return restore.source == "none" and _compare_training(restore, status.training) > 0
+
+
+def _compare_training(restore: Restore, reached: Training | None) -> int:
+    """Return -1, 0 or 1 if the restore belongs to an earlier training than `reached`, to the same or to a later one."""
+    training = restore.training
+    if training is None or reached is None:
+        return 0
+    # A command that skips finished trainings and also names a checkpoint changes both the key and the position.
+    is_same = training.key == reached.key or training.position == reached.position or restore.source == "script"
+    if is_same and training.script == reached.script:
+        return 0
+    return -1 if training.position < reached.position else 1
 
 
 def expects_survivor_checkpoint(status: Status) -> bool:

@@ -53,9 +53,13 @@ def apply_reports(snapshot: JobSnapshot, now: datetime) -> Status:
     status = replace(status, inherited_step=_get_inherited_step(status, restores))
     status = replace(status, inherited_path=_get_inherited_path(status, restores))
     status = _track_startup(snapshot, status, now)
-    status = _track_resize(status, restore, reported)
-    recovery = _track_recovery(snapshot, status, restore, reported, now)
-    return replace(status, last_recovery=recovery, charges=budget.refill(job.spec, status, now))
+    start = find_restore(snapshot)
+    if start is None or not program.precedes_training(start, status):
+        status = _track_resize(status, restore, reported)
+        status = replace(status, last_recovery=_track_recovery(snapshot, status, restore, reported, now))
+        if start is not None and reported is not None:  # Until then, `status.progress` is that of the previous one.
+            status = replace(status, training=start.training)
+    return replace(status, charges=budget.refill(job.spec, status, now))
 
 
 def has_run(status: Status) -> bool:
@@ -196,7 +200,7 @@ def _track_resize(status: Status, restore: Restore | None, reported: Progress | 
         return status
     if restore is None:  # A restore is reported before the first step, so the lost steps stay unknown.
         return replace(status, resized_at_step=None) if reported is not None else status
-    lost = step - restore.step
+    lost = 0 if program.begins_next_training(restore, status) else step - restore.step
     caught_up = lost <= 0 or _has_passed(reported, step)
     return replace(
         status, lost_steps=lost if lost > 0 else status.lost_steps, resized_at_step=None if caught_up else step
@@ -214,8 +218,6 @@ def _track_recovery(
     last = status.last_recovery
     spec = snapshot.job.spec
     if last is None or last.incarnation >= status.incarnation or last.recover_seconds is not None:
-        return last
-    if restore is not None and program.is_earlier_call(restore, status):
         return last
     if last.restored_step is None and restore is not None:
         # A lost pod reports no step, and the last progress may be seconds old.
@@ -258,6 +260,8 @@ def _apply_restore(spec: Spec, status: Status, last: Recovery, restore: Restore)
     saved = status.checkpoint
     if saved is not None and restore.call > program.get_call(saved) > 0 and saved.step == last.step:
         return replace(last, restored_step=saved.step, source="volume", lost_steps=0)  # It failed between two calls.
+    if program.begins_next_training(restore, status):
+        last = replace(last, step=0)  # The reported step was the last one of the previous training.
     # A script that resumed from an unknown step counted its steps from there, so the failure's step is too low.
     is_comparable = program.is_managed(spec, status) or restore.step <= (last.step or 0)
     lost = max(0, (last.step or 0) - restore.step) if is_comparable else None

@@ -19,8 +19,8 @@ def check_restore(incarnation: int, restore: Restore, recorded: Checkpoint | Non
     """
     if recorded is not None and recorded.incarnation >= incarnation:
         return None
-    if restore.call and restore.call != program.get_call(recorded):
-        recorded = None  # Another `train()` or `fit()` call of the script wrote it.
+    if restore.call != program.get_call(recorded):
+        recorded = None  # Another training of the command wrote it.
     resumed = f"incarnation {incarnation} resumed from step {restore.step}"
     if restore.source == "remote":
         resumed += ", fetched from checkpoint.remote"

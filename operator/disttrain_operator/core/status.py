@@ -553,6 +553,8 @@ def _update_restart_outcome(snapshot: JobSnapshot, status: Status, now: datetime
     current = find(status.conditions, kind)
     if restore is None or not is_true(status.conditions, ConditionType.RUNNING):
         return status
+    if program.precedes_training(restore, status) or program.begins_next_training(restore, snapshot.job.status):
+        return status
     is_undecided = current is not None and current.reason in ("Restarted", "Recovered")
     lost_in_failure = last.lost_steps if is_undecided and last is not None and last.source == "none" else None
     if restore.source == "none" and (lost := snapshot.job.status.resized_at_step or lost_in_failure):

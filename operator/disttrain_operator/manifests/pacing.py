@@ -66,6 +66,7 @@ def _strip_volatile_fields(status: Status) -> Status:
     return replace(
         stripped,
         image=None,
+        training=None,
         is_uploaded=None,
         source=None,
         inherited_path=None,

@@ -12,7 +12,7 @@ from datetime import datetime
 from types import MappingProxyType
 from typing import Any
 
-from disttrain_contract.messages import MAX_METRICS, Checkpoint, EarlyTermination, Instrumentation, Progress
+from disttrain_contract.messages import MAX_METRICS, Checkpoint, EarlyTermination, Instrumentation, Progress, Training
 from disttrain_operator.core.conditions import Condition, Conditions, ConditionType
 from disttrain_operator.core.model import (
     GangStatus,
@@ -122,6 +122,7 @@ _LAYOUTS: Layouts = {
         "charged_step": Field(parent="recovery", write=int),  # Dropping a huge step would refill the budget.
         "checks": _IN_RECOVERY,
         "joins_survivors": _IN_RECOVERY,
+        "training": _IN_RECOVERY,
         "startup_seconds": _IN_RECOVERY,
         "without_progress": _IN_RECOVERY,
         "node_failures": _IN_RECOVERY,
@@ -142,6 +143,7 @@ _LAYOUTS: Layouts = {
         **dict.fromkeys(("straggler", "unchanged_since", "parameters_changed", "evaluated"), None),
     },
     Instrumentation: {"not_recoverable": None},
+    Training: {"script": _MAY_BE_EMPTY, "key": _MAY_BE_EMPTY},
     EarlyTermination: {"message": _MAY_BE_EMPTY},
     Checkpoint: {
         "path": _MAY_BE_EMPTY,

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import shlex
 from pathlib import Path
 
 import pytest
 
-from tests.support.harness.local_run import LocalRun, find_condition, reference_digests, with_fault
+from tests.support.harness.local_run import ONE_POD, LocalRun, find_condition, reference_digests, with_fault
 
 pytestmark = pytest.mark.torch
 
@@ -35,6 +36,25 @@ def test_script_that_starts_over_is_not_called_recovered(tmp_path: Path) -> None
     assert find_condition(job, "Restarting")["reason"] == "StartedOver"
     assert list_warnings(run) == ["Signal", "StartedOver"]
     assert "started over from step 0" in run.log and "recovered" not in run.log.lower()
+
+
+@pytest.mark.more
+def test_repeated_tuner_does_not_count_as_starting_over(tmp_path: Path) -> None:
+    command = with_fault("kill", 1, 70, "lightning_tuner.py")
+    with LocalRun(tmp_path, command, env={"STEP_SECONDS": "0.03"}, **ONE_POD) as run:
+        last = run.wait()["status"]["recovery"]["last"]
+    assert (last["method"], last["lostSteps"], list_warnings(run)) == ("Memory", 0, ["Signal"])
+
+
+@pytest.mark.more
+@pytest.mark.parametrize(("options", "warnings"), [(["--resume"], []), ([], ["StartedOver"])])
+def test_only_the_interrupted_script_can_start_over(tmp_path: Path, options: list[str], warnings: list[str]) -> None:
+    """The line runs again from the top, because it has no launcher."""
+    first = with_fault("none", 0, 0, "ddp_loop.py", "--output-dir", str(tmp_path / "first"))
+    line = f"{shlex.join(first)} && {shlex.join(with_fault('kill', 1, 35, 'ddp_loop.py', *options))}"
+    with LocalRun(tmp_path, ["sh", "-c", line], env={"STEP_SECONDS": "0.03"}, **ONE_POD) as run:
+        last = run.wait()["status"]["recovery"]["last"]
+    assert (last["source"], list_warnings(run)[1:]) == ("script" if options else "none", warnings)
 
 
 @pytest.mark.more

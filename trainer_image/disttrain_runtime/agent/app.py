@@ -43,6 +43,7 @@ from disttrain_contract.messages import (
     Reconfigure,
     RecoveryMode,
     Report,
+    Restore,
     SourceVersion,
 )
 from disttrain_contract.topology import master_port
@@ -65,7 +66,7 @@ from disttrain_runtime.agent.output import PodOutput, log_failure
 from disttrain_runtime.agent.preflight import PreflightRunner
 from disttrain_runtime.agent.rank_process import RankListener, RankProcess
 from disttrain_runtime.agent.rank_starter import RankStarter, create_fork_server
-from disttrain_runtime.agent.reports import RankReports, apply_opt_out, build_report
+from disttrain_runtime.agent.reports import RankReports, apply_opt_out, build_report, number_training
 from disttrain_runtime.agent.shard_memory import ShardMemory
 from disttrain_runtime.agent.spares import SparePool
 from disttrain_runtime.agent.supervisor import Supervisor
@@ -533,8 +534,7 @@ class App:
         reports = self._rank_reports
         if isinstance(body, Progress | LoggedMetrics) and spec.local_rank in self._agent.kept:
             return  # It belongs to the previous group.
-        if isinstance(body, Instrumentation):
-            body = apply_opt_out(body, self._command.program.worker.run)
+        body = self._complete_message(body)
         self._rank_reports = reports.with_message(spec.local_rank, body)
         if isinstance(body, Progress):
             self._rank_reports = self._rank_reports.with_speed(reports.progress, self._loop.time())
@@ -551,6 +551,12 @@ class App:
         # The first step of a group is urgent, because it marks the end of a recovery.
         self._notify_operator(urgent=reports.progress is None or event not in (RankEvent.PROGRESS, RankEvent.METRICS))
         self._record_history(spec, body)
+
+    def _complete_message(self, body: RankBody) -> RankBody:
+        """Add to a rank's message what only the agent knows about the command."""
+        if isinstance(body, Restore) and (launch := self._command.state) is not None:
+            return number_training(body, self._rank_reports.restore, launch.completed)
+        return apply_opt_out(body, self._command.program.worker.run) if isinstance(body, Instrumentation) else body
 
     def _record_history(self, spec: RankSpec, body: RankBody) -> None:
         if self._file_sync is None or spec.rank == spec.local_rank:  # Another pod's copy would replace the history.

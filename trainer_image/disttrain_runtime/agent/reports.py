@@ -66,8 +66,8 @@ class RankReports:
                 return replace(self, checkpoint_problem=body)
             case RemoteCopy():
                 return replace(self, remote_copy=body)
-            case Restore() if self.restore is not None and body.call != self.restore.call:
-                return replace(self, restore=body, progress=None)  # Each training call counts its steps from 0.
+            case Restore() if self.restore is not None and body.training != self.restore.training:
+                return replace(self, restore=body, progress=None)  # Each training counts its steps from 0.
             case Restore():
                 return replace(self, restore=body)
             case RecoveryReport():
@@ -124,6 +124,15 @@ class RankReports:
     def step(self) -> int | None:
         """The last reported step."""
         return self.progress.step if self.progress else None
+
+
+def number_training(restore: Restore, previous: Restore | None, launcher: int) -> Restore:
+    """Return a restore with the position of its training, given the incarnation's previous one."""
+    if restore.training is None:
+        return restore
+    before = previous.training if previous is not None else None
+    index = before.index + 1 if before is not None and before.launcher == launcher else 0
+    return replace(restore, training=replace(restore.training, launcher=launcher, index=index))
 
 
 def _keep_findings(earlier: RecoveryReport | None, report: RecoveryReport) -> RecoveryReport:

@@ -229,7 +229,7 @@ class CheckpointManager(ABC):
             start = StartingPoint(step=own_step)
             message = replace(message, step=own_step, source="script", digest="")
             self._store.last_save = StepTime(own_step, self._clock())
-        self._reporter.report_restore(replace(message, is_earlier_call=has_later_call and start.is_finished))
+        self._report_restore(replace(message, is_earlier_call=has_later_call and start.is_finished))
         return start
 
     @abstractmethod
@@ -264,7 +264,10 @@ class CheckpointManager(ABC):
         if schedule is not None:
             self._store.last_save = StepTime(schedule[0], self._clock() - schedule[1])
         call = paths.parse_call_number(self.call_name)
-        self._reporter.report_restore(Restore(step=step, source=source, call=call))
+        self._report_restore(Restore(step=step, source=source, call=call))
+
+    def _report_restore(self, restore: Restore) -> None:
+        self._reporter.report_restore(restore)
 
     def _claim(self, fence: Fence, step: int) -> None:
         """Fence older incarnations, in the background thread. If the volume fails, the next save reports that."""

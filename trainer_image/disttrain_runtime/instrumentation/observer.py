@@ -36,6 +36,7 @@ from disttrain_runtime.instrumentation.saves.recorder import RECORDER
 from disttrain_runtime.instrumentation.steps import PartialUpdates, StepCounter
 from disttrain_runtime.rank.connection import AgentConnection, connect, get_connection
 from disttrain_runtime.rank.features import guarded
+from disttrain_runtime.rank.identity import identify_training
 from disttrain_runtime.torch_compat.compiler import disable_dynamo
 from disttrain_runtime.torch_compat.optimizers import INIT_OPTIMIZER_STATE
 
@@ -164,7 +165,7 @@ class ScriptObserver:
         first = next((parameter for group in optimizer.param_groups for parameter in group["params"]), None)
         is_continued = entry.parts.continues_update(id(first), map(id, optimizer.state))
         begins_step = not is_continued and self._counter.begins_step(entry.number)
-        if begins_step and self.owns_saves():
+        if begins_step and (self.owns_saves() or RECORDER.is_saving):  # A framework's step also ends the last save.
             if RECORDER.is_saving and self._can_check():
                 weights.wait_for_gpus([optimizer])  # Only a completed step shows that the other ranks have saved.
             RECORDER.end_step()
@@ -262,7 +263,7 @@ class ScriptObserver:
         self._begin_recording(restore.step if self._is_step_absolute else None)
         if self._is_reporter():
             restore = replace(restore, skipped=repair.describe_repairs(), kept=RECORDER.describe_later_saves() or "")
-            self.connection.reporter.report_observation(restore)
+            self.connection.reporter.report_observation(replace(restore, training=identify_training(sys.argv)))
 
     def _check_periodically(self) -> None:
         self._check_at = math.inf  # It stays so if the check fails.

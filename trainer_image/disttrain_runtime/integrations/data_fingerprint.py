@@ -20,7 +20,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, DistributedSampler
 
-from disttrain_runtime.checkpoint.framework.calls import remove_times
+from disttrain_runtime.rank.identity import remove_times
 from disttrain_runtime.recovery.rank_state import to_bytes
 
 _MAX_OBJECTS = 20_000

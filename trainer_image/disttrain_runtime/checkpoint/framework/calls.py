@@ -10,16 +10,13 @@ from __future__ import annotations
 import hashlib
 import itertools
 import json
-import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass
 
 from disttrain_contract.decode import build, parse_object
 from disttrain_contract.paths import CALL_PREFIX
+from disttrain_runtime.rank.identity import join_stable_arguments
 from disttrain_runtime.serialization.digests import summarize_names
-
-_RANK_ARGUMENT = re.compile(r"--(local|node|machine)[-_]rank[= ]\d+")
-_TIME = re.compile(r"\d{8,}([-_T]?\d+)*|\d+([-_:T]\d\d+){2,}|\d\d:\d\d")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -92,14 +89,9 @@ def describe_other_call(record: CallRecord, call: CallRecord) -> str:
     return f"it belongs to {'a finished' if record.is_finished else 'another'} training call, which differs in {names}"
 
 
-def remove_times(text: str) -> str:
-    """Return the text without its dates and times."""
-    return _TIME.sub("", text)
-
-
 def hash_without_times(arguments: Sequence[str]) -> str:
     """Return a hash of a script's arguments without their dates, times and ranks, which may change in a restart."""
-    return hash_description(remove_times(_RANK_ARGUMENT.sub("", " ".join(arguments))))
+    return hash_description(join_stable_arguments(arguments))
 
 
 def find_used_directories(first_call: CallRecord, records: Mapping[str, CallRecord]) -> frozenset[str]:

@@ -49,6 +49,7 @@ from disttrain_runtime.checkpoint.search import truncate_reasons
 from disttrain_runtime.checkpoint.volume import WRITING, Volume
 from disttrain_runtime.config import WorkerConfig
 from disttrain_runtime.errors import EntrypointError
+from disttrain_runtime.rank.identity import identify_training
 from disttrain_runtime.rank.reporting import Reporter
 from disttrain_runtime.serialization.digests import summarize_names
 from disttrain_runtime.system.durable import replace_file, sync_directory, write_file
@@ -139,6 +140,10 @@ class FrameworkCheckpoints(CheckpointManager):
             replace_file(volume.checkpoints / CALL_RECORD, encode_call(record))
             volume.sweep()
         return start, replace(message, skipped=truncate_reasons(skipped), call=paths.parse_call_number(volume.call))
+
+    @override
+    def _report_restore(self, restore: Restore) -> None:
+        super()._report_restore(replace(restore, training=identify_training(sys.argv, restore.call)))
 
     @override
     def _describe_checkpoint(self, manifest: Manifest, *, is_finished: bool) -> Callable[[Path], Manifest]:
