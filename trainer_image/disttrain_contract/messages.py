@@ -45,6 +45,8 @@ MAX_LOSSES = 8
 """Limit on the entries of `Instrumentation.not_recoverable`. All of them fit into the message of a condition."""
 MAX_LOSS = 500
 """Length limit for such an entry, which ends with a fix."""
+MAX_STALLS = 4
+"""Limit on the stalls of an `Activity`, which keeps the newest."""
 
 HEARTBEAT_SECONDS = 2.0
 LEASE_SECONDS = 6.0
@@ -392,6 +394,28 @@ class SourceVersion:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Interval:
+    """A period within an `Activity`. It has no end while it lasts."""
+
+    start: float
+    end: float | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Activity:
+    """When a pod trained, in seconds since the start of its ranks. A change of these times alone causes no report."""
+
+    seconds: float
+    """The time of the report."""
+    first_step: float | None = None
+    """When the latest training first reported its progress."""
+    last_step: float | None = None
+    """When a rank last completed a step. None if a further step would not cause a new report."""
+    stalls: tuple[Interval, ...] = ()
+    """The periods in which the ranks of a script were stalled."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Report:
     """The complete current state of one pod, sent by its agent to the operator."""
 
@@ -408,6 +432,8 @@ class Report:
     file_warning: FileWarning | None = None
     previous_step: int = 0
     """The last step that a rank of the pod completed in the previous incarnation, or 0 if that is unknown."""
+    activity: Activity | None = None
+    """None until the ranks of this incarnation are started."""
     restore: Restore | None = None
     recovery: RecoveryReport | None = None
     failure: Failure | None = None
@@ -661,6 +687,7 @@ def truncate_report(report: Report) -> Report:
         remote_copy=copy,
         file_warning=warning,
         uploaded_digest=report.uploaded_digest[:100],
+        activity=report.activity and replace(report.activity, stalls=report.activity.stalls[-MAX_STALLS:]),
         restore=restore,
         recovery=_truncate_recovery(report.recovery, MAX_FINDINGS),
         failure=failure,
@@ -746,6 +773,7 @@ def _shrink_report(report: Report) -> Iterator[Report]:
         incarnation=report.incarnation,
         state=report.state,
         processes=report.processes,
+        activity=report.activity and replace(report.activity, stalls=()),
         recovery=reduced.recovery,
         failure=reduced.failure,
         non_finite=report.non_finite if reduced.failure is None else None,

@@ -209,7 +209,7 @@ class RecoveryEvent(ApiModel):
     node: str | None = Field(None, description="The node on which the pod ran.")
     exit_code: int | None = Field(None, description="Exit code of the rank.")
     traceback: Text | None = Field(None, description="The last part of the rank's traceback.")
-    failed_at: Time | None = Field(None, description="When the operator learned of the failure.")
+    failed_at: Time | None = Field(None, description="When the failure happened.")
     step: int | None = Field(None, description="The last step reported before the failure.")
     restored_step: int | None = Field(None, description="The step from which training continued.")
     source: str | None = Field(
@@ -327,6 +327,7 @@ class Goodput(ApiModel):
 
     current: str | None = Field(None, description="The category to which time is currently attributed.")
     since: Time | None = Field(None, description="When the current category began.")
+    last_step_time: Time | None = Field(None, description="When the step in status.progress was completed.")
     ratio: float | None = Field(
         None, description="Productive time divided by all time that was not suspended. Set once the job has finished."
     )
@@ -341,9 +342,10 @@ class Goodput(ApiModel):
         None, description="Time spent on new steps. For a program that reports no steps, all time while it runs."
     )
     checkpoint_stall_seconds: float | None = Field(None, description="Time for which checkpoints blocked training.")
-    stalled_seconds: float | None = Field(None, description="Time during which the Stuck condition applied.")
+    stalled_seconds: float | None = Field(None, description="Time in which a script was stalled.")
     detecting_seconds: float | None = Field(
-        None, description="Time between failures and their detection by the operator."
+        None,
+        description="Time from the last step before a failure, or from the end, until the operator responded.",
     )
     recovering_seconds: float | None = Field(
         None, description="Time from detection until the state is restored and training continues."

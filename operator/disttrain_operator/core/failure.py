@@ -60,6 +60,8 @@ class MemberFailure:
     """The time since the agent or the kubelet reported the failure."""
     silent_seconds: float = 0.0
     """How long a lost pod had been silent."""
+    unobserved_seconds: float = 0.0
+    """For how long the group has stood still, if that began before this operator process was watching."""
     stall: Stall | None = None
     node_at_fault: bool = False
     """See `Pod.node_at_fault`."""
@@ -87,7 +89,7 @@ class MemberFailure:
     def age_seconds(self) -> float:
         """The time since the failure began, including the silence or stall that preceded its detection."""
         stalled = self.stall.seconds if self.stall is not None else 0.0
-        return max(self.seconds_ago, 0.0) + self.silent_seconds + stalled
+        return max(max(self.seconds_ago, 0.0) + self.silent_seconds + stalled, self.unobserved_seconds)
 
     @property
     def is_node_suspect(self) -> bool:

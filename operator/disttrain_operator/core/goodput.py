@@ -2,19 +2,119 @@
 
 Goodput is the fraction of the time that is spent on new training steps. `plan` updates the ledger in the status. One
 bucket is open at a time and its duration is added only when it closes, so steady training causes no status writes.
+
+A bucket changes at the time that the agents report, so the result is the same if the operator was down meanwhile.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import replace
 from datetime import datetime, timedelta
 
 from disttrain_contract.messages import Checkpoint
-from disttrain_operator.core import program
+from disttrain_operator.core import failure, program, progress, script_health, step_times, timing
 from disttrain_operator.core.conditions import ConditionType, find, is_true
-from disttrain_operator.core.model import MAX_TIMELINE_ENTRIES, GoodputLedger, Recovery, Spec, Status, TimeBucket
+from disttrain_operator.core.model import (
+    MAX_TIMELINE_ENTRIES,
+    GoodputLedger,
+    JobSnapshot,
+    Recovery,
+    Spec,
+    Status,
+    TimeBucket,
+)
 
 _UNSCHEDULED_REASONS = frozenset({"Unschedulable", "SchedulingGated", "WaitingForScheduler"})
+
+
+def update_ledger(snapshot: JobSnapshot, status: Status, now: datetime) -> GoodputLedger:
+    """Return the ledger for the job's next status."""
+    job = snapshot.job
+    ledger = _move_detection(status.goodput, job.status.last_recovery, status.last_recovery)
+    if program.reports_steps(job.spec, status) and not program.reports_steps(job.spec, job.status):
+        ledger = record_startup(ledger, is_restart=job.status.last_recovery is not None)
+    ledger = _catch_up(snapshot, status, ledger, now)
+    bucket = select_bucket(job.spec, replace(status, goodput=ledger))
+    if (interruption := _find_interruption(snapshot, status, ledger, bucket, now)) is not None and ledger.since:
+        ledger = switch_bucket(ledger, interruption[0], min(max(interruption[1], ledger.since), now))
+    ledger = switch_bucket(record_checkpoint_stall(ledger, job.status.checkpoint, status.checkpoint, now), bucket, now)
+    before = job.status.progress
+    if bucket is not None and status.progress is not None and (before is None or before.step != status.progress.step):
+        ledger = replace(ledger, last_step_at=step_times.find_last_step(snapshot, now) or now)
+    return ledger
+
+
+def _catch_up(snapshot: JobSnapshot, status: Status, ledger: GoodputLedger, now: datetime) -> GoodputLedger:
+    """Apply the changes of bucket that the agents report and that the operator has missed."""
+    if ledger.current in (TimeBucket.STARTING, TimeBucket.RECOVERING, TimeBucket.RECOMPUTING):
+        for bucket, time in _list_first_steps(snapshot, status, now):
+            if time is not None and ledger.since is not None and ledger.since < time < now - step_times.REPORT_DELAY:
+                ledger = switch_bucket(ledger, bucket, time)
+    for start, end in step_times.list_ended_stalls(snapshot, now):
+        if (current := ledger.current) is None or ledger.since is None or end - ledger.since < step_times.REPORT_DELAY:
+            continue  # It is counted already.
+        if current in step_times.TRAINING_BUCKETS:
+            ledger = switch_bucket(switch_bucket(ledger, TimeBucket.STALLED, max(start, ledger.since)), current, end)
+        elif current is TimeBucket.STALLED and now - end > step_times.REPORT_DELAY:
+            ledger = switch_bucket(ledger, TimeBucket.PRODUCTIVE, end)
+    return ledger
+
+
+def _list_first_steps(
+    snapshot: JobSnapshot, status: Status, now: datetime
+) -> Iterator[tuple[TimeBucket, datetime | None]]:
+    """Yield when the current incarnation began to repeat lost steps, and when it began to make new ones."""
+    if not program.reports_steps(snapshot.job.spec, status):
+        yield TimeBucket.PRODUCTIVE, step_times.find_start(snapshot, now)
+        return
+    before = snapshot.job.status
+    restore = progress.find_restore(snapshot)
+    if restore is not None and program.precedes_training(restore, before):
+        return
+    last = before.last_recovery
+    is_open = last is not None and (last.recover_seconds is None or before.goodput.current is TimeBucket.RECOMPUTING)
+    reached = before.resized_at_step or (last.step if last is not None and is_open else None) or 0
+    if restore is None or restore.source == progress.UNKNOWN_SOURCE or program.begins_next_training(restore, before):
+        reached = 0
+    elif reached > restore.step:
+        yield TimeBucket.RECOMPUTING, step_times.find_step(snapshot, 0, now)
+    yield TimeBucket.PRODUCTIVE, step_times.find_step(snapshot, reached + 1, now)
+
+
+def _find_interruption(
+    snapshot: JobSnapshot, status: Status, ledger: GoodputLedger, bucket: TimeBucket | None, now: datetime
+) -> tuple[TimeBucket, datetime] | None:
+    """Return the bucket and the start of a standstill that ends the open bucket before `now`."""
+    if bucket is TimeBucket.STALLED and (hang := script_health.find_stall(snapshot)) is not None:
+        return bucket, step_times.find_stall_start(snapshot, now) or now - timedelta(seconds=hang.stall.seconds)
+    before, last = snapshot.job.status.last_recovery, status.last_recovery
+    is_new = last is not None and (before is None or before.incarnation != last.incarnation)
+    start = last.failed_at if last is not None and is_new else None
+    if ledger.current in step_times.TRAINING_BUCKETS and bucket not in step_times.TRAINING_BUCKETS:
+        if is_true(status.conditions, ConditionType.SUCCEEDED):
+            start = step_times.find_exit(snapshot, now)
+        elif is_new or failure.find_failures(snapshot):  # A suspension or a deadline takes precedence over a failure.
+            start = timing.earliest(start, step_times.find_standstill(snapshot, now))
+            if start is not None and (last_step := step_times.find_last_step(snapshot, now)) is not None:
+                # A pod may have been silent for long while its ranks trained.
+                start = last_step if last_step - start > step_times.REPORT_DELAY else start
+    return (TimeBucket.DETECTING, start) if start is not None and start < now else None
+
+
+def _move_detection(ledger: GoodputLedger, before: Recovery | None, after: Recovery | None) -> GoodputLedger:
+    """Count the time as productive by which the last failure has turned out to be later."""
+    if before is None or after is None or before.incarnation != after.incarnation:
+        return ledger
+    detecting = ledger.seconds.get(TimeBucket.DETECTING, 0.0)
+    if (moved := min((after.failed_at - before.failed_at).total_seconds(), detecting)) <= 0:
+        return ledger
+    timeline = tuple(
+        (bucket, after.failed_at if bucket is TimeBucket.DETECTING and start == before.failed_at else start)
+        for bucket, start in ledger.timeline
+    )
+    seconds = {**ledger.seconds, TimeBucket.DETECTING: round(detecting - moved, 3)}
+    return replace(ledger, seconds=seconds, timeline=timeline).add(TimeBucket.PRODUCTIVE, moved)
 
 
 def select_bucket(spec: Spec, status: Status) -> TimeBucket | None:
@@ -75,12 +175,6 @@ def record_startup(ledger: GoodputLedger, *, is_restart: bool) -> GoodputLedger:
     return _extend_timeline(ledger, bucket, ledger.timeline[-1][1]) if ledger.timeline else ledger
 
 
-def record_stall(ledger: GoodputLedger, duration: timedelta, now: datetime) -> GoodputLedger:
-    """Open `STALLED` from the last step on, which was `duration` ago."""
-    since = now - min(duration, now - ledger.since) if ledger.since is not None else now
-    return switch_bucket(ledger, TimeBucket.STALLED, since)
-
-
 def switch_bucket(ledger: GoodputLedger, bucket: TimeBucket | None, now: datetime) -> GoodputLedger:
     """Close the open bucket and open `bucket`, unless it is already open. None opens no bucket."""
     if bucket is ledger.current:
@@ -88,7 +182,7 @@ def switch_bucket(ledger: GoodputLedger, bucket: TimeBucket | None, now: datetim
     if ledger.current is not None and ledger.since is not None:
         ledger = ledger.add(ledger.current, (now - ledger.since).total_seconds())
     if bucket is None:
-        return replace(ledger, current=None, since=None)
+        return replace(ledger, current=None, since=None, last_step_at=None)
     return _extend_timeline(replace(ledger, current=bucket, since=now), bucket, now)
 
 
@@ -98,14 +192,6 @@ def _extend_timeline(ledger: GoodputLedger, bucket: TimeBucket, start: datetime)
     if not timeline or timeline[-1][0] is not bucket:
         timeline += ((bucket, start),)
     return replace(ledger, timeline=timeline[-MAX_TIMELINE_ENTRIES:])
-
-
-def record_detection(ledger: GoodputLedger, delay: timedelta, now: datetime) -> GoodputLedger:
-    """Attribute the `delay` between a failure and its detection to `DETECTING`, and open `RECOVERING`."""
-    if ledger.current is None or ledger.since is None or not delay:
-        return ledger
-    ledger = switch_bucket(ledger, TimeBucket.DETECTING, now - min(delay, now - ledger.since))
-    return switch_bucket(ledger, TimeBucket.RECOVERING, now)
 
 
 def record_checkpoint_stall(

@@ -307,7 +307,7 @@ class TimeBucket(StrEnum):
     STALLED = "stalled"
     """A script runs but makes no steps, and the job does not treat that as a failure."""
     DETECTING = "detecting"
-    """From a failure until the operator learns of it."""
+    """From the last step before a failure, or from the job's end, until the operator responds."""
     RECOVERING = "recovering"
     """From detection until the first step of the next incarnation."""
     RECOMPUTING = "recomputing"
@@ -323,6 +323,8 @@ class GoodputLedger:
     seconds: Mapping[TimeBucket, float] = field(default_factory=lambda: MappingProxyType({}))
     timeline: tuple[tuple[TimeBucket, datetime], ...] = ()
     """The latest buckets with the time at which each was opened, oldest first. It includes the open one."""
+    last_step_at: datetime | None = None
+    """When the step in `Status.progress` was completed. It changes only with that step, so it adds no write."""
 
     def add(self, bucket: TimeBucket, seconds: float) -> GoodputLedger:
         """Return a copy with `seconds` added to a bucket. A negative duration counts as zero."""

@@ -58,7 +58,7 @@ from disttrain_operator.core.actions import Action, Assign, CreateClaim, CreateS
 from disttrain_operator.core.conditions import ConditionType
 from disttrain_operator.core.failure import MemberFailure
 from disttrain_operator.core.members import all_member_pods, default_members, find_bucket_problem, member_indices
-from disttrain_operator.core.model import JobSnapshot, Pod, Status, TimeBucket
+from disttrain_operator.core.model import JobSnapshot, Pod, Status
 from disttrain_operator.core.status import (
     list_events,
     next_claim_warning,
@@ -323,12 +323,7 @@ def _update_derived_fields(snapshot: JobSnapshot, status: Status, now: datetime)
     status = replace(
         status, conditions=tuple(replace(c, observed_generation=job.generation) for c in status.conditions)
     )
-    ledger = goodput.record_checkpoint_stall(status.goodput, job.status.checkpoint, status.checkpoint, now)
-    if program.reports_steps(job.spec, status) and not program.reports_steps(job.spec, job.status):
-        ledger = goodput.record_startup(ledger, is_restart=status.last_recovery is not None)
-    if goodput.select_bucket(job.spec, status) is TimeBucket.STALLED and (hang := script_health.find_stall(snapshot)):
-        ledger = goodput.record_stall(ledger, timedelta(seconds=hang.stall.seconds), now)
-    return replace(status, goodput=goodput.switch_bucket(ledger, goodput.select_bucket(job.spec, status), now))
+    return replace(status, goodput=goodput.update_ledger(snapshot, status, now))
 
 
 def _describe_wait(pods: tuple[Pod, ...], cause: MemberFailure) -> str:

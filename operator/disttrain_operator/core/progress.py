@@ -7,7 +7,7 @@ lowest group rank takes precedence. Committed checkpoints are the exception: the
 from __future__ import annotations
 
 from dataclasses import replace
-from datetime import datetime
+from datetime import datetime, timedelta
 
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import (
@@ -20,7 +20,7 @@ from disttrain_contract.messages import (
     RecoveryReport,
     Restore,
 )
-from disttrain_operator.core import budget, group, program
+from disttrain_operator.core import budget, group, program, step_times
 from disttrain_operator.core.conditions import ConditionType, find
 from disttrain_operator.core.members import list_current_reports, member_indices
 from disttrain_operator.core.model import JobSnapshot, Recovery, Spec, Status, TimeBucket, WorkerCounts
@@ -225,6 +225,7 @@ def _track_recovery(
         is_lost = last.failure_class in (FailureClass.POD, FailureClass.NODE)
         if is_lost and program.is_managed(spec, status) and reached > max(restore.step, last.step or 0):
             last = replace(last, step=reached)
+        last = _credit_unobserved_steps(snapshot.job.status, last, restore)
         last = _apply_method(status, _apply_restore(spec, status, last, restore), restore)
     if program.is_managed(spec, status):
         is_in_next_call = reported is not None and reported.step < (last.restored_step or 0)
@@ -233,8 +234,22 @@ def _track_recovery(
         has_resumed = reported is not None
     if has_resumed:
         last = replace(last, method=last.method or RecoveryMode.RESTART.value)
-        last = replace(last, recover_seconds=round(max(0.0, (now - last.failed_at).total_seconds()), 3))
+        step = (last.step or 0) + 1 if program.is_managed(spec, status) else 0
+        resumed_at = step_times.find_step(snapshot, step, now) or now
+        last = replace(last, recover_seconds=round(max(0.0, (resumed_at - last.failed_at).total_seconds()), 3))
     return last
+
+
+def _credit_unobserved_steps(status: Status, last: Recovery, restore: Restore) -> Recovery:
+    """Date a failure later if it was dated from the last recorded step, and the restored state has further steps."""
+    recorded_at = status.goodput.last_step_at
+    speed = status.progress.steps_per_second if status.progress is not None else None
+    if recorded_at is None or not speed or abs(last.failed_at - recorded_at) > timedelta(milliseconds=10):
+        return last
+    detect_seconds = last.detect_seconds or 0.0
+    seconds = min(max(0.0, (restore.step - (last.step or 0)) / speed), detect_seconds)
+    failed_at = last.failed_at + timedelta(seconds=seconds)
+    return replace(last, failed_at=failed_at, detect_seconds=round(detect_seconds - seconds, 3))
 
 
 def _apply_method(status: Status, last: Recovery, restore: Restore) -> Recovery:

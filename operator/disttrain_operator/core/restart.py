@@ -18,7 +18,6 @@ from disttrain_operator.core import (
     failure,
     fallback,
     finish,
-    goodput,
     graceful_stop,
     group,
     membership,
@@ -27,6 +26,7 @@ from disttrain_operator.core import (
     progress,
     relocation,
     startup,
+    step_times,
     survivors,
     timing,
 )
@@ -72,7 +72,7 @@ def restart_or_fail(
         pods_to_replace: The UIDs of the members that cannot be reused.
         now: The current time.
     """
-    cause = _explain_move(snapshot, cause)
+    cause = _add_unobserved_time(snapshot, _explain_move(snapshot, cause), now)
     status = progress.apply_reports(snapshot, now)
     if (last := status.last_recovery) is not None and _explains_deadlock(cause, last):
         return _replace_stuck_rank(snapshot, status, last, cause, pods_to_replace, now)
@@ -86,6 +86,17 @@ def restart_or_fail(
     if method is not None:  # The program is blamed only after it has also failed in new processes.
         plan = replace(plan, status=replace(plan.status, joins_survivors=False))
     return replace(plan, events=(*plan.events, *_list_node_avoided_events(snapshot, plan.status, now)))
+
+
+def _add_unobserved_time(snapshot: JobSnapshot, cause: MemberFailure, now: datetime) -> MemberFailure:
+    """Date a failure from the group's standstill if neither this operator process nor an agent has timed it."""
+    agent = next((pod.agent for pod in snapshot.pods if pod.uid == cause.pod_uid), None)
+    is_timed = agent is not None and agent.report.failure is not None and cause.stall is None
+    if is_timed or (since := step_times.find_standstill(snapshot, now)) is None:
+        return cause
+    seconds = (now - since).total_seconds()
+    is_observed = seconds <= step_times.count_observed_seconds(snapshot)
+    return cause if is_observed else replace(cause, unobserved_seconds=seconds)
 
 
 def _explains_deadlock(cause: MemberFailure, last: Recovery) -> bool:
@@ -188,7 +199,6 @@ def _decide(snapshot: JobSnapshot, cause: MemberFailure, pods_to_replace: tuple[
         charged_step=usage.committed_step,
         without_progress=usage.without_progress,
         attempts=status.attempts + charged,
-        goodput=goodput.record_detection(status.goodput, now - recovery.failed_at, now),
         node_failures=_record_node_failure(status, recovery, cause, action, now),
     )
     origin = _describe_origin(cause)

@@ -21,7 +21,7 @@ RECONNECT_SECONDS = LEASE_SECONDS + 4.0
 def build_agent_view(agent: AgentStatus) -> AgentView | None:
     """Return the planner's view of an agent, or None before its first report.
 
-    A failure's age is advanced by the age of the report, so that the clocks of two machines are never compared.
+    The age of the report is added to its durations, so that the clocks of two machines are never compared.
     """
     report = agent.report
     if report is None:
@@ -29,6 +29,9 @@ def build_agent_view(agent: AgentStatus) -> AgentView | None:
     if report.failure is not None:
         age = report.failure.seconds_ago + (agent.report_age or 0.0)
         report = replace(report, failure=replace(report.failure, seconds_ago=age))
+    if report.activity is not None:
+        seconds = report.activity.seconds + (agent.report_age or 0.0)
+        report = replace(report, activity=replace(report.activity, seconds=seconds))
     silent = 0.0 if agent.connected else agent.last_seen_age or 0.0
     return AgentView(report=report, connected=agent.connected, silent_seconds=silent, known_seconds=agent.known_seconds)
 

@@ -73,6 +73,7 @@ def _strip_volatile_fields(status: Status) -> Status:
         first_run=None,
         finished=(),
         gang=GangStatus(),
+        goodput=replace(status.goodput, last_step_at=None),
         conditions=without_messages,
     )
 

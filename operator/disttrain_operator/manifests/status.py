@@ -157,7 +157,7 @@ _LAYOUTS: Layouts = {
         "traceback": Field(write=lambda v: v[-MAX_TEXT:] or None),
     },
     NodeFailure: {"failure_class": Field("class")},
-    GoodputLedger: {"seconds": None, "timeline": None},
+    GoodputLedger: {"seconds": None, "timeline": None, "last_step_at": Field("lastStepTime")},
 }
 _STATUS = derive_codec(Status, _LAYOUTS)
 _CONDITIONS = derive_codec(Conditions, _LAYOUTS)

@@ -29,11 +29,14 @@ SERVICE_ACCOUNTS = Kind("api/v1", "serviceaccounts")
 
 
 class OperatorProcess:
-    """One operator replica. `code` is the checkout from which it runs."""
+    """One operator replica. `code` is the checkout from which it runs, and `port` that of an earlier replica."""
 
-    def __init__(self, server: ApiServer, folder: Path, name: str = "operator-0", code: Path = REPOSITORY) -> None:
+    def __init__(
+        self, server: ApiServer, folder: Path, name: str = "operator-0", code: Path = REPOSITORY, port: int = 0
+    ) -> None:
         self.name = name
         self.stream_port, self.health_port = allocate_ports(2)
+        self.stream_port = port or self.stream_port
         self.log = folder / f"{name}-{time.monotonic_ns()}.log"
         scheme = "wss" if "DISTTRAIN_TLS_DIR" in os.environ else "ws"
         env = os.environ | {

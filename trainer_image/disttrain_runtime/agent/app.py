@@ -48,6 +48,7 @@ from disttrain_contract.messages import (
 )
 from disttrain_contract.topology import master_port
 from disttrain_runtime.agent import state_machine as sm
+from disttrain_runtime.agent.activity import ActivityLog
 from disttrain_runtime.agent.command.controller import CommandCallbacks, CommandController
 from disttrain_runtime.agent.command.program import Program, describe_fork_server
 from disttrain_runtime.agent.diagnosis.classify import RankExit, classify_exit
@@ -136,6 +137,7 @@ class App:
         self._runs_task = worker.run.entrypoint is not None
         self._agent = sm.AgentSnapshot()
         self._rank_reports = RankReports()
+        self._activity: ActivityLog | None = None
         self._exited_step = 0
         self._previous_step = 0
         self._timer: asyncio.TimerHandle | None = None
@@ -189,6 +191,9 @@ class App:
                 report = replace(report, remote_copy=problem, uploaded_digest=digest)
             report = replace(report, is_importing=report.is_importing or self._file_sync.is_prefetching)
             report = replace(report, file_warning=self._file_sync.warning)
+        if self._activity is not None:
+            activity = self._activity.describe(report, self._watchdog.stepped_at, self._loop.time())
+            report = replace(report, activity=activity)
         if self._is_storing_result and report.state is AgentState.FINISHED:
             report = replace(report, state=AgentState.RUNNING)
         return replace(report, launch=self._command.state, fork_server_error=fork_server_error)
@@ -370,6 +375,7 @@ class App:
     def _begin_incarnation(self) -> None:
         self._previous_step = max([self._exited_step, *map(_read_step, self._supervisor.ranks)])
         self._rank_reports = self._rank_reports.next_incarnation(self._agent.kept)
+        self._activity = None
         self._watchdog.begin_incarnation()  # First, so that a pending stack dump is filed under the old incarnation.
         self._output.incarnation = self._agent.incarnation
         if self._agent.state is AgentState.IDLE:
@@ -379,6 +385,7 @@ class App:
         match action:
             case sm.StartRanks(members, group_rank):
                 self._exited_step = 0
+                self._activity = ActivityLog(self._loop.time())
                 self._protect_previous_logs(members)
                 members = self._command.begin_incarnation(members, group_rank)
                 self._start_when_ready(members, group_rank)
@@ -539,6 +546,8 @@ class App:
         if isinstance(body, Progress):
             self._rank_reports = self._rank_reports.with_speed(reports.progress, self._loop.time())
             body = self._rank_reports.progress or body
+            if reports.progress is None and self._activity is not None:
+                self._activity = self._activity.with_first_step(self._loop.time())
         elif isinstance(body, Instrumentation):
             self._on_rank_mode(spec.local_rank, body)
         elif isinstance(body, GroupAborted):
@@ -580,6 +589,7 @@ class App:
     def _on_stall(self) -> None:
         """Treat a script's rank as having no state while it is stuck, so that a new group does not wait for it."""
         stall = self._watchdog.stall
+        self._activity = self._activity and self._activity.with_stall(stall, self._loop.time())
         stuck_rank = (
             stall.rank if stall is not None and stall.observed and not (stall.is_waiting or stall.busy) else None
         )

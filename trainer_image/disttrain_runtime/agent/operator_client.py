@@ -221,8 +221,8 @@ class OperatorClient:
 
 
 def _without_age(report: Report) -> Report:
-    """Return the report without the age of its failure, which changes all the time."""
-    return report if report.failure is None else replace(report, failure=replace(report.failure, seconds_ago=0.0))
+    """Return the report without its activity and the age of its failure, which change all the time."""
+    return replace(report, activity=None, failure=report.failure and replace(report.failure, seconds_ago=0.0))
 
 
 def _build_tls_context(endpoint: OperatorEndpoint) -> ssl.SSLContext | None:

@@ -2285,7 +2285,7 @@ spec:
                       failedAt:
                         format: date-time
                         type: string
-                        description: When the operator learned of the failure.
+                        description: When the failure happened.
                       step:
                         type: integer
                         description: The last step reported before the failure.
@@ -2356,7 +2356,7 @@ spec:
                         failedAt:
                           format: date-time
                           type: string
-                          description: When the operator learned of the failure.
+                          description: When the failure happened.
                         step:
                           type: integer
                           description: The last step reported before the failure.
@@ -2423,6 +2423,24 @@ spec:
                   joinsSurvivors:
                     type: boolean
                     description: True if surviving ranks of a command waited with their state for the current incarnation.
+                  training:
+                    description: The furthest training that a command has reached. Only this one can lose steps in a restart.
+                    type: object
+                    properties:
+                      script:
+                        maxLength: 32768
+                        type: string
+                        description: The file name of the script.
+                      key:
+                        maxLength: 32768
+                        type: string
+                        description: Tells the training from the others of the same script.
+                      launcher:
+                        type: integer
+                        description: The number of launchers that the command had completed.
+                      index:
+                        type: integer
+                        description: The number of trainings since that launcher or the command began.
                   startupSeconds:
                     type: number
                     description: Time that a command took to reach its first step. The default recovery timeout uses it.
@@ -2476,6 +2494,10 @@ spec:
                     format: date-time
                     type: string
                     description: When the current category began.
+                  lastStepTime:
+                    format: date-time
+                    type: string
+                    description: When the step in status.progress was completed.
                   ratio:
                     type: number
                     description: Productive time divided by all time that was not suspended. Set once the job has finished.
@@ -2496,10 +2518,10 @@ spec:
                     description: Time for which checkpoints blocked training.
                   stalledSeconds:
                     type: number
-                    description: Time during which the Stuck condition applied.
+                    description: Time in which a script was stalled.
                   detectingSeconds:
                     type: number
-                    description: Time between failures and their detection by the operator.
+                    description: Time from the last step before a failure, or from the end, until the operator responded.
                   recoveringSeconds:
                     type: number
                     description: Time from detection until the state is restored and training continues.

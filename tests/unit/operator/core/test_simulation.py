@@ -374,7 +374,9 @@ def test_group_converges_after_faults_stop(seed: int, spec: dict[str, object]) -
     assert counts.standby == (job.spec.standby or None) and len(sim.pods) == 3 + job.spec.standby
     decision = plan(observe(sim, job, lag), sim.now)
     assert (decision.actions, decision.requeue_at) == ((), None)
-    assert replace(decision.status, progress=job.status.progress, checkpoint=job.status.checkpoint) == job.status
+    ledger = replace(decision.status.goodput, last_step_at=job.status.goodput.last_step_at)
+    steady = replace(decision.status, progress=job.status.progress, checkpoint=job.status.checkpoint, goodput=ledger)
+    assert steady == job.status
 
 
 @pytest.mark.parametrize("seed", chosen(range(20), 0, 1))

@@ -44,7 +44,7 @@ def test_steady_training_does_not_change_the_timeline() -> None:
     job = fail_repeatedly(1)
     before = job.status.goodput
     job.plan(1600, active(0, 2, step=50), active(1, 2))
-    assert job.status.goodput == before
+    assert replace(job.status.goodput, last_step_at=before.last_step_at) == before
 
 
 def test_startup_of_a_command_is_corrected_in_the_timeline() -> None:

@@ -68,6 +68,8 @@ class Watchdog:
         """Whether no rank has computed or waited for a disk for a while."""
         self.transfer_seconds = 0.0
         """See `Report.transfer_seconds`."""
+        self.stepped_at: float | None = None
+        """When the step of a rank was last seen to change."""
         self._group_transfer_minutes = 0
         self._transferred_at = -math.inf
         self._stalled_heartbeats: dict[int, HeartbeatRecord | None] = {}
@@ -143,6 +145,8 @@ class Watchdog:
             pid: _read_sample(rank, work.get(pid), self._stalled_heartbeats.get(pid)) for pid, rank in ranks.items()
         }
         self._count_transfer(samples, elapsed)
+        if any(_has_stepped(self._timers.get(pid), sample) for pid, sample in samples.items()):
+            self.stepped_at = self._sampled_at
         self._timers = {
             pid: detection.update_timer(self._timers.get(pid), sample, elapsed) for pid, sample in samples.items()
         }
@@ -314,6 +318,11 @@ def _read_sample(rank: RankProcess, tree_cpu_seconds: float | None, stalled: Hea
         output_bytes=rank.output_bytes,
         tree_cpu_seconds=tree_cpu_seconds,
     )
+
+
+def _has_stepped(before: StallTimer | None, sample: RankSample) -> bool:
+    last = before.sample.heartbeat if before is not None else None
+    return sample.heartbeat is not None and sample.heartbeat.step not in (0, last.step if last is not None else 0)
 
 
 def _get_verdict(stall: Stall | None) -> tuple[bool, ...] | None:
