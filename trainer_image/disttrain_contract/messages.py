@@ -284,6 +284,11 @@ class RecoveryMode(StrEnum):
     RESTART = "Restart"
     """They restart, and the program resumes with its own code, if it has any."""
 
+    @classmethod
+    def _missing_(cls, value: object) -> RecoveryMode | None:  # type: ignore[explicit-override]  # standard library only
+        """Map the mode of another version to CHECKPOINT, which asks nothing of the survivors."""
+        return cls.CHECKPOINT if isinstance(value, str) else None
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Instrumentation:

@@ -42,6 +42,11 @@ class Phase(IntEnum):
     ABORTING = 15
     """Leaving a failed group and undoing the interrupted step."""
 
+    @classmethod
+    def _missing_(cls, value: object) -> Phase | None:  # type: ignore[explicit-override]  # standard library only
+        """Map the phase of another version to BETWEEN_STEPS, in which a rank may do anything."""
+        return cls.BETWEEN_STEPS if type(value) is int else None
+
     @property
     def label(self) -> str:
         """The name of the phase in messages."""

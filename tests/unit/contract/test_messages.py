@@ -204,6 +204,15 @@ def test_deep_nesting_raises_value_error() -> None:
             m.decode_report(text)
 
 
+def test_unknown_mode_and_phase_are_accepted() -> None:
+    decoded = m.decode_report(
+        '{"incarnation": 1, "state": "running", "stall": {"step": 1, "phase": 99, "seconds": 1},'
+        ' "instrumentation": {"integration": "Trainer", "recovery": "InProcess"}}'
+    )
+    assert decoded.instrumentation is not None and decoded.instrumentation.recovery is m.RecoveryMode.CHECKPOINT
+    assert decoded.stall is not None and decoded.stall.phase.label == "between_steps"
+
+
 def test_unknown_failure_class_becomes_outage() -> None:
     decoded = m.decode_report(m.encode(FULL).replace("CodeError", "FromTomorrow"))
     assert decoded.failure is not None and decoded.failure.failure_class is FailureClass.OUTAGE
