@@ -71,6 +71,9 @@ class FollowView:
     def show(self, update: Update) -> None:
         """Render one update."""
         if isinstance(update, JobUpdated):
+            status = update.job.status
+            if self.job is not None and self.job.status.incarnation != status.incarnation and status.progress:
+                self._last_progress_step = status.progress.step  # It stays in the status until the new group's step.
             self.job = update.job
         for line in self._log.lines(update):
             self._print(line)

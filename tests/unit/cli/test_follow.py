@@ -81,6 +81,14 @@ def test_missing_status_warning_is_printed_once(monkeypatch: pytest.MonkeyPatch)
     assert text_of(console).count("check that the operator is running") == 1
 
 
+def test_step_before_a_restart_is_not_printed_after_it() -> None:
+    console = Console(file=io.StringIO(), width=200)
+    with FollowView(console, plain_every=0) as view:
+        for incarnation, step in ((1, 10), (2, 24), (2, 24), (2, 21)):
+            view.show(job_update(incarnation=incarnation, progress={"step": step}))
+    assert re.findall(r"step (\d+)", text_of(console)) == ["10", "21"]
+
+
 def test_repeated_condition_is_printed_once() -> None:
     console = Console(file=io.StringIO(), width=200)
     with FollowView(console, plain_every=1e9) as view:
