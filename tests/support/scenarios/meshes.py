@@ -28,6 +28,7 @@ from disttrain_runtime.strategies.sync.synchronizer import StepInfo
 from disttrain_runtime.task import Task
 from disttrain_runtime.task.data import training_batches
 from disttrain_runtime.task.sampler import SampleOrder
+from support.full_state import gather_full_state
 from support.scenarios.strategies import JoinGroup, RankTrainer
 from support.tasks.parallel import build, build_sequences
 
@@ -133,7 +134,7 @@ def start_case(join_group: JoinGroup, case: MeshCase) -> RankTrainer:
 
 def collect_weights(trainer: RankTrainer) -> dict[str, Any] | None:
     """Return the full model on rank 0, as lists, because a tensor's shared memory would end with its process."""
-    state = trainer.strategy.full_state_dict()
+    state = gather_full_state(trainer.strategy)
     trainer.done()
     return {name: tensor.tolist() for name, tensor in state["model"].items()} if trainer.group.is_rank_zero else None
 

@@ -16,6 +16,7 @@ from disttrain_runtime.recovery.rng import RngStream, reseed
 from disttrain_runtime.strategies.parallel.dtensor import to_local
 from disttrain_runtime.task import LOSS, Task
 from disttrain_runtime.trainer.evaluate import evaluate
+from support.full_state import gather_full_state
 from support.scenarios.reference import find_differences, train_reference
 from support.scenarios.strategies import JoinGroup, RankTrainer
 
@@ -52,7 +53,7 @@ def find_problems(join_group: JoinGroup, case: PipelineCase) -> list[str]:
     if trainer.task.eval_data is not None:
         model, info = strategy.evaluation_model(), strategy.dp_info
         loss = evaluate(trainer.task, model, trainer.group, info, lambda _: None, strategy.microbatches)[LOSS]
-    state = strategy.full_state_dict()
+    state = gather_full_state(strategy)
     if not trainer.done().group.is_rank_zero:
         return problems
     task = _with_clipping(case.build(), case.config.max_grad_norm)
@@ -70,7 +71,7 @@ def train_with_seeds(join_group: JoinGroup, case: PipelineCase) -> dict[str, Any
     for step in range(trainer.task.total_steps):
         reseed(0, RngStream.MODEL, step, 0)
         trainer.train(range(step, step + 1))
-    state = trainer.strategy.full_state_dict()
+    state = gather_full_state(trainer.strategy)
     trainer.done()
     return {name: value.tolist() for name, value in state.get("model", {}).items()}
 

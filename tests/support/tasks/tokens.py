@@ -13,6 +13,7 @@ from torch.utils.data import Dataset
 from disttrain_contract.strategy import StrategyConfig
 from disttrain_runtime.task import Task
 from disttrain_runtime.trainer.evaluate import evaluate
+from support.full_state import gather_full_state
 from support.scenarios.strategies import JoinGroup, RankTrainer
 from support.tasks.basic import StepHook, wait_at_gate
 
@@ -87,7 +88,7 @@ def train_and_evaluate(
     """Return the flattened weights (on rank 0 only) and the evaluation metrics."""
     task = build(**arguments)
     run = RankTrainer(join_group, config, task).train(range(task.total_steps))
-    model = run.strategy.full_state_dict().get("model", {})
+    model = gather_full_state(run.strategy).get("model", {})
     metrics = evaluate(task, run.strategy.evaluation_model(), run.group, run.strategy.dp_info, lambda phase: None)
     run.done()
     weights = [value for tensor in model.values() for value in tensor.flatten().tolist()]

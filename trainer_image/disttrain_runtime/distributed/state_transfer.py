@@ -99,14 +99,6 @@ def broadcast_state(state: Mapping[str, Any], group: Group, src_rank: int) -> Ma
     return unflatten_state(structure, tensors)
 
 
-def gather_state(state: Mapping[str, Any], group: Group) -> list[Mapping[str, Any]]:
-    """Return the state of every rank on rank zero, and an empty list elsewhere. Collective."""
-    if not group.is_rank_zero:
-        send_state(state, group, 0)
-        return []
-    return [state, *(recv_state(group, rank) for rank in range(1, group.world_size))]
-
-
 def pack_state(state: Mapping[str, Any], max_bytes: int) -> Tensor | None:
     """Return small nested state as one uint8 tensor on the CPU, or None if that would exceed `max_bytes`."""
     header, tensors = _encode_header(state)

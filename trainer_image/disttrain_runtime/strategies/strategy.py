@@ -26,10 +26,8 @@ from disttrain_contract.stall import Phase
 from disttrain_contract.strategy import SAMPLE, WORKER, StrategyConfig
 from disttrain_runtime.checkpoint.manifest import Fingerprint
 from disttrain_runtime.checkpoint.task.lazy import read_tensors
-from disttrain_runtime.checkpoint.task.slices import merge_shards
 from disttrain_runtime.config import WorkerConfig
 from disttrain_runtime.distributed.group import Group, new_p2p_group
-from disttrain_runtime.distributed.state_transfer import gather_state
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.serialization.frozen import FrozenTensors, find_frozen_parameters
 from disttrain_runtime.serialization.structure import restore_layouts
@@ -584,17 +582,6 @@ class Strategy:
         self._load_shared_state(state, copy=False)
         self._load_rank_local_state(rank_local, shard.replica_index, shard.num_replicas)
         self._finish_load(state, has_rank_local=len(rank_local) == shard.num_replicas)
-
-    def full_state_dict(self) -> Mapping[str, Any]:
-        """Return `{"model": state dict of the unsharded model}` on rank zero, and nothing elsewhere. Collective."""
-        if not self.is_sharded:
-            return {MODEL: self.state_dict()[MODEL]} if self.group.is_rank_zero else {}
-        local = self._to_checkpoint(self.state_dict())[MODEL] if self.group.rank < self.num_shards else {}
-        shards = gather_state({MODEL: local}, self.group)
-        if not self.group.is_rank_zero:
-            return {}
-        model = merge_shards(shards)[MODEL]
-        return {MODEL: {name: model[name] for name in self._state_names}}
 
     @property
     def _shard_key(self) -> str:

@@ -27,6 +27,7 @@ from disttrain_runtime.errors import TaskError
 from disttrain_runtime.strategies import make_strategy
 from disttrain_runtime.task import Task
 from support.cases import chosen
+from support.full_state import gather_full_state
 from support.harness.gloo_group import run_on_ranks
 from support.harness.gloo_ranks import Ranks
 from support.scenarios.reference import assert_matches_reference, find_differences, train_reference
@@ -213,7 +214,7 @@ def train_each_use(join_group: JoinGroup, config: StrategyConfig, uses: list[str
         except TaskError as error:
             results.append(str(error))
             continue
-        state = trainer.strategy.full_state_dict().get("model")
+        state = gather_full_state(trainer.strategy).get("model")
         trainer.done()
         trained = train_reference(build_task(use))
         differences = find_differences(state, *trained) if state else []

@@ -30,6 +30,7 @@ from disttrain_runtime.strategies import Strategy
 from disttrain_runtime.strategies.parallel.fsdp import apply_fsdp
 from disttrain_runtime.task import Task
 from support.cases import chosen
+from support.full_state import gather_full_state
 from support.harness.gloo_group import run_on_ranks
 from support.harness.gloo_ranks import Ranks, StepGate
 from support.scenarios.jobs import kill_ranks
@@ -79,7 +80,7 @@ def _list_arguments(layer: Any) -> tuple[Any, ...]:
 
 
 def compare_with_plain_loop(trainer: RankTrainer, reference: Task, replicas: int = 1) -> list[str]:
-    state = trainer.train(range(reference.total_steps)).strategy.full_state_dict().get("model")
+    state = gather_full_state(trainer.train(range(reference.total_steps)).strategy).get("model")
     trainer.done()
     return find_differences(state, *train_reference(reference, replicas)) if state else []
 
@@ -110,12 +111,12 @@ def train_hub_models(join_group: JoinGroup, folder: Path) -> dict[str, list[str]
         with torch.device("meta"):
             loaded, initialized = hub_models.make_model(name), hub_models.make_model(name)
         trainer = RankTrainer(join_group, FULL, hub_models.make_task(name, model=loaded, pretrained=files))
-        state = trainer.strategy.full_state_dict().get("model", {})
+        state = gather_full_state(trainer.strategy).get("model", {})
         reference.model.load_state_dict({key: value for key, value in state.items() if "lora_" in key}, strict=False)
         results[name] = compare_with_plain_loop(trainer, reference, replicas=2 if name == "resnet" else 1)
 
         trainer = RankTrainer(join_group, FULL, hub_models.make_task(name, model=initialized))
-        state = trainer.strategy.full_state_dict().get("model", {})
+        state = gather_full_state(trainer.strategy).get("model", {})
         trainer.done()
         expected = hub_models.make_model(name).state_dict()
         results[name] += [f"{key} is initialized differently" for key in state if _differs(state[key], expected[key])]
