@@ -22,6 +22,11 @@ parser.add_argument("--steps", type=int, default=600)
 args = parser.parse_args()
 SAVE_STEPS = 30
 
+
+def report(line: str) -> None:
+    print(f"{line}\n", end="", flush=True)  # One write keeps the lines of the ranks apart.
+
+
 dist.init_process_group("gloo")
 rank = dist.get_rank()
 torch.manual_seed(0)
@@ -37,7 +42,7 @@ if saves := sorted(args.output_dir.glob("*/.metadata" if args.format == "dcp" el
         loaded = torch.load(saves[-1])
         model.load_state_dict(loaded["model"])
         own.copy_(loaded[f"own{rank}"])
-print(f"loaded rank={rank} incarnation={os.environ.get('DISTTRAIN_INCARNATION')} step={int(own[0])}", flush=True)
+report(f"loaded rank={rank} incarnation={os.environ.get('DISTTRAIN_INCARNATION')} step={int(own[0])}")
 
 for step in range(int(own[0]) + 1, args.steps + 1):
     x = torch.randn(16, 8, generator=torch.Generator().manual_seed(2 * step + rank))
@@ -47,7 +52,7 @@ for step in range(int(own[0]) + 1, args.steps + 1):
     own += 1
     time.sleep(0.1 * Path("slow").exists())
     if step % SAVE_STEPS == 0:
-        print(f"saving rank={rank} step={step}", flush=True)
+        report(f"saving rank={rank} step={step}")
         if args.format == "dcp":
             dcp.save(state, checkpoint_id=args.output_dir / f"{step:06}")
             if rank == 0:
@@ -58,5 +63,5 @@ for step in range(int(own[0]) + 1, args.steps + 1):
             (args.output_dir / f"{step - 2 * SAVE_STEPS or -1:06}-{rank}.pt").unlink(missing_ok=True)
 
 digest = hashlib.sha256(b"".join(t.detach().numpy().tobytes() for t in (*model.parameters(), own))).hexdigest()
-print(f"final rank={rank} world={dist.get_world_size()} step={args.steps} digest={digest[:16]}", flush=True)
+report(f"final rank={rank} world={dist.get_world_size()} step={args.steps} digest={digest[:16]}")
 dist.destroy_process_group()
