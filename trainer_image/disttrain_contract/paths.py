@@ -47,6 +47,8 @@ PREPARATION = ".preparation"
 """The lock, the records and the temporary files with which the agents prepare WORK and PACKAGES once per job."""
 TRANSFERS = ".transfers"
 """In a job without a volume, the temporary files of a pod's uploads and downloads."""
+UPLOAD_LOCKS = f"{TRANSFERS}/locks"
+"""The locks with which a pod's agent and its ranks avoid uploading the same contents at the same time."""
 CHECKPOINT_TRANSFERS = f"{TRANSFERS}/checkpoints"
 """The checkpoint that rank 0 has sent to the pod. The directory exists if the runtime manages CHECKPOINTS."""
 

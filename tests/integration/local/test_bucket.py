@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import random
 import re
 import signal
@@ -68,6 +69,8 @@ while not os.path.exists(os.environ["GO"]):
 if rank == 0:
     torch.save([torch.load(name) for name in glob.glob("parts/*.pt")], "predictions.pt")
 """
+WIDE_LAYERS = ('"intermediate_size": 64', '"intermediate_size": 8192')
+"""Makes the shards of `sharded_trainer.py` so large that each pod uploads its own."""
 
 
 @pytest.fixture(scope="module")
@@ -131,6 +134,33 @@ def test_all_pods_load_the_best_model(bucket: Bucket) -> None:
     with bucket.start(with_fault("kill", 0, 25, script)) as run:
         assert run.wait()["status"]["recovery"]["last"]["method"] == "Memory"
     assert run.digests == reference_digests(script)
+
+
+def test_pods_upload_their_own_shards(bucket: Bucket) -> None:
+    script = bucket.folder / "wide.py"
+    script.write_text((SCRIPTS / "sharded_trainer.py").read_text().replace(*WIDE_LAYERS))
+    command = with_fault("hang", 1, 18, script, "fsdp-sharded")
+    with bucket.start(command, env={"STEP_SECONDS": "0.1"}, recovery=NO_BUDGET) as run:
+        run.wait_until(lambda: bucket.find("checkpoints/.*/manifest.json"))
+        committed = {name for path, _, names in os.walk(run.job_dir) if "/step-" in path for name in names}
+        assert committed & {"__0_0.distcp", "__1_0.distcp"} == {"__0_0.distcp"}
+        run.kill_worker(0, 1)
+        assert run.wait()["status"]["recovery"]["last"]["restoredStep"] > 0
+    assert run.condition("RecoveryExact")["status"] == "True"
+    assert run.digests == reference_digests(script, "fsdp-sharded")
+    assert bucket.find("out/.*/optimizer_0/__1_0.distcp") == [
+        f"out/checkpoint-{step}/optimizer_0/__1_0.distcp" for step in (15, 20)
+    ]
+
+
+def test_all_pods_load_the_best_shards(bucket: Bucket) -> None:
+    options = "load_best_model_at_end=True, eval_strategy='steps', eval_steps=5, greater_is_better=True, use_cpu"
+    text = (SCRIPTS / "sharded_trainer.py").read_text().replace(*WIDE_LAYERS).replace("use_cpu", options)
+    script = bucket.folder / "best.py"
+    script.write_text(text.replace("train_dataset=", "eval_dataset=rows[:8], train_dataset="))
+    with bucket.start(with_fault("none", 0, 0, script, "fsdp-sharded"), recovery=NO_BUDGET) as run:
+        assert run.wait()["status"]["state"] == "Succeeded"
+    assert run.digests == reference_digests(script, "fsdp-sharded")
 
 
 def test_all_ranks_find_the_checkpoint_of_a_plain_script(bucket: Bucket) -> None:
@@ -232,7 +262,8 @@ def test_sharded_task_survives_the_loss_of_all_pods(bucket: Bucket) -> None:
 
     gate = StepGate(bucket.folder, 6)
     spec = {"entrypoint": "support.tasks.basic:build", "strategy": {"parallelism": {"shard": "full"}}}
-    args = [f"--gate-dir={bucket.folder}", "--trigger-steps=[6]"]
+    wide = ["--width=30000"]  # Each pod then uploads its own shard.
+    args = [*wide, f"--gate-dir={bucket.folder}", "--trigger-steps=[6]"]
     with bucket.start(checkpoint={"everySteps": 4, "async": False}, args=args, **spec) as run:
         gate.wait_for_rank()
         run.wait_until(lambda: bucket.find("checkpoints/.*/manifest.json"))
@@ -242,7 +273,7 @@ def test_sharded_task_survives_the_loss_of_all_pods(bucket: Bucket) -> None:
         gate.open()
         assert run.wait()["status"]["recovery"]["last"]["restoredStep"] == 4
     recovered = read_result()
-    with bucket.start(checkpoint={"everySteps": 4, "resume": "Never"}, **spec) as run:
+    with bucket.start(checkpoint={"everySteps": 4, "resume": "Never"}, args=wide, **spec) as run:
         assert run.wait()["status"]["state"] == "Succeeded"
     assert len(recovered) == 2
     assert read_result() == recovered

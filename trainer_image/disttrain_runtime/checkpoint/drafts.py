@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import os
-from collections.abc import Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -27,14 +27,15 @@ class ScriptCheckpoint:
     Its files are opened at once, because the script may delete them before the background thread reads them.
     """
 
-    def __init__(self, source: Path, draft: Path, *, link: bool) -> None:
-        """Open the files of `source` that `draft` lacks. With `link`, hard-link them where the file system can."""
+    def __init__(self, source: Path, draft: Path, *, link: bool, names: Collection[str] | None = None) -> None:
+        """Open the files of `source`, or only `names`, that `draft` lacks. With `link`, try to hard-link them."""
         self._draft = draft
         self._files: dict[str, tuple[BinaryIO, tuple[int, int]]] = {}
         paths = {name: source / name for name in list_files(source)} if source.is_dir() else {source.name: source}
         try:
             for name, path in paths.items():
-                if name not in (MANIFEST, CALL_RECORD) and not (draft / name).exists():
+                is_wanted = name not in (MANIFEST, CALL_RECORD) and (names is None or name in names)
+                if is_wanted and not (draft / name).exists():
                     file = path.open("rb")
                     self._files[name] = file, _read_version(file)
                     (draft / name).parent.mkdir(parents=True, exist_ok=True)
@@ -70,19 +71,20 @@ def list_files(directory: Path) -> list[str]:
     return sorted(str(path.relative_to(directory)) for path in directory.rglob("*") if path.is_file())
 
 
-def seal_draft(draft: Path, source: ScriptCheckpoint | None) -> tuple[FileEntry, ...]:
-    """Make all files of a draft durable, whichever rank wrote them, and return their entries.
+def seal_draft(draft: Path, source: ScriptCheckpoint | None, known: Iterable[FileEntry] = ()) -> tuple[FileEntry, ...]:
+    """Make all files of a draft durable, whichever rank wrote them, and return their entries and the `known` ones.
 
     Raises:
         CheckpointOverwrittenError: The script overwrote a file of `source`.
     """
-    entries = {entry.name: entry for entry in source.copy_unlinked()} if source is not None else {}
-    for name in list_files(draft):
+    entries = {entry.name: entry for entry in (source.copy_unlinked() if source is not None else known)}
+    names = list_files(draft)
+    for name in names:
         if name not in entries:
             with (draft / name).open("rb") as file:
                 entries[name] = FileEntry(name, *hash_file(file))
                 os.fsync(file.fileno())
-    for directory in {parent for name in entries for parent in Path(name).parents} - {Path()}:
+    for directory in {parent for name in names for parent in Path(name).parents} - {Path()}:
         sync_directory(draft / directory)
     if source is not None:
         source.check_unchanged()

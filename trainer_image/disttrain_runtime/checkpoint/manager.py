@@ -15,7 +15,7 @@ import time
 import uuid
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent import futures
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
@@ -39,9 +39,10 @@ from disttrain_runtime.checkpoint.interval import choose_interval, read_history,
 from disttrain_runtime.checkpoint.manifest import NO_FINGERPRINT, NO_SAMPLING, FileEntry, Manifest, RejectedError
 from disttrain_runtime.checkpoint.memory_file import delete_stored_copies, take_stored_copy
 from disttrain_runtime.checkpoint.read_back import ReadBackVerifier
+from disttrain_runtime.checkpoint.remote.mirror import FileUpload
 from disttrain_runtime.checkpoint.sharing import FileWriter, SnapshotFile
 from disttrain_runtime.checkpoint.store import CheckpointStore
-from disttrain_runtime.checkpoint.volume import Volume
+from disttrain_runtime.checkpoint.volume import PARTIAL_MARKER, Volume
 from disttrain_runtime.config import WorkerConfig
 from disttrain_runtime.rank.reporting import Reporter
 from disttrain_runtime.system import procfs
@@ -301,7 +302,7 @@ class CheckpointManager(ABC):
             self._store.history = read_history(self._store.volume.job_dir, self._store.holder.job_uid)
             self._history_at = self._clock()
             self._update_history()
-        if self._pending and self._config.run.checkpoint.every_steps is None:
+        if (self._pending or self._drafts) and self._config.run.checkpoint.every_steps is None:
             return False
         return self._store.is_due(step, self._clock())
 
@@ -381,6 +382,21 @@ class CheckpointManager(ABC):
 
         return self._executor.submit(write_or_make_room)
 
+    def seal_files(
+        self, draft: Path, source: Path | None, names: Collection[str] | None, *, is_finished: bool
+    ) -> Future[list[FileEntry]]:
+        """Start hashing this pod's draft, with the files `names` of `source`, or all. See `commit`. Raises OSError."""
+        script = ScriptCheckpoint(source, draft, link=not is_finished, names=names) if source is not None else None
+        sealed = self._executor.submit(lambda: list(seal_draft(draft, script)))
+        if script is not None:
+            sealed.add_done_callback(lambda _: script.close())
+        return sealed
+
+    def upload_files(self, draft: Path, step: int, files: Sequence[FileEntry]) -> FileUpload:
+        """Return the upload of a rank's large files, in a job without a volume."""
+        self._slow_seconds = math.inf  # The background thread is idle, and the upload has its own time limits.
+        return self._store.upload_files(draft, step, files)
+
     def create_draft(self, step: int) -> Path | None:
         """Return an empty directory on the volume for the checkpoint of `step`, into which any rank may write.
 
@@ -453,7 +469,10 @@ class CheckpointManager(ABC):
             try:
                 if self._is_owner:
                     self._sweep(volume, fence)
-                return replace(describe(draft), files=tuple(written()) if written else seal_draft(draft, script))
+                sealed = replace(describe(draft), files=tuple(written()) if written else seal_draft(draft, script))
+                if self._store.is_remote_only and not all((draft / entry.name).exists() for entry in sealed.files):
+                    (draft / PARTIAL_MARKER).touch()
+                return sealed
             finally:
                 if script is not None:
                     script.close()

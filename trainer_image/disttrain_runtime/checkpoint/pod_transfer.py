@@ -1,21 +1,23 @@
 """Moves the files of a checkpoint between pods that share no volume, over the process group.
 
-Rank zero's pod thus has each complete checkpoint, and verifies, commits and uploads it as it does with a volume. The
-first rank of each pod acts for it. A disk error on one rank never leaves another one waiting.
+A save sends only its small files to rank zero, and each pod uploads its large ones. The first rank of each pod acts
+for it. A disk error on one rank never leaves another one waiting.
 """
 
 from __future__ import annotations
 
 import json
+import math
 import shutil
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import torch
 
 from disttrain_contract import paths
+from disttrain_runtime.checkpoint.remote.objects import SMALL_FILE_BYTES
 from disttrain_runtime.config import WorkerConfig
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import StorageError
@@ -41,6 +43,18 @@ def open_transfer(config: WorkerConfig, group: Group, heartbeat: Heartbeat) -> P
     return PodTransfer(group, config.job_dir, lambda: heartbeat.enter(heartbeat.phase))
 
 
+@dataclass(frozen=True, slots=True)
+class Gathered:
+    """The result of `PodTransfer.gather`."""
+
+    problem: str = ""
+    """Why files are missing, or an empty string."""
+    is_spread: bool = False
+    """Whether files have stayed in other pods than that of rank zero."""
+    kept: tuple[str, ...] = ()
+    """Those of them that this rank acts for."""
+
+
 class PodTransfer:
     """The transfers of one process group. `on_progress` is called after each chunk."""
 
@@ -51,39 +65,42 @@ class PodTransfer:
         self._first_ranks = range(0, group.world_size, group.local_world_size)
         self._problem = ""
 
-    def gather(self, directory: Path, before: Mapping[str, Signature] | None = None) -> str:
-        """Move the files that the other pods have written in `directory` to that of rank zero. Collective.
+    def gather(
+        self, directory: Path, before: Mapping[str, Signature] | None = None, *, sends_all: bool = False
+    ) -> Gathered:
+        """Move the small files that the other pods have written in `directory` to that of rank zero. Collective.
 
         Args:
-            directory: The same directory in each pod.
-            before: Its files before the save, which stay where they are. Without it, the whole directory goes.
-
-        Returns:
-            Why files are missing, or an empty string.
+            directory: The same directory in each pod. Of several files with one name, that of the first pod counts.
+            before: Its files before the save, which stay where they are. Without it, only `Gathered.kept` stays.
+            sends_all: Whether to copy the large files too.
         """
         group = self._group
         group.barrier()
         listings = self._exchange_listings(directory, before or {})
-        taken = set(listings[0])
-        moved = []
+        limit = math.inf if sends_all else SMALL_FILE_BYTES
+        owners = {name: rank for rank in reversed(self._first_ranks) for name in listings[rank]}
+        kept = {name: rank for name, rank in owners.items() if rank and listings[rank][name] > limit}
         for rank in self._first_ranks[1:]:
-            for name in (name for name in listings[rank] if name not in taken):
-                if group.rank == rank:
-                    self._copy(directory / name, listings[rank][name], None, 0)
-                    moved.append(directory / name)
-                elif group.is_rank_zero:
-                    self._copy(directory / name, listings[rank][name], rank, None)
-            taken |= listings[rank].keys()
+            for name in (name for name in listings[rank] if owners[name] == rank and name not in kept):
+                if group.rank in (0, rank):
+                    ends = (rank, None) if group.is_rank_zero else (None, 0)
+                    self._copy(directory / name, listings[rank][name], *ends)
             group.barrier()
             self._on_progress()
+        for name in kept if group.is_rank_zero else ():
+            with self._record_problem():
+                (directory / name).unlink(missing_ok=True)  # It would be left from an earlier save of this step.
         problem = self._exchange_problems()
-        if group.rank in self._first_ranks[1:]:
+        own = tuple(name for name, rank in kept.items() if rank == group.rank)
+        if group.rank in self._first_ranks[1:] and not (problem or sends_all):
             with suppress(OSError):
-                for path in moved if not problem else ():
-                    path.unlink()
-                if before is None or not list_signatures(directory):
+                for name in listings[group.rank].keys() - own:
+                    if before is None or owners[name] == group.rank:
+                        (directory / name).unlink()
+                if not list_signatures(directory):
                     shutil.rmtree(directory)
-        return problem
+        return Gathered(problem, bool(kept), own)
 
     def broadcast(self, directory: Path) -> Path:
         """Copy a directory of rank zero to all other pods, and return where this rank finds it. Collective.

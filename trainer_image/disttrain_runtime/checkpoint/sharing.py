@@ -126,7 +126,8 @@ def distrust(path: Path) -> None:
 
 def count_linked_bytes(checkpoint: Path, entries: tuple[FileEntry, ...]) -> int:
     """Return the size of the files that a checkpoint shares with others. Raises OSError."""
-    return sum(e.bytes for e in entries if is_shared_file(e.name) and (checkpoint / e.name).lstat().st_nlink > 1)
+    shared = {checkpoint / entry.name: entry.bytes for entry in entries if is_shared_file(entry.name)}
+    return sum(size for path, size in shared.items() if path.exists() and path.lstat().st_nlink > 1)
 
 
 def _replace_if_listed(checkpoint: Path, source: Path, entry: FileEntry) -> None:

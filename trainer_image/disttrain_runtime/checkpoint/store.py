@@ -12,7 +12,7 @@ import hashlib
 import json
 import logging
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -26,6 +26,7 @@ from disttrain_runtime.checkpoint.fence import Fence, FenceHolder, file_lock, re
 from disttrain_runtime.checkpoint.interval import MAX_SAVE_FRACTION, FailureHistory, choose_interval
 from disttrain_runtime.checkpoint.manifest import (
     ExpectedCheckpoint,
+    FileEntry,
     LoadFailedError,
     Manifest,
     RejectedError,
@@ -38,10 +39,18 @@ from disttrain_runtime.checkpoint.previous_run import (
     write_record,
 )
 from disttrain_runtime.checkpoint.read_back import mark_verified
-from disttrain_runtime.checkpoint.remote.mirror import MISTAKES, OUTAGES, Mirror, make_remote_error
-from disttrain_runtime.checkpoint.remote.mirror_request import MirrorResponse
+from disttrain_runtime.checkpoint.remote.mirror import (
+    MISTAKES,
+    OUTAGES,
+    FileUpload,
+    Mirror,
+    MirrorProcess,
+    make_remote_error,
+)
+from disttrain_runtime.checkpoint.remote.mirror_request import MirrorRequest, MirrorResponse
+from disttrain_runtime.checkpoint.remote.objects import SMALL_FILE_BYTES
 from disttrain_runtime.checkpoint.search import SearchResult, Verify, make_inexact_error, search, truncate_reasons
-from disttrain_runtime.checkpoint.volume import CheckpointReader, Volume
+from disttrain_runtime.checkpoint.volume import CheckpointReader, Volume, is_partial
 from disttrain_runtime.config import JobIdentity, WorkerConfig
 from disttrain_runtime.errors import EntrypointError, PeerGoneError
 from disttrain_runtime.rank.reporting import Reporter
@@ -89,6 +98,7 @@ class CheckpointStore:
         checkpoint = config.run.checkpoint
         self._schedule = PeriodicSchedule(every_steps=checkpoint.every_steps, every_seconds=checkpoint.every_seconds)
         self._mirror: Mirror | None = None
+        self._file_uploader = MirrorProcess()
         self._archive: Path | None = None
         self._last_call: str | None = None
         self._last_commit: Checkpoint | None = None
@@ -175,6 +185,9 @@ class CheckpointStore:
             The result, and the report about it.
         """
         assert self.fence is not None
+        with convert_os_errors(volume):
+            for path in filter(is_partial, map(volume.path, volume.steps())):
+                volume.discard(path)
         mirror = self._open_mirror(volume.call)
         fetch = partial(self._fetch, mirror, self.fence, expected) if mirror is not None else None
         result = search(
@@ -334,6 +347,16 @@ class CheckpointStore:
             mirror.best_steps = self.best_steps if self.is_remote_only else ()
             self._report_uploads(mirror.offer(fence, step, is_new=is_new))
 
+    def upload_files(self, draft: Path, step: int, files: Sequence[FileEntry]) -> FileUpload:
+        """Return the upload of the large ones of a rank's files. Any rank may call this, once the last has ended."""
+        call = draft.parent.name if draft.parent.name.startswith(paths.CALL_PREFIX) else ""
+        url, root_url, locks = self._locate_remote(call)
+        request = MirrorRequest(
+            url=url, root_url=root_url, locks=locks, job_dir=str(self.volume.job_dir), holder=self.holder, claimant="",
+            step=step, draft=str(draft), files=tuple(entry for entry in files if entry.bytes > SMALL_FILE_BYTES),
+        )  # fmt: skip
+        return FileUpload(self._file_uploader, request, time.monotonic() + OUTAGE_WAIT_SECONDS)
+
     @property
     def is_uploading(self) -> bool:
         """See `Mirror.is_uploading`."""
@@ -400,10 +423,19 @@ class CheckpointStore:
     def _open_mirror(self, call: str) -> Mirror | None:
         checkpoint = self._config.run.checkpoint
         if self._mirror is None and checkpoint.remote is not None:
-            url = f"{checkpoint.remote.rstrip('/')}/{call}" if call else checkpoint.remote
-            job_dir = self.volume.job_dir
-            self._mirror = Mirror(url, job_dir, checkpoint.keep, run=self._run, resume=checkpoint.resume, call=call)
+            url, root_url, locks = self._locate_remote(call)
+            self._mirror = Mirror(
+                url, self.volume.job_dir, checkpoint.keep, run=self._run, resume=checkpoint.resume, call=call,
+                root_url=root_url, locks=locks,
+            )  # fmt: skip
         return self._mirror
+
+    def _locate_remote(self, call: str) -> tuple[str, str, str]:
+        """Return the `url`, `root_url` and `locks` of a `MirrorRequest`. The latter two are common to all stages."""
+        stage = f"/{self._config.run.stage}" if self._config.run.stage else ""
+        url = (self._config.run.checkpoint.remote or "").rstrip("/")
+        locks = f"{str(self.volume.job_dir).removesuffix(stage)}/{paths.UPLOAD_LOCKS}" if self.is_remote_only else ""
+        return f"{url}/{call}" if call else url, url.removesuffix(stage), locks
 
     def _report_uploads(self, events: list[RemoteCopy]) -> None:
         for event in events:

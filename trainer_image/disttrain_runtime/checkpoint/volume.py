@@ -25,9 +25,16 @@ WRITING, REMOVING = ".writing-", ".removing-"
 """Name prefixes of drafts and of directories that are being deleted."""
 REPLACING = ".replacing-"
 """Name prefix of a checkpoint that is being replaced by a newer one of the same step."""
+PARTIAL_MARKER = "in-bucket"
+"""An empty file that marks a checkpoint whose large files the pods have uploaded, so that some are absent."""
 _DAMAGE_ERRNOS = (errno.ENOENT, errno.ELOOP, errno.ENOTDIR)
 """These errors mean that a path is missing or has the wrong type. Any other error is a storage failure."""
 _STEP_PATTERN = re.compile(r"step-(\d{8,18})")
+
+
+def is_partial(checkpoint: Path) -> bool:
+    """Return whether a checkpoint is complete only together with its files in the bucket."""
+    return os.path.lexists(checkpoint / PARTIAL_MARKER)
 
 
 class Volume:

@@ -16,6 +16,7 @@ class ControlFlags:
         check: Review the state.
         copy: Copy each shard to its buddy.
         writing: Some rank is still writing its files of a checkpoint.
+        uploading: Some rank is still writing or uploading them.
         leave: Some rank knows of a newer incarnation.
     """
 
@@ -25,6 +26,7 @@ class ControlFlags:
     check: bool = False
     copy: bool = False
     writing: bool = False
+    uploading: bool = False
     leave: bool = False
 
     def to_ints(self) -> list[int]:

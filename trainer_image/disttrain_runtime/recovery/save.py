@@ -3,6 +3,8 @@
 A framework writes its own files while training waits (`save`). A `Task` hands over a copy in memory, which a background
 thread writes (`start_save`). A survivor writes the files of all ranks alone (`save_without_group`). Each way adds the
 records with which a restore is checked, and ends in `CheckpointManager.commit`.
+
+Without a volume, each pod uploads its large files itself, and rank zero commits when all have done so.
 """
 
 from __future__ import annotations
@@ -20,17 +22,21 @@ from concurrent import futures
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import astuple, dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from torch import Tensor
 
-from disttrain_contract import paths
 from disttrain_contract.stall import Phase
+from disttrain_runtime.checkpoint.drafts import seal_draft
 from disttrain_runtime.checkpoint.manager import CheckpointManager
 from disttrain_runtime.checkpoint.manifest import FileEntry
-from disttrain_runtime.checkpoint.pod_transfer import list_signatures, open_transfer
+from disttrain_runtime.checkpoint.pod_transfer import Gathered, list_signatures, open_transfer
+from disttrain_runtime.checkpoint.remote.mirror import FileUpload, make_remote_error
+from disttrain_runtime.checkpoint.remote.mirror_request import MirrorResponse
 from disttrain_runtime.checkpoint.sharing import SnapshotFile
+from disttrain_runtime.checkpoint.volume import WRITING
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.state_transfer import pack_state, unpack_state
 from disttrain_runtime.errors import RecoveryError, StorageError, is_device_failure, is_peer_failure
@@ -47,9 +53,11 @@ logger = logging.getLogger(__name__)
 STATE_FILE = "disttrain_state"
 """The file in a checkpoint with what the framework's own files lack for an exact resume. It holds no pickle."""
 _POLL_SECONDS = 0.1
+_NO_FILES: Future[list[FileEntry]] = Future()
+_NO_FILES.set_result([])
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class _ShardedSave:
     """A checkpoint whose files several ranks are writing. `written` is the result of this rank."""
 
@@ -57,6 +65,11 @@ class _ShardedSave:
     step: int
     written: Future[list[FileEntry]]
     stalled_seconds: float
+    is_finished: bool = False
+    is_gathered: bool = False
+    is_superseded: bool = False
+    """Whether the next save waits for this one, which therefore does not wait for the end of an outage."""
+    upload: FileUpload | None = None
 
 
 class CheckpointSaver:
@@ -64,6 +77,7 @@ class CheckpointSaver:
 
     Attributes:
         job_dir: The job's directory on the volume, if there is one.
+        is_spread: Whether the last checkpoint has files that only the bucket has for the next rank zero.
     """
 
     def __init__(
@@ -86,7 +100,9 @@ class CheckpointSaver:
         self._list_replicated = list_replicated
         self._transfer = open_transfer(runtime.config, group, runtime.heartbeat)
         self._write_error: Exception | None = None
+        self._failed_upload: MirrorResponse | None = None
         self.job_dir = runtime.config.job_dir
+        self.is_spread = False
 
     @property
     def owns_job_dir(self) -> bool:
@@ -102,6 +118,14 @@ class CheckpointSaver:
     def share_directory(self, path: Path) -> Path:
         """Return where this rank can read a directory in rank zero's job directory. Collective."""
         return self._transfer.broadcast(path) if self._transfer is not None else path
+
+    def collect_directory(self, path: Path | None) -> None:
+        """Give a folder that rank zero names in its job directory the files that other pods have in it. Collective."""
+        if self._transfer is not None and self.job_dir is not None:
+            name = os.path.relpath(path.resolve(), self.job_dir.resolve()) if path is not None else ""
+            name = self._group.broadcast_bytes(name.encode()).decode()
+            if name and (problem := self._transfer.gather(self.job_dir / name, sends_all=True).problem):
+                raise StorageError(f"{name} was not copied to the pod of rank 0: {problem}")
 
     def save_without_group(self, point: SyncPoint, states: Sequence[RankState], write: Callable[[Path], None]) -> None:
         """Save the step to which this rank has rolled back, unless another rank has.
@@ -123,7 +147,10 @@ class CheckpointSaver:
                     logger.warning("this rank cannot save step %d alone, because %s", step, lost)
                     self._checkpoints.discard(draft)
                     return
-            self._commit(draft, step, self._write_error)
+            if problem := self._write_error or self._check_weights():
+                self._checkpoints.abandon(draft, step, problem)
+            else:
+                self._checkpoints.commit(draft, step)
 
         self._checkpoints.save_without_group(step, fill)
 
@@ -148,25 +175,53 @@ class CheckpointSaver:
         if not checkpoints.is_enabled:
             yield None
             return
+        if (earlier := self._sharded) is not None:
+            earlier.is_superseded = True
+            self.wait()
         self._heartbeat.enter(Phase.SAVING)
+        began = time.monotonic()
         if not is_finished:
             self._review()
-        name = str(checkpoints.create_draft(step) or "").encode() if group.is_rank_zero else None
-        draft = Path(name.decode()) if (name := group.broadcast_bytes(name)) else None
+        created = checkpoints.create_draft(step) if group.is_rank_zero else None
+        name = group.broadcast_bytes(os.path.relpath(created, self.job_dir).encode() if created else b"").decode()
+        draft = self.job_dir / name if name and self.job_dir is not None else None
         self._write_error = None
-        with self._gather_files(draft, source) as directory:
+        with self._gather_files(draft, source) as gathered:
             with self.catch_write_errors() if source is None else ExitStack():
-                yield directory
-            if directory is not None:
+                yield draft
+            if draft is not None:
                 write_record = self._state.prepare_save(group, at_sync_point=at_sync_point)
                 with self.catch_write_errors():
-                    write_record(directory.joinpath)
+                    write_record(draft.joinpath)
         group.confirm_collectives()  # Sharded weights are gathered inside the block.
-        codes = group.all_gather_int(self._errno)
-        if draft is not None and group.is_rank_zero:
-            problem = self._write_error or _find_write_error(codes)
-            self._commit(draft, step, problem, source=source, is_finished=is_finished)
+        if draft is not None:
+            stalled = time.monotonic() - began if source is None else 0.0
+            self._commit(_ShardedSave(draft, step, _NO_FILES, stalled, is_finished, is_gathered=True), source, gathered)
         self._heartbeat.enter(phase)
+
+    def _commit(self, save: _ShardedSave, source: Path | None, gathered: Sequence[Gathered]) -> None:
+        """Commit what the ranks have written in `save`, or first let the pods upload their files. Collective."""
+        group = self._group
+        checkpoints = self._checkpoints
+        self.is_spread = any(each.is_spread for each in gathered)
+        if group.is_rank_zero:
+            self._write_error = self._write_error or self._check_weights()
+        if self.is_spread and (group.is_rank_zero or any(each.kept for each in gathered)):
+            names = None if group.is_rank_zero else gathered[0].kept
+            with self.catch_write_errors():
+                save.written = checkpoints.seal_files(save.draft, source, names, is_finished=save.is_finished)
+        problem = _find_write_error(group.all_gather_int(self._errno))
+        if self.is_spread and not problem:
+            self._sharded = save
+            if save.is_finished:
+                self.wait()
+                self.check_result()
+        elif not group.is_rank_zero:
+            self._delete_drafts(save.draft)
+        elif problem:
+            checkpoints.abandon(save.draft, save.step, self._write_error or problem)
+        else:
+            checkpoints.commit(save.draft, save.step, source=source, is_finished=save.is_finished)
 
     def start_save(self, step: int, capture: Callable[[], Mapping[str, SnapshotFile]]) -> None:
         """Save `step` in the background. Collective. The volume must be idle, as after `wait`.
@@ -201,42 +256,78 @@ class CheckpointSaver:
 
     @property
     def is_writing(self) -> bool:
-        """Whether this rank's files of a sharded `start_save` are not on the volume yet."""
+        """Whether this rank's files of a sharded save are not on the volume yet."""
         return self._sharded is not None and not self._sharded.written.done()
+
+    def is_saving(self, step: int) -> bool:
+        """Return whether the save for which `has_shards` is true is that of `step`."""
+        return self._sharded is not None and self._sharded.step == step
+
+    def poll_shards(self, timeout: float = 0.0) -> bool:
+        """Return whether this rank is still writing or uploading its files after up to `timeout` seconds."""
+        if (save := self._sharded) is None:
+            return False
+        if not futures.wait([save.written], timeout).done:
+            return True
+        if self._transfer is None or save.written.exception():
+            return False
+        save.upload = save.upload or self._checkpoints.upload_files(save.draft, save.step, save.written.result())
+        if save.is_superseded:
+            save.upload.retry_until = 0.0
+        return save.upload.poll(timeout) is None
 
     @property
     def has_shards(self) -> bool:
-        """Whether a sharded `start_save` still needs the group for its commit."""
+        """Whether a sharded save still needs the group for its commit."""
         return self._sharded is not None
 
     def commit_shards(self) -> None:
-        """Commit the sharded `start_save`, if there is one. Collective. No rank may still be writing."""
+        """Commit the sharded save, if there is one. Collective. It blocks while `poll_shards` is true on any rank."""
         if (save := self._sharded) is None:
             return
-        self._sharded = None
         began = time.monotonic()
         phase = self._heartbeat.phase
         self._heartbeat.enter(Phase.SAVING)
+        while self.poll_shards(_POLL_SECONDS):
+            pass
+        self._sharded = None
         self._write_error = None
         entries = []
         with self.catch_write_errors():
             entries = list(map(astuple, save.written.result()))
-        rows = list(map(json.loads, self._group.gather_bytes(json.dumps([self._errno, entries]).encode())))
-        lost = self._transfer.gather(save.draft) if self._transfer is not None else ""
+        upload = (save.upload and save.upload.result) or MirrorResponse()
+        row = json.dumps([self._errno, entries, upload.reason, upload.message])
+        rows = list(map(json.loads, self._group.gather_bytes(row.encode())))
+        lost = ""
+        if self._transfer is not None and not save.is_gathered:
+            gathered = self._transfer.gather(save.draft)
+            lost, self.is_spread = gathered.problem, gathered.is_spread
         self._heartbeat.enter(phase)
         if not self._group.is_rank_zero:
+            self._delete_drafts(save.draft)
             return
+        failed = self._failed_upload = next((MirrorResponse(reason=r[2], message=r[3]) for r in rows if r[2]), None)
+        lost = f"a pod could not upload its files, because {failed.message}" if failed else lost
         if problem := self._write_error or _find_write_error([row[0] for row in rows]) or lost:
             self._checkpoints.abandon(save.draft, save.step, problem)
             return
         files = [FileEntry(*entry) for row in rows for entry in row[1]]
-        stalled = save.stalled_seconds + time.monotonic() - began
-        # The files of other pods are new on this disk, so they are read again.
-        written = (lambda: files) if self._transfer is None else None
-        self._checkpoints.commit(save.draft, save.step, written=written, stalled_seconds=stalled)
+        self._checkpoints.commit(
+            save.draft,
+            save.step,
+            is_finished=save.is_finished,
+            written=partial(seal_draft, save.draft, None, files) if save.is_gathered else lambda: files,
+            stalled_seconds=save.stalled_seconds + time.monotonic() - began,
+        )
+
+    def check_result(self) -> None:
+        """Raise the error of `make_remote_error` on rank zero if the last save has failed in a pod's upload."""
+        if (failed := self._failed_upload) is not None:
+            message = f"training finished, but its result is only in its pods, because {failed.message}"
+            raise make_remote_error(failed.reason, message)
 
     def wait(self, seconds: float = math.inf, is_cancelled: Callable[[], bool] = lambda: False) -> bool:
-        """Wait until each `start_save` is committed or has failed, and return whether that was in time. Collective."""
+        """Wait until each save is committed or has failed, and return whether that was in time. Collective."""
         deadline = time.monotonic() + seconds
 
         def wait_until(is_busy: Callable[[], bool], pause: Callable[[float], object]) -> bool:
@@ -246,8 +337,8 @@ class CheckpointSaver:
             self._heartbeat.enter(Phase.REPORTING)  # The agent must see that this rank only waits for others.
             return not self._group.all_reduce_max([is_busy()])[0]
 
-        if (save := self._sharded) is not None:
-            if not wait_until(lambda: self.is_writing, lambda pause: futures.wait([save.written], pause)):
+        if self._sharded is not None:
+            if not wait_until(self.poll_shards, self.poll_shards):
                 return False
             self.commit_shards()
         is_idle = wait_until(lambda: self._checkpoints.is_committing, self._checkpoints.wait_briefly)
@@ -259,42 +350,48 @@ class CheckpointSaver:
         return (getattr(self._write_error, "errno", None) or -1) if self._write_error else 0
 
     @contextmanager
-    def _gather_files(self, draft: Path | None, source: Path | None) -> Iterator[Path | None]:
-        """Yield this pod's draft. Without a volume, move the new files to rank zero's pod afterward. Collective."""
+    def _gather_files(self, draft: Path | None, source: Path | None) -> Iterator[list[Gathered]]:
+        """Without a volume, move the small new files to rank zero's pod after the block. Collective.
+
+        Yields:
+            A list that then has the results for `source` and for the draft.
+        """
         transfer = self._transfer
         job_dir = self.job_dir
+        gathered: list[Gathered] = []
         if transfer is None or draft is None or job_dir is None:
-            yield draft
+            yield gathered
             return
-        if self._group.rank >= self._config.rank_info.local_world_size:
-            draft = job_dir / paths.CHECKPOINT_TRANSFERS / "draft"
-            if self.owns_job_dir:
-                shutil.rmtree(draft, ignore_errors=True)
-                with self.catch_write_errors():
-                    draft.mkdir()
         is_private = source is not None and source.resolve().is_relative_to(job_dir.resolve())
         before = list_signatures(source) if source is not None and is_private and self.owns_job_dir else {}
-        is_private = all(self._group.all_gather_int(is_private))
-        yield draft
-        problem = transfer.gather(source, before) if source is not None and is_private else ""
-        if problem := transfer.gather(draft) or problem:
+        if not all(self._group.all_gather_int(is_private)):
+            source = None
+        with self.catch_write_errors():
+            draft.mkdir(parents=True, exist_ok=True)
+        with self._share_deletions(source.parent) if source is not None else ExitStack():
+            yield gathered
+        gathered += [transfer.gather(source, before) if source is not None else Gathered(), transfer.gather(draft)]
+        if problem := gathered[0].problem or gathered[1].problem:
             self._write_error = self._write_error or RuntimeError(problem)
 
-    def _commit(
-        self,
-        draft: Path,
-        step: int,
-        problem: Exception | str | None,
-        *,
-        source: Path | None = None,
-        is_finished: bool = False,
-    ) -> None:
-        if problem is None and not digest_tensors(self._list_replicated())[1]:
-            problem = "the weights are NaN or infinite"
-        if problem is None:
-            self._checkpoints.commit(draft, step, source=source, is_finished=is_finished)
-        else:
-            self._checkpoints.abandon(draft, step, problem)
+    @contextmanager
+    def _share_deletions(self, parent: Path) -> Iterator[None]:
+        """Delete in all pods the folders that rank zero rotates out in the block, as they have shards. Collective."""
+        before = [path for path in parent.glob("*") if path.is_dir()] if self._group.is_rank_zero else []
+        yield
+        deleted = json.dumps([path.name for path in before if not path.exists()])
+        for name in json.loads(self._group.broadcast_bytes(deleted.encode())):
+            if self.owns_job_dir:
+                shutil.rmtree(parent / name, ignore_errors=True)
+
+    def _delete_drafts(self, draft: Path) -> None:
+        """Delete a draft in a pod that never commits it, and those that failed groups have left there."""
+        if self._transfer is not None and self.owns_job_dir:
+            for path in draft.parent.glob(f"{WRITING}*"):
+                shutil.rmtree(path, ignore_errors=True)
+
+    def _check_weights(self) -> Exception | None:
+        return None if digest_tensors(self._list_replicated())[1] else ValueError("the weights are NaN or infinite")
 
     @contextmanager
     def catch_write_errors(self) -> Iterator[None]:

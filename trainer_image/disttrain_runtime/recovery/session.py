@@ -222,6 +222,8 @@ class TrainingSession:
                 self.checkpoints.reject(start.checkpoint, str(error))
             raise
         self.finish_steps()
+        if self.saver.has_shards:
+            self.saver.wait()
         self.heartbeat.enter(Phase.SAVING)
         self.checkpoints.finish()
         self._copies.close()
@@ -283,6 +285,7 @@ class TrainingSession:
             stop=self.group.rank + 1 if runtime.stop_requested else 0,
             leave=runtime.is_superseded(),
             writing=self.saver.is_writing,
+            uploading=self.saver.poll_shards(),
             check=self.protection.is_review_due(step),
         )
         if not self.group.is_rank_zero:
@@ -316,7 +319,7 @@ class TrainingSession:
         flags = steps.flags
         if flags.writing:  # The files may be written from the last copy.
             flags = replace(flags, copy=False)
-        else:
+        elif not flags.uploading:
             self.saver.commit_shards()
         if flags.report or flags.stop:  # A new step completes a recovery, so it is reported after the checks.
             self.status.report(steps.step, is_final=bool(flags.stop))
@@ -379,7 +382,9 @@ class TrainingSession:
             PeerStoppedError: Another rank did.
         """
         runtime = self._runtime
-        if runtime.stop_requested or not self.protection.waits_for_restart:
+        if self.saver.has_shards and not self._call.is_task:  # A task has decided how long it waits.
+            self.saver.wait()
+        if runtime.stop_requested or not self.protection.waits_for_restart or self.saver.is_spread:
             self.heartbeat.enter(Phase.SAVING)
             self.checkpoints.finish(is_result=False)
             if self.group.is_rank_zero:

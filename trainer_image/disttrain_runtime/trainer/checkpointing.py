@@ -96,6 +96,7 @@ class TaskSaver:
         checkpoints = self._checkpoints
         step = session.steps.step
         self._save_when_room()
+        session.saver.check_result()
         if not (checkpoints.is_enabled and session.group.is_rank_zero):
             return
         if checkpoints.committed_step != step:

@@ -216,7 +216,7 @@ class TaskTrainer:
         if flags.save:
             self._saver.save()
         monitor.evaluate_if_due()
-        if flags.copy and not (flags.save or session.saver.has_shards):
+        if flags.copy and not (flags.save or session.saver.is_saving(session.steps.step)):
             self._saver.copy_shard()
 
     def _finish(self) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import hashlib
 import os
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -181,14 +182,14 @@ def record_uploads(store: Store, monkeypatch: pytest.MonkeyPatch) -> list[str]:
 def test_remote_keeps_one_copy_while_it_is_needed(job: CheckpointDir, monkeypatch: pytest.MonkeyPatch) -> None:
     store, process = memory_store(), Process(job)
     remote, uploads = RemoteCheckpoints(store, job.fence), record_uploads(store, monkeypatch)
-    stored = []
+    stored, digests = [], set()
     for step in (1, 2, 3, 4, 5):
         if step == 4:
             process = Process(job)
             process.model["base"][0] = -1
-        process.save(step)
+        digests.add(hashlib.sha256((process.save(step) / FROZEN).read_bytes()).hexdigest())
         remote.copy(job.volume, step, keep=2)
-        stored.append([store.exists(path) for path in uploads if path.endswith(FROZEN)])
+        stored.append([store.exists(path) for path in uploads if path.split("/")[1] in digests])
     assert stored == [[True], [True], [True], [True, True], [False, True]]
     fresh = new_volume(job, FenceHolder("uid", 2))
     assert RemoteCheckpoints(store, fresh.fence).fetch(fresh.volume, EXPECTED, ()).step == 5
@@ -199,7 +200,7 @@ def test_damaged_remote_file_is_replaced(job: CheckpointDir, monkeypatch: pytest
     store = memory_store()
     uploads, original = record_uploads(store, monkeypatch), (Process(job).save(1) / FROZEN).read_bytes()
     RemoteCheckpoints(store, job.fence).copy(job.volume, 1, keep=2)
-    (path,) = (path for path in uploads if path.endswith(FROZEN))
+    (path,) = (path for path in uploads if hashlib.sha256(original).hexdigest() in path)
     store.put(path, bytes(len(original)))
 
     fresh = new_volume(job, FenceHolder("uid", 2))

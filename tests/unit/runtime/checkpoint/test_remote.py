@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import hashlib
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -13,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
-from disttrain_runtime.checkpoint.manifest import RejectedError
+from disttrain_runtime.checkpoint.manifest import FileEntry, RejectedError
 from disttrain_runtime.checkpoint.remote.checkpoints import RemoteCheckpoints
 from disttrain_runtime.checkpoint.remote.claim import (
     Claim,
@@ -23,7 +24,7 @@ from disttrain_runtime.checkpoint.remote.claim import (
     select_trusted,
 )
 from disttrain_runtime.checkpoint.remote.store import Store, StoreError, connect
-from disttrain_runtime.checkpoint.volume import CheckpointReader
+from disttrain_runtime.checkpoint.volume import PARTIAL_MARKER, CheckpointReader
 from disttrain_runtime.errors import FencedError
 from disttrain_runtime.system.durable import write_file
 from support.checkpoints import CheckpointDir
@@ -174,6 +175,39 @@ def test_damaged_source_is_not_uploaded(job: CheckpointDir, store: Store) -> Non
     with pytest.raises(RejectedError, match="on the volume does not match its digest"):
         remote.copy(job.volume, 20, KEEP)
     assert list_remote_steps(store) == [10]
+
+
+def commit_partial(job: CheckpointDir, store: Store, step: int, *, is_uploaded: bool = True) -> None:
+    """Commit a checkpoint whose model is in another pod."""
+    model = commit_fake_checkpoint(job, step) / "model.safetensors"
+    entry = FileEntry(model.name, model.stat().st_size, hashlib.sha256(model.read_bytes()).hexdigest())
+    other_pod = RemoteCheckpoints(store, fence_of(job, job.fence.holder))
+    other_pod.copy_files(model.parent, step, [entry] if is_uploaded else [])
+    model.unlink()
+    model.with_name(PARTIAL_MARKER).touch()
+
+
+def test_manifest_waits_for_the_files_of_all_pods(job: CheckpointDir, store: Store) -> None:
+    remote = RemoteCheckpoints(store, job.fence)
+    commit_partial(job, store, 10)
+    assert list_remote_steps(store) == []
+    remote.copy(job.volume, 10, KEEP)
+    commit_partial(job, store, 20, is_uploaded=False)
+    with pytest.raises(RejectedError, match=r"model\.safetensors is missing"):
+        remote.copy(job.volume, 20, KEEP)
+    result = download_as(job, store, FenceHolder("uid", 2))[1]
+    assert (result.step, result.skipped) == (10, ())
+
+
+def test_retention_spares_the_files_of_a_later_save(job: CheckpointDir, store: Store) -> None:
+    remote = RemoteCheckpoints(store, job.fence)
+    for step in (10, 20, 30):
+        commit_partial(job, store, step)
+    remote.copy(job.volume, 20, 1)
+    assert sum(key.endswith("/data") for key in store.list_files("objects")) == 2
+    remote.copy(job.volume, 30, 1)
+    assert sum(key.endswith("/data") for key in store.list_files("objects")) == 1
+    assert download_as(job, store, FenceHolder("uid", 2))[1].step == 30
 
 
 def test_source_can_be_deleted_during_upload(job: CheckpointDir, store: Store, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -3,8 +3,10 @@
     <url>/fence.json                            the current claim (see `claim`)
     <url>/checkpoints/step-00000040-1f2e3d4c/   one checkpoint, committed by writing its manifest last
     <url>/checkpoints/step-00000040-1f2e3d4c-1/ a revision, which replaces that step once it is committed
-    <url>/checkpoints/shared/<SHA-256>/         a `frozen-` or `static-` file, stored once for all checkpoints
     <url>/checkpoints/run.json                  the run that the checkpoints belong to (see `run_record`)
+
+A `frozen-` or `static-` file is stored apart, so that checkpoints share it (see `objects`). In a job without a volume,
+so is each large file: the script's own save may have it too, and another pod may be the one that uploads it.
 
 Object stores cannot rename directories. A job that must not resume from existing checkpoints therefore leaves them in
 place and writes its run record to `checkpoints-2`, then `checkpoints-3`. The highest number is current.
@@ -18,26 +20,28 @@ from __future__ import annotations
 import hashlib
 import re
 import secrets
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
-from functools import partial
 from pathlib import Path
+from typing import BinaryIO
 
 from disttrain_contract.checkpoint_files import is_shared_file
 from disttrain_contract.env import ResumePolicy
 from disttrain_contract.paths import CHECKPOINTS, FENCE, MANIFEST, RUN_RECORD
 from disttrain_runtime import run_record
-from disttrain_runtime.checkpoint.fence import Fence, may_claim
+from disttrain_runtime.checkpoint.fence import Fence, FenceHolder, may_claim
 from disttrain_runtime.checkpoint.manifest import (
     MAX_BYTES,
     ExpectedCheckpoint,
     FileEntry,
     ForeignError,
+    Manifest,
     RejectedError,
     check,
     decode,
 )
+from disttrain_runtime.checkpoint.remote import objects
 from disttrain_runtime.checkpoint.remote.claim import (
     MAX_CLAIM_BYTES,
     Claim,
@@ -50,12 +54,11 @@ from disttrain_runtime.checkpoint.remote.claim import (
 )
 from disttrain_runtime.checkpoint.remote.store import Store, StoreError
 from disttrain_runtime.checkpoint.retention import select_expired
-from disttrain_runtime.checkpoint.volume import CheckpointReader, Volume
+from disttrain_runtime.checkpoint.volume import CheckpointReader, Volume, is_partial
 from disttrain_runtime.errors import FencedError
 from disttrain_runtime.run_record import Action, RunRecord
-from disttrain_runtime.system.durable import CHUNK, sync_directory, write_file
+from disttrain_runtime.system.durable import sync_directory, write_file
 
-SHARED = "shared"
 _NUMBERED_DIRECTORY = re.compile(rf"{CHECKPOINTS}-([1-9][0-9]{{0,8}})")
 
 
@@ -72,10 +75,9 @@ class FetchResult:
     """All steps that the store has."""
 
 
-def locate_file(directory: str, name: str, entry: FileEntry) -> str:
-    """Return the path of a file of the checkpoint `name`."""
-    folder = f"{SHARED}/{entry.sha256}" if is_shared_file(entry.name) else name
-    return f"{directory}/{folder}/{entry.name}"
+def name_holder(directory: str, save: Manifest | FenceHolder, step: int) -> str:
+    """Return the name under which a checkpoint holds its `objects`. `directory` is relative to the job's."""
+    return f"{directory}/{save.job_uid}/{save.incarnation}-{step}"
 
 
 class RemoteCheckpoints:
@@ -88,11 +90,17 @@ class RemoteCheckpoints:
         run: RunRecord | None = None,
         resume: str = ResumePolicy.IF_UNCHANGED,
         verified: set[str] | None = None,
+        *,
+        root: Store | None = None,
+        locks: Path | None = None,
     ) -> None:
         """Without `run`, the current directory is used and its record is neither checked nor written.
 
-        `verified` collects the shared files that were read back, which later uploads of this process need not repeat.
+        `verified` collects the `objects` that were read back, which later uploads of this process need not repeat.
+        `root` is the job's directory, if `store` is below it. Only a job without a volume has `locks`.
         """
+        self._root = root or store
+        self._locks = locks
         self._verified = set() if verified is None else verified
         self._store = store
         self._fence = fence
@@ -155,6 +163,14 @@ class RemoteCheckpoints:
         self._fence = Fence(volume.job_dir, holder, claim.claimant)
         return self._copy_step(claim, volume, step, revision_offset=1 + secrets.randbelow(10**6))
 
+    def copy_files(self, draft: Path, step: int, files: Iterable[FileEntry]) -> None:
+        """Upload one pod's files of a checkpoint. They count only once the holder of the claim writes the manifest."""
+        self._select_directory(restoring=False)
+        with CheckpointReader(draft) as reader:
+            for entry in files:
+                with reader.open_files([entry.name]) as (source,):
+                    self._add_object(self._name_holder(self._fence.holder, step), source, entry)
+
     def _copy_step(self, claim: Claim, volume: Volume, step: int, revision_offset: int = 0) -> str:
         with CheckpointReader(volume.path(step)) as reader:
             manifest_bytes = reader.read(MANIFEST, at_most=MAX_BYTES)
@@ -165,7 +181,7 @@ class RemoteCheckpoints:
             if not any(self._is_uploaded(name, manifest_bytes) for name in existing):
                 revision = self._choose_revision(existing[0], manifest.files) if existing else 0
                 name = make_directory_name(step, claim.claimant, revision + revision_offset)
-                self._upload(reader, manifest.files, manifest_bytes, name)
+                self._upload(reader, manifest_bytes, name, is_partial=is_partial(volume.path(step)))
         return digest
 
     def _choose_revision(self, existing: str, files: tuple[FileEntry, ...]) -> int:
@@ -239,44 +255,41 @@ class RemoteCheckpoints:
                 return FetchResult(name, step, digest, tuple(skipped), tuple(foreign))
         return FetchResult(skipped=tuple(skipped), foreign=tuple(foreign))
 
-    def _upload(self, reader: CheckpointReader, files: Iterable[FileEntry], manifest: bytes, name: str) -> None:
+    def _upload(self, reader: CheckpointReader, manifest: bytes, name: str, *, is_partial: bool) -> None:
         """Upload and verify the files, then the manifest. All are opened first, since retention may delete them."""
         remote_dir = f"{self._directory}/{name}"
+        decoded = decode(manifest)[0]
+        held = self._find_held(decoded) if is_partial else {}
+        files = [entry for entry in decoded.files if entry.sha256 not in held]
         with reader.open_files([entry.name for entry in files]) as sources:
             for entry, source in zip(files, sources, strict=True):
-                path = self._locate(name, entry)
-                if is_shared_file(entry.name) and self._has_shared_file(path, entry):
-                    continue
-                sent = _StreamDigest()
-                self._store.write(path, sent.track(iter(partial(source.read, CHUNK), b"")), entry.bytes)
-                if not sent.matches(entry):
-                    raise RejectedError(f"{entry.name} on the volume does not match its digest")
-                self._verify(path, entry)
+                if is_shared_file(entry.name) or (self._locks and entry.bytes > objects.SMALL_FILE_BYTES):
+                    self._add_object(self._name_holder(decoded, decoded.step), source, entry)
+                else:
+                    _send_and_verify(self._store, f"{remote_dir}/{entry.name}", source, entry)
         self._check_claim()
         self._store.put(f"{remote_dir}/{MANIFEST}", manifest)
         if self._store.get(f"{remote_dir}/{MANIFEST}", MAX_BYTES) != manifest:
             raise RejectedError("its manifest differs after the upload")
         self._check_claim()
 
-    def _locate(self, name: str, entry: FileEntry) -> str:
-        return locate_file(self._directory, name, entry)
+    def _name_holder(self, save: Manifest | FenceHolder, step: int) -> str:
+        return name_holder(f"{self._store.url}/{self._directory}".removeprefix(f"{self._root.url}/"), save, step)
 
-    def _has_shared_file(self, path: str, entry: FileEntry) -> bool:
-        """Return whether the store has an intact copy. Uploading a damaged one again repairs all its checkpoints."""
-        if self._store.size(path) == entry.bytes and path not in self._verified:
-            with suppress(RejectedError):
-                self._verify(path, entry)
-        return path in self._verified and self._store.size(path) == entry.bytes
+    def _find_held(self, manifest: Manifest) -> Mapping[str, str]:
+        holders = objects.index_holders(self._root.list_files(objects.OBJECTS))
+        return holders.get(self._name_holder(manifest, manifest.step), {})
 
-    def _verify(self, path: str, entry: FileEntry) -> None:
-        self._verified.discard(path)
-        received = _StreamDigest()
-        for _ in received.track(self._store.read(path)):
-            pass
-        if not received.matches(entry):
-            raise RejectedError(f"{entry.name} differs after the upload")
-        if is_shared_file(entry.name):
-            self._verified.add(path)
+    def _add_object(self, holder: str, source: BinaryIO, entry: FileEntry) -> None:
+        """Hold an intact copy of a file. Uploading a damaged one again repairs it for all of its holders."""
+        key = objects.locate_data(objects.add_file(self._root, holder, source, entry, self._locks))
+        if not self._is_verified(key, entry):
+            _send_and_verify(self._root, key, source, entry)
+
+    def _is_verified(self, key: str, entry: FileEntry) -> bool:
+        if key not in self._verified and _is_intact(self._root, key, entry):
+            self._verified.add(key)
+        return key in self._verified
 
     def _download(self, name: str, step: int, volume: Volume, expected: ExpectedCheckpoint) -> str:
         remote_dir = f"{self._directory}/{name}"
@@ -285,11 +298,12 @@ class RemoteCheckpoints:
             raise RejectedError(f"{MANIFEST} is missing")
         manifest, digest = decode(data)
         check(manifest, expected, step)
+        held = self._find_held(manifest)
         draft = volume.create_draft(step)
         try:
             for entry in manifest.files:
                 (draft / entry.name).parent.mkdir(parents=True, exist_ok=True)
-                self._download_file(self._locate(name, entry), entry, draft / entry.name)
+                self._download_file(*self._locate(name, entry, held), entry, draft / entry.name)
             write_file(draft / MANIFEST, [data])
             sync_directory(draft)
             with self._fence.locked():
@@ -299,9 +313,13 @@ class RemoteCheckpoints:
             raise
         return digest
 
-    def _download_file(self, path: str, entry: FileEntry, target: Path) -> None:
+    def _locate(self, name: str, entry: FileEntry, held: Mapping[str, str]) -> tuple[Store, str]:
+        key = held.get(entry.sha256)
+        return (self._root, key) if key else (self._store, f"{self._directory}/{name}/{entry.name}")
+
+    def _download_file(self, store: Store, path: str, entry: FileEntry, target: Path) -> None:
         try:
-            if write_file(target, self._read_bounded(path, entry)) != (entry.bytes, entry.sha256):
+            if write_file(target, _read_bounded(store, path, entry)) != (entry.bytes, entry.sha256):
                 raise RejectedError(f"{entry.name} does not match its digest")
         except RejectedError:
             if not is_shared_file(entry.name):
@@ -309,15 +327,6 @@ class RemoteCheckpoints:
             # Older checkpoints have the same damage. The restore decides whether the model can replace the file.
             self._verified.discard(path)
             target.unlink()
-
-    def _read_bounded(self, path: str, entry: FileEntry) -> Iterator[bytes]:
-        """Stream a file, but no more bytes than the manifest lists, so that a faulty store cannot fill the volume."""
-        seen = 0
-        for chunk in self._store.read(path):
-            seen += len(chunk)
-            if seen > entry.bytes:
-                raise RejectedError(f"{entry.name} has more than {entry.bytes} bytes")
-            yield chunk
 
     def _apply_retention(self, claim: Claim, latest: int, keep: int, best: Sequence[int]) -> None:
         """Delete expired, replaced, incomplete and untrusted directories. Errors do not fail the upload.
@@ -337,7 +346,7 @@ class RemoteCheckpoints:
                     self._check_claim()
                     with self._record_retention_problem():
                         self._store.remove(f"{self._directory}/{name}", first=MANIFEST)
-            self._delete_unused_shared_files(retained)
+            self._release_objects(retained, latest)
 
     @contextmanager
     def _record_retention_problem(self) -> Iterator[None]:
@@ -346,15 +355,21 @@ class RemoteCheckpoints:
         except (StoreError, RejectedError) as error:
             self.retention_problem = f"older copies could not be deleted: {error}"
 
-    def _delete_unused_shared_files(self, retained: Collection[str]) -> None:
-        """Delete the shared files that no retained checkpoint lists. Raises RejectedError if that is not known."""
-        unused = set(self._store.list_directories(f"{self._directory}/{SHARED}"))
+    def _release_objects(self, retained: Collection[str], latest: int) -> None:
+        """Delete the holds that no retained checkpoint needs. Raises RejectedError if that is not known."""
+        own = self._fence.holder
+        directory = self._name_holder(own, latest).rsplit("/", 2)[0]
+        unused = {}
+        for key, hold in objects.list_holds(self._root).items():
+            match = re.fullmatch(rf"{re.escape(directory)}/([^/]+)/(\d+)-(\d+)", hold.holder)
+            # The pods may be uploading their files of a later checkpoint, which has no manifest yet.
+            if match and (match[1] != own.job_uid or (int(match[2]), int(match[3])) < (own.incarnation, latest)):
+                unused[key] = (hold.holder, hold.sha256)
+        used = set()
         for name in retained if unused else ():
             manifest, _ = decode(self._store.get(f"{self._directory}/{name}/{MANIFEST}", MAX_BYTES) or b"")
-            unused -= {entry.sha256 for entry in manifest.files}
-        for digest in unused:
-            self._check_claim()
-            self._store.remove(f"{self._directory}/{SHARED}/{digest}", first=MANIFEST)
+            used |= {(self._name_holder(manifest, manifest.step), entry.sha256) for entry in manifest.files}
+        objects.delete_files(self._root, (key for key in unused if unused[key] not in used), self._check_claim)
 
     def _list_complete(self) -> tuple[str, ...]:
         names = (n for n in self._store.list_directories(self._directory) if parse_step(n) is not None)
@@ -365,11 +380,12 @@ class RemoteCheckpoints:
         path = f"{self._directory}/{name}"
         if self._store.get(f"{path}/{MANIFEST}", MAX_BYTES) != manifest:
             return False
+        decoded = decode(manifest)[0]
+        held = self._find_held(decoded)
         return all(
-            self._has_shared_file(self._locate(name, e), e)
-            if is_shared_file(e.name)
-            else self._store.size(f"{path}/{e.name}") == e.bytes
-            for e in decode(manifest)[0].files
+            store.size(key) == entry.bytes and (not is_shared_file(entry.name) or self._is_verified(key, entry))
+            for entry in decoded.files
+            for store, key in [self._locate(name, entry, held)]
         )
 
     def _read_claim(self) -> Claim | None:
@@ -387,18 +403,24 @@ class RemoteCheckpoints:
         return FencedError(f"the remote copies now belong to {owner}, so incarnation {incarnation} stopped uploading")
 
 
-class _StreamDigest:
-    """Computes the size and SHA-256 digest of a stream as it passes through."""
+def _send_and_verify(store: Store, key: str, source: BinaryIO, entry: FileEntry) -> None:
+    objects.send_file(store, key, source, entry)
+    if not _is_intact(store, key, entry):
+        raise RejectedError(f"{entry.name} differs after the upload")
 
-    def __init__(self) -> None:
-        self._digest = hashlib.sha256()
-        self._size = 0
 
-    def track(self, chunks: Iterable[bytes]) -> Iterator[bytes]:
-        for chunk in chunks:
-            self._digest.update(chunk)
-            self._size += len(chunk)
-            yield chunk
+def _is_intact(store: Store, key: str, entry: FileEntry) -> bool:
+    digest = hashlib.sha256()
+    for chunk in store.read(key):
+        digest.update(chunk)
+    return digest.hexdigest() == entry.sha256
 
-    def matches(self, entry: FileEntry) -> bool:
-        return (self._size, self._digest.hexdigest()) == (entry.bytes, entry.sha256)
+
+def _read_bounded(store: Store, path: str, entry: FileEntry) -> Iterator[bytes]:
+    """Stream a file, but no more bytes than the manifest lists, so that a faulty store cannot fill the volume."""
+    seen = 0
+    for chunk in store.read(path):
+        seen += len(chunk)
+        if seen > entry.bytes:
+            raise RejectedError(f"{entry.name} has more than {entry.bytes} bytes")
+        yield chunk

@@ -1,4 +1,4 @@
-"""Rank 0's client for the mirror process (`mirror_main`), which transfers checkpoints to and from remote storage.
+"""A rank's client for the mirror process (`mirror_main`), which transfers checkpoints to and from remote storage.
 
 Uploads never block training: `offer` announces a commit, and `poll` collects results and retries failures.
 """
@@ -69,7 +69,12 @@ class Mirror:
         run: RunRecord | None = None,
         resume: str = ResumePolicy.IF_UNCHANGED,
         call: str = "",
+        root_url: str = "",
+        locks: str = "",
     ) -> None:
+        """See `MirrorRequest` for the arguments."""
+        self._root_url = root_url
+        self._locks = locks
         self._run = run
         self._resume = resume
         self._call = call
@@ -128,7 +133,7 @@ class Mirror:
         request = MirrorRequest(
             url=self._url, job_dir=str(self._job_dir), holder=fence.holder, claimant=fence.claimant,
             expected=expected, avoid=tuple(avoid), run=self._run, resume=self._resume, call=self._call,
-            after_step=after_step,
+            after_step=after_step, root_url=self._root_url,
         )  # fmt: skip
         try:
             self._process.send_request(request.send)
@@ -183,7 +188,7 @@ class Mirror:
         request = MirrorRequest(
             url=self._url, job_dir=str(self._job_dir), holder=self._fence.holder, claimant=self._fence.claimant,
             keep=self._keep, step=step, run=self._run, resume=self._resume, call=self._call,
-            best_steps=self.best_steps, is_survivor=self.is_survivor,
+            best_steps=self.best_steps, is_survivor=self.is_survivor, root_url=self._root_url, locks=self._locks,
         )  # fmt: skip
         try:
             self._process.send_request(request.send)
@@ -214,6 +219,37 @@ class Mirror:
         return RemoteCopy(
             step=response.step, url=self._url, digest=response.digest, reason=response.reason, message=response.message
         )
+
+
+class FileUpload:
+    """Uploads one rank's files of a checkpoint that has no manifest yet.
+
+    Attributes:
+        retry_until: The monotonic time until which an outage is waited out.
+        result: The outcome, or None while the upload is in progress.
+    """
+
+    def __init__(self, process: MirrorProcess, request: MirrorRequest, retry_until: float) -> None:
+        self._process = process
+        self._request = request
+        self._is_sent = False
+        self.retry_until = retry_until
+        self.result = None if request.files else MirrorResponse()
+
+    def poll(self, timeout: float) -> MirrorResponse | None:
+        """Start the upload if necessary, wait up to `timeout` seconds, and return `result`."""
+        try:
+            if self.result is None and not self._is_sent:
+                self._process.send_request(self._request.send)
+                self._is_sent = True
+            if self.result is None and self._process.has_response(timeout):
+                self._is_sent = False
+                response = decode_response(self._process.read_response())
+                if response.reason not in OUTAGES or time.monotonic() > self.retry_until:
+                    self.result = response
+        except (HelperDiedError, OSError) as error:
+            self.result = _make_died_response(0, error)
+        return self.result
 
 
 def _make_died_response(step: int, error: Exception) -> MirrorResponse:

@@ -48,7 +48,13 @@ def attempt(request: MirrorRequest, verified: set[str] | None = None) -> MirrorR
     volume = Volume(Path(request.job_dir), request.call)
     fence = Fence(volume.job_dir, request.holder, request.claimant)
     try:
-        remote = RemoteCheckpoints(connect(request.url), fence, request.run, request.resume, verified)
+        store = connect(request.url)
+        root = connect(request.root_url) if request.root_url else None
+        locks = Path(request.locks) if request.locks else None
+        remote = RemoteCheckpoints(store, fence, request.run, request.resume, verified, root=root, locks=locks)
+        if request.files:
+            remote.copy_files(Path(request.draft), step, request.files)
+            return MirrorResponse(step=step)
         if request.is_survivor:
             return MirrorResponse(step=step, digest=remote.copy_as_survivor(volume, step))
         if request.step is not None:

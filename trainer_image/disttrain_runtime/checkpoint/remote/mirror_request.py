@@ -9,7 +9,7 @@ from dataclasses import asdict, dataclass
 from disttrain_contract.decode import build, parse_object
 from disttrain_contract.env import ResumePolicy
 from disttrain_runtime.checkpoint.fence import FenceHolder
-from disttrain_runtime.checkpoint.manifest import ExpectedCheckpoint
+from disttrain_runtime.checkpoint.manifest import ExpectedCheckpoint, FileEntry
 from disttrain_runtime.run_record import RunRecord
 
 
@@ -23,6 +23,13 @@ class MirrorRequest:
     claimant: str
     call: str = ""
     """The directory of a framework's call on the volume. `url` already ends with it."""
+    root_url: str = ""
+    """The job's URL, if `url` is below it."""
+    locks: str = ""
+    """See `RemoteCheckpoints`."""
+    draft: str = ""
+    files: tuple[FileEntry, ...] = ()
+    """If there are any, only these files of `draft` are uploaded, and nothing is committed."""
     keep: int = 1
     best_steps: tuple[int, ...] | None = ()
     is_survivor: bool = False

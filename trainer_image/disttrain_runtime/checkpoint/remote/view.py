@@ -5,13 +5,15 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Collection, Iterator, Mapping
+from dataclasses import replace
 
 from disttrain_contract import paths
 from disttrain_runtime import run_record
 from disttrain_runtime.checkpoint.manifest import MAX_BYTES, RejectedError, decode
-from disttrain_runtime.checkpoint.remote.checkpoints import locate_file
+from disttrain_runtime.checkpoint.remote.checkpoints import name_holder
 from disttrain_runtime.checkpoint.remote.claim import MAX_CLAIM_BYTES, decode_claim, parse_step, select_trusted
 from disttrain_runtime.checkpoint.remote.index import FILES, INDEX, StoredFile, merge_indexes, read_indexes
+from disttrain_runtime.checkpoint.remote.objects import index_holders, locate_data
 from disttrain_runtime.checkpoint.remote.store import Store
 
 __all__ = ["StoredFile", "list_checkpoint_files", "list_job_files"]
@@ -25,7 +27,7 @@ _RECORD_KEY = re.compile(
 def list_job_files(store: Store) -> dict[str, StoredFile]:
     """Return the job's files and committed checkpoints by their path in the job's directory. Raises StoreError."""
     index = merge_indexes(read_indexes(store))
-    files = {name: file for name, file in index.files.items() if not file.is_deleted}
+    files = {name: replace(f, key=locate_data(f.key)) for name, f in index.files.items() if not f.is_deleted}
     return files | list_checkpoint_files(store, index.job_uids)
 
 
@@ -50,6 +52,7 @@ def _list_directory(
 ) -> Iterator[tuple[str, StoredFile]]:
     claim = decode_claim(store.get(root + paths.FENCE, MAX_CLAIM_BYTES) or b"")
     names = {key.removeprefix(f"{directory}/").removesuffix(f"/{paths.MANIFEST}") for key in times}
+    holders = index_holders(times)
     for name in {parse_step(name): name for name in reversed(select_trusted(names, claim))}.values():
         key = f"{directory}/{name}/{paths.MANIFEST}"
         if (data := store.get(key, MAX_BYTES)) is None:
@@ -58,10 +61,11 @@ def _list_directory(
         digest = hashlib.sha256(data).hexdigest()
         yield f"{folder}/{paths.MANIFEST}", StoredFile(key=key, size=len(data), sha256=digest, modified_ns=times[key])
         try:
-            entries = decode(data)[0].files
+            manifest = decode(data)[0]
         except RejectedError:
             continue  # The reader reports the damaged manifest.
-        for entry in entries:
-            location = locate_file(directory, name, entry)
+        held = holders.get(name_holder(directory, manifest, manifest.step), {})
+        for entry in manifest.files:
+            location = held.get(entry.sha256, f"{directory}/{name}/{entry.name}")
             file = StoredFile(key=location, size=entry.bytes, sha256=entry.sha256, modified_ns=times[key])
             yield f"{folder}/{entry.name}", file

@@ -481,10 +481,14 @@ class TrainerCall(SessionClient):
             self._find_best_model()
 
     def _copy_final_best_model(self) -> None:
-        """Copy a best checkpoint on the volume, because the next call may overwrite or delete it."""
+        """Copy a best checkpoint on the volume, because the next call may overwrite or delete it. Collective."""
         best = self._trainer.state.best_model_checkpoint
-        is_needed = self._trainer.args.load_best_model_at_end and self._session.group.is_rank_zero
-        if is_needed and best and self._is_on_volume(Path(best)):
+        if not self._trainer.args.load_best_model_at_end:
+            return
+        is_needed = self._session.group.is_rank_zero and best and self._is_on_volume(Path(best))
+        if self._is_sharded:
+            self._session.saver.collect_directory(Path(best) if is_needed else None)
+        if is_needed:
             self._session.heartbeat.enter(Phase.SAVING)
             self._open_best_copies().add(Path(best))
 
