@@ -10,6 +10,7 @@ import argparse
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from pathlib import Path
 
 import yaml
 
@@ -30,16 +31,15 @@ POLL_SECONDS = 0.1
 
 
 @contextmanager
-def install_baseline() -> Iterator[str]:
-    """Install the baseline's operator until the block ends, and yield its demo image."""
+def install_baseline() -> Iterator[Path]:
+    """Install the baseline's operator until the block ends, and yield its checkout."""
     with check_out(BASELINE) as checkout:
         load_baseline_image(checkout)
-        image = load_baseline_image(checkout, DEMO_TARGET)
         upgrade = ["helm", "upgrade", install.RELEASE, f"{checkout}/helm/disttrain", f"--namespace={install.NAMESPACE}"]
         try:
             options = ["--reuse-values", f"--set-string=image.tag={BASELINE}", "--wait", "--timeout=180s"]
             access.run([*upgrade, *options], access.environment(), quiet=True)
-            yield image
+            yield checkout
         finally:
             install.install()
 
@@ -84,8 +84,8 @@ def main() -> None:
     trials = range(parser.parse_args().trials)
     with create_namespace("bench-pod-loss") as cluster:
         samples = list(measure(cluster, OURS, image_name(DEMO_TARGET), trials[:4]))
-        with install_baseline() as image:
-            samples += measure(cluster, BASELINE, image, trials)
+        with install_baseline() as checkout:
+            samples += measure(cluster, BASELINE, load_baseline_image(checkout, DEMO_TARGET), trials)
         samples += measure(cluster, OURS, image_name(DEMO_TARGET), trials[4:])
     lost = sum(sample["lost"] for sample in samples if sample["arm"] == OURS)
     publish_recovery("pod_loss_pause", "<= 0.6", samples, f"Steps lost: {lost}.")
