@@ -20,7 +20,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent import futures
 from concurrent.futures import Future
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import astuple, dataclass
 from functools import partial
 from pathlib import Path
@@ -35,6 +35,7 @@ from disttrain_runtime.checkpoint.manifest import FileEntry
 from disttrain_runtime.checkpoint.pod_transfer import Gathered, list_signatures, open_transfer
 from disttrain_runtime.checkpoint.remote.mirror import FileUpload, make_remote_error
 from disttrain_runtime.checkpoint.remote.mirror_request import MirrorResponse
+from disttrain_runtime.checkpoint.script_record import SCRIPT_RECORD, add_checkpoint
 from disttrain_runtime.checkpoint.sharing import SnapshotFile
 from disttrain_runtime.checkpoint.volume import WRITING
 from disttrain_runtime.distributed.group import Group
@@ -206,6 +207,7 @@ class CheckpointSaver:
         self.is_spread = any(each.is_spread for each in gathered)
         if group.is_rank_zero:
             self._write_error = self._write_error or self._check_weights()
+            self._record_script_checkpoint(save, source)
         if self.is_spread and (group.is_rank_zero or any(each.kept for each in gathered)):
             names = None if group.is_rank_zero else gathered[0].kept
             with self.catch_write_errors():
@@ -222,6 +224,15 @@ class CheckpointSaver:
             checkpoints.abandon(save.draft, save.step, self._write_error or problem)
         else:
             checkpoints.commit(save.draft, save.step, source=source, is_finished=save.is_finished)
+
+    def _record_script_checkpoint(self, save: _ShardedSave, source: Path | None) -> None:
+        record = save.draft.with_name(SCRIPT_RECORD)
+        if self._transfer is not None and self.job_dir is not None:
+            if save.is_finished:
+                with suppress(OSError):
+                    record.unlink()
+            elif source is not None:
+                add_checkpoint(record, self._config.identity.job_uid, self.job_dir, source)
 
     def start_save(self, step: int, capture: Callable[[], Mapping[str, SnapshotFile]]) -> None:
         """Save `step` in the background. Collective. The volume must be idle, as after `wait`.

@@ -13,12 +13,17 @@ from pathlib import Path
 import pytest
 
 from disttrain_contract import paths
-from disttrain_runtime.agent.bucket.job_files import MAX_SNAPSHOTS, SMALL_FILE_BYTES, PodFiles
+from disttrain_runtime.agent.bucket.job_files import MAX_SNAPSHOTS, PodFiles
 from disttrain_runtime.agent.preparation.remote import RemotePreparation
+from disttrain_runtime.checkpoint.remote.checkpoints import RemoteCheckpoints
+from disttrain_runtime.checkpoint.remote.objects import SMALL_FILE_BYTES
 from disttrain_runtime.checkpoint.remote.store import Store, StoreError, connect
 from disttrain_runtime.checkpoint.remote.view import list_job_files
+from disttrain_runtime.checkpoint.script_record import SCRIPT_RECORD, add_checkpoint
+from disttrain_runtime.checkpoint.sharing import SnapshotFile
 from disttrain_runtime.errors import FencedError, RunChangedError, StaleFileError
 from disttrain_runtime.run_record import RunRecord
+from support.checkpoints import make_checkpoint_dir
 
 RUN = RunRecord(job_uid="first", entrypoint="python train.py", source_digest="sha256:1")
 SKEW_NS = 6_000_000
@@ -99,6 +104,61 @@ def finish(*pods: Pod) -> str:
 
 def read_bucket(store: Store) -> dict[str, str]:
     return {name: b"".join(store.read(file.key)).decode() for name, file in list_job_files(store).items()}
+
+
+@pytest.mark.parametrize("is_script_first", [False, True])
+def test_script_and_checkpoint_share_one_upload(store: Store, tmp_path: Path, is_script_first: bool) -> None:
+    job = make_checkpoint_dir(tmp_path / "job")
+
+    def count_objects() -> int:
+        return sum(key.endswith("/data") for key in store.list_files("objects"))
+
+    def save_checkpoint(step: int, text: str) -> None:
+        job.commit(step, {"model.safetensors": SnapshotFile([text.encode()])})
+        RemoteCheckpoints(store, job.fence, RUN, locks=pod.directory / paths.UPLOAD_LOCKS).copy(job.volume, step, 1)
+
+    (pod,) = start(1, Pod(store, "a"))
+    weights = "w" * (SMALL_FILE_BYTES + 1)
+    saves = [lambda: save_checkpoint(1, weights), lambda: pod.save("out/model", weights)]
+    deletions = [lambda: save_checkpoint(2, "small"), lambda: pod.save("out/model", "small")]
+    for action in (saves[is_script_first], saves[not is_script_first], deletions[is_script_first]):
+        action()
+        start(pod.files._generation.incarnation + 1, pod)
+        assert count_objects() == 1
+    assert list(read_bucket(store).values()).count(weights) == 1
+    deletions[not is_script_first]()
+    finish(pod)
+    assert count_objects() == 0
+
+
+def save_recorded_checkpoints(pod: Pod) -> Path:
+    record = pod.directory / "checkpoints/call-1" / SCRIPT_RECORD
+    record.parent.mkdir(parents=True)
+    for step in (1, 2, 3, 4):
+        pod.write(f"out/{step}/model", "weights")
+        add_checkpoint(record, pod.run.job_uid, pod.directory, pod.directory / f"out/{step}")
+    time.sleep(2 * SKEW_NS / 1e9)
+    pod.save("out/2/model", "rewritten")
+    return record
+
+
+def list_checkpoints(pod: Pod) -> str:
+    return "".join(sorted(path.name for path in (pod.directory / "out").iterdir()))
+
+
+def test_only_the_first_worker_downloads_older_checkpoints(store: Store) -> None:
+    save_recorded_checkpoints(*start(1, Pod(store, "a")))
+    pods = Pod(store, "b"), Pod(store, "c")
+    for pod in pods:
+        pod.files.prefetch()
+    assert list(map(list_checkpoints, start(2, *pods))) == ["1234", "234"]
+    assert list(map(list_checkpoints, start(3, *pods))) == ["1234", "1234"], "the script may have failed for lack of it"
+
+
+def test_later_job_downloads_all_checkpoints(store: Store) -> None:
+    save_recorded_checkpoints(*start(1, Pod(store, "a")))
+    pods = (Pod(store, name, replace(RUN, job_uid="second")) for name in "bc")
+    assert list(map(list_checkpoints, start(1, *pods))) == ["1234", "1234"]
 
 
 def test_restart_gives_all_pods_the_same_files(store: Store) -> None:

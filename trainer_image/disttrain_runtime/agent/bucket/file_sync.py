@@ -73,6 +73,7 @@ class FileSync:
         self._announced: JoinRequest | None = None
         self._joined: JoinRequest | None = None
         self._is_member = False
+        self._is_standby = False
         self._is_closing = False
         self._is_result = False
         self._has_uploaded_all = threading.Event()
@@ -104,6 +105,7 @@ class FileSync:
 
     def leave_group(self) -> None:
         """Record that the pod has become a standby, whose files will be out of date."""
+        self._is_standby = True
         if self._is_member:
             self._is_member = False
             self._wake.set()
@@ -130,7 +132,7 @@ class FileSync:
             is_last = self._is_closing
             if request is None and not is_last:
                 with suppress(Exception):  # The group then waits only for the latest changes when this pod joins it.
-                    self._files.prefetch()
+                    self._files.prefetch(is_standby=self._is_standby)
             self.is_prefetching = False
             error = self._attempt(request, is_last=is_last)
             is_outage = isinstance(error, StoreError) and error.reason in OUTAGES

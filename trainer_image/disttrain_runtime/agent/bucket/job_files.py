@@ -27,6 +27,7 @@ from disttrain_contract.messages import FileWarning
 from disttrain_runtime import run_record
 from disttrain_runtime.agent.bucket import conflicts, kinds
 from disttrain_runtime.agent.bucket.cut import choose_files, find_cut
+from disttrain_runtime.checkpoint.manifest import FileEntry, RejectedError
 from disttrain_runtime.checkpoint.remote.index import (
     BASE,
     FILES,
@@ -44,8 +45,16 @@ from disttrain_runtime.checkpoint.remote.index import (
     read_indexes,
     write_index,
 )
+from disttrain_runtime.checkpoint.remote.objects import (
+    SMALL_FILE_BYTES,
+    add_file,
+    delete_files,
+    list_holds,
+    locate_data,
+)
 from disttrain_runtime.checkpoint.remote.store import Store, StoreError
 from disttrain_runtime.checkpoint.remote.view import list_checkpoint_files
+from disttrain_runtime.checkpoint.script_record import list_older_checkpoints
 from disttrain_runtime.errors import FencedError
 from disttrain_runtime.instrumentation.saves import journal
 from disttrain_runtime.run_record import Action, RunRecord
@@ -56,7 +65,6 @@ from disttrain_runtime.system.read_tracker import Read, ReadTracker
 CONCURRENT_FILES = 4
 MAX_OPEN_FILES = 256
 """The most files that an upload holds open, so that the script may delete or replace them in the meantime."""
-SMALL_FILE_BYTES = 1024 * 1024
 LOG_BYTES_PER_SECOND = 100_000
 """An object cannot be appended to, so a large log is uploaded less often."""
 MAX_SNAPSHOTS = 8
@@ -127,6 +135,8 @@ class PodFiles:
         self._changed_kinds: set[str] = set()
         self._log_times: dict[str, float] = {}
         self._committed: Index | None = None
+        self._skipped: set[str] = set()
+        """The files that the last incarnation has done without."""
 
     # Incarnations
 
@@ -192,6 +202,11 @@ class PodFiles:
             copies = (self._stored.keys() & found.keys()) - self._changes.keys()
             unchanged = (name for name in copies if self._signatures.get(name) == read_signature(found[name]))
             files = {name: files[name] for name in unchanged if files[name].version > self._stored[name].version}
+        elif worker := self._next.worker:
+            unneeded = {name for name in self._find_older_checkpoints(store, files) if files[name].worker != worker}
+            # If the job has failed again without a new checkpoint, the script may have missed one of them.
+            self._skipped = set() if unneeded == self._skipped else unneeded
+            files = {name: file for name, file in files.items() if name not in self._skipped}
         self._download(store, files)
         keys = {file.key for file in base.files.values()}
         for name, file in self._changes.items():
@@ -224,9 +239,10 @@ class PodFiles:
         for generation, names in list_generations(store).items():
             store.delete(generation.locate(name) for name in names if generation < self._generation)
         position = [self._generation.job_number, self._generation.incarnation]
-        matches = filter(None, (re.match(rf"{FILES}/(\d+)-(\d+)-.*", key) for key in store.list_files(FILES)))
-        older = {match[0] for match in matches if [int(match[1]), int(match[2])] < position}
-        store.delete(older - {file.key for file in self._base.files.values()})
+        holders = {key: key for key in store.list_files(FILES)} | {k: h.holder for k, h in list_holds(store).items()}
+        matches = {key: re.match(rf"{FILES}/(\d+)-(\d+)-", holder) for key, holder in holders.items()}
+        older = {key for key, match in matches.items() if match and [int(match[1]), int(match[2])] < position}
+        delete_files(store, older - {file.key for file in self._base.files.values()})
 
     def compare_pods(self) -> FileWarning | None:
         """Compare the uploads of all pods, tell them which snapshots they can drop, and return any risk to the result.
@@ -243,7 +259,8 @@ class PodFiles:
         if len(indexes) == workers and all(index.has_succeeded for index in indexes):
             needed = {file.key for file in merge_indexes([self._base, *indexes]).files.values()}
             with suppress(StoreError):
-                store.delete({key for index in indexes for key in _list_replaced(index.snapshots)} - needed - {""})
+                replaced = {key for index in indexes for key in _list_replaced(index.snapshots)}
+                delete_files(store, replaced - needed - {""})
         elif len(indexes) == workers and self._worker == 0:
             chosen = list(zip(indexes, find_cut(indexes, workers), strict=True))
             cut = [index.snapshots[position].start for index, position in chosen]
@@ -418,7 +435,7 @@ class PodFiles:
         if generation == max(listing, default=None):
             with suppress(StoreError):
                 unused = self._obsolete - _list_replaced(index.snapshots)
-                store.delete(unused - {""})
+                delete_files(store, unused - {""})
                 self._obsolete -= unused
 
     @contextmanager
@@ -450,6 +467,7 @@ class PodFiles:
     ) -> bool:
         assert self._generation is not None
         folder = f"{FILES}/{self._generation.prefix}-{uuid.uuid4().hex[:8]}"
+        locks = self._job_dir / paths.UPLOAD_LOCKS
 
         def upload_file(name: str) -> bool:
             status = changed[name]
@@ -461,7 +479,11 @@ class PodFiles:
                 is_copy = sources[name] is not None and self._is_copied(name, status)
                 with sources[name] or self._open(name) as source:
                     file = replace(file, key=f"{folder}/{_make_key(name)}")
-                    file, is_appended = _send(store, source, file, self._stored.get(name, StoredFile()))
+                    try:
+                        file, is_appended = _send(store, source, file, self._stored.get(name, StoredFile()), locks)
+                    except RejectedError:
+                        self._rewritten.add(name)
+                        return False
                     is_intact = is_copy or read_signature(os.fstat(source.fileno())) == read_signature(status)
             if name in self._uploaded:
                 self._obsolete.add(self._uploaded[name].file.key)
@@ -505,11 +527,27 @@ class PodFiles:
 
     # Downloading
 
-    def prefetch(self) -> None:
-        """Download the job's newest files, so that `enter` has less to do."""
+    def prefetch(self, *, is_standby: bool = False) -> None:
+        """Download the job's newest files, so that `enter` has less to do. A standby has time for all of them."""
         store = self._connect()
         if self._job_uid in (index := merge_indexes(read_indexes(store))).job_uids:
-            self._download(store, {**dict.fromkeys(self._stored, StoredFile()), **index.files})
+            files = {**dict.fromkeys(self._stored, StoredFile()), **index.files}
+            skipped = set() if is_standby else self._find_older_checkpoints(store, files)
+            self._download(store, {name: file for name, file in files.items() if name not in skipped})
+
+    def _find_older_checkpoints(self, store: Store, files: Mapping[str, StoredFile]) -> set[str]:
+        """Return the files that this pod lacks and that only the first worker can need. See `script_record`."""
+        older: dict[str, int] = {}
+        for match in filter(None, map(kinds.SCRIPT_RECORDS.fullmatch, files)):
+            data = store.get(locate_data(key), MAX_INDEX_BYTES) if (key := files[match[0]].key) else None
+            listed = list_older_checkpoints(data or b"", self._job_uid)
+            older |= {match["stage"] + name: saved for name, saved in listed.items()}
+        return {
+            name
+            for name, file in files.items()
+            if older and file.key and name not in self._stored and name not in self._source
+            if any(file.modified_ns <= older.get(str(path), -1) for path in (name, *Path(name).parents))
+        }
 
     def _download(self, store: Store, files: Mapping[str, StoredFile]) -> None:
         while missing := self._apply(store, files):
@@ -517,8 +555,8 @@ class PodFiles:
             if name := next((name for name in missing if newest.get(name) == files[name]), ""):
                 raise StoreError(
                     "RemoteFailed",
-                    f"{store.url}/{files[name].key} is missing or does not match its digest: restore it, or start "
-                    "from step 0 with --fresh",
+                    f"{store.url}/{locate_data(files[name].key)} is missing or does not match its digest: "
+                    "restore it, or start from step 0 with --fresh",
                 )
             files = {name: newest.get(name, StoredFile()) for name in missing}
 
@@ -554,7 +592,7 @@ class PodFiles:
         try:
             if file.link:
                 temporary.symlink_to(file.link)
-            elif write_file(temporary, store.read(file.key)) == (file.size, file.sha256):
+            elif write_file(temporary, store.read(locate_data(file.key))) == (file.size, file.sha256):
                 temporary.chmod(file.mode & 0o777)
                 os.utime(temporary, ns=(file.modified_ns, file.modified_ns))
             else:
@@ -612,8 +650,14 @@ def _make_key(name: str) -> str:
     return name if safe == name else f"{safe}-{hashlib.sha256(os.fsencode(name)).hexdigest()[:16]}"
 
 
-def _send(store: Store, source: BinaryIO, file: StoredFile, previous: StoredFile) -> tuple[StoredFile, bool]:
-    """Upload a file, and return its entry and whether it only extends the previous version."""
+def _send(
+    store: Store, source: BinaryIO, file: StoredFile, previous: StoredFile, locks: Path
+) -> tuple[StoredFile, bool]:
+    """Upload a file, and return its entry and whether it only extends the previous version.
+
+    Raises:
+        RejectedError: The file has changed meanwhile.
+    """
     digest = hashlib.sha256()
     size = os.fstat(source.fileno()).st_size
     prefix = ""
@@ -626,6 +670,11 @@ def _send(store: Store, source: BinaryIO, file: StoredFile, previous: StoredFile
                 digest.update(chunk)
                 yield chunk
 
-    store.write(file.key, read_chunks(), size)
+    if size <= SMALL_FILE_BYTES:
+        store.write(file.key, read_chunks(), size)
+    else:  # A checkpoint may have the same contents.
+        entry = FileEntry(file.key, sum(map(len, read_chunks())), digest.hexdigest())
+        file = replace(file, key=add_file(store, file.key, source, entry, locks))
+        source.seek(entry.bytes)
     is_appended = 0 < previous.size < size and prefix == previous.sha256
     return replace(file, size=source.tell(), sha256=digest.hexdigest()), is_appended

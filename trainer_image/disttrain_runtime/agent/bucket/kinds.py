@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 
 from disttrain_contract import paths
+from disttrain_runtime.checkpoint.script_record import SCRIPT_RECORD
 from disttrain_runtime.instrumentation.saves.journal import is_log_or_cache
 
 ARCHIVE = f"{paths.PREVIOUS_RUNS}/files-before"
@@ -17,6 +18,7 @@ _RECORD = re.compile(
 _POD_LOG = re.compile(rf"{paths.LOGS}/(incarnation-\d+|{paths.AGENT_LOGS})/.*")
 _SAVE_RECORD = re.compile(rf"{paths.LOGS}/{paths.SAVE_RECORDS}/[^/]+/.*")
 _JOURNAL = re.compile(rf"{paths.LOGS}/{paths.SAVE_RECORDS}/files/rank-\d+\.jsonl")
+SCRIPT_RECORDS = re.compile(rf"{STAGE}{paths.CHECKPOINTS}/{paths.CALL_PREFIX}\d+/{re.escape(SCRIPT_RECORD)}")
 
 
 def is_record(name: str) -> bool:

@@ -1,6 +1,7 @@
 """The index of the files that the pods of a job without a volume have stored (docs/design/0062-bucket-only.md).
 
     <url>/files/0001-0003-1f2e3d4c/work/out/model.safetensors   one version of a file, which never changes
+    <url>/objects/<SHA-256>/<ID>/files/0001-0003-1f2e3d4c/...   the same for a large file, as a hold (see `objects`)
     <url>/index/0001-0003-<job UID>/base.json                   all files at the start of the first job's incarnation 3
     <url>/index/0001-0003-<job UID>/latest-0.json               what worker 0 has stored since
 
@@ -34,7 +35,7 @@ class StoredFile:
     """One version of a file or a symbolic link, or the record of its deletion."""
 
     key: str = ""
-    """The object with the contents."""
+    """The object with the contents, or their hold. See `objects.locate_data`."""
     size: int = 0
     sha256: str = ""
     modified_ns: int = 0

@@ -481,14 +481,10 @@ class TrainerCall(SessionClient):
             self._find_best_model()
 
     def _copy_final_best_model(self) -> None:
-        """Copy a best checkpoint on the volume, because the next call may overwrite or delete it. Collective."""
+        """Copy a best checkpoint on the volume, because the next call may overwrite or delete it."""
         best = self._trainer.state.best_model_checkpoint
-        if not self._trainer.args.load_best_model_at_end:
-            return
-        is_needed = self._session.group.is_rank_zero and best and self._is_on_volume(Path(best))
-        if self._is_sharded:
-            self._session.saver.collect_directory(Path(best) if is_needed else None)
-        if is_needed:
+        is_needed = self._trainer.args.load_best_model_at_end and self._session.group.is_rank_zero
+        if is_needed and best and self._is_on_volume(Path(best)):
             self._session.heartbeat.enter(Phase.SAVING)
             self._open_best_copies().add(Path(best))
 
@@ -593,11 +589,21 @@ class TrainerCall(SessionClient):
                 if draft is not None and rng_file.exists():  # Rank zero may be in a pod that does not have it.
                     with session.saver.catch_write_errors():
                         shutil.copyfile(rng_file, draft / rng_file.name)
-        if is_best() and not self._is_on_volume(source):
-            self._open_best_copies().add(source)
+        self._keep_best_checkpoint(source, is_best=is_best())
         if self._copied_step != session.steps.step and not session.checks.is_pending:  # As at the end of an epoch.
             stage = StepStage.EPOCH if self._loop.is_epoch_ending else StepStage.STEP
             session.copy_shard(partial(self._loop.take_snapshot, stage), self._loop.capture_local)
+
+    def _keep_best_checkpoint(self, source: Path, *, is_best: bool) -> None:
+        """Make sure that rank zero has all of the best checkpoint in the job's directory. Collective."""
+        is_on_volume = self._is_on_volume(source)
+        if self._is_sharded and self._trainer.args.load_best_model_at_end:
+            # With FSDP's sharded format, the trainer names the best checkpoint only at the next save.
+            state = self._trainer.state
+            is_needed = is_best or getattr(state, "best_global_step", None) == state.global_step
+            self._session.saver.collect_directory(source if is_needed and is_on_volume else None)
+        if is_best and not is_on_volume:
+            self._open_best_copies().add(source)
 
     def _save(self, *, is_finished: bool = False) -> None:
         """Have the trainer write a checkpoint that only goes to the volume. Collective."""
