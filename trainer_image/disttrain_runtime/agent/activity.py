@@ -33,8 +33,10 @@ class ActivityLog:
     def describe(self, report: Report, stepped_at: float | None, now: float) -> Activity:
         """Return the activity for a report, given the time at which a rank last made a step."""
         # A step alone causes no report in the other pods, so their time would soon be out of date.
-        is_lasting = bool(report.progress or report.stall or report.waiting) or report.state is not AgentState.RUNNING
-        last_step = self._get_offset(stepped_at) if stepped_at is not None and is_lasting else -1.0
+        is_last_step_known = (
+            bool(report.progress or report.stall or report.waiting) or report.state is not AgentState.RUNNING
+        )
+        last_step = self._get_offset(stepped_at) if stepped_at is not None and is_last_step_known else -1.0
         return Activity(
             seconds=self._get_offset(now),
             first_step=self.first_step,
