@@ -1,8 +1,8 @@
 """Fails a job that can never start, and replaces a pod that cannot start on its node.
 
 Kubernetes retries a missing image, Secret or volume forever. Each such cause gets a time limit here, because another
-controller may still provide what is missing. Waiting for quota, for nodes or for a slow download has no limit. A job
-that has run is never failed for these causes, because it has started before and an outage can end.
+controller may still provide what is missing. Waiting for quota, for nodes or for a slow or rate-limited download has no
+limit. A job that has run is never failed for these causes, because it has started before and an outage can end.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from datetime import datetime, timedelta
 from disttrain_contract.failures import FailureClass
 from disttrain_operator.core import finish, group, node_health, progress, timing
 from disttrain_operator.core.actions import Event, Plan
-from disttrain_operator.core.conditions import ConditionType, find
+from disttrain_operator.core.conditions import Condition, ConditionType, find
 from disttrain_operator.core.model import JobSnapshot, NodeFailure, Pod, Status
 
 START_FAILED = "StartFailed"
@@ -26,7 +26,9 @@ MAX_ATTEMPTS = 4
 MAX_NODES = 3
 """If pods cannot start on this many nodes, the nodes are not the cause."""
 MISTAKE_LIMIT = timedelta(minutes=1)
-"""The limit if the node has a definite answer, for example that an image or a Secret does not exist."""
+"""The limit if the node has a definite answer, for example that an image does not exist."""
+SECRET_LIMIT = timedelta(minutes=2)
+"""The limit for a Secret or a ConfigMap, which a controller such as External Secrets may be about to create."""
 OUTAGE_LIMIT = timedelta(minutes=5)
 """The limit if a service may be down, or a deployment tool may not have created an object yet."""
 NODE_LIMIT = timedelta(minutes=10)
@@ -37,7 +39,8 @@ COUNTED_BY_ATTEMPT = frozenset({*_PULL_REASONS, CRASH_LOOP})
 """The reasons that a pod keeps showing during the next attempt, which may be a long and successful download."""
 _LIMITS = {
     "InvalidImageName": timedelta(0),
-    **dict.fromkeys(("ErrImageNeverPull", "CreateContainerConfigError", CRASH_LOOP), MISTAKE_LIMIT),
+    **dict.fromkeys(("ErrImageNeverPull", CRASH_LOOP), MISTAKE_LIMIT),
+    "CreateContainerConfigError": SECRET_LIMIT,
     **dict.fromkeys((*_PULL_REASONS, "ImageInspectError", "CreateContainerError", FAILED_MOUNT), OUTAGE_LIMIT),
     **dict.fromkeys((FAILED_ATTACH, FAILED_SANDBOX), NODE_LIMIT),
 }
@@ -46,6 +49,7 @@ _REFUSED_IMAGE = re.compile(
     r"no matching manifest|no basic auth credentials",
     re.IGNORECASE,
 )
+_RATE_LIMIT = re.compile(r"too ?many ?requests|rate limit|(rate|QPS) exceeded", re.IGNORECASE)
 _MISSING_VOLUME = re.compile(r'(secret|configmap) "[^"]*" not found|references non-existent|hostPath type check failed')
 _MISSING_CLAIM = re.compile(r'persistentvolumeclaim "([^"]*)" not found')
 _MISSING_REFERENCE = re.compile(r'(serviceaccount|RuntimeClass) "[^"]*" not found|no PriorityClass with name')
@@ -62,31 +66,38 @@ def limit_wait(snapshot: JobSnapshot, decision: Plan, now: datetime) -> Plan:
     if is_idle or decision.requeue_at == now:
         return decision
     deadlines: list[datetime | None] = [decision.requeue_at]
-    if not progress.has_run(status) and (rejection := _find_rejection(status)) is not None:
-        since, message = rejection
-        if since + OUTAGE_LIMIT <= now:
-            return _fail(snapshot, status, message, now)
-        deadlines.append(since + OUTAGE_LIMIT)
+    if not progress.has_run(status) and (cause := _find_rejection(status)) is not None:
+        if (before := _find_rejection(job.status)) is None or before.reason != cause.reason:
+            cause = replace(cause, since=now)  # The condition may have been False for long, as in a wait for quota.
+            status = replace(status, conditions=tuple(cause if c.type is cause.type else c for c in status.conditions))
+        resumed = find(status.conditions, ConditionType.SUSPENDED)
+        deadline = max(cause.since, (resumed or cause).since) + OUTAGE_LIMIT
+        if deadline <= now:
+            return _fail(snapshot, status, f"{cause.reason}: {cause.message}", now)
+        deadlines.append(deadline)
     for pod, remaining, message in _list_blocked_members(snapshot):
         if remaining is not None and remaining > timedelta(0):
             deadlines.append(now + remaining)
         elif remaining is not None and (response := _respond(snapshot, status, pod, message, now)) is not None:
             return response
-    return replace(decision, requeue_at=timing.earliest(*deadlines))
+    return replace(decision, status=status, requeue_at=timing.earliest(*deadlines))
 
 
-def _find_rejection(status: Status) -> tuple[datetime, str] | None:
-    """Return since when and why the job gets no pods, if the cause is a mistake in it or in what it refers to."""
+def continues_wait(before: tuple[str, str], after: tuple[str, str]) -> bool:
+    """Return whether the time for which a pod had one reason and message counts toward the limit of the next."""
+    if after[0] in _PULL_REASONS:  # A back-off need not repeat the registry's answer, so a rate limit resets the time.
+        return before[0] in _PULL_REASONS and not _RATE_LIMIT.search(after[1])
+    return before[0] == after[0] and _MISSING_CLAIM.findall(before[1]) == _MISSING_CLAIM.findall(after[1])
+
+
+def _find_rejection(status: Status) -> Condition | None:
+    """Return the condition that says why the job gets no pods, if that is a mistake in it or in what it refers to."""
     admitted = find(status.conditions, ConditionType.ADMITTED)
-    ready = find(status.conditions, ConditionType.WORKERS_READY)
     if admitted is not None and admitted.reason in _REJECTIONS:
-        cause = admitted
-    elif ready is not None and ready.reason == "PodRefused" and _MISSING_REFERENCE.search(ready.message):
-        cause = ready
-    else:
-        return None
-    resumed = find(status.conditions, ConditionType.SUSPENDED)
-    return max(c.since for c in (cause, admitted, resumed) if c is not None), f"{cause.reason}: {cause.message}"
+        return admitted
+    ready = find(status.conditions, ConditionType.WORKERS_READY)
+    is_refused = ready is not None and ready.reason == "PodRefused" and _MISSING_REFERENCE.search(ready.message)
+    return ready if is_refused else None
 
 
 def _list_blocked_members(snapshot: JobSnapshot) -> Iterator[tuple[Pod, timedelta | None, str]]:
@@ -110,7 +121,7 @@ def _find_limit(snapshot: JobSnapshot, reason: str, message: str) -> timedelta |
     if reason in _PULL_REASONS and _REFUSED_IMAGE.search(message):
         return MISTAKE_LIMIT
     if reason == FAILED_MOUNT and _MISSING_VOLUME.search(message):
-        return MISTAKE_LIMIT
+        return SECRET_LIMIT
     if missing := _MISSING_CLAIM.search(message):
         own = snapshot.job.spec.claim
         return None if own is not None and own.name == missing[1] else OUTAGE_LIMIT  # Its own may wait for quota.

@@ -88,6 +88,7 @@ def find_failure(events: Sequence[Raw], now: datetime) -> SandboxFailure | None:
     if is_progress:
         return None
     since = min(entry[2] for entry in entries if entry[3] == reason)
+    since = max([since, *(entry[0] for entry in entries if entry[1])])  # Failures before any progress are over.
     # The kubelet repeats an event while the failure lasts. That a volume is in use elsewhere is reported only once.
     end = now if reason == FAILED_ATTACH else last
     return SandboxFailure(reason, note[:MAX_MESSAGE], (end - since).total_seconds())

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 
 from disttrain_operator.core.model import Pod
-from disttrain_operator.core.startup import COUNTED_BY_ATTEMPT
+from disttrain_operator.core.startup import COUNTED_BY_ATTEMPT, continues_wait
 from disttrain_operator.core.timing import earliest
 
 DELETION_TIMEOUT = timedelta(seconds=30)
@@ -19,12 +19,14 @@ DELETION_TIMEOUT = timedelta(seconds=30)
 
 A healthy kubelet removes it within seconds. One that hangs in an unmount does not, even if all containers have exited.
 """
+_MAX_ATTEMPT_TIME = timedelta(minutes=3)
+"""How much of the time between two failed attempts counts as waiting. The rest may have been a slow download."""
 _EPSILON = timedelta(milliseconds=1)
 
 
 @dataclass(frozen=True, slots=True)
 class _Wait:
-    """Since when a pod has been unable to start on its node or without one, and when its reason last changed."""
+    """Since when a pod has been unable to start for one cause, and when its reason or message last changed."""
 
     node: str | None
     waiting: tuple[str, str]
@@ -62,9 +64,12 @@ class PodTimers:
 
     def _continue_wait(self, pod: Pod, waiting: tuple[str, str], now: datetime) -> _Wait:
         wait = self._waits.get(pod.uid)
-        if wait is None or wait.node != pod.node:
+        if wait is None or wait.node != pod.node or not continues_wait(wait.waiting, waiting):
             return _Wait(pod.node, waiting, now, now)
-        return wait if wait.waiting == waiting else replace(wait, waiting=waiting, changed=now)
+        if wait.waiting == waiting:
+            return wait
+        excess = now - wait.changed - _MAX_ATTEMPT_TIME if waiting[0] in COUNTED_BY_ATTEMPT else timedelta(0)
+        return _Wait(pod.node, waiting, wait.since + max(excess, timedelta(0)), now)
 
     def _set_durations(self, pod: Pod, now: datetime) -> Pod:
         if (wait := self._waits.get(pod.uid)) is not None:

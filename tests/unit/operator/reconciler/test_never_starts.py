@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from datetime import timedelta
 from typing import Any
 
 import pytest
 
 from disttrain_operator.core.conditions import ConditionType, find, is_true
+from disttrain_operator.core.model import Claim, ClaimSpec, JobSnapshot
+from disttrain_operator.core.plan import plan
 from disttrain_operator.kube.kinds import JOBS, PODS, Raw
+from disttrain_operator.kube.pod_events import find_failure
 from disttrain_operator.manifests.pod import IMAGE_NAME
 from support.harness.cluster_simulator import ClusterSimulator
 from support.raw_objects import NOW, make_raw_job, waiting
+from support.snapshots import later, make_job
 
 NO_SANDBOX = {"conditions": [{"type": "PodReadyToStartContainers", "status": "False"}]}
 
@@ -61,12 +66,15 @@ def unschedulable(message: str) -> Callable[[ClusterSimulator], Raw]:
     return lambda _: {"conditions": [condition]}
 
 
+RATE_LIMITED = blocked("ErrImagePull", "429 Too Many Requests")
+
+
 @pytest.mark.parametrize(
     ("report", "cause", "minutes"),
     [
         (blocked("InvalidImageName", "invalid checksum"), "invalid checksum", 0),
         (blocked("ErrImageNeverPull", "not present"), "not present", 1),
-        (blocked("CreateContainerConfigError", 'secret "hf" not found'), '"hf"', 1),
+        (blocked("CreateContainerConfigError", 'secret "hf" not found'), '"hf"', 2),
         (failing_pull("a:1: not found"), "a:1: not found", 1),
         (failing_pull("503 Service Unavailable"), "503", 5),
         (unschedulable('persistentvolumeclaim "data" not found'), '"data"', 5),
@@ -80,13 +88,37 @@ async def test_job_fails_with_the_cause(report: Callable[[ClusterSimulator], Raw
 
 @pytest.mark.parametrize(
     "report",
-    [unschedulable("Insufficient cpu"), blocked("ContainerCreating", ""), blocked("ErrImagePull", "a: not found")],
-    ids=["nodes", "download", "download after a failed attempt"],
+    [
+        unschedulable("Insufficient cpu"),
+        blocked("ContainerCreating", ""),
+        blocked("ErrImagePull", "a: not found"),
+        lambda sim: blocked("ErrImagePull", f"unexpected EOF in attempt {(sim.now - NOW).seconds // 400}")(sim),
+        lambda sim: (RATE_LIMITED if sim.now.second // 20 % 2 else blocked("ImagePullBackOff", "Back-off"))(sim),
+    ],
+    ids=["nodes", "download", "download after a failed attempt", "interrupted download", "rate limit"],
 )
 async def test_job_keeps_waiting(report: Callable[[ClusterSimulator], Raw]) -> None:
     sim = BlockedPods(report)
     await sim.wait(12)
     assert not sim.finished
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        (unschedulable("Insufficient cpu"), unschedulable('persistentvolumeclaim "data" not found')),
+        (blocked("ErrImagePull", "503"), blocked("CreateContainerConfigError", "failed to sync secret cache")),
+    ],
+    ids=["claim after nodes", "secret after a download"],
+)
+async def test_new_cause_gets_its_own_time(
+    first: Callable[[ClusterSimulator], Raw], second: Callable[[ClusterSimulator], Raw]
+) -> None:
+    sim = BlockedPods(first)
+    await sim.wait(6)
+    sim.get_status = second
+    assert await sim.wait(1) is None
+    assert await sim.wait(6) is not None
 
 
 @pytest.mark.parametrize(("bad_nodes", "succeeds"), [({"node-1"}, True), ({"node-1", "spare"}, False)])
@@ -122,7 +154,17 @@ async def test_failed_mount_is_read_from_events(repeats: bool, then: str | None,
         return [{"reason": reason, "note": 'secret "hf" not found', **times} for reason in ("FailedMount", then)]
 
     sim.reconciler.read_pod_events = read
-    assert ('secret "hf" not found' in (await sim.wait(3) or "")) is fails
+    assert ('secret "hf" not found' in (await sim.wait(4) or "")) is fails
+
+
+def test_failed_mount_counts_from_the_last_progress() -> None:
+    def event(reason: str, first: int, last: int) -> Raw:
+        times = {"deprecatedFirstTimestamp": str(later(first)), "deprecatedLastTimestamp": str(later(last))}
+        return {"reason": reason, "note": "timed out", **times}
+
+    events = [event("FailedMount", 0, 0), event("SuccessfulAttachVolume", 400, 400), event("FailedMount", 405, 410)]
+    found = find_failure(events, later(420))
+    assert found is not None and found.seconds == 10
 
 
 async def test_missing_checkpoint_claim_fails_the_job() -> None:
@@ -131,6 +173,26 @@ async def test_missing_checkpoint_claim_fails_the_job() -> None:
     sim.kube.change(JOBS, "team", "mnist", lambda job: job.update(spec=spec))
     assert await sim.wait(4) is None
     assert "'absent'" in (await sim.wait(2) or "")
+
+
+def test_wait_for_a_claim_to_go_does_not_count_as_its_absence() -> None:
+    job = make_job(claim=ClaimSpec(name="data"))
+    deleting = Claim(name="data", phase="Bound", deleting=True)
+    states = []
+    for seconds, claim in ((0, deleting), (600, None), (890, None), (900, None)):
+        job = replace(job, status=plan(JobSnapshot(job=job, claim=claim), later(seconds)).status)
+        states.append(job.status.state)
+    assert states == ["ClaimTerminating", "ClaimNotFound", "ClaimNotFound", "Failed"]
+
+
+def test_wait_for_quota_does_not_count_for_a_missing_service_account() -> None:
+    job = make_job()
+    missing = 'serviceaccount "train" not found'
+    states = []
+    for seconds, error in ((0, None), (0, "exceeded quota"), (3600, missing), (3890, missing), (3900, missing)):
+        job = replace(job, status=plan(JobSnapshot(job=job, pod_create_error=error), later(seconds)).status)
+        states.append(job.status.state)
+    assert states[1:] == ["PodRefused", "PodRefused", "PodRefused", "Failed"]
 
 
 def test_image_names() -> None:
