@@ -218,6 +218,11 @@ class Training:
         """Its place in the order of the command."""
         return self.launcher, self.index
 
+    @property
+    def is_loop(self) -> bool:
+        """Whether it is a script's own loop, which is only observed."""
+        return self.key.startswith("loop-")
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Restore:

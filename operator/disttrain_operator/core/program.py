@@ -17,19 +17,30 @@ from disttrain_operator.core.model import Spec, Status
 _STRENGTH = {mode: strength for strength, mode in enumerate(reversed(RecoveryMode))}
 
 
-def merge_instrumentation(status: Status, reports: Iterable[Report]) -> Instrumentation | None:
+def merge_instrumentation(status: Status, reports: Iterable[Report], start: Restore | None) -> Instrumentation | None:
     """Return what is attached to the program while it trains.
 
     A rank reports a weaker mode before and after its training loop, and so does every replacement while it starts. A
-    weaker mode therefore replaces the known one only if an integration gives a new reason for it.
+    weaker mode therefore replaces the known one only if an integration gives a new reason for it, or if `start` shows
+    that the command has moved on to a plain script.
     """
     known = status.instrumentation
     reported = [report.instrumentation for report in reports if report.instrumentation is not None]
     if not reported:
         return known
     sizes = (attached.fixed_workers for attached in (*reported, known) if attached is not None)
+    if all(attached.integration == "Script" for attached in reported) and _trains_own_loop(start, status):
+        known = None
     # The Recoverable condition keeps the result of the test.
     return replace(_select_mode(known, reported), fixed_workers=next(filter(None, sizes), None), not_recoverable=None)
+
+
+def _trains_own_loop(start: Restore | None, status: Status) -> bool:
+    """Return whether the furthest training of the command is a script's own loop, and has begun."""
+    if start is None or start.training is None or status.training is None or not start.training.is_loop:
+        return False
+    order = _compare_training(start, status.training)
+    return order > 0 or (order == 0 and status.training.is_loop)
 
 
 def _select_mode(known: Instrumentation | None, reported: Iterable[Instrumentation]) -> Instrumentation:

@@ -38,6 +38,7 @@ def apply_reports(snapshot: JobSnapshot, now: datetime) -> Status:
     restores = tuple(r.restore for r in reports if r.restore is not None and r.restore.source != UNKNOWN_SOURCE)
     restore = restores[0] if restores else None
     reported = next((report.progress for report in reports if report.progress is not None), None)
+    start = find_restore(snapshot)
     finished = _list_finished_members(snapshot)
     status = replace(
         status,
@@ -45,7 +46,7 @@ def apply_reports(snapshot: JobSnapshot, now: datetime) -> Status:
         finished=finished,
         workers=_count_workers(snapshot, succeeded=len(finished)),
         progress=_merge_progress(status.progress, reported),
-        instrumentation=program.merge_instrumentation(status, reports),
+        instrumentation=program.merge_instrumentation(status, reports, start),
         source=status.source or next((report.source for report in reports if report.source is not None), None),
         checkpoint=_find_newest_checkpoint(snapshot),
     )
@@ -53,7 +54,6 @@ def apply_reports(snapshot: JobSnapshot, now: datetime) -> Status:
     status = replace(status, inherited_step=_get_inherited_step(status, restores))
     status = replace(status, inherited_path=_get_inherited_path(status, restores))
     status = _track_startup(snapshot, status, now)
-    start = find_restore(snapshot)
     if start is None or not program.precedes_training(start, status):
         status = _track_resize(status, restore, reported)
         status = replace(status, last_recovery=_track_recovery(snapshot, status, restore, reported, now))

@@ -84,6 +84,24 @@ def test_script_after_a_recovered_call_misses_no_checkpoint() -> None:
     assert list_warnings(job, train(FIT, 2, 36, "volume"), train(SECOND, 2, 1)) == []
 
 
+def test_script_after_a_call_is_not_expected_to_recover_from_memory() -> None:
+    def train_call(incarnation: int) -> Pod:
+        restore = Restore(step=0, source="none", call=1, training=FIT)
+        attached = replace(FRAMEWORK, recovery=RecoveryMode.MEMORY)
+        return make_pod(0, make_report(incarnation, step=100, restore=restore, instrumentation=attached))
+
+    job = restart(train_call(1), train(SECOND, 1, 35))
+    assert job.status.instrumentation == SCRIPT
+    assert list_warnings(job, train_call(2), train(SECOND, 2, 31, "script")) == []
+    assert (job.status.instrumentation, job.recovery.fallback, job.recovery.recover_seconds) == (SCRIPT, None, 10)
+
+
+def test_tuner_of_a_restarted_script_keeps_the_mode_of_its_call() -> None:
+    job = restart(train(TUNER, 1, 100), train(FIT, 1, 35))
+    job.plan(30, train(TUNER, 2, 100))
+    assert job.status.instrumentation == FRAMEWORK
+
+
 def test_script_after_a_recovered_script_repeats_no_steps() -> None:
     job = restart(train(FIRST, 1, 35))
     assert list_warnings(job, train(FIRST, 2, 36, "script"), train(SECOND, 2, 1)) == []
