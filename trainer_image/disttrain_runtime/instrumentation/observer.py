@@ -130,6 +130,7 @@ class ScriptObserver:
 
     def __init__(self, connection: AgentConnection, monitor: WeightMonitor, step_records: StepRecords) -> None:
         self.connection = connection
+        self.update_count = 0
         self._monitor = monitor
         self._records = step_records
         self._heartbeat = connection.heartbeat
@@ -160,6 +161,7 @@ class ScriptObserver:
         if entry is None or not entry.is_stepping:  # A subclass that calls `super().step()` runs the hooks twice.
             return
         entry.is_stepping = False
+        self.update_count += 1
         self._has_unsaved_update = True
         self._sampler.thread_id = threading.get_ident()
         first = next((parameter for group in optimizer.param_groups for parameter in group["params"]), None)
@@ -309,6 +311,11 @@ def check_before_save() -> None:
     """Check the weights before they are saved. If they are NaN and the job has a rule for that, the process exits."""
     if (observer := _get_observer()) is not None:
         observer.check_before_save()
+
+
+def count_updates() -> int:
+    """Return how often this rank has called an optimizer, also under an integration. `trackers.runs` calls this."""
+    return _observer.update_count if _observer is not None else 0
 
 
 def _get_observer() -> ScriptObserver | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 from pathlib import Path
 
 import pytest
@@ -43,3 +44,14 @@ def test_continued_runs(case: str, tmp_path: Path, monkeypatch: pytest.MonkeyPat
                 history.add_run(action, used[-1])
         used += " "
     assert used.strip() == expected
+
+
+@pytest.mark.torch
+def test_run_is_recorded_once_the_observer_is_imported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    importlib.import_module("disttrain_runtime.instrumentation.observer")
+    monkeypatch.setenv(env.JOB_DIR, str(tmp_path))
+    monkeypatch.setattr(features, "_reasons", {})
+    monkeypatch.setenv(env.INCARNATION, "1")
+    runs.RunHistory("tracker").add_run("a", "0")
+    monkeypatch.setenv(env.INCARNATION, "2")
+    assert runs.RunHistory("tracker").find_run("a") == "0"
