@@ -153,6 +153,33 @@ def test_pods_upload_their_own_shards(bucket: Bucket) -> None:
     ]
 
 
+def test_evicted_pods_upload_their_shards(bucket: Bucket) -> None:
+    script = bucket.folder / "wide.py"
+    script.write_text((SCRIPTS / "sharded_trainer.py").read_text().replace(*WIDE_LAYERS))
+    command = with_fault("none", 0, 0, script, "fsdp-sharded")
+    with bucket.start(command, env={"STEP_SECONDS": "0.5"}, recovery=NO_BUDGET) as run:
+        run.wait_for_step(1)
+        run.kill_worker(0, 1, number=signal.SIGTERM)
+        last = run.wait()["status"]["recovery"]["last"]
+    assert (last["restoredStep"] > 0, last["lostSteps"]) == (True, 0)
+    assert run.digests == reference_digests(script, "fsdp-sharded")
+
+
+def test_sharded_result_waits_for_the_bucket(bucket: Bucket, server: S3Server) -> None:
+    gate = StepGate(bucket.folder, 6)
+    spec = {"entrypoint": "support.tasks.basic:build", "strategy": {"parallelism": {"shard": "full"}}}
+    args = ["--width=60000", "--steps=8", f"--gate-dir={bucket.folder}", "--trigger-steps=[6]"]
+    with bucket.start(args=args, processesPerWorker=2, recovery=NO_BUDGET, **spec) as run:
+        gate.wait_for_rank()
+        server.stop()
+        gate.open()
+        run.wait_until(lambda: any("part_3.safetensors" in names for _, _, names in os.walk(run.job_dir)))
+        run.wait_for_log("not synchronized")
+        server.start()
+        assert run.wait()["status"]["checkpoint"]["uploaded"]
+    assert len(bucket.find(r"checkpoints/step-00000008/part_.\.safetensors")) == 4
+
+
 def test_all_pods_load_the_best_shards(bucket: Bucket) -> None:
     options = "load_best_model_at_end=True, eval_strategy='steps', eval_steps=5, greater_is_better=True, use_cpu"
     text = (SCRIPTS / "sharded_trainer.py").read_text().replace(*WIDE_LAYERS).replace("use_cpu", options)
