@@ -135,7 +135,7 @@ class Operator:
             workloads=self.workloads,
             gang=self.settings.gang,
             read_scale_ups=partial(read_scale_ups, self.cluster),
-            read_pod_events=partial(read_pod_events, self.cluster),
+            read_pod_events=partial(read_pod_events, self.cluster.list_objects),
             trusted_nodes=self.settings.trusted_nodes,
             unhealthy_nodes=self.nodes.problems,
             node_sizes=self.nodes.sizes,

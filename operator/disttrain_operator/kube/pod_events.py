@@ -3,21 +3,21 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 
 from disttrain_operator.core.model import Pod
 from disttrain_operator.core.startup import FAILED_ATTACH, FAILED_MOUNT, FAILED_SANDBOX
-from disttrain_operator.kube.client import KubeClient
 from disttrain_operator.kube.errors import ClusterError
-from disttrain_operator.kube.kinds import EVENTS, Raw
+from disttrain_operator.kube.kinds import EVENTS, Kind, Raw
 from disttrain_operator.kube.observe_pod import MAX_MESSAGE
 from disttrain_operator.manifests import raw
 from disttrain_operator.manifests.meta import parse_time
 
 logger = logging.getLogger(__name__)
 
+ListObjects = Callable[[Kind, str, dict[str, str]], AsyncIterator[Raw]]
 ReadEvents = Callable[[str, str], Awaitable[list[Raw]]]
 """Returns the events of a pod, given its namespace and UID."""
 
@@ -62,10 +62,10 @@ class SandboxWatch:
         return tuple(replace(p, waiting=waiting, waiting_seconds=found.seconds) if p is pod else p for p in pods)
 
 
-async def read_pod_events(api: KubeClient, namespace: str, uid: str) -> list[Raw]:
+async def read_pod_events(list_objects: ListObjects, namespace: str, uid: str) -> list[Raw]:
     """Return the events of a pod, or none if they cannot be read. The job must be reconciled without them too."""
     try:
-        return [event async for event in api.list_objects(EVENTS, namespace, {"fieldSelector": f"regarding.uid={uid}"})]
+        return [event async for event in list_objects(EVENTS, namespace, {"fieldSelector": f"regarding.uid={uid}"})]
     except ClusterError as error:
         logger.warning("cannot list events, so a volume that does not mount is not reported: %s", error)
         return []
