@@ -96,7 +96,7 @@ def test_training_continues_after_write_error(tmp_path: Path, script: str, shard
     with LocalRun(tmp_path, command, workers=2, env=env, checkpoint={"everySteps": 3}) as run:
         status = run.wait()["status"]
     assert (status["state"], status["incarnation"]) == ("Succeeded", 1)
-    assert "files of step 3 were not saved" in run.log
+    assert "checkpoint of step 3 was not saved" in run.log
     assert "the checkpoint volume is full" in run.log
     assert "saving every" not in run.log
     assert run.digests == reference_digests(script, *sharding.split(), env=env)

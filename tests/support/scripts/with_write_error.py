@@ -1,9 +1,10 @@
-"""Runs a script unchanged, and lets the N-th torch.save of one rank raise "No space left on device", once.
+"""Runs a script unchanged, and lets the N-th torch.save of one rank to a file raise "No space left on device".
 
 python with_write_error.py RANK N script.py [its arguments]
 """
 
 import errno
+import io
 import os
 import runpy
 import sys
@@ -14,13 +15,14 @@ rank, at = sys.argv[1], int(sys.argv[2])
 real_save, saves = torch.save, 0
 
 
-def save(*arguments, **keywords):
+def save(value, f, *arguments, **keywords):
     global saves
-    saves += 1
-    if saves == at:
+    is_on_disk = not isinstance(f, io.BytesIO)
+    saves += is_on_disk
+    if is_on_disk and saves == at:
         print(f"fault: save {saves} finds the disk full", flush=True)
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-    return real_save(*arguments, **keywords)
+    return real_save(value, f, *arguments, **keywords)
 
 
 if os.environ["RANK"] == rank and os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") == "0":
