@@ -238,6 +238,16 @@ def test_damaged_file_is_refused(store: Store) -> None:
         start(2, Pod(store, "b"))
 
 
+def test_fresh_job_does_not_share_a_damaged_file(store: Store) -> None:
+    data = "d" * (SMALL_FILE_BYTES + 1)
+    start(1, Pod(store, "a"))[0].save("data", data)
+    store.put(list_job_files(store)["data"].key, bytes(len(data)))
+    with pytest.raises(StoreError, match="--fresh"):
+        start(2, Pod(store, "b"))
+    start(1, Pod(store, "c", replace(RUN, job_uid="second")), resume="Never")[0].save("data", data)
+    assert read_bucket(store)["data"].count("d") == len(data)
+
+
 def save_shards(step: int, *pods: Pod) -> None:
     for rank, pod in enumerate(pods):
         pod.write(f"latest-{rank}.pt", f"step {step}")

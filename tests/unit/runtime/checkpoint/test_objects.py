@@ -10,7 +10,14 @@ from typing import Any
 import pytest
 
 from disttrain_runtime.checkpoint.manifest import FileEntry, RejectedError
-from disttrain_runtime.checkpoint.remote.objects import OBJECTS, add_file, delete_files, list_holds, locate_data
+from disttrain_runtime.checkpoint.remote.objects import (
+    OBJECTS,
+    add_file,
+    delete_files,
+    index_holders,
+    list_holds,
+    locate_data,
+)
 from disttrain_runtime.checkpoint.remote.store import PART_BYTES, Store
 from support.remote_checkpoints import memory_store
 
@@ -62,6 +69,16 @@ def test_deletion_while_a_holder_is_added(at: int) -> None:
     old = add(store, "old")
     new = add(interrupt(store, at, lambda: delete_files(store, [old])), "new")
     assert (read(store, new), list(list_holds(store))) == (WEIGHTS, [new])
+
+
+def test_retry_avoids_contents_that_are_being_deleted() -> None:
+    store = memory_store()
+    folder = locate_data(add(store, "interrupted")).removesuffix("/data")
+    store.put(f"{folder}/closed", b"")
+    hold = add(store, "interrupted")
+    assert list(index_holders(store.list_files(OBJECTS))["interrupted"].values()) == [locate_data(hold)]
+    store.remove(folder, first="data")
+    assert read(store, hold) == WEIGHTS
 
 
 def test_interrupted_deletion_is_finished() -> None:

@@ -51,6 +51,7 @@ from disttrain_runtime.checkpoint.remote.objects import (
     delete_files,
     list_holds,
     locate_data,
+    mark_damaged,
 )
 from disttrain_runtime.checkpoint.remote.store import Store, StoreError
 from disttrain_runtime.checkpoint.remote.view import list_checkpoint_files
@@ -552,10 +553,12 @@ class PodFiles:
     def _download(self, store: Store, files: Mapping[str, StoredFile]) -> None:
         while missing := self._apply(store, files):
             newest = merge_indexes(read_indexes(store)).files  # A pod that is already running may have replaced them.
-            if name := next((name for name in missing if newest.get(name) == files[name]), ""):
+            if damaged := [files[name].key for name in missing if newest.get(name) == files[name]]:
+                for key in damaged:
+                    mark_damaged(store, key)
                 raise StoreError(
                     "RemoteFailed",
-                    f"{store.url}/{locate_data(files[name].key)} is missing or does not match its digest: "
+                    f"{store.url}/{locate_data(damaged[0])} is missing or does not match its digest: "
                     "restore it, or start from step 0 with --fresh",
                 )
             files = {name: newest.get(name, StoredFile()) for name in missing}

@@ -2,7 +2,7 @@
 
     <url>/objects/<SHA-256>/<ID>/data       the contents
     <url>/objects/<SHA-256>/<ID>/<holder>   a hold, which keeps them from being deleted
-    <url>/objects/<SHA-256>/<ID>/closed     exists while they are being deleted
+    <url>/objects/<SHA-256>/<ID>/closed     refuses new holders, because they are being deleted or are damaged
 
 Object stores have no locks. A new holder therefore writes its hold and then looks for `closed`, while the last holder
 writes `closed` and then looks for holds, so at least one of them sees the other. An ID is never used again, so the
@@ -58,6 +58,8 @@ def add_file(store: Store, holder: str, source: BinaryIO, entry: FileEntry, lock
             locks.mkdir(parents=True, exist_ok=True)
             stack.enter_context(file_lock(locks / f"{entry.sha256[:2]}.lock"))
         found = _list_parts(store, f"{OBJECTS}/{entry.sha256}")
+        closed = {part.folder for part in found if part.holder == _CLOSED}
+        found = [part for part in found if part.folder not in closed]
         own = next((part.folder for part in found if part.holder == holder), "")
         for folder in (part.folder for part in found if part.holder == _DATA and not own):
             store.put(key := f"{folder}/{holder}", b"\n")
@@ -108,9 +110,16 @@ def index_holders(keys: Iterable[str]) -> dict[str, dict[str, str]]:
     """Return the objects of each holder by their digests, given a listing of `OBJECTS`."""
     parts = set(_parse(keys))
     held: dict[str, dict[str, str]] = {}
-    for part in (part for part in parts if part._replace(holder=_DATA) in parts):
-        held.setdefault(part.holder, {})[part.sha256] = f"{part.folder}/{_DATA}"
+    for part in sorted(parts, key=lambda part: part._replace(holder=_CLOSED) not in parts):  # An open one wins.
+        if part._replace(holder=_DATA) in parts:
+            held.setdefault(part.holder, {})[part.sha256] = f"{part.folder}/{_DATA}"
     return held
+
+
+def mark_damaged(store: Store, key: str) -> None:
+    """Make later holders of these contents upload them again. `key` is that of a hold or of an ordinary object."""
+    if match := _KEY.fullmatch(key):
+        store.put(f"{match[1]}/{_CLOSED}", b"\n")
 
 
 def list_holds(store: Store) -> dict[str, Hold]:
