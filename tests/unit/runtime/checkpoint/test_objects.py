@@ -4,7 +4,11 @@ from __future__ import annotations
 
 import hashlib
 import io
+import threading
+import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -19,6 +23,8 @@ from disttrain_runtime.checkpoint.remote.objects import (
     locate_data,
 )
 from disttrain_runtime.checkpoint.remote.store import PART_BYTES, Store
+from disttrain_runtime.system import procfs
+from disttrain_runtime.system.durable import CHUNK
 from support.remote_checkpoints import memory_store
 
 WEIGHTS = b"weights"
@@ -79,6 +85,27 @@ def test_retry_avoids_contents_that_are_being_deleted() -> None:
     assert list(index_holders(store.list_files(OBJECTS))["interrupted"].values()) == [locate_data(hold)]
     store.remove(folder, first="data")
     assert read(store, hold) == WEIGHTS
+
+
+def test_waiting_for_another_upload_counts_as_progress(tmp_path: Path) -> None:
+    store, data = memory_store(), bytes(2 * CHUNK)
+    entry = FileEntry("model", len(data), hashlib.sha256(data).hexdigest())
+    pool = ThreadPoolExecutor(1)
+    waiter = pool.submit(threading.get_native_id).result()
+    waits = []
+
+    class Source(io.BytesIO):
+        def read(self, size: int | None = -1) -> bytes:
+            waits.append(pool.submit(add_file, store, "checkpoint", io.BytesIO(), entry, tmp_path))
+            deadline = time.monotonic() + 30
+            while procfs.read_thread_io_bytes(waiter) < len(waits) * CHUNK:
+                assert time.monotonic() < deadline
+                time.sleep(0.01)
+            return super().read(size)
+
+    with pool:
+        hold = add_file(store, "script", Source(data), entry, tmp_path)
+    assert locate_data(waits[0].result()) == locate_data(hold)
 
 
 def test_interrupted_deletion_is_finished() -> None:

@@ -12,10 +12,12 @@ late deletion of a partitioned pod cannot hit a newer upload. Functions raise St
 from __future__ import annotations
 
 import hashlib
+import os
 import re
+import time
 import uuid
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
@@ -27,6 +29,7 @@ from disttrain_runtime.system.durable import CHUNK
 OBJECTS = "objects"
 SMALL_FILE_BYTES = 1024 * 1024
 """Sending a file of up to this size once more is cheaper than the requests that would avoid it."""
+_LOCK_POLL_SECONDS = 0.05
 _DATA = "data"
 _CLOSED = "closed"
 _KEY = re.compile(rf"({OBJECTS}/([0-9a-f]{{64}})/[0-9a-f]+)/(.+)")
@@ -53,10 +56,7 @@ def add_file(store: Store, holder: str, source: BinaryIO, entry: FileEntry, lock
     Raises:
         RejectedError: The file does not match `entry`.
     """
-    with ExitStack() as stack:
-        if locks is not None:
-            locks.mkdir(parents=True, exist_ok=True)
-            stack.enter_context(file_lock(locks / f"{entry.sha256[:2]}.lock"))
+    with _take_turn(locks / f"{entry.sha256[:2]}.lock") if locks else nullcontext(lambda: None) as on_progress:
         found = _list_parts(store, f"{OBJECTS}/{entry.sha256}")
         closed = {part.folder for part in found if part.holder == _CLOSED}
         found = [part for part in found if part.folder not in closed]
@@ -71,14 +71,32 @@ def add_file(store: Store, holder: str, source: BinaryIO, entry: FileEntry, lock
             return key
         store.put(key, b"\n")
         try:
-            send_file(store, locate_data(key), source, entry)
+            send_file(store, locate_data(key), source, entry, on_progress)
         except RejectedError:
             delete_files(store, [] if own else [key])
             raise
         return key
 
 
-def send_file(store: Store, key: str, source: BinaryIO, entry: FileEntry) -> None:
+@contextmanager
+def _take_turn(lock: Path) -> Iterator[Callable[[], None]]:
+    """Wait for a lock, and yield a function that tells those who wait next of the progress of an upload."""
+    lock.parent.mkdir(parents=True, exist_ok=True)
+    seen = 0
+    with ExitStack() as stack:
+        while True:
+            with suppress(BlockingIOError):
+                stack.enter_context(file_lock(lock, wait=False))
+                break
+            if seen != (seen := lock.stat().st_mtime_ns):
+                Path(os.devnull).write_bytes(bytes(CHUNK))  # Hang detection reads the I/O counters of this process.
+            time.sleep(_LOCK_POLL_SECONDS)
+        yield lock.touch
+
+
+def send_file(
+    store: Store, key: str, source: BinaryIO, entry: FileEntry, on_progress: Callable[[], object] = lambda: None
+) -> None:
     """Upload a file. If it does not match `entry`, nothing is stored and RejectedError is raised."""
     mismatch = RejectedError(f"{entry.name} on the volume does not match its digest")
     has_failed = False
@@ -89,6 +107,7 @@ def send_file(store: Store, key: str, source: BinaryIO, entry: FileEntry) -> Non
         source.seek(0)
         while chunk := source.read(min(CHUNK, entry.bytes - source.tell())):
             digest.update(chunk)
+            on_progress()
             yield chunk
         if has_failed := digest.hexdigest() != entry.sha256:
             raise mismatch
