@@ -99,6 +99,7 @@ class CheckpointStore:
         self._schedule = PeriodicSchedule(every_steps=checkpoint.every_steps, every_seconds=checkpoint.every_seconds)
         self._mirror: Mirror | None = None
         self._file_uploader = MirrorProcess()
+        self._file_upload: FileUpload | None = None
         self._archive: Path | None = None
         self._last_call: str | None = None
         self._last_commit: Checkpoint | None = None
@@ -348,14 +349,17 @@ class CheckpointStore:
             self._report_uploads(mirror.offer(fence, step, is_new=is_new))
 
     def upload_files(self, draft: Path, step: int, files: Sequence[FileEntry]) -> FileUpload:
-        """Return the upload of the large ones of a rank's files. Any rank may call this, once the last has ended."""
+        """Return the upload of the large ones of a rank's files. Any rank may call this. It cancels the last one."""
+        if self._file_upload is not None and self._file_upload.result is None:  # Its call has ended with an exception.
+            self._file_uploader.close()  # Otherwise its response would be taken for that of this upload.
         call = draft.parent.name if draft.parent.name.startswith(paths.CALL_PREFIX) else ""
         url, root_url, locks = self._locate_remote(call)
         request = MirrorRequest(
             url=url, root_url=root_url, locks=locks, job_dir=str(self.volume.job_dir), holder=self.holder, claimant="",
             step=step, draft=str(draft), files=tuple(entry for entry in files if entry.bytes > SMALL_FILE_BYTES),
         )  # fmt: skip
-        return FileUpload(self._file_uploader, request, time.monotonic() + OUTAGE_WAIT_SECONDS)
+        self._file_upload = FileUpload(self._file_uploader, request, time.monotonic() + OUTAGE_WAIT_SECONDS)
+        return self._file_upload
 
     @property
     def is_uploading(self) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import shutil
 import time
 from dataclasses import replace
@@ -15,8 +16,9 @@ from disttrain_runtime.checkpoint.drafts import CheckpointOverwrittenError, Scri
 from disttrain_runtime.checkpoint.framework import CallIdentity, FrameworkCheckpoints
 from disttrain_runtime.checkpoint.framework.calls import CallRecord, choose_directories, hash_without_times
 from disttrain_runtime.checkpoint.interval import FailureHistory, write_history
-from disttrain_runtime.checkpoint.manifest import RejectedError, decode, encode
+from disttrain_runtime.checkpoint.manifest import FileEntry, RejectedError, decode, encode
 from disttrain_runtime.checkpoint.read_back import ALWAYS_VERIFY_BYTES
+from disttrain_runtime.checkpoint.remote.objects import SMALL_FILE_BYTES
 from disttrain_runtime.config import JobIdentity, RankInfo, WorkerConfig
 from disttrain_runtime.errors import EntrypointError, FencedError, InexactRecoveryError, RunChangedError
 from disttrain_runtime.rank.reporting import Reporter
@@ -311,6 +313,16 @@ def test_is_writing_until_the_upload_ends(tmp_path):
     rank.finish()
     assert not rank.is_writing
     rank.begin_call(CALL)  # This stops the mirror process.
+
+
+@pytest.mark.more
+def test_upload_ignores_the_response_to_an_abandoned_one(tmp_path):
+    rank = Rank(tmp_path, rank=1, remote=f"file://{tmp_path}/bucket")
+    shard = bytes(SMALL_FILE_BYTES + 1)
+    (tmp_path / "shard").write_bytes(shard)
+    entry = FileEntry("shard", len(shard), hashlib.sha256(shard).hexdigest())
+    assert rank.upload_files(tmp_path, 10, [entry]).poll(0) is None
+    assert "lost is missing" in rank.upload_files(tmp_path, 20, [replace(entry, name="lost")]).poll(60).message
 
 
 def test_restores_from_remote_storage(tmp_path):
