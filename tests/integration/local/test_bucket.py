@@ -183,11 +183,13 @@ def test_sharded_result_waits_for_the_bucket(bucket: Bucket, server: S3Server) -
 def test_all_pods_load_the_best_shards(bucket: Bucket) -> None:
     options = "load_best_model_at_end=True, eval_strategy='steps', eval_steps=5, greater_is_better=True, use_cpu"
     text = (SCRIPTS / "sharded_trainer.py").read_text().replace(*WIDE_LAYERS).replace("use_cpu", options)
+    text = text.replace("save_total_limit=2", "save_total_limit=1")
     script = bucket.folder / "best.py"
     script.write_text(text.replace("train_dataset=", "eval_dataset=rows[:8], train_dataset="))
     with bucket.start(with_fault("none", 0, 0, script, "fsdp-sharded"), recovery=NO_BUDGET) as run:
         assert run.wait()["status"]["state"] == "Succeeded"
     assert run.digests == reference_digests(script, "fsdp-sharded")
+    assert len({name.split("/")[1] for name in bucket.find("out/checkpoint-.*")}) == 1
 
 
 def test_all_ranks_find_the_checkpoint_of_a_plain_script(bucket: Bucket) -> None:

@@ -128,6 +128,15 @@ class CheckpointSaver:
             if name and (problem := self._transfer.gather(self.job_dir / name, sends_all=True).problem):
                 raise StorageError(f"{name} was not copied to the pod of rank 0: {problem}")
 
+    def share_deletions(self, parent: Path, pattern: str) -> None:
+        """Delete in the other pods the matching folders in rank zero's `parent` that it no longer has. Collective."""
+        if self._transfer is not None and self.job_dir is not None:
+            own = os.path.relpath(parent.resolve(), self.job_dir.resolve()), [p.name for p in parent.glob(pattern)]
+            name, kept = json.loads(self._group.broadcast_bytes(json.dumps(own).encode()))
+            if self.owns_job_dir and not self._group.is_rank_zero and os.pardir not in Path(name).parts:
+                for path in [path for path in (self.job_dir / name).glob(pattern) if path.name not in kept]:
+                    shutil.rmtree(path, ignore_errors=True)
+
     def save_without_group(self, point: SyncPoint, states: Sequence[RankState], write: Callable[[Path], None]) -> None:
         """Save the step to which this rank has rolled back, unless another rank has.
 
@@ -379,21 +388,10 @@ class CheckpointSaver:
             source = None
         with self.catch_write_errors():
             draft.mkdir(parents=True, exist_ok=True)
-        with self._share_deletions(source.parent) if source is not None else ExitStack():
-            yield gathered
+        yield gathered
         gathered += [transfer.gather(source, before) if source is not None else Gathered(), transfer.gather(draft)]
         if problem := gathered[0].problem or gathered[1].problem:
             self._write_error = self._write_error or RuntimeError(problem)
-
-    @contextmanager
-    def _share_deletions(self, parent: Path) -> Iterator[None]:
-        """Delete in all pods the folders that rank zero rotates out in the block, as they have shards. Collective."""
-        before = [path for path in parent.glob("*") if path.is_dir()] if self._group.is_rank_zero else []
-        yield
-        deleted = json.dumps([path.name for path in before if not path.exists()])
-        for name in json.loads(self._group.broadcast_bytes(deleted.encode())):
-            if self.owns_job_dir:
-                shutil.rmtree(parent / name, ignore_errors=True)
 
     def _delete_drafts(self, draft: Path) -> None:
         """Delete a draft in a pod that never commits it, and those that failed groups have left there."""

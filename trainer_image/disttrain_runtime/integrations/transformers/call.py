@@ -462,6 +462,7 @@ class TrainerCall(SessionClient):
 
     def _on_train_end(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         self._finish()
+        self._share_rotation()  # With a limit of 1, the trainer has just deleted all but the best checkpoint.
         if self._trainer.args.load_best_model_at_end:  # It was checked after the report of the last step.
             self._session.checks.publish(self._session.group)
         return original(*args, **kwargs)
@@ -589,10 +590,16 @@ class TrainerCall(SessionClient):
                 if draft is not None and rng_file.exists():  # Rank zero may be in a pod that does not have it.
                     with session.saver.catch_write_errors():
                         shutil.copyfile(rng_file, draft / rng_file.name)
+            self._share_rotation()
         self._keep_best_checkpoint(source, is_best=is_best())
         if self._copied_step != session.steps.step and not session.checks.is_pending:  # As at the end of an epoch.
             stage = StepStage.EPOCH if self._loop.is_epoch_ending else StepStage.STEP
             session.copy_shard(partial(self._loop.take_snapshot, stage), self._loop.capture_local)
+
+    def _share_rotation(self) -> None:
+        """Delete the shards that other pods have of the checkpoints that rank zero has deleted. Collective."""
+        if self._trainer.args.save_total_limit:
+            self._session.saver.share_deletions(Path(self._trainer._get_output_dir(trial=None)), "checkpoint-[0-9]*")
 
     def _keep_best_checkpoint(self, source: Path, *, is_best: bool) -> None:
         """Make sure that rank zero has all of the best checkpoint in the job's directory. Collective."""
