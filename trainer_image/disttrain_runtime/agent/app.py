@@ -303,6 +303,8 @@ class App:
         elif code == ExitCode.DONE and (failure := file_sync.failure) is not None:
             logger.error("%s", failure.message)
             code = failure.exit_code
+            if (assignment := self._agent.assignment) is not None:
+                failure = replace(failure, rank=sm.get_group_rank(self._config, assignment) * self._processes)
             self._agent = replace(
                 self._agent, state=AgentState.FAILED, failure=failure, failed_at=self._loop.time(), exit_code=code
             )

@@ -272,7 +272,7 @@ def test_save_is_restored_whole_or_not_at_all(store: Store, is_uploaded: bool) -
     synchronize(survivor, *[lost] * is_uploaded)
     pods = start(2, survivor, Pod(store, "c"))
     assert [pod.read_outputs() for pod in pods] == [list_shards(1 + is_uploaded)] * 2
-    assert finish(*pods) == ("SharedFolder" if is_uploaded else "FilesRolledBack")
+    assert finish(*pods) == ("" if is_uploaded else "FilesRolledBack")
     kept = read_bucket(store).get("previous/files-before-first-incarnation-2/latest-0.pt")
     assert kept == (None if is_uploaded else "step 2")
 
@@ -381,6 +381,22 @@ def test_conflicting_writes_are_found(store: Store, readers: int) -> None:
     pods[0].files.compare_pods()  # The ranks may still be at different versions.
     with pytest.raises(StaleFileError, match="work/results") if readers == 1 else nullcontext():
         assert finish(*pods) == "ConflictingFiles"
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "reason"),
+    [
+        ("out/part-{}", "", "SharedFolder"),
+        ("out/{}/part", "", "SharedFolder"),
+        ("out/config", "equal", ""),
+        ("out/train.log", "rank {}", "ConflictingFiles"),
+    ],
+)
+def test_files_of_several_pods_are_reported(store: Store, name: str, text: str, reason: str) -> None:
+    pods = start(1, Pod(store, "a"), Pod(store, "b"))
+    for rank, pod in enumerate(pods):
+        pod.write(name.format(rank), text.format(rank))
+    assert finish(*pods) == reason
 
 
 @pytest.mark.parametrize("text", ["old", "newer"])

@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from disttrain_contract.messages import FileWarning
 from disttrain_runtime.agent.bucket.cut import find_cut, has_one_writer
-from disttrain_runtime.agent.bucket.kinds import is_output
+from disttrain_runtime.agent.bucket.kinds import is_output, is_record
 from disttrain_runtime.checkpoint.remote.index import Index, StoredFile
 from disttrain_runtime.errors import StaleFileError
 from disttrain_runtime.instrumentation.saves.journal import get_kind
@@ -92,8 +92,9 @@ def find_conflicts(indexes: Sequence[Index]) -> set[str]:
     digests = defaultdict(set)
     for index in indexes:
         for name, file in index.files.items() if index.has_succeeded else ():
+            is_own = is_output(name) or (name.endswith(".log") and not is_record(name))
             # A file is older than the one that it replaced if each pod has undone an interrupted save.
-            if file.key and is_output(name) and not 0 < file.modified_ns < file.downloaded_version:
+            if file.key and is_own and not 0 < file.modified_ns < file.downloaded_version:
                 digests[name].add(file.sha256)
     return {name for name, found in digests.items() if len(found) > 1}
 
@@ -123,7 +124,7 @@ def _list_risks(base: Index, indexes: Sequence[Index]) -> Iterator[tuple[str, st
             "the pods change their files so often that no recent moment is complete in the bucket, and the loss of a "
             f"pod would undo these changes: save less often, keep temporary files in $TMPDIR, or {_SHARED_VOLUME}",
         )
-    if folders := _find_shared_folders([base, *indexes]):
+    if folders := _find_shared_folders(indexes):
         yield (
             "SharedFolder",
             f"several pods write into {min(folders)}, but they do not see each other's files until all ranks restart. "
@@ -148,12 +149,16 @@ def _measure_cut_age(indexes: Sequence[Index], workers: int) -> int:
 
 
 def _find_shared_folders(indexes: Sequence[Index]) -> list[str]:
-    writers = defaultdict(set)
+    """Return the folders in which pods have written different files, or different folders of one name pattern."""
+    entries: dict[tuple[str, str], dict[int, set[str]]] = defaultdict(lambda: defaultdict(set))
     for index in indexes:
         for name, file in index.files.items():
             if file.key and is_output(name) and not _RANK_LOCAL.fullmatch(name):
-                writers[posixpath.dirname(name) or "the job's directory"].add(file.worker)
-    return [folder for folder, workers in writers.items() if len(workers) > 1]
+                folders = _list_folders(name)
+                for entry, folder in zip((name, *folders), folders, strict=False):
+                    entries[folder, "" if entry == name else get_kind(entry)][index.worker].add(entry)
+    shared = (folder for (folder, _), found in entries.items() if len(set(map(frozenset, found.values()))) > 1)
+    return [folder or "the job's directory" for folder in shared]
 
 
 def _join_names(names: Collection[str]) -> str:

@@ -224,10 +224,8 @@ class FileSync:
 
     def _check_files(self, request: JoinRequest, *, is_last: bool) -> None:
         """Compare the files of all pods. The first worker does it while they run, and each pod when it has finished."""
-        if (is_last or request.group_rank == 0) and (warning := self._files.compare_pods()) is not None:
-            if self.warning is None or warning.reason != self.warning.reason:
-                logger.warning("%s", warning.message)
-            self.warning = warning
+        if is_last or request.group_rank == 0:
+            self.warning = self._files.compare_pods() or self.warning
 
     def _upload(self, *, is_final: bool) -> None:
         has_succeeded = is_final and self._is_result and self._request is self._joined
