@@ -87,7 +87,8 @@ def _record_passes(cls: type[DataLoader[Any]]) -> None:
 
     @functools.wraps(iterate)
     def begin_pass(loader: Any) -> Iterator[Any]:
-        is_recorded = _is_main_thread() and id(loader) not in _opening
+        # A subclass's generator calls its base class only at the first batch, when the pass has long been opened.
+        is_recorded = _is_main_thread() and id(loader) not in _opening and cls is _find_iterating_class(loader)
         return LoaderPass(loader) if is_recorded else iterate(loader)
 
     cls.__iter__ = begin_pass  # type: ignore[method-assign, assignment]
@@ -97,10 +98,13 @@ def open_loader(loader: Any) -> Iterator[Any]:
     """Return the real iterator of a loader, without what a subclass puts around it."""
     _opening.add(id(loader))
     try:
-        cls: type[DataLoader[Any]] = next(filter(has_own_iterators, type(loader).__mro__))
-        return cls.__iter__(loader)
+        return _find_iterating_class(loader).__iter__(loader)
     finally:
         _opening.discard(id(loader))
+
+
+def _find_iterating_class(loader: Any) -> type[DataLoader[Any]]:
+    return next(filter(has_own_iterators, type(loader).__mro__))
 
 
 def _is_main_thread() -> bool:
