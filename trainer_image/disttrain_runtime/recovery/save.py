@@ -207,6 +207,8 @@ class CheckpointSaver:
         if draft is not None:
             stalled = time.monotonic() - began if source is None else 0.0
             self._commit(_ShardedSave(draft, step, _NO_FILES, stalled, is_finished, is_gathered=True), source, gathered)
+            if not self._config.run.checkpoint.asynchronous:
+                self.wait()
         self._heartbeat.enter(phase)
 
     def _commit(self, save: _ShardedSave, source: Path | None, gathered: Sequence[Gathered]) -> None:
