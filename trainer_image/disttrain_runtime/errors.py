@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from disttrain_contract.exits import ExitCode
-from disttrain_contract.failures import FailureClass
+from disttrain_contract.failures import LOST_POSITION, FailureClass
 from disttrain_contract.messages import MAX_TRACEBACK
 from disttrain_runtime.system.gpu_errors import GpuError, find_gpu_error
 from disttrain_runtime.system.outages import classify_external_error
@@ -133,6 +133,13 @@ class RecoveryError(WorkerError):
 
 class StateMismatchError(RecoveryError):
     """After a load or a transfer, the live weights or optimizer state differ from what was recorded."""
+
+
+class PositionError(RecoveryError):
+    """A script's own loop cannot reach or verify the position of its state, so the script must resume by itself."""
+
+    def __init__(self, problem: str) -> None:
+        super().__init__(f"{LOST_POSITION}: {problem}")
 
 
 class InexactRecoveryError(EntrypointError):

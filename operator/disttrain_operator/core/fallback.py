@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from datetime import datetime, timedelta
 
-from disttrain_contract.failures import FailureClass
+from disttrain_contract.failures import LOST_POSITION, FailureClass
 from disttrain_contract.messages import HEARTBEAT_SECONDS, RecoveryMode, Report
 from disttrain_operator.core import group, program, script_health, timing
 from disttrain_operator.core.conditions import ConditionType, find, is_true
@@ -77,6 +77,19 @@ def find_failed_method(snapshot: JobSnapshot, status: Status, cause: MemberFailu
         return method if _has_loaded_additions(status) and not snapshot.job.run.require_exact else None
     is_crash = cause.failure_class is FailureClass.SIGNAL and cause.exit_code not in _EXTERNAL_SIGNAL_CODES
     return method if method in _SURVIVOR_METHODS and (is_crash or cause.failure_class in _METHOD_ERRORS) else None
+
+
+def has_lost_position(status: Status, cause: MemberFailure, method: RecoveryMode | None) -> bool:
+    """Return whether a loop cannot use its checkpoints, so that only the script's own resume is left.
+
+    Args:
+        status: The status with the latest reports applied.
+        cause: The root cause of a failure.
+        method: The result of `find_failed_method`.
+    """
+    if method in _SURVIVOR_METHODS or (status.last_recovery is not None and status.last_recovery.uses_plain_resume):
+        return False
+    return cause.failure_class is FailureClass.RECOVERY and LOST_POSITION in cause.message
 
 
 def _has_loaded_survivor_checkpoint(status: Status, cause: MemberFailure) -> bool:

@@ -77,6 +77,8 @@ def restart_or_fail(
     if (last := status.last_recovery) is not None and _explains_deadlock(cause, last):
         return _replace_stuck_rank(snapshot, status, last, cause, pods_to_replace, now)
     method = fallback.find_failed_method(snapshot, status, cause)
+    if fallback.has_lost_position(status, cause, method):
+        return _give_up_position(snapshot, status, cause, pods_to_replace, now)
     if method is not None and not _is_repeated_error(snapshot.job, status, cause, now):
         why = f"{_describe_origin(cause)}: {cause.message}"
         if method is RecoveryMode.CHECKPOINT and cause.failure_class is FailureClass.CODE:
@@ -86,6 +88,28 @@ def restart_or_fail(
     if method is not None:  # The program is blamed only after it has also failed in new processes.
         plan = replace(plan, status=replace(plan.status, joins_survivors=False))
     return replace(plan, events=(*plan.events, *_list_node_avoided_events(snapshot, plan.status, now)))
+
+
+def _give_up_position(
+    snapshot: JobSnapshot, status: Status, cause: MemberFailure, pods_to_replace: tuple[str, ...], now: datetime
+) -> Plan:
+    """Let the script resume by itself, or fail the job if it requires an exact recovery."""
+    if snapshot.job.run.require_exact:
+        message = f"{cause.message}. The job fails because spec.recovery.requireExact is set"
+        return _decide(
+            snapshot, replace(cause, failure_class=FailureClass.INEXACT, message=message), pods_to_replace, now
+        )
+    why = f"{PLAIN_RESUME}, because in {_describe_origin(cause)} {cause.message}"
+    if fallback.find_pending_method(snapshot, status) is not None:
+        return fall_back(snapshot, RecoveryMode.CHECKPOINT, why, pods_to_replace, now)
+    # No recovery is open in a job that was suspended, or that continues an earlier one.
+    plan = _decide(snapshot, cause, pods_to_replace, now)
+    if plan.status.incarnation == status.incarnation or (last := plan.status.last_recovery) is None:
+        return plan
+    last = replace(last, method=RecoveryMode.CHECKPOINT.value).add_fallback(
+        RecoveryMode.CHECKPOINT, why[:MAX_CAUSE_LENGTH]
+    )
+    return replace(plan, status=replace(plan.status, last_recovery=last))
 
 
 def _add_unobserved_time(snapshot: JobSnapshot, cause: MemberFailure, now: datetime) -> MemberFailure:

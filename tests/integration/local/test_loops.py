@@ -171,3 +171,51 @@ def test_state_in_other_modules_and_loop_of_one_rank(tmp_path):
     assert list_restores(run) == ["memory 6"]
     assert run.digests == reference_digests(script)
     assert "not all ranks have entered the loop" in status["instrumentation"]["message"]
+
+
+UNSEEDED = """
+import os, signal, sys, torch
+from disttrain_runtime import resumable
+
+snapshot = os.path.join(os.environ["DISTTRAIN_JOB_DIR"], "snapshot.pt")
+data, _ = torch.utils.data.random_split(torch.arange(400.0).view(100, 4), [16, 84])
+model = torch.nn.Linear(4, 1)
+optimizer = torch.optim.Adam(model.parameters())
+first = 0
+if os.path.exists(snapshot):
+    first, weights, moments = torch.load(snapshot)
+    model.load_state_dict(weights)
+    optimizer.load_state_dict(moments)
+for epoch in resumable(range(first, 4)):
+    for batch in resumable(torch.utils.data.DataLoader(data, 4)):
+        optimizer.zero_grad()
+        model(batch).square().mean().backward()
+        if optimizer.state[model.bias].get("step") == 7 and os.environ["DISTTRAIN_INCARNATION"] == "1":
+            os.kill(os.getpid(), signal.SIGKILL)
+        optimizer.step()
+    torch.save((epoch + 1, model.state_dict(), optimizer.state_dict()), snapshot)
+print(f"updates={int(optimizer.state[model.bias]['step'])}")
+"""
+
+
+def run_unseeded(folder, **spec):
+    command = ["python", write_script(folder, UNSEEDED)]
+    with LocalRun(folder, command, workers=1, checkpoint={"everySteps": 3, "async": False}, **spec) as run:
+        run.wait()
+    return run
+
+
+@more
+def test_script_resumes_by_itself_if_its_data_has_no_seed(tmp_path):
+    run = run_unseeded(tmp_path)
+    last = run.status["recovery"]["last"]
+    assert (run.status["state"], last["class"]) == ("Succeeded", "Signal")
+    assert (last["source"], last["restoredStep"]) == ("script", 4)
+    assert "without a seed" in last["fallback"] and "updates=16" in run.log
+    assert run.condition("RecoveryExact")["status"] == "False"
+
+
+@more
+def test_require_exact_fails_if_data_has_no_seed(tmp_path):
+    failed = run_unseeded(tmp_path, recovery={"requireExact": True}).condition("Failed")
+    assert failed["reason"] == "InexactRecovery" and "without a seed" in failed["message"]

@@ -72,7 +72,8 @@ class StartingPoint:
         digest: The digest of a verified checkpoint's manifest.
         stored_copy: A file with the state of `step` that an agent has stored. It takes the place of `path`.
         changed_settings: The names of the settings that differ from those of the checkpoint, for a message.
-        is_plain: Whether `path` is the directory of a verified checkpoint that only the framework may load.
+        is_plain: Whether `path` is the directory of a verified checkpoint that only the framework may load. Without
+            a path, a checkpoint was given up for the state that the script has loaded itself.
         needs_repair: Whether the ranks must replace damaged files that they have too, and then search again.
     """
 
@@ -185,6 +186,7 @@ class CheckpointManager(ABC):
         read_step: Callable[[Path], int] = lambda _: 0,
         *,
         own_step: int = 0,
+        prefers_own_step: bool = False,
         has_later_call: bool = False,
         copy_owner: int = 0,
     ) -> StartingPoint:
@@ -196,6 +198,7 @@ class CheckpointManager(ABC):
             named: The checkpoint from which the script asks to resume.
             read_step: Returns the step of a checkpoint that the script names, for the report.
             own_step: The step whose state the script has already loaded. It wins if it is the newer one.
+            prefers_own_step: Whether `own_step` also wins over newer state, unless that is the result of the call.
             has_later_call: Whether the state of another call is in memory, so that a finished one is only passed.
             copy_owner: The call's `Label.owner` if the ranks can load what an agent has stored from its memory.
 
@@ -226,8 +229,12 @@ class CheckpointManager(ABC):
             start = StartingPoint(stored_copy=str(stored[0]), step=stored[1])
             message = replace(message, step=start.step, source="volume", digest="")
             self._store.last_save = StepTime(start.step - 1, -math.inf)
-        if own_step > start.step:
-            start = StartingPoint(step=own_step)
+        is_given_up = prefers_own_step and start.step > 0 and start.step >= own_step and not start.is_finished
+        if is_given_up:
+            self.committed_step = None  # That step must be saved again when training reaches it.
+            message = replace(message, skipped=(f"step {start.step}: the loop has failed to resume", *message.skipped))
+        if own_step > start.step or is_given_up:
+            start = StartingPoint(step=own_step, is_plain=is_given_up)
             message = replace(message, step=own_step, source="script", digest="")
             self._store.last_save = StepTime(own_step, self._clock())
         self._report_restore(replace(message, is_earlier_call=has_later_call and start.is_finished))

@@ -32,6 +32,7 @@ class TrainingCall:
             finite and equal on all replicas, and every error ends the process.
         num_shards: The number of shards, if a group of any size that has as many can continue from their copies.
         has_rank_state: Whether the client has a `SessionClient.rank_state_dict`.
+        has_framework_resume: Whether a framework can load the client's checkpoints without the runtime.
     """
 
     identity: CallIdentity
@@ -45,6 +46,7 @@ class TrainingCall:
     is_task: bool = False
     num_shards: int | None = None
     has_rank_state: bool = False
+    has_framework_resume: bool = True
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

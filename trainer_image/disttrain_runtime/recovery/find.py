@@ -62,11 +62,13 @@ class StateFinder:
     def _ask_rank_zero(self, named: Path | None, read_step: Callable[[Path], int], own_step: int) -> StartingPoint:
         message = None
         buddies = self._copies.buddies
+        uses_plain_resume = self._runtime.config.identity.uses_plain_resume
         if self._group.is_rank_zero:
             found = self._checkpoints.restore(
                 named,
                 read_step,
                 own_step=own_step,
+                prefers_own_step=uses_plain_resume and not self._call.has_framework_resume,
                 has_later_call=self._copies.has_other_call,
                 copy_owner=buddies.owner if buddies is not None and not self._call.is_sharded else 0,
             )

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from disttrain_contract.failures import LOST_POSITION, FailureClass
 from disttrain_contract.messages import Failure, Instrumentation, RecoveryMode, Restore
 from disttrain_operator.core.model import PLAIN_RESUME, Pod
 from support.snapshots import CommandJob, crashed, failed, get_assignments, idle, make_pod, make_report
@@ -69,3 +70,20 @@ def test_bug_fails_the_job(message: str) -> None:
         pod = replace(crashed(1, number, error(message.format(attempt))), uid=f"new-{attempt}", incarnation=number)
         job.plan(1000 * attempt, training(number, restore=RESTORE), pod)
     assert job.status.state == "Failed"
+
+
+LOST = replace(error(f"{LOST_POSITION}: no seed"), failure_class=FailureClass.RECOVERY)
+
+
+@pytest.mark.parametrize("restore", [RESTORE, None])
+def test_lost_position_falls_back(restore: Restore | None) -> None:
+    job = CommandJob()
+    job.plan(10, training(1, "Loop", step=20), crashed(1, failure=error("first")))
+    job.plan(1000, training(2, "Loop", restore=restore), crashed(1, 2, LOST))
+    assert (job.status.attempts, job.recovery.cause, list_flags(job, 2000)) == (1, "first", [True, True])
+
+
+def test_lost_position_of_an_earlier_job_falls_back() -> None:
+    job = CommandJob()
+    job.plan(10, training(1, "Loop", restore=RESTORE), crashed(1, failure=LOST))
+    assert list_flags(job, 2000) == [True, True]

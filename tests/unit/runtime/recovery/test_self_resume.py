@@ -134,7 +134,7 @@ def test_counter_returns_to_its_epoch(resumed_at):
 def test_other_batch_is_refused(start_at):
     position = capture_after(start_at(0), 9)
 
-    with pytest.raises(RecoveryError, match="has resumed by itself"):
+    with pytest.raises(RecoveryError, match="cannot return to its position.*without a seed.*own resume"):
         seek(Cursor("batches", start_at(6)), position)
 
 

@@ -26,7 +26,7 @@ from typing_extensions import override
 
 from disttrain_contract.stall import Phase
 from disttrain_runtime.checkpoint.framework import CallIdentity, hash_description
-from disttrain_runtime.errors import RecoveryError, TrainingStopped, WorkerError
+from disttrain_runtime.errors import PositionError, RecoveryError, TrainingStopped, WorkerError
 from disttrain_runtime.instrumentation.loops.marks import Loop
 from disttrain_runtime.instrumentation.observer import read_optimizer_step
 from disttrain_runtime.instrumentation.records import get_incarnation
@@ -211,7 +211,7 @@ class LoopCall(SessionClient):
             self._is_finished = checkpoint.is_finished
         else:
             if checkpoint.is_plain:  # Going to the position has failed, so the script starts as it would anyway.
-                session.steps.step = own_step
+                session.checks.add_not_restored("whatever the script's own resume leaves out")
             elif own_step and get_incarnation() > 1:  # It usually loses the random state, and nothing can prove that.
                 session.checks.add_not_restored(_OWN_RESUME)
             elif own_step:
@@ -567,7 +567,7 @@ class LoopCall(SessionClient):
         self._session.steps.raise_if_aborted()
         if self._stage is _Stage.SEEKING and current.is_on_path:
             line = self._target["loops"][len(self._loops)]["name"].partition(":")[2].partition("/")[0]
-            raise RecoveryError(
+            raise PositionError(
                 f"the script does not enter the loop in line {line} again, in which training had stopped"
             )
         if self._stage is _Stage.REPEATING and current is self._loops[0] and not self.is_open:
@@ -699,4 +699,5 @@ def _describe_call(loop: Loop, objects: LoopObjects, source_ids: Sequence[str]) 
         is_sharded=objects.is_sharded,
         checks_data_position=True,
         saves_optimizers=False,
+        has_framework_resume=False,
     )

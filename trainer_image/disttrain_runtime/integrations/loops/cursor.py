@@ -25,7 +25,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 from disttrain_runtime.distributed.group import SoloGroup
-from disttrain_runtime.errors import RecoveryError
+from disttrain_runtime.errors import PositionError
 from disttrain_runtime.rank.checks import Check, RecoveryChecks
 from disttrain_runtime.rank.reporting import Reporter
 from disttrain_runtime.recovery.data.digests import BatchDigests
@@ -47,6 +47,7 @@ _WATCHED_PLACEHOLDERS = 16
 _STALE_PLACEHOLDERS = 2
 """How many may outlive a seek without being used, as in the tuple that `enumerate` reuses."""
 KEEP_FIX = "Iterate over the loader again instead of storing its batches, as itertools.cycle does"
+_SEED_FIX = "The likely cause is data that is split or shuffled without a seed, so set one before the data is created"
 _ALONE = SoloGroup(0, 1, torch.device("cpu"))
 _UNUSED_CHECKS = RecoveryChecks(Reporter(None, time.monotonic), require_exact=False)
 """A loader may be older than any training call, and only a recorder that resumes has outcomes."""
@@ -314,7 +315,7 @@ class Cursor:
 
     def _refuse_placeholders(self, kept: Sequence[object]) -> None:
         if kept:
-            raise RecoveryError(f"{self._name} keeps batches for later, and these cannot be restored. {KEEP_FIX}")
+            raise PositionError(f"{self._name} keeps batches for later, and these cannot be restored. {KEEP_FIX}")
 
     def _count_number(self, item: object) -> None:
         last, self._number = self._number, None
@@ -407,7 +408,7 @@ class Cursor:
                 state is better than a position that no item proves.
 
         Raises:
-            RecoveryError: The iterator ends before that position, keeps earlier batches, or `must_match` and its item
+            PositionError: The iterator ends before that position, keeps earlier batches, or `must_match` and its item
                 there differs.
         """
         self._first_rng, self._last_rng = position["rng"] or (b"", b"")
@@ -451,12 +452,12 @@ class Cursor:
                 following = [] if stride else list(itertools.islice(self.iterator, 1))
                 stride = stride or (following[0] if following else item + 1) - item
                 if stride <= 0 or (item - number) % stride:
-                    raise RecoveryError(f"{self._name} begins at {item} and skips {number}, where training had stopped")
+                    raise PositionError(f"{self._name} begins at {item} and skips {number}, where training had stopped")
                 self._put_back = [*following, *range(item, number, -stride)]
                 return number
             self.count += 1
         if self.count:
-            raise RecoveryError(f"{self._name} does not yield {number} again, at which training had stopped")
+            raise PositionError(f"{self._name} does not yield {number} again, where training had stopped. {_SEED_FIX}")
         return number
 
     def _seek_count(self, position: Mapping[str, Any], on_item: Callable[[], None]) -> Any:
@@ -468,9 +469,9 @@ class Cursor:
             try:
                 item = self._take()
             except StopIteration:
-                raise RecoveryError(
+                raise PositionError(
                     f"{self._name} ends after {self.count} items, but training had stopped at item "
-                    f"{position['count']}. It must yield the same items each time the script runs"
+                    f"{position['count']}. It must yield the same items each time the script runs. {_SEED_FIX}"
                 ) from None
             on_item()
         if self.count > position["count"] - self._offset and item is not None:  # The program had skipped them all.
@@ -502,9 +503,9 @@ class Cursor:
 
     def _require_match(self, *, is_proven: bool) -> None:
         if self._must_match and not is_proven:
-            raise RecoveryError(
-                f"the script has resumed by itself, and {self._name} does not yield the item again at which training "
-                "had stopped. Remove the script's own resume, so that its data starts at the beginning"
+            raise PositionError(
+                f"{self._name} does not yield the item again at which training had stopped. {_SEED_FIX}. If it has "
+                "one, remove the script's own resume, so that its data starts at the beginning"
             )
 
     def _resume_loader(
