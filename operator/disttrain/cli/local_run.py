@@ -6,6 +6,7 @@ import io
 import os
 import re
 import shlex
+import shutil
 import signal
 import sys
 from collections.abc import Sequence
@@ -75,10 +76,34 @@ def run_locally(
         view.show_notice(notice)
     result = runner.run_job(local_job, output_dir, view)
     final = Job(result.job)
+    if final.succeeded and final.storage_url:
+        literal = {v["name"]: v["value"] for v in final.spec.get("env") or () if "value" in v}
+        os.environ.update({**literal, **local_job.referenced_env})  # The job may have the bucket's credentials.
+        _download_results(final.storage_url, output_dir / "bucket-copy", view)
     view.show_summary(final, output_dir)
     if output is not None:
         session.print_object(result.job, output)
     return _get_exit_code(final, result.stop_signal)
+
+
+def _download_results(url: str, destination: Path, view: LocalRunView) -> None:
+    """Replace a directory with the job's files in its bucket, because `disttrain cp` needs a cluster."""
+    from disttrain_runtime.checkpoint.remote import store as stores
+    from disttrain_runtime.checkpoint.remote.view import list_job_files
+    from disttrain_runtime.system.durable import write_file
+
+    view.show_notice(f"downloading the job's files to {destination}")
+    shutil.rmtree(destination, ignore_errors=True)
+    try:
+        for name, file in list_job_files(store := stores.connect(url)).items():
+            if file.link or not (path := destination / name).resolve().is_relative_to(destination):
+                continue
+            path.parent.mkdir(parents=True, exist_ok=True)
+            if write_file(path, store.read(file.key), file.mode & 0o777) != (file.size, file.sha256):
+                raise OSError(f"{name} is missing or does not match its digest")
+    except (OSError, stores.StoreError, KeyboardInterrupt) as error:
+        shutil.rmtree(destination, ignore_errors=True)  # A part of the files could be taken for the result.
+        view.show_notice(f"the files are only in {url}, because the download has failed: {error!r}")
 
 
 def require_linux() -> None:

@@ -217,6 +217,7 @@ def test_evicted_pod_loses_no_output(bucket: Bucket) -> None:
         (bucket.folder / "slow").unlink()
         assert run.wait()["status"]["recovery"]["last"]["lostSteps"] == 0
     assert bucket.read("steps-0").split() == [b"%d" % step for step in range(600)]
+    assert (run.job_dir / "bucket-copy" / "steps-0").read_bytes() == bucket.read("steps-0")
 
 
 def test_conflicting_files_are_reported(bucket: Bucket) -> None:
