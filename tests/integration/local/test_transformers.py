@@ -90,8 +90,8 @@ def test_killed_rank_loses_no_step(tmp_path, step, arguments):
 @pytest.mark.more
 @pytest.mark.parametrize("from_memory", [True, False])
 def test_kill_during_a_save(tmp_path, from_memory):
-    """The row `kill-save 0 5 hf_trainer.py --resume`. The script itself names the torn checkpoint-20."""
-    command = with_fault("kill-save", 0, 5, "hf_trainer.py", "--resume")
+    """The script itself names the torn checkpoint-20. The test of the state after the first step saves too."""
+    command = with_fault("kill-save", 0, 7, "hf_trainer.py", "--resume")
     with LocalRun(
         tmp_path, command, workers=2, recovery={"fromMemory": from_memory}, env={"STEP_SECONDS": "0.1"}
     ) as run:
