@@ -110,7 +110,7 @@ def _list_risks(base: Index, indexes: Sequence[Index]) -> Iterator[tuple[str, st
         yield (
             "FilesRolledBack",
             f"a pod was lost before it had uploaded its part of a possible save, so the job went on without the newest "
-            f"version of {_join_names(base.rolled_back)}, which is in the folder previous",
+            f"version of {_join_names(base.rolled_back)}, which is kept under previous/",
         )
     if conflicts := find_conflicts(indexes):
         yield (
