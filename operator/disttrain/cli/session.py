@@ -96,8 +96,11 @@ def show(console: Console, table: Table) -> None:
     """Print a table at its full width, letting a narrow terminal wrap lines rather than truncating cells."""
     width = console.width
     console.width = PIPE_WIDTH
-    console.print(table)
+    with console.capture() as capture:
+        console.print(table)
     console.width = width
+    # rich pads the last column to its longest cell, which a narrow terminal would wrap into empty lines.
+    console.file.write("".join(f"{line.rstrip()}\n" for line in capture.get().splitlines()))
 
 
 def print_object(manifest: Mapping[str, Any], output: str) -> None:

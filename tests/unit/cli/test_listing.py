@@ -41,6 +41,12 @@ def test_table_columns(two_jobs: FakeApi, cli: Cli) -> None:
     assert row[:6] == ["mnist", "Running", "2/3", "5/10", "0.1235", "1"]
 
 
+def test_last_column_is_not_padded(two_jobs: FakeApi, cli: Cli) -> None:
+    lines = cli("list", "-A", "-o", "wide").out.splitlines()
+    assert len(lines) == 3
+    assert lines == [line.rstrip() for line in lines]
+
+
 def test_success_with_nan_weights_is_marked(two_jobs: FakeApi, cli: Cli) -> None:
     conditions = [condition("Learning", "False", "NonFiniteWeights"), condition("Succeeded", "True")]
     two_jobs.status("mnist", state="Succeeded", conditions=conditions)
