@@ -57,8 +57,8 @@ def inject_into_transfers():
         def start_and_inject(group, tensor, peer):
             work = start(group, tensor, peer)
             if not (tensor.is_cpu or RESULTS.has_unconfirmed()):
-                print("UNMONITORED chunk", flush=True)
-            print(f"CHUNK {side} {group.rank} peer {peer} on {tensor.device.type}", flush=True)
+                print("UNMONITORED chunk\n", end="", flush=True)
+            print(f"CHUNK {side} {group.rank} peer {peer} on {tensor.device.type}\n", end="", flush=True)
             # A fetch between the pods' memory runs in a thread, and starts with a label of a few numbers.
             is_fetch = threading.current_thread() is not threading.main_thread() and tensor.numel() > 100
             if is_fetch and (JOB / f"kill-{side}").exists():
@@ -149,7 +149,8 @@ def get_steps(default):
 
 
 def print_start(step, model):
-    print(f"START step {step} pid {os.getpid()} on {next(model.parameters()).device}", flush=True)
+    # One write keeps the line whole while another thread reports a transfer.
+    print(f"START step {step} pid {os.getpid()} on {next(model.parameters()).device}\n", end="", flush=True)
 
 
 def print_evaluation(step, value):
