@@ -6,7 +6,7 @@ Watch events are queued until a test delivers them, so that the cache can lag.
 from __future__ import annotations
 
 import json
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -102,6 +102,12 @@ class FakeKube:
                 and (not selector or selector in object_labels)
             ):
                 yield ObjectVersion(object_namespace, name, obj["metadata"]["uid"], obj["metadata"]["resourceVersion"])
+
+    async def list_objects(self, kind: Kind, namespace: str | None, query: Mapping[str, str]) -> AsyncIterator[Raw]:
+        """List objects, of which there must be none if the query selects some, because selectors are not supported."""
+        async for version in self.list_metadata(kind, namespace):
+            assert not query, query
+            yield await self.get(kind, version.namespace, version.name)
 
     # Helpers for tests
     def put(self, kind: Kind, body: Raw) -> Raw:
