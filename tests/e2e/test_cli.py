@@ -131,7 +131,7 @@ def test_logs_continue_in_replacement_pod(kubeconfig: Path, client: Client) -> N
     ended = client.get_job("moved")
     assert ended.succeeded
     assert ended.status.recovery is not None and ended.status.recovery.count == 1
-    # The kubelet adds a note of its own if the log is requested while it removes the container.
+    # Any error message of the kubelet is also a note.
     assert [line.pod for line in seen if line.note and line.text.startswith("replaced by")] == ["moved-1"]
     for rank in range(2):  # Each rank started twice, and its second run is complete.
         texts = [line.text for line in seen if line.rank == rank]

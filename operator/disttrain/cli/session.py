@@ -101,6 +101,7 @@ def show(console: Console, table: Table) -> None:
     console.width = width
     # rich pads the last column to its longest cell, which a narrow terminal would wrap into empty lines.
     console.file.write("".join(f"{line.rstrip()}\n" for line in capture.get().splitlines()))
+    console.file.flush()
 
 
 def print_object(manifest: Mapping[str, Any], output: str) -> None:

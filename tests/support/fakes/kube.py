@@ -104,7 +104,7 @@ class FakeKube:
                 yield ObjectVersion(object_namespace, name, obj["metadata"]["uid"], obj["metadata"]["resourceVersion"])
 
     async def list_objects(self, kind: Kind, namespace: str | None, query: Mapping[str, str]) -> AsyncIterator[Raw]:
-        """List objects, of which there must be none if the query selects some, because selectors are not supported."""
+        """List objects. Selectors are not supported, so a query fails if there is any object to filter."""
         async for version in self.list_metadata(kind, namespace):
             assert not query, query
             yield await self.get(kind, version.namespace, version.name)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 import os
 import signal
@@ -9,7 +10,10 @@ import threading
 
 import pytest
 import yaml
+from rich.console import Console
+from rich.table import Table
 
+from disttrain.cli import session
 from support.api_objects import condition, job
 from support.cli import Cli
 from support.fakes.api import JOBS, FakeApi, until
@@ -45,6 +49,13 @@ def test_last_column_is_not_padded(two_jobs: FakeApi, cli: Cli) -> None:
     lines = cli("list", "-A", "-o", "wide").out.splitlines()
     assert len(lines) == 3
     assert lines == [line.rstrip() for line in lines]
+
+
+def test_table_is_flushed() -> None:
+    pipe = io.BytesIO()
+    console = Console(file=io.TextIOWrapper(pipe))
+    session.show(console, Table("NAME", box=None))
+    assert b"NAME" in pipe.getvalue()
 
 
 def test_success_with_nan_weights_is_marked(two_jobs: FakeApi, cli: Cli) -> None:
