@@ -16,7 +16,7 @@ pytest.importorskip("torch")
 from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Checkpoint, CheckpointProblem, Failure
-from disttrain_runtime.checkpoint.fence import LOCK, file_lock
+from disttrain_runtime.checkpoint.fence import LOCK, file_lock, read_holder
 from disttrain_runtime.checkpoint.volume import Volume
 from support.cases import more
 from support.harness.gloo_ranks import DEADLINE, Ranks, StepGate, checkpoint_digests
@@ -54,9 +54,12 @@ def test_next_group_repeats_interrupted_save(tmp_path: Path, victim: int, number
             assert volume.list_drafts() and not volume.steps()
             lock.close()
             deadline = time.monotonic() + DEADLINE
-            while volume.list_drafts():
-                assert time.monotonic() < deadline, "the draft of the first group was not deleted"
+            # No save starts before the claim is durable, and a busy disk can delay that beyond step 20.
+            while (holder := read_holder(volume.job_dir)) is None or holder.incarnation != 2:
+                assert time.monotonic() < deadline, "the second group did not claim the volume"
                 time.sleep(0.01)
+            with file_lock(volume.job_dir / LOCK):
+                assert not volume.list_drafts()
         assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(0)
     steps = (13,) if number == signal.SIGKILL else (14, 15)
     assert list_restores(ranks)[-1] in ((step, "survivor") for step in steps)
