@@ -251,7 +251,9 @@ async def test_deleted_namespace_does_not_block_others(rig: Rig, monkeypatch: py
     """The operator starts without the forbidden namespace, and exits cleanly once it is accessible again."""
     monkeypatch.setattr(resync, "ACCESS_CHECK_SECONDS", 0.1)
     put(rig, make_raw_job(), JOBS)
-    rig.server[kmock.namespace("gone")][:60] << 403
+    forbidden = asyncio.Event()
+    forbidden.set()
+    rig.server[kmock.namespace("gone")][forbidden] << 403
     settings = Settings(
         namespace="team", pod="operator-0", stream_url="ws://here", stream_port=0, health_port=0,
         watch_namespaces=("gone", "team"),
@@ -259,6 +261,7 @@ async def test_deleted_namespace_does_not_block_others(rig: Rig, monkeypatch: py
     operator = Operator(settings, rig.cluster, rig.cluster, Metrics(), now=SteadyClock())
     running = asyncio.create_task(operator.run(asyncio.Event(), asyncio.Event()))
     await rig.until(lambda: running.done() or operator.leader())
+    await rig.until(lambda: running.done() or sum("/namespaces/gone/" in str(r.url) for r in rig.server) > 10)
     assert not running.done() and operator.cache.job(KEY) is not None
+    forbidden.clear()
     await asyncio.wait_for(running, 30)
-    assert len([r for r in rig.server if "/namespaces/gone/" in str(r.url)]) > 60
