@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from disttrain_runtime.agent.state_machine import LEAVE_SECONDS
 from tests.support.gpu.jobs import parse_results, simulator_only
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(300)]
@@ -38,9 +39,14 @@ def test_rank_with_stuck_device_is_replaced(gpus, program, is_recorded):
 
 
 @pytest.mark.more
+@pytest.mark.timeout(500)
 def test_timeout_of_script_ends_wait_for_stuck_device(gpus):
-    """The job has not opted in to hang recovery, and torch's own error handling is off."""
-    run = gpus.run("hf_trainer", "stuck-device short-timeout", recovery={"timeoutSeconds": 30}, timeout=170)
+    """The job has not opted in to hang recovery, and torch's own error handling is off.
+
+    The stuck rank looks like a survivor in a long step, so its agent kills it only after `LEAVE_SECONDS`.
+    """
+    run = gpus.run("hf_trainer", "stuck-device short-timeout", timeout=LEAVE_SECONDS + 200)
+    assert run.status["recovery"]["count"] == 1
     assert run.status["recovery"]["last"]["lostSteps"] == 0
     assert parse_results(run.log) == parse_results(gpus.run_undisturbed("hf_trainer"))
 
