@@ -258,7 +258,8 @@ class Job:
         self.cluster.until(f"{self.name}-{worker} runs", is_running, 180)
         directory = f"/checkpoints/{self.name}/checkpoints"
         kill = [PYTHON, "-c", WAIT_FOR_CHECKPOINT + SIGNAL_RANK, "SIGKILL", str(rank), directory]
-        self.sh(worker, shlex.join(kill), timeout=240)
+        # The agent writes that launcher when it starts, which may be after the pod is Running.
+        self.sh(worker, f"until [ -x {PYTHON} ]; do sleep 0.1; done; {shlex.join(kill)}", timeout=240)
 
     def sh(self, worker: int, script: str, timeout: float = 60) -> str:
         """Run a shell line in a worker's container."""
