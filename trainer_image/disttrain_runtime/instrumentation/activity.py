@@ -8,6 +8,7 @@ transfer stays on one line and takes almost no CPU time.
 
 from __future__ import annotations
 
+import gc
 import linecache
 import re
 import sys
@@ -106,10 +107,26 @@ def start_sampler(heartbeat: Heartbeat) -> ActivitySampler:
 
 def _read_stack(thread_id: int) -> Stack:
     """Return the stack of a thread. A backward pass on a GPU continues it in another thread, and may compile there."""
-    frames = sys._current_frames()
-    stack = _list_frames(frames.get(thread_id))
-    others = map(_list_frames, frames.values()) if stack and "/torch/autograd/" in stack[0][0] else ()
+    stacks = _read_all_stacks()
+    stack = stacks.get(thread_id, ())
+    others = stacks.values() if stack and "/torch/autograd/" in stack[0][0] else ()
     return next((other for other in others if "/torch/autograd/" in other[-1][0]), ()) + stack
+
+
+def _read_all_stacks() -> dict[int, Stack]:
+    """Return the stack of each thread. This is the only code that reads the frames of other threads."""
+    # Before Python 3.12, creating a frame object can start a collection. Its finalizers may let the frame's thread run
+    # on while the interpreter still points into that thread's stack (python/cpython#106883).
+    pauses_collector = sys.version_info < (3, 12) and gc.isenabled()
+    if pauses_collector:
+        gc.disable()
+    frames = sys._current_frames()
+    try:
+        return {thread_id: _list_frames(frame) for thread_id, frame in frames.items()}
+    finally:
+        frames.clear()  # It contains this frame, and that cycle would keep the variables of all the others alive.
+        if pauses_collector:
+            gc.enable()
 
 
 def _list_frames(frame: FrameType | None) -> Stack:

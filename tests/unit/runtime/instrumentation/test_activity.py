@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import _thread
+import gc
 import socket
 import threading
+import weakref
 
 import pytest
 
@@ -61,3 +63,23 @@ def test_work_in_backward_thread_is_no_wait() -> None:
         was_waiting = is_waiting()
         finished.set()
     assert not was_waiting
+
+
+@pytest.mark.parametrize("is_collecting", [False, True])
+def test_sample_keeps_no_frame_alive(is_collecting: bool) -> None:
+    sampler, _ = create_sampler()
+
+    def forward() -> weakref.ref[set[int]]:
+        activations: set[int] = set()
+        thread = threading.Thread(target=sampler.sample)
+        thread.start()
+        thread.join()
+        return weakref.ref(activations)
+
+    if not is_collecting:
+        gc.disable()
+    try:
+        assert forward()() is None
+        assert gc.isenabled() == is_collecting
+    finally:
+        gc.enable()
