@@ -30,7 +30,7 @@ from disttrain_operator.manifests.template import sum_requests
 Raw = Mapping[str, Any]
 
 DEFAULT_EVERY_SECONDS = 60.0
-"""The checkpoint interval of a job that sets none, so that a failure costs at most a minute."""
+"""The time until the first checkpoint of a job that sets no interval. The runtime chooses the later ones."""
 DEFAULT_GRACE_SECONDS = 30
 """The Kubernetes default."""
 _NO_CHECKPOINT = CheckpointSpec.model_validate({})

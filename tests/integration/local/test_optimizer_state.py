@@ -115,11 +115,9 @@ def test_own_state_of_each_rank_is_exact(tmp_path, case):
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("case", ["corruption", "drift"])
-def test_diverged_replicas_go_back_once(tmp_path, case):
-    job = run_exactly(tmp_path, TOY, case, "none@never")  # A plan slows the steps down for the commits.
-    assert list_recoveries(job) == ["volume"]
-    assert "the weights differ between the ranks" in job["status"]["recovery"]["last"]["cause"]
+def test_diverged_replicas_recover_as_shards(tmp_path):
+    job = run_exactly(tmp_path, TOY, "drift", "1@17 pod@19")
+    assert list_recoveries(job) == ["buddy", "volume"]
 
 
 @pytest.mark.more

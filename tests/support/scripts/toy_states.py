@@ -3,7 +3,6 @@
 import argparse
 import hashlib
 import itertools
-import os
 
 import torch
 import torch.distributed as dist
@@ -41,8 +40,7 @@ class Trainer(toy.ToyTrainer):
 
 def after_update(optimizer, *_):
     weight = model[0].weight
-    is_corrupted = case == "corruption" and trainer.step == 11 and "FAULTS" in os.environ and not count_restarts()
-    if rank == 1 and (is_corrupted or (case == "drift" and trainer.step >= 11)):
+    if rank == 1 and case == "drift" and trainer.step >= 11:
         weight.data[0, 0] += 0.1
     if case == "random_update":
         weight.data.add_(torch.randn_like(weight), alpha=0.01)

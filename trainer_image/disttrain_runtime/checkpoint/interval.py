@@ -1,4 +1,4 @@
-"""Chooses the time between checkpoints for a job that loses the steps since its last one at each failure.
+"""Chooses the time between checkpoints for a job that sets no interval. The first one comes after a minute.
 
 Rank zero keeps a `FailureHistory` in the job's directory, and `CheckpointStore.is_due` passes it to `choose_interval`.
 """
@@ -14,9 +14,12 @@ from pathlib import Path
 from disttrain_contract import paths
 
 PRIOR_SECONDS = 4 * 3600.0
-"""A job is treated as if it had trained this long before its start, with one failure."""
-MIN_SECONDS = 10.0
+PRIOR_FAILURES = 1 / 6
+"""A job starts with an estimate of one failure a day, which has the weight of only four hours of its own history."""
+MIN_SECONDS = 60.0
 MAX_SECONDS = 1800.0
+CHEAP_SAVE_FRACTION = 0.005
+"""`MAX_SECONDS` applies only if training then waits for no more than this fraction of the time."""
 MAX_SAVE_FRACTION = 0.1
 """The fraction of the time that training may wait for time-based checkpoints. Slow saves become less frequent."""
 _HISTORY_FILE = Path(paths.LOGS, paths.SAVE_RECORDS, "interval.json")
@@ -28,7 +31,7 @@ class FailureHistory:
 
     job_uid: str
     failures: int = 0
-    """How often training has ended without a last save. A suspension or an eviction with notice does not count."""
+    """How often training has needed a checkpoint after a failure. A stop or a recovery from memory does not count."""
     trained_seconds: float = 0.0
     save_seconds: float = 0.0
     """How long training waited for the last save, or 0 before the first one."""
@@ -37,25 +40,33 @@ class FailureHistory:
     @property
     def seconds_between_failures(self) -> float:
         """The estimate of the mean time between failures."""
-        return (PRIOR_SECONDS + self.trained_seconds) / (1 + self.failures)
+        return (PRIOR_SECONDS + self.trained_seconds) / (PRIOR_FAILURES + self.failures)
 
 
 def choose_interval(history: FailureHistory) -> float:
     """Return the seconds from the start of one save to the next that minimize the time for saves and repeated steps.
 
-    This is the first-order optimum of Young (1974) and Daly (2006). `MAX_SAVE_FRACTION` overrides `MAX_SECONDS`.
+    This is the first-order optimum of Young (1974) and Daly (2006).
     """
     optimum = math.sqrt(2 * history.save_seconds * history.seconds_between_failures)
-    return max(min(optimum, MAX_SECONDS), MIN_SECONDS, history.save_seconds / MAX_SAVE_FRACTION)
+    longest = max(MAX_SECONDS, history.save_seconds / CHEAP_SAVE_FRACTION)
+    return max(min(optimum, longest), MIN_SECONDS, history.save_seconds / MAX_SAVE_FRACTION)
 
 
-def read_history(job_dir: Path, job_uid: str) -> FailureHistory:
-    """Return the job's history, with one more failure if the process that wrote it has not ended its training."""
+def read_history(job_dir: Path, job_uid: str, *, has_lost_state: bool) -> FailureHistory:
+    """Return the job's history for a process that starts to train.
+
+    Args:
+        job_dir: The job's directory.
+        job_uid: The job.
+        has_lost_state: Whether the job has restarted without state in memory. That is a failure, unless the history
+            shows that training had ended. Without a volume, the history may have been lost with its pod.
+    """
     with suppress(OSError, ValueError, TypeError):
         history = FailureHistory(**json.loads((job_dir / _HISTORY_FILE).read_text()))
         if history.job_uid == job_uid:
-            return replace(history, failures=history.failures + history.is_training, is_training=False)
-    return FailureHistory(job_uid=job_uid)
+            return replace(history, failures=history.failures + (history.is_training and has_lost_state))
+    return FailureHistory(job_uid=job_uid, failures=int(has_lost_state))
 
 
 def write_history(job_dir: Path, history: FailureHistory) -> None:

@@ -35,7 +35,7 @@ from disttrain_runtime.checkpoint.commit import (
 )
 from disttrain_runtime.checkpoint.drafts import CheckpointOverwrittenError, ScriptCheckpoint, seal_draft
 from disttrain_runtime.checkpoint.fence import Fence
-from disttrain_runtime.checkpoint.interval import choose_interval, read_history, write_history
+from disttrain_runtime.checkpoint.interval import MIN_SECONDS, choose_interval, read_history, write_history
 from disttrain_runtime.checkpoint.manifest import NO_FINGERPRINT, NO_SAMPLING, FileEntry, Manifest, RejectedError
 from disttrain_runtime.checkpoint.memory_file import delete_stored_copies, take_stored_copy
 from disttrain_runtime.checkpoint.read_back import ReadBackVerifier
@@ -128,9 +128,8 @@ class CheckpointManager(ABC):
         """The steps that have been on the volume, or None if that is unknown. The best of them is still there."""
         self._last_draft = StepTime(0, 0.0)
         self._slow_seconds = SLOW_SAVE_SECONDS
-        self._adapts_interval = False
         self._history_at = 0.0
-        self._logged_interval = 0.0
+        self._logged_interval = MIN_SECONDS
         self._stalled_seconds = 0.0
         self._reset_call()
 
@@ -237,6 +236,8 @@ class CheckpointManager(ABC):
             start = StartingPoint(step=own_step, is_plain=is_given_up)
             message = replace(message, step=own_step, source="script", digest="")
             self._store.last_save = StepTime(own_step, self._clock())
+        if not start.is_finished:
+            self._start_history(has_lost_state=self._config.identity.incarnation > 1)
         self._report_restore(replace(message, is_earlier_call=has_later_call and start.is_finished))
         return start
 
@@ -288,6 +289,7 @@ class CheckpointManager(ABC):
         with suppress(OSError):
             self._sweep(volume, fence)
             fence.claim(allow_takeover=False)
+        self._start_history(has_lost_state=False)
 
     def export_schedule(self) -> tuple[int, float] | None:
         """Return the step and the age in seconds of the last save, or None unless this rank knows that it succeeded."""
@@ -305,18 +307,26 @@ class CheckpointManager(ABC):
         if not self.is_enabled:
             return False
         self.poll()
-        if self._store.history is None and self._adapts_interval and self._config.run.checkpoint.has_default_interval:
-            self._store.history = read_history(self._store.volume.job_dir, self._store.holder.job_uid)
-            self._history_at = self._clock()
-            self._update_history()
         if (self._pending or self._drafts) and self._config.run.checkpoint.every_steps is None:
             return False
         return self._store.is_due(step, self._clock())
 
-    def _update_history(self, save_seconds: float = 0.0, *, is_training: bool = True) -> None:
-        """Store the time trained and the duration of a new save, and log the interval if it has changed much."""
+    def _start_history(self, *, has_lost_state: bool) -> None:
+        if self.is_enabled and self._config.run.checkpoint.has_default_interval:
+            store = self._store
+            self._history_at = self._clock()
+            store.history = read_history(store.volume.job_dir, store.holder.job_uid, has_lost_state=has_lost_state)
+            self._update_history()
+            self._write_history()
+
+    def _write_history(self) -> None:
+        if (history := self._store.history) is not None:
+            write_history(self._store.volume.job_dir, history)
+
+    def _update_history(self, save_seconds: float = 0.0, *, is_training: bool = True) -> bool:
+        """Add the time trained and the duration of a new save, and return whether the job has a history."""
         if (history := self._store.history) is None:
-            return
+            return False
         now = self._clock()
         history = replace(
             history,
@@ -326,17 +336,18 @@ class CheckpointManager(ABC):
         )
         self._store.history = history
         self._history_at = now
-        write_history(self._store.volume.job_dir, history)
         interval = choose_interval(history)
         if history.save_seconds and not math.isclose(interval, self._logged_interval, rel_tol=0.25):
             self._logged_interval = interval
             logger.info(
-                "saving every %.0f s, because a save takes %.2f s and a failure is expected every %.0f min (%d so far)",
+                "saving every %.0f s, because a save takes %.2f s and a failure that needs a checkpoint is expected "
+                "every %.1f hours (%d so far)",
                 interval,
                 history.save_seconds,
-                history.seconds_between_failures / 60,
+                history.seconds_between_failures / 3600,
                 history.failures,
             )
+        return True
 
     def is_saving(self, step: int) -> bool:
         """Return whether the save of `step` is in progress."""
@@ -417,9 +428,13 @@ class CheckpointManager(ABC):
             return None
         self._wait_for_commits(MAX_PENDING_COMMITS - 1)
         self._store.last_save = StepTime(step, self._clock())
+        name = ""
         try:
-            return self.open_call().open_draft(self.name_draft(step))
+            name = self.name_draft(step)
+            return self.open_call().open_draft(name)
         except OSError as error:
+            if name:  # No save is due while a draft is open.
+                self.discard(self.open_call().draft_path(name))
             self._report(self._describe_problem(step, error))
             return None
 
@@ -451,7 +466,6 @@ class CheckpointManager(ABC):
             self.abandon(draft, step, error)
             return
         seconds = time.monotonic() - self._drafts[draft] if stalled_seconds is None else stalled_seconds
-        self._update_history(seconds)
         if source is None:  # The script would have waited for its own save anyway.
             self._store.save_seconds = seconds
             self._stalled_seconds += seconds
@@ -484,6 +498,8 @@ class CheckpointManager(ABC):
                 if script is not None:
                     script.close()
 
+        if not is_finished and self._update_history(seconds):
+            self._executor.submit(self._write_history)  # A volume that hangs must not block training.
         self._pending.append(self._executor.submit(self._commit, volume, fence, draft, step, seal, is_finished))
 
     def save_without_group(self, step: int, write: Callable[[Path], None]) -> None:
@@ -504,9 +520,11 @@ class CheckpointManager(ABC):
         if self.is_enabled:
             self._store.save_without_group(self.open_call(), step, save)
 
-    def abandon(self, draft: Path, step: int, error: BaseException | str) -> None:
+    def abandon(self, draft: Path, step: int, error: BaseException | str, stalled_seconds: float = 0.0) -> None:
         """Delete a draft that could not be written, and report why. Training continues."""
         problem = self._describe_problem(step, error)
+        if (history := self._store.history) is not None and stalled_seconds > history.save_seconds:
+            self._update_history(stalled_seconds)  # Slow saves that always fail must not come every minute.
         self.discard(draft)
         self._report(problem)
 
@@ -549,7 +567,8 @@ class CheckpointManager(ABC):
         """Wait as `wait` does, and also for the copy to remote storage. See `CheckpointStore.wait_for_uploads`."""
         is_saved = self.wait()
         self._num_results += is_result and is_saved
-        self._update_history(is_training=False)
+        if self._update_history(is_training=False):
+            self._write_history()
         # After a failed save the result is only in memory, and an error would keep the script from saving it.
         self._store.wait_for_uploads(is_result=is_result and is_saved)
         return is_saved
@@ -641,6 +660,9 @@ class CheckpointManager(ABC):
         Args:
             by_position: Whether to leave out the settings, the data and the directory, which a script may generate.
         """
+
+    def mark_exhausted(self) -> None:  # noqa: B027
+        """Record with the call's result that its loop has reached its end, so that a longer loop can continue."""
 
     def open_call(self) -> Volume:
         """Return the directory of the current call."""

@@ -82,7 +82,7 @@ class CheckpointStore:
         problem: Why the last save has failed, or None if it has not.
         last_save: When the last save began, or training started. The client sets it.
         save_seconds: How long training waited for the last save. The client sets it.
-        history: If the client sets it, the interval follows from it as soon as a save has been measured.
+        history: If the client sets it, the interval follows from it after this process's first save.
         is_remote_only: Whether the job has only remote storage.
         best_steps: The evaluated steps from best to worst, or None while they are unknown. The client sets it.
     """
@@ -266,9 +266,11 @@ class CheckpointStore:
 
     def is_due(self, step: int, now: float) -> bool:
         """Return whether `spec.checkpoint` asks for a save after `step`."""
-        if self.history is not None and self.history.save_seconds:
+        # The first checkpoint after a restart is early too, because a commit refills the failure budget.
+        if self.history is not None and self.history.save_seconds and (self._last_commit or self.problem):
             return PeriodicSchedule(every_seconds=choose_interval(self.history)).is_due(self.last_save, step, now)
-        return self._schedule.is_due(self.last_save, step, now, min_interval=self.save_seconds / MAX_SAVE_FRACTION)
+        seconds = self.history.save_seconds if self.history is not None else self.save_seconds
+        return self._schedule.is_due(self.last_save, step, now, min_interval=seconds / MAX_SAVE_FRACTION)
 
     def report_save(self, event: Checkpoint | CheckpointProblem, call: str = "") -> None:
         """Report the outcome of a save, and upload it if it was committed. `call` is that of its `Volume`."""

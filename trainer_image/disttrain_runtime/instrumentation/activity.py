@@ -115,6 +115,8 @@ def _read_stack(thread_id: int) -> Stack:
 
 def _read_all_stacks() -> dict[int, Stack]:
     """Return the stack of each thread. This is the only code that reads the frames of other threads."""
+    if not getattr(sys, "_is_gil_enabled", lambda: True)():  # Only the GIL makes this safe (python/cpython#118680).
+        return {}
     # Before Python 3.12, creating a frame object can start a collection. Its finalizers may let the frame's thread run
     # on while the interpreter still points into that thread's stack (python/cpython#106883).
     pauses_collector = sys.version_info < (3, 12) and gc.isenabled()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Sequence
+from datetime import date, timedelta
 from pathlib import PurePath
 
 from disttrain_contract.messages import Training
@@ -16,6 +17,17 @@ _TIME = re.compile(r"\d{8,}([-_T]?\d+)*|\d+([-_:T]\d\d+){2,}|\d\d:\d\d")
 def remove_times(text: str) -> str:
     """Return the text without its dates and times."""
     return _TIME.sub("", text)
+
+
+def remove_recent_times(text: str, today: date) -> str:
+    """Return the text without its times of day and its dates of the last weeks. An older date may name a fold."""
+    months = tuple(f"{today + timedelta(days):%Y%m}" for days in (-28, 0, 1))
+
+    def keep_old_date(match: re.Match[str]) -> str:
+        digits = re.sub(r"\D", "", match[0])
+        return match[0] if re.fullmatch(r"(19|20)\d\d[01]\d{3}", digits) and not digits.startswith(months) else ""
+
+    return _TIME.sub(keep_old_date, text)
 
 
 def join_stable_arguments(arguments: Sequence[str]) -> str:

@@ -22,7 +22,6 @@ from disttrain_runtime.rank.checks import Check
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.client import SessionClient, TrainingCall
 from disttrain_runtime.recovery.comparison import start_comparison
-from disttrain_runtime.recovery.history import DIVERGENCE
 from disttrain_runtime.recovery.keep import ROWS_PER_RANK, StepPhase, StepProtocol
 from disttrain_runtime.recovery.memory.buddy import COPIES_OFF, RANK_STATE, BuddyCopies
 from disttrain_runtime.recovery.memory.copies import MemoryCopies
@@ -181,19 +180,18 @@ class Protection:
         """Record state that a recovery would not restore, as a noun phrase, and a sentence that says what to do."""
         self._problems[f"{lost} would be lost. {fix}"] = None
 
-    def is_review_due(self, step: int) -> bool:
-        """Return whether this rank asks for a review after `step`."""
+    def is_review_due(self) -> bool:
+        """Return whether this rank asks for a review after the current step."""
         is_periodic = self._group.is_rank_zero and self._runtime.clock() >= self._next_review
         return (
             (is_periodic and self._steps.num_steps >= FIRST_REVIEWS[-1])
             or (self._steps.keeps_snapshots and bool(self._find_own_state()))
             or len(self._problems) > self._num_reported
             or self._runtime.checks.has_news
-            or self._steps.history.has_in(step, DIVERGENCE)
         )
 
     def review_before_save(self) -> None:
-        """Keep replicas that have diverged out of a checkpoint, and find each rank's own state for it. Collective."""
+        """Find each rank's own state for a checkpoint, and keep a task's diverged replicas out. Collective."""
         if self._steps.num_steps and self._steps.phase is not StepPhase.FINISHED:
             self.review()
 
@@ -208,7 +206,7 @@ class Protection:
         """Test the state, compare it between the replicas, and act on the outcome. Collective, at a sync point.
 
         Raises:
-            RecoveryError: The replicas were equal and no longer are, so training must return to an earlier state.
+            RecoveryError: The replicas differ in the first step after one of them has stood in for all.
             InexactRecoveryError: Some state would be lost, and the job has set `spec.recovery.requireExact`.
         """
         began = self._runtime.clock()
@@ -251,9 +249,9 @@ class Protection:
             checksums[_OPTIMIZER] = _hash(state.optimizers.compute_checksums())
         if weights:
             checksums[_WEIGHTS] = digest
-        numbers = [steps.history.has(steps.step, DIVERGENCE), not is_finite, self.changes.is_new(digest), *requests]
+        numbers = [not is_finite, self.changes.is_new(digest), *requests]
         agreed = start_comparison(self._group, numbers, checksums, self._num_shards)()
-        has_returned, is_not_finite, is_new, *answers = agreed.numbers
+        is_not_finite, is_new, *answers = agreed.numbers
         self.changes.add(steps.step, is_new=bool(is_new))
         if self._call.is_task and is_not_finite:
             raise NonFiniteError(
@@ -264,14 +262,14 @@ class Protection:
             checks.remove_passed(Check.REPLICAS)
             if state.are_replicas_equal:
                 problem = f"the {names} differ between the ranks after step {steps.step}"
-                self._handle_divergence(problem, digest, is_final=is_final, has_returned=bool(has_returned))
+                self._handle_divergence(problem, digest, is_final=is_final)
             state.are_replicas_equal = False
         elif weights:
             checks.add_passed(Check.REPLICAS)
         return answers, agreed.differing
 
-    def _handle_divergence(self, problem: str, digest: int, *, is_final: bool, has_returned: bool) -> None:
-        """Return to an earlier state once. If the replicas then differ again, that is what the program does."""
+    def _handle_divergence(self, problem: str, digest: int, *, is_final: bool) -> None:
+        """Report replicas that have begun to differ. A script may intend that, as in local SGD, but a task does not."""
         steps = self._steps
         checks = self._runtime.checks
         is_first_step = steps.num_steps <= 1
@@ -280,13 +278,15 @@ class Protection:
             raise RecoveryError(problem)
         if self._call.is_task:
             self._fail_minority(digest)
-        can_return = self._checkpoints.is_enabled and self._copies.buddies is not None and not has_returned
-        if can_return and not is_first_step and not is_final:  # A final hook may change the weights of one rank.
-            steps.history.add(steps.step, DIVERGENCE, bool)
-            self._copies.forget_step(steps, is_source_kept=False)
-            raise RecoveryError(f"{problem}, so training returns to the last checkpoint")
-        if checks.has_restored and not has_returned:
+        if not is_final:  # A final hook may change the weights of one rank.
+            self._status.add_note(
+                f"{problem}, so each rank is treated as a shard. If the script does not intend that, check its "
+                "synchronization and the hardware"
+            )
+        if checks.has_restored and (is_first_step or is_final):
             checks.add_not_restored(f"equal replicas ({problem})")
+        elif checks.has_restored:
+            checks.add_unchecked(f"whether the replicas differ on purpose ({problem})")
 
     def _fail_minority(self, digest: int) -> NoReturn:
         """Fail the ranks whose weights differ from most of their replicas, so that the others survive. Collective."""

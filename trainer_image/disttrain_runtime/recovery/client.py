@@ -26,7 +26,6 @@ class TrainingCall:
         obstacle: Why only the checkpoints of all ranks can restore the call, or an empty string.
         checks_data_position: Whether the client adds the outcome of that check to `TrainingSession.checks`.
         kept_checkpoints: How many checkpoints the script itself keeps, if it has a limit.
-        adapts_interval: Whether to choose the interval of checkpoints from their cost, unless the job has one.
         saves_optimizers: Whether the client's checkpoints have the optimizers' state dicts.
         is_task: Whether the loop is the runtime's own. Its random numbers follow from the step, its weights must be
             finite and equal on all replicas, and every error ends the process.
@@ -41,7 +40,6 @@ class TrainingCall:
     obstacle: str = ""
     checks_data_position: bool = False
     kept_checkpoints: int | None = None
-    adapts_interval: bool = False
     saves_optimizers: bool = True
     is_task: bool = False
     num_shards: int | None = None

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
-DIVERGENCE = "a difference between the replicas"
-"""The name of a mark in the step after which training has returned to a checkpoint for that reason."""
 _MAX_STEPS = 256
 
 
@@ -21,14 +19,6 @@ class StepHistory:
         """Record a value, which is read in `compare`, when the device has computed it."""
         if not any((step, name) == known[:2] for known in self._unread):
             self._unread.append((step, name, read))
-
-    def has(self, step: int, name: str) -> bool:
-        """Return whether a value was recorded in this step or in a later one."""
-        return any(later >= step and name in values for later, values in self._steps.items())
-
-    def has_in(self, step: int, name: str) -> bool:
-        """Return whether a value was recorded in exactly this step."""
-        return name in self._steps.get(step, ())
 
     def compare(self) -> list[str]:
         """Read the new values, and name those that differ from an earlier attempt. That attempt is then forgotten."""
@@ -46,7 +36,7 @@ class StepHistory:
 
     def _forget_after(self, step: int) -> None:
         for later in [later for later in self._steps if later > step]:
-            self._steps[later] = {name: value for name, value in self._steps[later].items() if name == DIVERGENCE}
+            del self._steps[later]
 
     def export(self) -> dict[int, dict[str, str]]:
         """Return all values by step."""

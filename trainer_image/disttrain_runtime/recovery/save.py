@@ -232,7 +232,7 @@ class CheckpointSaver:
         elif not group.is_rank_zero:
             self._delete_drafts(save.draft)
         elif problem:
-            checkpoints.abandon(save.draft, save.step, self._write_error or problem)
+            checkpoints.abandon(save.draft, save.step, self._write_error or problem, save.stalled_seconds)
         else:
             checkpoints.commit(save.draft, save.step, source=source, is_finished=save.is_finished)
 
@@ -331,7 +331,7 @@ class CheckpointSaver:
         failed = self._failed_upload = next((MirrorResponse(reason=r[2], message=r[3]) for r in rows if r[2]), None)
         lost = f"a pod could not upload its files, because {failed.message}" if failed else lost
         if problem := self._write_error or _find_write_error([row[0] for row in rows]) or lost:
-            self._checkpoints.abandon(save.draft, save.step, problem)
+            self._checkpoints.abandon(save.draft, save.step, problem, save.stalled_seconds)
             return
         files = [FileEntry(*entry) for row in rows for entry in row[1]]
         self._checkpoints.commit(

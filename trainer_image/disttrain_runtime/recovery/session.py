@@ -6,12 +6,13 @@ It owns the order of a recovery, which the docstring of this package describes, 
 from __future__ import annotations
 
 import inspect
+import json
 import logging
 import signal
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
-from dataclasses import replace
+from dataclasses import asdict, replace
 from functools import cache
 from pathlib import Path
 from typing import Any, NoReturn
@@ -19,9 +20,10 @@ from typing import Any, NoReturn
 import torch
 from torch import Tensor
 
+from disttrain_contract.decode import build
 from disttrain_contract.messages import RecoveryMode
 from disttrain_contract.stall import Phase
-from disttrain_runtime.checkpoint.framework import FrameworkCheckpoints
+from disttrain_runtime.checkpoint.framework import CallIdentity, FrameworkCheckpoints
 from disttrain_runtime.checkpoint.manager import CheckpointManager
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.linked_group import link_ranks
@@ -84,8 +86,9 @@ def _get_checkpoints(connection: Connection) -> FrameworkCheckpoints:
 def _begin_call(connection: Connection, call: TrainingCall, group: Group) -> FrameworkCheckpoints:
     """Return the checkpoints of a script's next call. Collective."""
     checkpoints = _get_checkpoints(connection)
-    data = int(group.broadcast_bytes(str(call.identity.data).encode()))  # All ranks must choose the same directory.
-    checkpoints.begin_call(replace(call.identity, data=data), call.kept_checkpoints, call.adapts_interval)
+    # All ranks must choose the same directory.
+    identity = build(CallIdentity, json.loads(group.broadcast_bytes(json.dumps(asdict(call.identity)).encode())))
+    checkpoints.begin_call(identity, call.kept_checkpoints)
     checkpoints.join(connection.runtime.config)
     return checkpoints
 
@@ -286,7 +289,7 @@ class TrainingSession:
             leave=runtime.is_superseded(),
             writing=self.saver.is_writing,
             uploading=self.saver.poll_shards(),
-            check=self.protection.is_review_due(step),
+            check=self.protection.is_review_due(),
         )
         if not self.group.is_rank_zero:
             return flags

@@ -1586,8 +1586,8 @@ spec:
                     minimum: 1
                     type: integer
                     description: Steps between checkpoints. A save is postponed while the previous one is being written. By
-                      default, a checkpoint is saved every 60 seconds. With DeepSpeed, the default follows from the duration
-                      of a save and the job's failure rate.
+                      default, the first checkpoint is saved after 60 seconds. The interval then follows from the duration
+                      of a save and from the failures that needed a checkpoint.
                   everySeconds:
                     minimum: 1
                     type: integer
@@ -1603,8 +1603,9 @@ spec:
                     type: integer
                   async:
                     default: true
-                    description: If true, training blocks only while the state is copied in memory, and files are written
-                      in the background.
+                    description: If true, a checkpoint is flushed, verified and committed in the background. A Task then waits
+                      only while its state is copied in memory. A Trainer, a Lightning script or a resumable loop still waits
+                      while its files are written. If false, training also waits for the commit.
                     type: boolean
                   remote:
                     maxLength: 1024

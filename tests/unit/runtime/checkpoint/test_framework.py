@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import hashlib
 import shutil
 import time
@@ -10,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.checkpoint.save_share import simulate_day
 from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.messages import Checkpoint, CheckpointProblem, RemoteCopy, Restore
 from disttrain_runtime.checkpoint.drafts import CheckpointOverwrittenError, ScriptCheckpoint, seal_draft
@@ -184,6 +186,8 @@ def record(position, *, is_finished=False, job_uid="a", **changes):
         pytest.param([record(1)], record(1, settings={}), 1, id="generated setting"),
         pytest.param([record(1)], record(1, settings={}, job_uid="b"), 2, id="other settings in another job"),
         pytest.param([record(1, is_finished=True)], record(1, settings={}), 2, id="skip to other settings"),
+        pytest.param([record(1, iteration="1")], record(1, iteration="2"), 2, id="other iteration"),
+        pytest.param([record(1)], record(1, iteration="2"), 1, id="record of 0.3.0"),
         pytest.param([record(1)], record(1, model="other"), 2, id="other model"),
     ],
 )
@@ -282,19 +286,42 @@ def test_cadence_counts_from_the_restored_step(tmp_path):
     assert not rank.is_due(11)
 
 
-@pytest.mark.parametrize(("is_default", "expected"), [(True, [480, 340, 340]), (False, [60, 60, 60])])
-def test_default_interval_follows_failures_but_not_stops(tmp_path, is_default, expected):
+@pytest.mark.parametrize(("is_default", "expected"), [(True, [1176, 1176, 445, 445]), (False, [80] * 4)])
+def test_default_interval_follows_failures_that_need_a_checkpoint(tmp_path, is_default, expected):
     write_history(tmp_path / "job", FailureHistory(job_uid="a", save_seconds=8))
     intervals = []
-    for incarnation in (1, 2, 3):
+    for incarnation, cause in enumerate(["start", "memory", "checkpoint", "stop"], 1):
         rank = Rank(tmp_path, incarnation=incarnation, every_seconds=60, has_default_interval=is_default)
         rank._clock = lambda: 0.0
-        rank.begin_call(CALL, adapts_interval=True)
-        assert not rank.is_due(1)
-        intervals.append(next(now for now in range(1000) if rank._store.is_due(1, now)))
-        if incarnation == 2:
+        if cause == "memory":
+            rank.resume(1, schedule=(0, 0.0))
+        else:
+            rank.restore()
+        rank.wait()
+        assert next(now for now in range(2000) if rank._store.is_due(9, now)) == (80 if is_default else 60)
+        rank.save(incarnation, stalled_seconds=8)
+        intervals.append(next(now for now in range(2000) if rank._store.is_due(9, now)))
+        if cause == "checkpoint":
             rank.finish(is_result=False)
     assert intervals == expected
+
+
+def test_default_saves_take_under_a_percent_of_a_simulated_day(tmp_path):
+    saves = simulate_day(tmp_path)
+    assert saves[0] == 60
+    assert 40 <= len(saves) <= 86
+
+
+def test_save_is_due_after_a_failed_mkdir(tmp_path, monkeypatch):
+    def fail(*_, **__):
+        raise OSError(errno.EIO, "Input/output error")
+
+    rank = start(tmp_path, every_seconds=60)
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "mkdir", fail)
+        assert rank.create_draft(1) is None
+    rank._clock = lambda: time.monotonic() + 61
+    assert rank.is_due(2) and not rank.is_committing
 
 
 def test_failed_save_is_reported(tmp_path):

@@ -9,7 +9,7 @@ import pytest
 pytest.importorskip("torch")
 
 from disttrain_runtime.checkpoint.memory_file import RankFile
-from disttrain_runtime.recovery.history import DIVERGENCE, StepHistory
+from disttrain_runtime.recovery.history import StepHistory
 from disttrain_runtime.system.syscalls import memfd_create
 
 pytestmark = pytest.mark.torch
@@ -31,11 +31,10 @@ def test_next_process_names_what_differs_once() -> None:
 
 
 def test_difference_ends_the_comparison_with_that_attempt() -> None:
-    history = StepHistory({3: {"the batch": "a"}, 4: {"the batch": "b", DIVERGENCE: ""}})
+    history = StepHistory({3: {"the batch": "a"}, 4: {"the batch": "b"}})
     history.add(3, "the batch", lambda: "c")
     history.add(4, "the batch", lambda: "d")
     assert history.compare() == ["the batch in step 3"]
-    assert history.has_in(4, DIVERGENCE)
 
 
 def test_value_is_read_only_for_the_comparison() -> None:

@@ -160,3 +160,18 @@ def test_iterator_that_keeps_batches_is_refused(count):
 
     with pytest.raises(RecoveryError, match="keeps batches"):
         take(seek(Cursor("batches", itertools.cycle(DataLoader(DATA))), position), 20)
+
+
+@pytest.mark.parametrize(("on_batch", "num_records"), [(None, 0), (lambda *_: None, 16)], ids=["set-up", "step"])
+def test_many_small_items_are_only_counted(monkeypatch, on_batch, num_records):
+    records = []
+    monkeypatch.setattr(cursor, "capture_rng", lambda: records.append(1) or b"")
+    for name, value in {"named": {}, "step_counts": {}, "on_batch": on_batch}.items():
+        monkeypatch.setattr(cursor, name, value)
+    words = map(str, range(1001))
+    assert [cursor.advance_named(next, "words", words) for _ in range(1000)] == list(map(str, range(1000)))
+    position = cursor.named["words"].capture()
+    assert (position["count"], len(records)) == (1000, num_records)
+    assert [cursor.advance_named(next, "words", words, "end") for _ in range(2)] == ["1000", "end"]
+    if on_batch is not None:
+        assert next(seek(Cursor("words", map(str, range(1001))), position)) == "1000"

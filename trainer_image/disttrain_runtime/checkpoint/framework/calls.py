@@ -2,7 +2,8 @@
 
 The position of a call in the script does not identify it, because a restarted script may skip the folds that it has
 finished. Its output directory does not either, because calls may share one, and its name may contain the time. So a
-call is recognized by what it trains, and identical calls are told apart by their order.
+call is recognized by what it trains and by the iteration of the loops around it. Identical calls are told apart by
+their order. A call that is in doubt gets a new directory, so it starts as it would under torchrun.
 """
 
 from __future__ import annotations
@@ -11,12 +12,70 @@ import hashlib
 import itertools
 import json
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 
 from disttrain_contract.decode import build, parse_object
 from disttrain_contract.paths import CALL_PREFIX
 from disttrain_runtime.rank.identity import join_stable_arguments
 from disttrain_runtime.serialization.digests import summarize_names
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LoopEntry:
+    """What a script's own loop starts with. It has no declared settings, and any of these may change in a restart.
+
+    Attributes:
+        run: A hash of the job, its image and its variables.
+        callers: A hash of the lines of the script that have led to the loop.
+        is_named: Whether `CallIdentity.iteration` tells the iterations of the loops around this one apart.
+        is_repeated: Whether the loop is inside another, or the same lines have led to it before.
+        arguments: A hash of the numbers and strings that its callers have got as arguments.
+        numbers: The numbers in the variables that the loop can read, and in the arguments of its callers.
+        texts: The hashes of the strings there.
+        hyperparameters: Those of the optimizers, as JSON.
+        schedule: A hash of the lengths and milestones of the learning rate schedulers.
+        data: A fingerprint of the loaders and arrays.
+        weights: A digest of the initial weights.
+        has_optimizer_state: Whether an optimizer has already stepped, as after the script's own resume.
+    """
+
+    run: str
+    callers: str
+    is_named: bool
+    is_repeated: bool
+    arguments: str
+    numbers: Mapping[str, str]
+    texts: Mapping[str, str]
+    hyperparameters: Mapping[str, str]
+    schedule: str
+    data: int
+    weights: int
+    has_optimizer_state: bool
+
+    @property
+    def values(self) -> dict[str, str]:
+        """The numbers, the texts and the hyperparameters."""
+        return {**self.numbers, **self.texts, **self.hyperparameters}
+
+    def has_resumed_since(self, old: LoopEntry) -> bool:
+        """Return whether the script has loaded a checkpoint of its own, which explains why its variables differ."""
+        return self.has_optimizer_state and self.weights != old.weights
+
+    def may_continue(self, old: LoopEntry) -> bool:
+        """Return whether an unchanged script may be starting the same loop again.
+
+        A search may draw other settings in a restart, whereas a loop that runs once may draw a seed or a port.
+        """
+        if self.has_resumed_since(old):
+            return True
+        if self.callers != old.callers or (self.run == old.run and self.hyperparameters != old.hyperparameters):
+            return False
+        has_same_numbers = all(old.numbers.get(name, value) == value for name, value in self.numbers.items())
+        return not (self.is_repeated or old.is_repeated) or (has_same_numbers and self.arguments == old.arguments)
+
+    def list_changed_settings(self, old: LoopEntry) -> list[str]:
+        """Return the names of the values that this run sets differently from an earlier one."""
+        return [] if self.run == old.run or self.has_resumed_since(old) else _list_differences(old.values, self.values)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -31,6 +90,9 @@ class CallIdentity:
     output_dir: str
     data: int = 0
     """A fingerprint of the training data. It may differ between ranks, and in a script that shuffles without a seed."""
+    iteration: str | None = None
+    """A hash of the variables of the script's loops around the call, such as a fold, or None if it is unknown."""
+    entry: LoopEntry | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -50,6 +112,8 @@ class CallRecord:
     start: str | None = None
     """The checkpoint that the script named when the call first began, which the call therefore has not written."""
     is_finished: bool = False
+    is_exhausted: bool = False
+    """Whether a loop has finished by reaching its end, so that a longer one can continue from its result."""
 
 
 def hash_description(description: object) -> str:
@@ -71,7 +135,11 @@ def flatten_settings(settings: Mapping[str, object], prefix: str = "") -> dict[s
 
 def list_changed_settings(old: CallIdentity, new: CallIdentity) -> list[str]:
     """Return the names of the settings that differ."""
-    return sorted(name for name in {*old.settings, *new.settings} if old.settings.get(name) != new.settings.get(name))
+    return _list_differences(old.settings, new.settings)
+
+
+def _list_differences(old: Mapping[str, str], new: Mapping[str, str]) -> list[str]:
+    return sorted(name for name in {*old, *new} if old.get(name) != new.get(name))
 
 
 def describe_other_call(record: CallRecord, call: CallRecord) -> str:
@@ -84,7 +152,15 @@ def describe_other_call(record: CallRecord, call: CallRecord) -> str:
         "its position in the script": record.position != call.position,
         "the data": old.data != new.data,
         "the output directory": old.output_dir != new.output_dir,
+        "the iteration of the loop around it": old.iteration != new.iteration,
     }
+    if old.entry is not None and new.entry is not None:
+        is_changed = dict.fromkeys(_list_differences(old.entry.values, new.entry.values), True) | is_changed
+        is_changed["the data"] = old.entry.data != new.entry.data
+        is_changed["the initial weights"] = old.entry.weights != new.entry.weights
+        is_changed["the schedule"] = old.entry.schedule != new.entry.schedule
+        is_changed["its callers"] = old.entry.callers != new.entry.callers
+        is_changed["the job"] = old.entry.run != new.entry.run
     names = summarize_names([*list_changed_settings(old, new), *(name for name in is_changed if is_changed[name])])
     return f"it belongs to {'a finished' if record.is_finished else 'another'} training call, which differs in {names}"
 
@@ -120,13 +196,22 @@ def rate_match(record: CallRecord, call: CallRecord, *, allow_changes: bool) -> 
         allow_changes: Whether a call of an earlier job is continued with other settings (`resume: Always`).
     """
     old = record.identity
-    new = call.identity
+    new = call.identity if old.iteration is not None else replace(call.identity, iteration=None)
     if (old, record.program) == (new, call.program):
         return 4
-    if (old.framework, old.model, record.position) != (new.framework, new.model, call.position):
+    if (old.framework, old.model, old.iteration) != (new.framework, new.model, new.iteration):
         return 0
+    if old.entry is not None and new.entry is not None:
+        rate = _rate_finished_loop if record.is_finished else _rate_unfinished_loop
+        return rate(record, call, old.entry, new.entry, allow_changes=allow_changes)
+    return _rate_framework_call(record, call, allow_changes=allow_changes)
+
+
+def _rate_framework_call(record: CallRecord, call: CallRecord, *, allow_changes: bool) -> int:
+    old = record.identity
+    new = call.identity
     # Other data means another fold, or a fingerprint that changes in each run, which must not cost an unfinished call.
-    if record.is_finished and old.data != new.data:
+    if record.position != call.position or (record.is_finished and (old.data, old.entry) != (new.data, new.entry)):
         return 0
     # If the recorded call has finished, the script may have skipped it, and this one may be the next fold.
     # With other arguments, it may be an earlier fold of the shell line that has failed.
@@ -139,6 +224,52 @@ def rate_match(record: CallRecord, call: CallRecord, *, allow_changes: bool) -> 
     return 1 if allow_changes and record.job_uid != call.job_uid else 0
 
 
+def _rate_finished_loop(
+    record: CallRecord, call: CallRecord, old: LoopEntry, new: LoopEntry, *, allow_changes: bool
+) -> int:
+    # Other weights mean that there is no seed, unless they may be an earlier job's result or another model's start.
+    is_same_start = old.weights == new.weights or (old.run == new.run and new.is_named)
+    if not is_same_start or (old.callers, old.data, old.schedule) != (new.callers, new.data, new.schedule):
+        return 0
+    if allow_changes and old.run != new.run:
+        return _rate_program(record, call) if record.is_exhausted and record.position == call.position else 0
+    return 4 if (record.program, old.values) == (call.program, new.values) else 0
+
+
+def _rate_unfinished_loop(
+    record: CallRecord, call: CallRecord, old: LoopEntry, new: LoopEntry, *, allow_changes: bool
+) -> int:
+    is_unique = new.is_named if call.identity.iteration else not (old.is_repeated or new.is_repeated)
+    is_same_position = record.position == call.position and (new.is_named or call.position == 1)
+    is_same_place = is_same_position or (is_unique and old.callers == new.callers)
+    if old.run != new.run and (allow_changes or record.job_uid == call.job_uid):  # A suspended job can be edited.
+        # Only the script knows which of its new settings count after its own resume.
+        return _rate_program(record, call) if is_same_place and not new.has_resumed_since(old) else 0
+    if record.program_without_times != call.program_without_times:
+        return 0
+    if replace(old, run=new.run, is_repeated=new.is_repeated) == new:
+        return 4
+    return 3 if is_same_place and new.may_continue(old) else 0
+
+
+def _rate_program(record: CallRecord, call: CallRecord) -> int:
+    return 2 if record.program_without_times == call.program_without_times else 1
+
+
+def _is_later_program(name: str, free: Collection[str], records: Mapping[str, CallRecord], call: CallRecord) -> bool:
+    """Return whether the loop of `call` may as well be that of a program which the earlier job had run before."""
+
+    def locate(record: CallRecord) -> object:
+        return record.job_uid, record.position, record.identity.model, record.identity.iteration
+
+    return call.identity.entry is not None and any(
+        earlier.is_finished
+        and locate(earlier) == locate(records[name])
+        and _rate_program(earlier, call) >= _rate_program(records[name], call)
+        for earlier in (records[other] for other in free if other < name)
+    )
+
+
 def choose_directories(
     calls: Sequence[CallRecord], records: Mapping[str, CallRecord], *, allow_changes: bool, used: Collection[str] = ()
 ) -> list[str]:
@@ -146,7 +277,10 @@ def choose_directories(
     taken = list(used)
     for call in calls:
         ratings = {n: rate_match(r, call, allow_changes=allow_changes) for n, r in records.items() if n not in taken}
-        matches = sorted((name for name in ratings if ratings[name]), key=lambda name: (-ratings[name], name))
+        ratings = {n: r for n, r in ratings.items() if r > 2 or not _is_later_program(n, ratings, records, call)}
+        best = max(ratings.values(), default=0)
+        # Identical calls come in their order. Of similar ones, the newest has taken the place of the others.
+        matches = sorted((name for name in ratings if best and ratings[name] == best), reverse=best == 3)
         names = (f"{CALL_PREFIX}{number:04d}" for number in itertools.count(call.position))
         taken.append(matches[0] if matches else next(n for n in names if n not in records and n not in taken))
     return taken[len(used) :]

@@ -71,18 +71,14 @@ class FrameworkCheckpoints(CheckpointManager):
         """The directories of earlier programs of the command, once they have been looked up."""
         self._script_limit: int | None = None
 
-    def begin_call(
-        self, identity: CallIdentity, script_limit: int | None = None, adapts_interval: bool = False
-    ) -> None:
+    def begin_call(self, identity: CallIdentity, script_limit: int | None = None) -> None:
         """Start a call of `train()` or `fit()`. Every rank must do so for every call, in the script's order.
 
         Args:
             identity: What the call trains.
             script_limit: How many checkpoints the script keeps, if it has a limit.
-            adapts_interval: Whether to choose the interval of checkpoints, unless the job has one.
         """
         self._script_limit = script_limit
-        self._adapts_interval = adapts_interval
         self.wait()
         self._store.stop_uploads()
         self._store.protect_script_saves(self._make_room_after_commits)
@@ -164,9 +160,23 @@ class FrameworkCheckpoints(CheckpointManager):
             list(space.delete_older(volume, fence, step, self._verifier, keep=self._script_limit))
 
     @override
+    def mark_exhausted(self) -> None:
+        self._calls[-1] = replace(self._calls[-1], is_exhausted=True)
+
+    @override
+    def finish(self, *, is_result: bool = True) -> bool:
+        is_saved = super().finish(is_result=is_result)
+        call = self._calls[-1]
+        if is_result and call.identity.entry is not None and self._volume and (fence := self._store.fence):
+            # A loop that has no saved result must not be taken for a later one that is at its position in a restart.
+            with suppress(OSError), fence.locked():
+                replace_file(self._volume.checkpoints / CALL_RECORD, encode_call(replace(call, is_finished=True)))
+        return is_saved
+
+    @override
     def identify_call(self, *, by_position: bool = False) -> str:
         call = self._calls[-1]
-        identity = replace(call.identity, output_dir=hash_without_times([call.identity.output_dir]))
+        identity = replace(call.identity, output_dir=hash_without_times([call.identity.output_dir]), entry=None)
         if by_position:
             identity = replace(identity, settings={}, output_dir="", data=0)
         return f"{self._config.run.stage} {call.position} {identity} {call.program_without_times}"
@@ -250,14 +260,19 @@ class FrameworkCheckpoints(CheckpointManager):
 
     def _make_starting_point(self, volume: Volume, found: VerifiedCheckpoint) -> StartingPoint:
         record = parse_call_record(found)
-        changed = list_changed_settings(record.identity, self._calls[-1].identity)
+        call = self._calls[-1]
+        changed = list_changed_settings(record.identity, call.identity)
+        # The length of a loop is known only when it runs.
+        may_be_longer = record.is_exhausted and rate_match(record, call, allow_changes=self._allows_changes) < 4
+        if record.is_exhausted and not may_be_longer:
+            self.mark_exhausted()
         return StartingPoint(
             path=volume.path(found.manifest.step),
             step=found.manifest.step,
             is_verified=True,
             world_size=found.manifest.world_size,
             # With `resume: Always`, a finished call continues if its settings have changed, as for more epochs.
-            is_finished=record.is_finished and not changed,
+            is_finished=record.is_finished and not changed and not may_be_longer,
             digest=found.digest,
             changed_settings=summarize_names(changed),
         )

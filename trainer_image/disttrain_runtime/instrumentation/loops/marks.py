@@ -73,6 +73,7 @@ class Loop:
         can_skip: Whether the code after the loop always follows it, so that a finished loop need not run again.
         frame: The frame that runs the loop.
         is_reentered: Whether a `while` continues an iteration, so that its condition does not count.
+        is_exhausted: Whether the loop has reached its end, instead of being left by `break` or `return`.
     """
 
     def __init__(self, key: str, assigned: tuple[str, ...], can_skip: bool) -> None:
@@ -81,7 +82,7 @@ class Loop:
         self.assigned = assigned
         self.can_skip = can_skip
         self.frame: FrameType = sys._getframe(1)
-        self.is_reentered = False
+        self.is_reentered = self.is_exhausted = False
         self._driver: LoopDriver | None = None
 
     def __enter__(self) -> Loop:

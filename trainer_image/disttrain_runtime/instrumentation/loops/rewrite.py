@@ -135,6 +135,8 @@ class _Rewriter(ast.NodeTransformer):
         else:
             reentered = ast.BoolOp(ast.Or(), [_parse(f"{name}.is_reentered", header), loop.test])
             loop.test = ast.BoolOp(ast.And(), [_parse(f"{name}.begin_iteration()", header), reentered])
+        flag = ast.Attribute(ast.Name(name, ast.Load()), "is_exhausted", ast.Store())
+        loop.orelse.insert(0, ast.copy_location(ast.Assign([flag], ast.Constant(True)), header))
         key = f"{self._source_id}:{loop.lineno}"
         item = ast.withitem(_parse(f"{self._MARKS}.Loop{key, assigned, can_skip}", header), ast.Name(name, ast.Store()))
         return ast.copy_location(ast.With([item], [loop]), header)

@@ -74,7 +74,6 @@ def run_fit(
         obstacle=support.find_snapshot_obstacle(package, trainer),
         checks_data_position=True,
         kept_checkpoints=files.count_kept_checkpoints(trainer.checkpoint_callbacks),
-        adapts_interval=isinstance(trainer.strategy, package.strategies.DeepSpeedStrategy),
     )
     session = TrainingSession(call)
     named = files.to_local_path(ckpt_path)

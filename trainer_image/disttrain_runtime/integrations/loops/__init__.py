@@ -4,6 +4,7 @@ The outermost loop that may train is one training call. Its sync point is the to
 position is that of the open loops, and its state is what the variables of their frames refer to.
 
 - `call`: steps, sync points and checkpoints, and the way back to a position.
+- `entry`: what the outermost loop starts with, which tells its executions apart.
 - `roots`: finds the models, the optimizers and the other objects when the outermost loop starts.
 - `variables`, `liveness`: reads and writes the variables that are still needed, in the frames of the open loops.
 - `cursor`: the position of an iterator, and of the data loaders behind it.
@@ -54,7 +55,7 @@ def install() -> None:
         return
     marks.find_driver = _find_driver
     marks.record_metrics = disable_dynamo(_record_metrics)
-    marks.advance = disable_dynamo(cursor.advance_named)
+    marks.advance = cursor.advance_named
     cursor.install()
     script_group.install()
     register_optimizer_step_pre_hook(disable_dynamo(_before_step))

@@ -9,10 +9,11 @@ up to the update, without using what it computes, puts the state in place, and r
 from __future__ import annotations
 
 import io
+import json
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, redirect_stdout, suppress
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from enum import Enum, auto
 from pathlib import Path
 from types import FrameType
@@ -26,20 +27,21 @@ from typing_extensions import override
 
 from disttrain_contract.stall import Phase
 from disttrain_runtime.checkpoint.framework import CallIdentity, hash_description
+from disttrain_runtime.checkpoint.framework.calls import LoopEntry
 from disttrain_runtime.errors import PositionError, RecoveryError, TrainingStopped, WorkerError
 from disttrain_runtime.instrumentation.loops.marks import Loop
 from disttrain_runtime.instrumentation.observer import read_optimizer_step
 from disttrain_runtime.instrumentation.records import get_incarnation
 from disttrain_runtime.instrumentation.saves.recorder import RECORDER
+from disttrain_runtime.integrations.frames import find_iteration, read_frame, write_frame
 from disttrain_runtime.integrations.loops import cursor, files
 from disttrain_runtime.integrations.loops.cursor import Cursor
+from disttrain_runtime.integrations.loops.entry import apply_hyperparameters, describe_entry, has_zero_rates
 from disttrain_runtime.integrations.loops.roots import LoopObjects, list_parameters
 from disttrain_runtime.integrations.loops.variables import (
     FrameVariables,
     list_frames,
-    read_frame,
     read_scalars,
-    write_frame,
 )
 from disttrain_runtime.rank.connection import report_fixed_workers
 from disttrain_runtime.recovery import dtensors
@@ -85,6 +87,7 @@ class _OpenLoop:
         top: The small state and the generators at the top of its iteration, if it is around the step loop.
         entered: How often this iteration has entered each inner loop.
         is_on_path: Whether it is one of the loops of the restored position.
+        is_cut_short: Whether the last loop inside it was left before its end.
     """
 
     loop: Loop
@@ -94,6 +97,7 @@ class _OpenLoop:
     top: Mapping[str, Any] = field(default_factory=dict)
     entered: Counter[str] = field(default_factory=Counter)
     is_on_path: bool = False
+    is_cut_short: bool = False
 
 
 class LoopCall(SessionClient):
@@ -107,7 +111,10 @@ class LoopCall(SessionClient):
         self._objects = objects
         self._variables = FrameVariables(loop.assigned)
         self._loops = [_OpenLoop(loop, loop.key, 0)]
-        self._session = TrainingSession(_describe_call(loop, objects, source_ids))
+        iteration = find_iteration()
+        self._entry = describe_entry(loop.frame, objects, iteration)
+        self._encoded_entry = json.dumps(asdict(self._entry)).encode()
+        self._session = TrainingSession(_describe_call(loop, objects, source_ids, iteration.key, self._entry))
         self._exit = ExitStack()
         self._muted = ExitStack()
         self._stage = _Stage.COMPUTING
@@ -136,7 +143,6 @@ class LoopCall(SessionClient):
         """What was recorded after the update that follows `_target`, if that is where training continues."""
         self._weights: Mapping[str, Tensor] = {}
         self._is_finished = False
-        self._has_resumed_itself = False
         self.is_open = False
 
     # The interface of a `SessionClient`
@@ -183,9 +189,7 @@ class LoopCall(SessionClient):
         """Find the state to continue from, and start tracking."""
         session = self._session
         loop = self._loops[0].loop
-        own_steps = [read_optimizer_step(optimizer) for optimizer in self._objects.optimizers]
-        own_step = max(step or 0 for step in own_steps)
-        self._has_resumed_itself = any(step != 0 for step in own_steps)
+        own_step = max(read_optimizer_step(optimizer) or 0 for optimizer in self._objects.optimizers)
         add_trainer_package(loop.frame.f_globals.get("__name__", "__main__"))
         with ExitStack() as stack:
             start = stack.enter_context(session.protect(self, own_step=own_step))
@@ -222,7 +226,16 @@ class LoopCall(SessionClient):
             self._update = self._target
             self._target = files.decode_position(RankState.decode(self._update["origin"]).local)
         self._calls_per_step = (self._update or self._target)["calls"]
+        if not session.restorer.is_from_volume and not self._entry.may_continue(self._earlier_entry):
+            raise RecoveryError(
+                f"the loop in line {self._loops[0].loop.line} has other callers or settings than the one whose state "
+                "is in memory. If the script draws its settings, give it a seed"
+            )
         self._stage = _Stage.SEEKING
+
+    @property
+    def _earlier_entry(self) -> LoopEntry:
+        return LoopEntry(**json.loads(self._target.get("entry", self._encoded_entry)))
 
     @property
     def _shard(self) -> int | None:
@@ -239,6 +252,7 @@ class LoopCall(SessionClient):
         if len(self._loops) > 1:
             current = self._loops.pop()
             current.cursor = None
+            self._loops[-1].is_cut_short = current.is_cut_short or not loop.is_exhausted
             if current is self._step_loop:
                 self._is_accumulating = self._backward_passes != self._synced_passes
             if isinstance(error, WorkerError | TrainingStopped):
@@ -253,11 +267,18 @@ class LoopCall(SessionClient):
         with self._exit:
             self._raise_if_failed(self._loops[0])
             self._session.finish_steps()
-            if loop.can_skip and self._session.steps.step and not self._is_finished:
-                self._variables.read([loop.frame])
-                self._save(
-                    files.encode_position({"rng": capture_rng(), "calls": self._calls_per_step}), is_finished=True
-                )
+            steps = self._session.steps
+            is_saved = self._is_finished or (self._target.get("is_result") and not steps.num_steps)
+            if loop.can_skip and steps.step and not is_saved:
+                self._save_result(self._loops[0])
+
+    def _save_result(self, outermost: _OpenLoop) -> None:
+        frames = [outermost.loop.frame]
+        self._variables.read(frames)
+        if outermost.loop.is_exhausted and not (outermost.is_cut_short or has_zero_rates(self._objects.optimizers)):
+            self._session.checkpoints.mark_exhausted()
+        iterators = {text: each for text, each in cursor.named.items() if _evaluate(text, frames) is each.iterator}
+        self._save(self._capture_position(iterators, is_inside=False), is_finished=True)
 
     def note_failure(self, error: BaseException) -> None:
         """Raise this error again at the top or the end of each loop, in case the script catches it."""
@@ -490,6 +511,7 @@ class LoopCall(SessionClient):
         has_step = self._stage is _Stage.UPDATED
         self._calls_per_step = self._calls or self._calls_per_step
         self._calls = 0
+        cursor.step_counts.clear()
         self._stage = _Stage.COMPUTING
         self._synced_passes = self._backward_passes
         self._is_accumulating = False
@@ -540,6 +562,8 @@ class LoopCall(SessionClient):
             "functions": self._variables.functions,
             "calls": self._calls_per_step,
             "layouts": self._layouts,
+            "entry": self._encoded_entry,
+            "is_result": not self.is_open,
         })  # fmt: skip
 
     def _save(self, position: bytes, *, is_finished: bool = False) -> None:
@@ -584,11 +608,12 @@ class LoopCall(SessionClient):
                 write_frame(current.loop.frame, current.top["numbers"])
                 restore_rng(current.top["rng"])
             return True
-        self._set_step_loop(len(self._loops) - 1)
+        if not target.get("is_result"):
+            self._set_step_loop(len(self._loops) - 1)
         for key in self._variables.find_other_functions(self._list_frames(), target["functions"]):
             self._session.checks.add_not_restored(f"the function that the loop had assigned to {key}")
         self._seek_iterators()
-        self._impose_layouts(target["layouts"])
+        self._impose_layouts(target["layouts"] or ())
         if not self._update:
             self._load(target["rng"])
             self._stage = _Stage.COMPUTING
@@ -601,7 +626,9 @@ class LoopCall(SessionClient):
         return bool(target["is_inside"])
 
     def _seek(self, items: Cursor, position: Mapping[str, Any]) -> Any:
-        return items.seek(position, self._session.checks, self._signal_progress, must_match=self._has_resumed_itself)
+        return items.seek(
+            position, self._session.checks, self._signal_progress, must_match=self._entry.has_optimizer_state
+        )
 
     def _seek_iterators(self) -> None:
         frames = self._list_frames()
@@ -642,10 +669,26 @@ class LoopCall(SessionClient):
         self._weights = {}
         self._session.restorer.confirm_restore()
         self._variables.write(self._list_frames())
+        self._apply_new_settings()
         self._check_other_loaders()
         restore_rng(rng)
         self._stage = _Stage.COMPUTING
         self._session.heartbeat.enter(Phase.BETWEEN_STEPS)
+
+    def _apply_new_settings(self) -> None:
+        """Let the values that this run sets differently take effect, and report them."""
+        earlier = self._earlier_entry
+        if not (changed := self._entry.list_changed_settings(earlier)):
+            return
+        session = self._session
+        apply_hyperparameters(self._objects.optimizers, earlier, self._entry)
+        session.steps.keep_hyperparameters()
+        session.checks.add_unchecked(f"the effect of settings that have changed ({summarize_names(changed)})")
+        if replaced := [name for name in changed if name in self._loops[0].loop.assigned]:
+            session.status.add_note(
+                f"the new initial value of {summarize_names(replaced)} has no effect, because the loop assigns to it "
+                "and continues with the saved value"
+            )
 
     def _check_other_loaders(self) -> None:
         """Report the persistent workers that no position covers, such as those of an evaluation."""
@@ -681,7 +724,9 @@ def _evaluate(text: str, frames: Sequence[FrameType]) -> object:
     return None
 
 
-def _describe_call(loop: Loop, objects: LoopObjects, source_ids: Sequence[str]) -> TrainingCall:
+def _describe_call(
+    loop: Loop, objects: LoopObjects, source_ids: Sequence[str], iteration: str, entry: LoopEntry
+) -> TrainingCall:
     parameters = objects.parameters
     shapes = [None if torch.nn.parameter.is_lazy(p) else list(p.shape) for p in parameters]
     world_size = torch.distributed.get_world_size() if torch.distributed.is_initialized() else 1
@@ -691,6 +736,8 @@ def _describe_call(loop: Loop, objects: LoopObjects, source_ids: Sequence[str]) 
         model=hash_description([shapes, loop.key, sorted(source_ids), world_size]),
         settings={},
         output_dir="",
+        iteration=iteration,
+        entry=entry,
     )
     device = next((p.device for p in parameters if not p.is_cpu), torch.device("cpu"))
     return TrainingCall(

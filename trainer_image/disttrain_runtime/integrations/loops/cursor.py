@@ -31,6 +31,7 @@ from disttrain_runtime.rank.reporting import Reporter
 from disttrain_runtime.recovery.data.digests import BatchDigests
 from disttrain_runtime.recovery.data.recorder import DataRecorder, Match, Resumed, ResumeMethod, find_length
 from disttrain_runtime.recovery.rank_state import capture_rng, restore_rng
+from disttrain_runtime.torch_compat.compiler import disable_dynamo
 from disttrain_runtime.torch_compat.data import (
     LOADER_ITERATOR,
     call_in_workers,
@@ -43,6 +44,8 @@ from disttrain_runtime.torch_compat.data import (
 from disttrain_runtime.torch_compat.pytree import tree_leaves, tree_map
 
 _MAX_LOADERS = 8
+_MAX_RECORDED_ITEMS = 16
+"""If a step takes more items without tensors from one iterator, they are tokens or rows and are only counted."""
 _WATCHED_PLACEHOLDERS = 16
 _STALE_PLACEHOLDERS = 2
 """How many may outlive a seek without being used, as in the tuple that `enumerate` reuses."""
@@ -52,23 +55,27 @@ _ALONE = SoloGroup(0, 1, torch.device("cpu"))
 _UNUSED_CHECKS = RecoveryChecks(Reporter(None, time.monotonic), require_exact=False)
 """A loader may be older than any training call, and only a recorder that resumes has outcomes."""
 
-on_batch: Callable[[str, Callable[[], object]], None] = lambda *_: None  # noqa: E731 - a training call replaces it
-"""Gets a name and a digest of each batch that a cursor takes."""
+on_batch: Callable[[str, Callable[[], object]], None] | None = None
+"""Gets a name and a digest of each batch that a cursor takes. It is None outside a training call."""
+step_counts: dict[str, int] = {}
+"""How often the current step has passed each name to `next`."""
 named: dict[str, Cursor] = {}
 """The cursors of the iterators that the program passes to `next`, by the text of that argument."""
 _active: list[Cursor] = []
 """The cursors that are inside `next`, innermost last."""
 _recorders: OrderedDict[int, tuple[object, DataRecorder]] = OrderedDict()
 """The latest recorder of each loader that a cursor has used, which knows what earlier epochs have changed."""
-_pid = 0
+_main_thread: int | None = None
+"""The ID of the main thread, or None in a child process."""
 _opening: set[int] = set()
 """The loaders that are asked for their real iterator."""
 
 
 def install() -> None:
     """Record each pass over a `DataLoader` in the main thread."""
-    global _pid
-    _pid = os.getpid()
+    global _main_thread
+    _main_thread = threading.main_thread().ident
+    os.register_at_fork(after_in_child=_forget_main_thread)
     classes: list[type[DataLoader[Any]]] = [DataLoader]
     for cls in classes:
         classes += [each for each in cls.__subclasses__() if each not in classes]
@@ -109,7 +116,12 @@ def _find_iterating_class(loader: Any) -> type[DataLoader[Any]]:
 
 
 def _is_main_thread() -> bool:
-    return os.getpid() == _pid and threading.current_thread() is threading.main_thread()
+    return threading.get_ident() == _main_thread
+
+
+def _forget_main_thread() -> None:
+    global _main_thread
+    _main_thread = None
 
 
 def is_dense(value: object) -> bool:
@@ -119,12 +131,35 @@ def is_dense(value: object) -> bool:
 
 def advance_named(next_: Callable[..., Any], text: str, iterator: Any, *default: Any) -> Any:
     """Do as `next`, and count the item. An iterator that another cursor advances is part of that one."""
-    if next_ is not next or _active or not _is_main_thread() or not isinstance(iterator, Iterator):
+    advance = _advance_uncompiled if torch.compiler.is_dynamo_compiling() else _advance
+    return advance(next_, text, iterator, default)
+
+
+def _advance(next_: Callable[..., Any], text: str, iterator: Any, default: tuple[Any, ...]) -> Any:
+    if next_ is not next or _active or not _is_main_thread():
         return next_(iterator, *default)
-    cursor = next((cursor for cursor in named.values() if cursor.iterator is iterator), None)
-    if cursor is None:
-        cursor = named[text] = Cursor(text, iterator)
-    return next(cursor, *default)
+    if (cursor := named.get(text)) is None or cursor.iterator is not iterator:
+        if not isinstance(iterator, Iterator):
+            return next_(iterator, *default)
+        if (cursor := _find_named(iterator)) is None:
+            cursor = named[text] = Cursor(text, iterator)
+    if on_batch is not None:
+        count = step_counts[text] = step_counts.get(text, 0) + 1
+        if count <= _MAX_RECORDED_ITEMS or cursor.has_batches:
+            return next(cursor, *default)
+    try:
+        return cursor.count_next()
+    except StopIteration:
+        if not default:
+            raise
+        return default[0]
+
+
+_advance_uncompiled = disable_dynamo(_advance)
+
+
+def _find_named(iterator: object) -> Cursor | None:
+    return next((cursor for cursor in named.values() if cursor.iterator is iterator), None)
 
 
 @dataclass(slots=True)
@@ -282,6 +317,8 @@ class Cursor:
         self._counters = _read_counters(iterator)
         """The initial attributes of an iterator that only counts. Those that change are its position."""
         self._digests: BatchDigests | None = None
+        self._unrecorded: Any = None
+        """The last item, if `count_next` has taken it during training."""
         self._first_rng = self._last_rng = b""
         self._unread: list[Mapping[str, Any]] = []
         """During a seek, the records of the loaders that the iterator has not asked for a batch yet."""
@@ -302,6 +339,7 @@ class Cursor:
         item = self._take()
         self._first_rng = self._first_rng if self.count > 1 else rng
         self._last_rng = rng
+        self._unrecorded = None
         self._count_number(item)
         if self._placeholders:
             alive = set(map(id, _list_alive(self._placeholders)))
@@ -311,6 +349,23 @@ class Cursor:
         self._digests = BatchDigests(item) if not self._uses and self._number is None else None
         if self._digests is not None:
             self.record_batch("an item", self._digests.read)
+        return item
+
+    @property
+    def has_batches(self) -> bool:
+        """Whether the items come from a loader or have tensors."""
+        return bool(self._uses or self.tensors)
+
+    def count_next(self) -> Any:
+        """Return the next item without recording the generators or a digest, which may take longer than the item."""
+        item = self._take()
+        self._digests = None
+        self._last_rng = b""
+        if on_batch is None:  # Each process takes this item again before its loop.
+            self._number = self._unrecorded = None
+        else:
+            self._count_number(item)
+            self._unrecorded = item
         return item
 
     def _refuse_placeholders(self, kept: Sequence[object]) -> None:
@@ -335,10 +390,10 @@ class Cursor:
 
     def record_batch(self, name: str, read: Callable[[], object]) -> None:
         """Let a repetition of the step be compared with this batch."""
-        if self._start_replay is None:
-            on_batch(f"{name} of {self._name} (item {self.count})", read)
-        else:
+        if self._start_replay is not None:
             self._has_passed = True
+        elif on_batch is not None:
+            on_batch(f"{name} of {self._name} (item {self.count})", read)
 
     def uses(self, loader: object) -> bool:
         """Return whether the iterator has taken a batch from a loader."""
@@ -383,6 +438,9 @@ class Cursor:
             }
             for use in self._uses.values()
         ]
+        if self._unrecorded is not None and not self._uses:
+            self._digests = BatchDigests(self._unrecorded)
+        self._unrecorded = None
         digests = self._digests.read() if self._digests is not None else {}
         rng = [] if self._uses else [self._first_rng, self._last_rng]
         return {

@@ -23,8 +23,9 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, Dataset, Sampler
 from typing_extensions import override
 
+from disttrain_runtime.integrations.frames import read_frame
 from disttrain_runtime.integrations.loops.cursor import open_loader
-from disttrain_runtime.integrations.loops.variables import list_live_names, read_frame
+from disttrain_runtime.integrations.loops.variables import list_live_names
 from disttrain_runtime.recovery.dtensors import is_dtensor
 from disttrain_runtime.recovery.snapshot.graph import BASE_ATTRIBUTES, list_module_variables
 from disttrain_runtime.recovery.snapshot.kinds import SCALAR_TYPES, Adapter, Kind, classify_type, is_script_module
@@ -108,9 +109,7 @@ def find_objects(frame: FrameType) -> LoopObjects:
     """Search from a frame that is about to start a loop."""
     variables = read_frame(frame, list_live_names(frame))
     found = LoopObjects({name: value for name, value in variables.items() if not isinstance(value, types.ModuleType)})
-    is_module = frame.f_code.co_name == "<module>"
-    outer = _list_module_variables(frame.f_code, frame.f_globals) if is_module else _list_children(_as_function(frame))
-    starts = found.variables | dict(outer)
+    starts = found.variables | dict(list_outer_variables(frame))
     modules = {}
     for path, value in _walk(starts):
         kind = type(value)
@@ -130,6 +129,12 @@ def find_objects(frame: FrameType) -> LoopObjects:
     if found.optimizers and _uses_join(frame.f_code.co_filename):
         found.obstacle = "the ranks may make different numbers of steps under DDP's join()"
     return found
+
+
+def list_outer_variables(frame: FrameType) -> Iterator[tuple[str, Any]]:
+    """Return the variables of modules that a frame's code names."""
+    is_module = frame.f_code.co_name == "<module>"
+    return _list_module_variables(frame.f_code, frame.f_globals) if is_module else _list_children(_as_function(frame))
 
 
 def list_parameters(optimizer: Optimizer) -> Iterator[Tensor]:
@@ -192,7 +197,7 @@ def _list_children(value: Any) -> Iterator[tuple[str, Any]]:
     elif isinstance(value, types.MethodType):
         yield from (("self", value.__self__), ("function", value.__func__))
     elif isinstance(value, types.FunctionType):
-        yield from _list_outer_variables(value)
+        yield from _list_function_variables(value)
     elif issubclass(kind, nn.Module):
         yield from ((name, item) for name, item in vars(value).items() if name not in BASE_ATTRIBUTES)
         if any(map(_is_wrapper, value.modules())):
@@ -204,7 +209,7 @@ def _list_children(value: Any) -> Iterator[tuple[str, Any]]:
         yield from ((name, item) for name, item in vars(kind).items() if isinstance(item, types.FunctionType))
 
 
-def _list_outer_variables(function: types.FunctionType) -> Iterator[tuple[str, Any]]:
+def _list_function_variables(function: types.FunctionType) -> Iterator[tuple[str, Any]]:
     yield "__wrapped__", vars(function).get("__wrapped__")
     if not is_script_module(function.__globals__.get("__name__")):
         return

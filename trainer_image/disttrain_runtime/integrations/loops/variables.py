@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import ast
-import ctypes
 import functools
-import inspect
 import linecache
 import sys
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -14,6 +12,7 @@ from typing import Any
 
 from torch import Tensor
 
+from disttrain_runtime.integrations.frames import read_frame, write_frame
 from disttrain_runtime.integrations.loops.liveness import Names, find_live_variables
 from disttrain_runtime.recovery.snapshot.kinds import SCALAR_TYPES, Kind, classify, is_script_module
 from disttrain_runtime.torch_compat.pytree import tree_leaves
@@ -29,35 +28,6 @@ def _analyze_file(path: str) -> Mapping[int, Names]:
 def list_live_names(frame: FrameType, line: int | None = None) -> Names:
     """Return the variables that a frame may still read, at its current line or at another one."""
     return _analyze_file(frame.f_code.co_filename).get(line or frame.f_lineno, frozenset())
-
-
-def read_frame(frame: FrameType, names: Collection[str]) -> dict[str, Any]:
-    """Return those of the frame's own variables that are assigned."""
-    variables = frame.f_locals
-    values = {name: variables[name] for name in sorted(names) if name in variables}
-    _clear_copied_locals(frame, variables)
-    return values
-
-
-def write_frame(frame: FrameType, values: Mapping[str, Any]) -> None:
-    """Assign to a frame's own variables."""
-    variables = frame.f_locals
-    for name, value in values.items():
-        variables[name] = value
-    if _has_copied_locals(frame):
-        ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
-    _clear_copied_locals(frame, variables)
-
-
-def _clear_copied_locals(frame: FrameType, variables: dict[str, Any]) -> None:
-    """Keep the copy from holding each value until the next step, unless it is also the script's `locals()`."""
-    if _has_copied_locals(frame) and frame.f_trace is None and {"locals", "vars"}.isdisjoint(frame.f_code.co_names):
-        variables.clear()
-
-
-def _has_copied_locals(frame: FrameType) -> bool:
-    """Return whether `f_locals` is a copy, as it is for a function before PEP 667."""
-    return sys.version_info < (3, 13) and bool(frame.f_code.co_flags & inspect.CO_OPTIMIZED)
 
 
 def list_frames(outermost: FrameType, loop_frames: Collection[FrameType]) -> list[FrameType]:

@@ -7,6 +7,7 @@ from typing import Any
 
 from disttrain_runtime.checkpoint.framework import CallIdentity, flatten_settings, hash_description
 from disttrain_runtime.integrations.data_fingerprint import fingerprint_data
+from disttrain_runtime.integrations.frames import find_iteration
 from disttrain_runtime.integrations.requirements import find_mismatch
 from disttrain_runtime.integrations.transformers import private_api
 from disttrain_runtime.integrations.transformers.call import TrainerCall, is_sharded
@@ -50,7 +51,6 @@ def plan_call(trainer: Any, arguments: Mapping[str, Any]) -> tuple[type[TrainerC
         obstacle=obstacle,
         checks_data_position=True,
         kept_checkpoints=max(trainer.args.save_total_limit or 0, 0),
-        adapts_interval=trainer.is_deepspeed_enabled,
     )
     return EpochTrainerCall if has_known_loop else EventTrainerCall, call
 
@@ -72,4 +72,5 @@ def _describe_call(trainer: Any) -> CallIdentity:
         settings=flatten_settings(settings),
         output_dir=str(trainer.args.output_dir),
         data=fingerprint_data(trainer.train_dataset),
+        iteration=find_iteration().key,
     )

@@ -1,0 +1,146 @@
+"""Describes what a loop starts with, which tells its executions apart, and applies the settings of a later run."""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+from collections import Counter, deque
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import is_dataclass
+from types import FrameType
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+from torch.utils.data import DataLoader, Dataset
+
+from disttrain_contract import env
+from disttrain_runtime.checkpoint.framework.calls import LoopEntry, hash_description
+from disttrain_runtime.instrumentation.observer import read_optimizer_step
+from disttrain_runtime.integrations.data_fingerprint import fingerprint_data
+from disttrain_runtime.integrations.frames import (
+    Iteration,
+    convert_to_scalar,
+    list_items,
+    list_script_frames,
+    read_frame,
+)
+from disttrain_runtime.integrations.loops.roots import LoopObjects, list_outer_variables
+from disttrain_runtime.recovery.dtensors import get_local_tensor
+from disttrain_runtime.recovery.snapshot.kinds import Kind, classify_type
+from disttrain_runtime.recovery.weights import digest_tensors
+
+_MAX_VALUES = 1024
+_MAX_DEPTH = 3
+_MAX_TIMESTAMP_AGE = 30 * 24 * 3600
+_MIN_CLOCK_READING = 100.0
+_executions: Counter[str] = Counter()
+
+
+def describe_entry(frame: FrameType, objects: LoopObjects, iteration: Iteration) -> LoopEntry:
+    """Describe the loop that `frame` is about to start. Call this once for each execution."""
+    callers = list_script_frames(frame)
+    lines = hash_description([(caller.f_code.co_name, caller.f_lineno) for caller in callers])
+    _executions[lines] += 1
+    arguments: dict[str, Any] = {}
+    for caller in callers:
+        code = caller.f_code
+        own = read_frame(caller, code.co_varnames[: code.co_argcount + code.co_kwonlyargcount])
+        arguments |= {name if caller is frame else f"{code.co_name}.{name}": value for name, value in own.items()}
+    numbers, texts = {}, {}
+    data = [value for value in objects.wrappers.values() if isinstance(value, DataLoader)]
+    for name, value in _walk(arguments | objects.variables | dict(list_outer_variables(frame))):
+        if isinstance(scalar := convert_to_scalar(value), str):  # It may be a secret.
+            texts[name] = hash_description(scalar)
+        elif scalar is not None and not _is_clock_reading(scalar):
+            numbers[name] = str(scalar)
+        elif issubclass(type(value), Dataset) or type(value).__name__ in ("Tensor", "ndarray", "memmap", "DataFrame"):
+            data.append(value)
+    weights = [get_local_tensor(p) for p in objects.parameters if not (torch.nn.parameter.is_lazy(p) or p.is_meta)]
+    return LoopEntry(
+        run=hash_description([os.environ.get(name) for name in (env.PREFIX + "JOB_UID", env.IMAGE, env.ENV_HASHES)]),
+        callers=lines,
+        is_named=iteration.is_named,
+        is_repeated=bool(iteration.key) or _executions[lines] > 1,
+        arguments=hash_description([texts.get(name) or numbers.get(name) for name in arguments]),
+        numbers=numbers,
+        texts=texts,
+        hyperparameters={
+            name: json.dumps(group.get("initial_lr", group[key]) if key == "lr" else group[key], default=float)
+            for name, group, key in _list_hyperparameters(objects.optimizers)
+        },
+        schedule=hash_description([_list_lengths(x) for x in objects.others.values() if isinstance(x, LRScheduler)]),
+        data=fingerprint_data(data),
+        weights=digest_tensors(weights)[0],
+        has_optimizer_state=any(read_optimizer_step(optimizer) != 0 for optimizer in objects.optimizers),
+    )
+
+
+def apply_hyperparameters(optimizers: Sequence[Optimizer], old: LoopEntry, new: LoopEntry) -> None:
+    """Give restored optimizers the values that this run sets differently. A schedule keeps its progress."""
+    for name, group, key in _list_hyperparameters(optimizers):
+        before, after = (json.loads(entry.hyperparameters.get(name, "null")) for entry in (old, new))
+        if before is None or after is None or before == after:
+            continue
+        value = tuple(after) if isinstance(after, list) else after
+        if key == "lr" and "initial_lr" in group:
+            _assign(group, "initial_lr", after)
+        if key == "lr" and before and ("initial_lr" in group or float(group[key]) != after):
+            value = after * (float(group[key]) / before)
+        _assign(group, key, value)
+
+
+def _assign(group: dict[str, Any], key: str, value: Any) -> None:
+    group[key] = group[key].fill_(value) if isinstance(group[key], Tensor) else value
+
+
+def _list_hyperparameters(optimizers: Sequence[Optimizer]) -> Iterator[tuple[str, dict[str, Any], str]]:
+    groups = [group for optimizer in optimizers for group in getattr(optimizer, "param_groups", ())]
+    for index, group in enumerate(groups):
+        for key, value in group.items():
+            is_number = isinstance(value, int | float) or (key == "lr" and type(value) is Tensor and value.numel() == 1)
+            is_pair = isinstance(value, tuple | list) and len(value) == 2 and all(type(x) is float for x in value)
+            if (is_number or is_pair) and key != "initial_lr":
+                yield f"param_groups[{index}].{key}", group, key
+
+
+def _list_lengths(value: Any, depth: int = 4) -> object:
+    """Return the integers in a scheduler and in those that it consists of."""
+    items = list_items(vars(value) if isinstance(value, LRScheduler) else value) if depth else []
+    return value if type(value) is int else {key: _list_lengths(item, depth - 1) for key, item in items}
+
+
+def has_zero_rates(optimizers: Sequence[Optimizer]) -> bool:
+    """Return whether all learning rates are zero, as at the end of many schedules."""
+    rates = [group[key] for _, group, key in _list_hyperparameters(optimizers) if key == "lr"]
+    return bool(rates) and not any(rates)
+
+
+def _walk(inputs: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+    """Yield the values, and breadth first what containers, configurations and the script's own objects hold."""
+    queue = deque((name, value, 0) for name, value in inputs.items())
+    entered = set()
+    for _ in range(_MAX_VALUES):
+        if not queue:
+            return
+        name, value, depth = queue.popleft()
+        yield name, value
+        if depth < _MAX_DEPTH and id(value) not in entered:
+            entered.add(id(value))
+            with suppress(Exception):  # The script's objects may fail in any way when they are inspected.
+                items = list_items(value) or (list_items(vars(value)) if _has_settings(type(value)) else ())
+                queue.extend((f"{name}.{key}", item, depth + 1) for key, item in items if not key.startswith("_"))
+
+
+def _has_settings(kind: type) -> bool:
+    return is_dataclass(kind) or kind.__name__.endswith(("Namespace", "Config")) or classify_type(kind) is Kind.OBJECT
+
+
+def _is_clock_reading(number: float) -> bool:
+    now = time.time()  # noqa: TID251 - the script has read this clock
+    is_uptime = isinstance(number, float) and _MIN_CLOCK_READING < number < now and round(number, 4) != number
+    return is_uptime or now - _MAX_TIMESTAMP_AGE < number < now + _MAX_TIMESTAMP_AGE
