@@ -15,7 +15,7 @@ from disttrain_contract.exits import ExitCode
 from disttrain_contract.failures import LOST_POSITION, FailureClass
 from disttrain_contract.messages import MAX_TRACEBACK
 from disttrain_runtime.system.gpu_errors import GpuError, find_gpu_error
-from disttrain_runtime.system.outages import classify_external_error
+from disttrain_runtime.system.outages import classify_external_error, find_external_cause
 
 STAYED_FULL = "the job's volume stayed full"
 """The words by which the agent recognizes a save that has waited for room in vain."""
@@ -291,10 +291,9 @@ def _get_class_and_exit_code(error: BaseException) -> tuple[FailureClass, int]:
 
 
 def _classify_external(error: BaseException) -> FailureClass | None:
-    """Classify an outage of an external service, following causes because libraries wrap errors."""
-    return classify_external_error(_format_last_line(error)) or (
-        _classify_external(error.__cause__) if error.__cause__ is not None else None
-    )
+    """Classify an outage of an external service, also if the error only wraps it."""
+    cause = find_external_cause("".join(traceback.format_exception(error)))
+    return classify_external_error(_format_last_line(error)) or classify_external_error(cause)
 
 
 def _format_last_line(error: BaseException) -> str:

@@ -1,8 +1,8 @@
 """Distinguishes failures of external dependencies from bugs in the training program.
 
 An unreachable data store raises an exception inside the program, just as a bug does. The rank (`errors`) and the agent
-(`agent.diagnosis`) both classify such an exception by its last line, `Type: message`. That line is all that remains of
-a script's exception, and all that torch's DataLoader preserves of one raised in a worker.
+(`agent.diagnosis`) both classify such an exception by its last line, `Type: message`. Programs and libraries wrap
+errors in their own, so the same line of each cause, context and group member counts too.
 
 Doubtful cases count as external: retrying a bug wastes minutes, whereas mistaking an outage for a bug ends the job.
 """
@@ -14,6 +14,7 @@ import re
 from pathlib import Path
 
 from disttrain_contract.failures import FailureClass
+from disttrain_runtime.system.exception_chain import list_exceptions
 from disttrain_runtime.system.mounts import MOUNTS, find_mount
 
 _ERRNO = re.compile(r"\[Errno (-?\d+)\]")
@@ -61,6 +62,11 @@ def is_read_only_mount_error(last_line: str, mounts: Path = MOUNTS) -> bool:
     """
     match = _READ_ONLY_PATH.search(last_line)
     return match is not None and "ro" in find_mount(Path(match[1]).absolute(), mounts).options
+
+
+def find_external_cause(chain: str) -> str:
+    """Return the line of the first external error in the text of an exception chain, or "" if there is none."""
+    return next(filter(classify_external_error, list_exceptions(chain)), "")
 
 
 def classify_external_error(last_line: str) -> FailureClass | None:

@@ -20,7 +20,7 @@ from disttrain_runtime.agent.diagnosis.tracebacks import ParsedTraceback, find_l
 from disttrain_runtime.errors import FAILED
 from disttrain_runtime.rank.heartbeat import LAST_STACK_SIGNAL, ExitState
 from disttrain_runtime.system.gpu_errors import GpuError, find_gpu_error
-from disttrain_runtime.system.outages import classify_external_error
+from disttrain_runtime.system.outages import classify_external_error, find_external_cause
 from disttrain_runtime.system.wording import choose_wording
 
 _MEMORY_ERROR = re.compile(
@@ -41,6 +41,8 @@ _KILLED_CHILD = re.compile(
     r"killed by signal: Killed|[Kk]illed|SIGKILL|exit ?code -9|terminated abruptly|exited unexpectedly"
 )
 """The messages with which DataLoaders, process pools and shells report a killed child."""
+_TRACKER_WARNING = re.compile(r"^.*UserWarning: resource_tracker: .*(\n +warnings\.warn.*)?", re.MULTILINE)
+"""What Python's resource tracker writes to a rank's stderr after the rank has exited."""
 _SILENT_STATUSES = (-signal.SIGKILL, -signal.SIGTERM, -LAST_STACK_SIGNAL)
 """A process prints nothing when these signals end it, so its stderr is unrelated to the exit."""
 _RESOURCE_ERRNOS = frozenset({errno.EAGAIN, errno.EMFILE, errno.ENFILE, errno.ENOMEM})
@@ -80,7 +82,7 @@ def classify_exit(rank_exit: RankExit) -> Failure | None:
         return _with_step(rank_exit, _build_hidden_failure(rank_exit))
     if rank_exit.reported is not None:
         return _with_step(rank_exit, explain_failure(_complete_reported_failure(rank_exit, rank_exit.reported)))
-    rank_exit = replace(rank_exit, stderr=strip_progress_bars(rank_exit.stderr))
+    rank_exit = replace(rank_exit, stderr=strip_progress_bars(_TRACKER_WARNING.sub("", rank_exit.stderr)))
     first = find_first_failure(rank_exit.stderr) if rank_exit.status == FAILED else None
     if first is not None:
         rank_exit = replace(rank_exit, status=first.status, stderr=first.stderr)
@@ -153,6 +155,9 @@ def _infer_failure(rank_exit: RankExit, trace: ParsedTraceback | None) -> Failur
     if (gpu := _find_gpu_error(rank_exit, trace, last_line)) is not None:
         return _build_failure(rank_exit, code, gpu.kind.failure_class, gpu.message, text)
     message = f"{describe(code)}: {last_line}" if last_line and (trace is None or rank_exit.status < 0) else last_line
+    cause = find_external_cause(trace.chain) if trace is not None and kind is FailureClass.CODE else ""
+    if (external := classify_external_error(cause)) is not None:
+        return _build_failure(rank_exit, code, external, f"{message} (caused by {cause})", text)
     return _build_failure(rank_exit, code, kind, message or describe(code), text)
 
 

@@ -11,8 +11,9 @@ import signal
 from dataclasses import dataclass
 
 from disttrain_contract.failures import FailureClass
-from disttrain_runtime.agent.diagnosis.tracebacks import HEADER, ParsedTraceback, parse_tracebacks
+from disttrain_runtime.agent.diagnosis.tracebacks import ParsedTraceback, parse_tracebacks
 from disttrain_runtime.errors import GLOO_CLOSED_AFTER_TIMEOUT, NCCL_PEER_FAILURE_TEXTS
+from disttrain_runtime.system.exception_chain import HEADER
 from disttrain_runtime.system.gpu_errors import find_gpu_error
 
 PEER_FAILURE = re.compile(
@@ -66,7 +67,7 @@ def find_first_failure(stderr: str) -> FirstFailure | None:
     if not matches:
         return FirstFailure(status, "\n".join(lines), rank)
     source, trace = next(((source, t) for source, t in reversed(matches) if not _is_peer_failure(t)), matches[-1])
-    return FirstFailure(_EXCEPTION, trace.text, source)
+    return FirstFailure(_EXCEPTION, trace.chain, source)
 
 
 def _is_peer_failure(trace: ParsedTraceback) -> bool:

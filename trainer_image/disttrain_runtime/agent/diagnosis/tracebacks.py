@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
 
-HEADER = "Traceback (most recent call last):"
+from disttrain_runtime.system.exception_chain import HEADER, flatten_groups, is_link
+
 _RANK_PREFIX = re.compile(r"^(?:\[(?:default|rank)?\d+\]: ?)+")
 """torch's exception hook prefixes each traceback line with `[rank0]: `, and torchrun's tee adds `[default0]:`."""
-_OPEN_LINE = re.compile(r"^.*?((?:\[(?:default|rank)?\d+\]: ?)*Traceback \(most recent call last\):)$", re.MULTILINE)
+_OPEN_LINE = re.compile(
+    r"^(?!(?:\[(?:default|rank)?\d+\]: ?)* +\| )"  # The margin of an exception group stays.
+    r".*?((?:\[(?:default|rank)?\d+\]: ?)*(?:  \+ Exception Group )?Traceback \(most recent call last\):)$",
+    re.MULTILINE,
+)
 _NCCL_DETAILS = re.compile(r"(?:\nnccl[A-Z]\w+: .*)?(?:\nLast error:\n.*)?")
 """The further lines of an NCCL error's message, which have its cause."""
 _CHECKPOINT_ERROR = "CheckpointException ranks:"
@@ -24,6 +29,8 @@ class ParsedTraceback:
 
     text: str
     message: str
+    chain: str = ""
+    """The text together with that of the causes, contexts and group members."""
 
     @property
     def full_message(self) -> str:
@@ -48,12 +55,23 @@ def parse_tracebacks(stderr: str) -> list[ParsedTraceback]:
     """Return all complete tracebacks, in order."""
     lines = _split_lines(stderr)
     starts = [i for i, line in enumerate(lines) if line == HEADER]
-    traces = (_parse_traceback(lines[start:limit]) for start, limit in pairwise([*starts, len(lines)]))
-    return [trace for trace in traces if trace is not None]
+    traces = []
+    chain_start = 0
+    for start, limit in pairwise([*starts, len(lines)]):
+        chain_start = _find_chain_start(lines, start, chain_start)
+        if (trace := _parse_traceback(lines[start:limit])) is not None:
+            traces.append(replace(trace, chain="\n".join(lines[chain_start:limit])))
+    return traces
+
+
+def _find_chain_start(lines: list[str], header: int, previous_start: int) -> int:
+    """Return where the chain of the traceback at `header` starts, given where that of the previous one does."""
+    is_linked = any(map(is_link, lines[max(0, header - 2) : header]))  # A blank line may follow the link.
+    return previous_start if is_linked else header
 
 
 def _split_lines(stderr: str) -> list[str]:
-    return [_RANK_PREFIX.sub("", line.rstrip()) for line in stderr.splitlines()]
+    return list(flatten_groups(_RANK_PREFIX.sub("", line.rstrip()) for line in stderr.splitlines()))
 
 
 def _parse_traceback(lines: list[str]) -> ParsedTraceback | None:

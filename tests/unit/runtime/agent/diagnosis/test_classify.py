@@ -47,6 +47,11 @@ def test_exception_gives_message_and_traceback() -> None:
     assert failure.traceback.startswith("Traceback") and failure.traceback.endswith("no such thing")
 
 
+def test_resource_tracker_warning_is_not_last_line() -> None:
+    warning = "resource_tracker.py:254: UserWarning: resource_tracker: There appear to be 1 leaked\n  warnings.warn(\n"
+    assert summarize(1, f"no data\n{warning}") == summarize(1, "no data\n")
+
+
 def test_last_line_is_used_without_traceback() -> None:
     assert summarize(3, "loading\nno data in /data\n\n") == (FailureClass.CODE, 3, "exit code 3: no data in /data")
     assert summarize(3) == (FailureClass.CODE, 3, "exit code 3")
