@@ -26,6 +26,7 @@ from disttrain_runtime.errors import EntrypointError, TrainingStopped, WorkerErr
 from disttrain_runtime.rank.heartbeat import Heartbeat
 from disttrain_runtime.rank.reporting import configure_logging
 from disttrain_runtime.rank.runtime import RankRuntime
+from disttrain_runtime.rank.spare import SharedMemoryRefused, refuse_shared_memory
 from disttrain_runtime.recovery.rng import RngStream, reseed
 from disttrain_runtime.system.process import process_name, set_process_name
 from disttrain_runtime.trainer.entrypoint import build_task
@@ -71,8 +72,9 @@ def _run(runtime: RankRuntime) -> int:
     if runtime.config.spare:
         # A spare learns which GPU to use only with its rank.
         try:
-            trainer = None if torch.cuda.is_available() else _build_trainer(runtime)
-        except Exception as error:  # The task's code may need a variable such as RANK.
+            with refuse_shared_memory():
+                trainer = None if torch.cuda.is_available() else _build_trainer(runtime)
+        except (Exception, SharedMemoryRefused) as error:  # The task's code may need a variable such as RANK.
             logger.info("this spare builds the task only when it has a rank, because that raised %r", error)
         if not runtime.wait_for_promotion():
             return ExitCode.STOPPED

@@ -14,6 +14,7 @@ import os
 import select
 import signal
 import sys
+import time
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 
@@ -22,6 +23,8 @@ _PR_SET_CHILD_SUBREAPER = 36
 _PARENT = 1
 """The index of the parent's PID among the fields of /proc/PID/stat that follow the name."""
 _CANNOT_EXECUTE = 127
+_CLEANUP_SECONDS = 5.0
+"""`torch_shm_manager` exits two seconds after its last client."""
 
 
 def become_subreaper() -> None:
@@ -39,14 +42,28 @@ def list_children(parent: int) -> list[int]:
     return children
 
 
+def _is_cleanup_process(pid: int) -> bool:
+    """Return whether a process is Python's resource tracker or `torch_shm_manager`, and has not exited."""
+    with suppress(OSError), open(f"/proc/{pid}/cmdline", "rb") as file:  # noqa: PTH123
+        command = file.read()
+        return command == b"torch_shm_manager\0" or b".resource_tracker import main;" in command
+    return False
+
+
 def kill_descendants(except_children: Collection[int] = ()) -> None:
     """Kill and reap the descendants of this process, which must be a subreaper.
 
     Only children are signalled, because their PIDs cannot be reused before they are reaped. The orphans of one round
-    are the children of the next.
+    are the children of the next. Unlike a pod's /dev/shm, the machine's outlives the worker, so the processes that
+    remove shared memory get time to exit by themselves.
     """
     skipped = set(except_children)
+    deadline = time.monotonic() + _CLEANUP_SECONDS
     while children := set(list_children(os.getpid())) - skipped:
+        if time.monotonic() < deadline:
+            children = {pid for pid in children if not _is_cleanup_process(pid)}
+        if not children:
+            time.sleep(0.01)
         for pid in children:
             try:
                 os.kill(pid, signal.SIGKILL)

@@ -7,11 +7,15 @@ import os
 import signal
 from collections.abc import Callable
 from dataclasses import replace
+from pathlib import Path
+
+import pytest
 
 from disttrain_contract.env import RunConfig
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import AgentState, Assignment
 from disttrain_runtime.checkpoint.memory_file import FILES_PER_RANK
+from disttrain_runtime.system.memory import find_memory_cgroup
 from tests.support.fakes.task_agent import (
     REPORT_MEMORY_MODE,
     SLEEPING_RANK,
@@ -154,11 +158,57 @@ async def test_spare_respects_memory_limit(connected_agent: Callable[..., AgentP
         (agent.folder / "grow").touch()
         await until(lambda: not is_alive(int(find_lines(agent, "[spare] up")[0])), "the spare to go")
         await until(lambda: find_lines(agent, "[rank 1] grown") == [""])
-        await until(lambda: "killing the spare rank" in agent.output)
+        await until(lambda: "killing the spares" in agent.output)
         assert all(is_alive(int(find_lines(agent, f"[rank {rank}] up")[0])) for rank in (0, 1))
         agent.signal(signal.SIGTERM)
         await agent.wait_for_exit()
         await until(lambda: not (group / "cgroup.procs").read_text())
+
+
+MEASURED_RANK = """
+import os, pathlib, subprocess, sys, time
+from disttrain_runtime.rank.heartbeat import Phase, Heartbeat
+{setup}
+print('up', os.getpid(), flush=True)
+if 'RANK' in os.environ:
+    heartbeat = Heartbeat.from_env(os.environ)
+    for step in range(4): heartbeat.enter(Phase.LOADING, step)
+    while not pathlib.Path(os.environ['FOLDER'], 'grow').exists(): time.sleep(0.01)
+    more = b'x' * (300 << 20)
+    print('grown', flush=True)
+time.sleep(100)
+"""
+
+
+@pytest.mark.parametrize(
+    ("setup", "has_spares"),
+    [
+        pytest.param("b'x' * (400 << 20); data = b'x' * (140 << 20)", False, id="setup"),
+        pytest.param(
+            "subprocess.run([sys.executable, '-c', 'import time; x = b\"x\" * (400 << 20); time.sleep(1)'])",
+            False,
+            id="child process",
+        ),
+        pytest.param("data = b'x' * (140 << 20)", True, id="later peak", marks=pytest.mark.more),
+    ],
+)
+async def test_spares_cause_no_oom_kill(
+    connected_agent: Callable[..., AgentProcess], rig: Rig, setup: str, has_spares: bool
+) -> None:
+    with memory_cgroup(1000 * 2**20) as group:
+        wrap = ("sh", "-c", f'echo $$ > {group}/cgroup.procs && exec "$@"', "sh")
+        agent = start_task(connected_agent, MEASURED_RANK.format(setup=setup), fast_spares=True, wrap=wrap)
+        try:
+            await rig.until(lambda: rig.hub.assign(UID, make_assignment(1)))
+            await until(lambda: len(find_lines(agent, "[spare] up")) == 2 or "a recovery takes longer" in agent.output)
+            assert ("no spares are started" not in agent.output) == has_spares, agent.output
+            (agent.folder / "grow").touch()
+            await until(lambda: agent.output.count("] grown") == 2)
+            assert "spec.resources.limits.memory is 1000 MiB" in agent.output
+            assert find_memory_cgroup(membership=Path(f"/proc/{agent.pid}/cgroup")).oom_kills() == 0
+        finally:
+            agent.cleanup()
+            await until(lambda: not (group / "cgroup.procs").read_text())
 
 
 LATE_FAILURE = (

@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
+from multiprocessing.shared_memory import SharedMemory
 from pathlib import Path
 from typing import Any
 
@@ -260,6 +261,11 @@ def build_ledger(
         batch_size=batch_size,
         epochs=epochs,
     )
+
+
+def build_with_shared_memory() -> Task:
+    SharedMemory(os.environ["TEST_SEGMENT"])
+    return build_from_variable()
 
 
 def build_from_variable() -> Task:

@@ -88,6 +88,8 @@ logger = logging.getLogger(__name__)
 
 COMMAND_EXIT_SECONDS = 0.5
 """The least time that a shell gets to exit after the ranks of its launcher have ended."""
+CLEANUP_POLL_SECONDS = 0.01
+"""The interval at which new ranks check whether the shared memory of the old ones has been removed."""
 FLUSH_SECONDS = 2.0
 """How long to wait for the operator to read the final report. The termination message delivers it too, but later."""
 
@@ -480,7 +482,9 @@ class App:
             self._fail_ranks(refusal)
             return
         self._watchdog.is_whole_group = members.workers == 1
-        self._supervisor.kill_orphans()
+        if not self._supervisor.kill_orphans():
+            self._loop.call_later(CLEANUP_POLL_SECONDS, self._start_when_ready, members, group_rank)
+            return
         if members.was_oom_killed:  # The program's set-up may not fit beside the copies.
             self._shard_memory.clear()
         self._memory.reset()  # Earlier OOM kills have been diagnosed by now.

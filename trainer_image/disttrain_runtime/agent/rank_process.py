@@ -18,6 +18,7 @@ from disttrain_contract import env
 from disttrain_contract.messages import RankBody, RankEvent, Reconfigure, encode_reconfigure
 from disttrain_contract.stall import Phase
 from disttrain_runtime.agent.buffers import LineBuffer, MessageBuffer, TailBuffer
+from disttrain_runtime.agent.cleanup import kill_process_group
 from disttrain_runtime.agent.execute import Launcher, RankDescriptors
 from disttrain_runtime.agent.launch import RankSpec
 from disttrain_runtime.rank.heartbeat import HeartbeatPage, HeartbeatRecord
@@ -128,8 +129,7 @@ class RankProcess:
 
     def kill_group(self) -> None:
         """Send SIGKILL to the rank's process group. This is safe until the rank is reaped and its PID can be reused."""
-        with suppress(ProcessLookupError, PermissionError):
-            os.killpg(self.pid, signal.SIGKILL)
+        kill_process_group(self.pid)
 
     def watch_for_kill(self, on_killed: Callable[[RankProcess], None]) -> None:
         """Arrange for `on_killed` to run on the event loop as soon as SIGKILL hits the rank.

@@ -1,11 +1,11 @@
 """Keeps spares: rank processes that are started in advance, so that the ranks restart without a cold start.
 
 A spare is only useful while there is memory for it. When a container runs out of memory, the kernel kills all its
-processes at once, regardless of their OOM scores (cgroup v2, since Kubernetes 1.28). A spare is therefore started only
-after the ranks have allocated their training state, which also keeps it from slowing down a recovery, and it is killed
-before the limit is reached.
+processes at once, regardless of their OOM scores (cgroup v2, since Kubernetes 1.28). Spares repeat what the ranks have
+done, so they start only after the first steps, and only if the peak that was measured until then fits twice. No
+measurement predicts a higher peak that comes later, so they are also killed well before the limit is reached.
 
-A task's spare can become any rank. A script's spare has the position of one running rank (see `instrumentation.spare`).
+A task's spare can become any rank. A script's spare has the position of one running rank (see `rank.spare`).
 """
 
 from __future__ import annotations
@@ -14,24 +14,44 @@ import asyncio
 import logging
 from collections.abc import Callable, Sequence
 
+from disttrain_contract.sizes import format_size
 from disttrain_runtime.agent.launch import RankSpec, can_replace
 from disttrain_runtime.agent.rank_process import RankProcess
 from disttrain_runtime.agent.supervisor import Supervisor
 from disttrain_runtime.system import procfs
-from disttrain_runtime.system.memory import MemoryMonitor
+from disttrain_runtime.system.memory import MemoryLimit, MemoryMonitor
+from disttrain_runtime.system.wording import choose_wording
 
 logger = logging.getLogger(__name__)
 SPARE_DELAY_SECONDS = 2.0
 """The delay between starting the ranks and starting a spare, so that the spare does not slow down their startup."""
-POLL_SECONDS = 0.2
-"""The interval at which memory use is checked if the container has a limit."""
-START_THRESHOLD, KILL_THRESHOLD = 0.8, 0.9
-"""Fractions of the memory limit.
+MIN_POLL_SECONDS, POLL_SECONDS = 0.01, 0.2
+"""The range of the interval at which memory use is checked."""
+FILL_BYTES_PER_SECOND = 16 * 2**30
+"""The next check comes before ranks that allocate at this rate could reach a limit."""
+MEMORY_FRACTION = 0.8
+"""Spares are not started if the use could exceed this fraction of a limit, and are killed if it does."""
 
-No spare is started if it could exceed the first; spares are killed above the second.
-"""
-NODE_MEMORY_SHARE = 0.5
-"""The share of the node's available memory that spares may take in a container without a limit."""
+
+def describe_shortage(limits: Sequence[MemoryLimit], container_peak: int, ranks_peak: int) -> str:
+    """Return why spares do not fit if they and the ranks reach their peaks at the same time, or "" if they do.
+
+    Args:
+        limits: The container's limit and the machine's memory.
+        container_peak: The most bytes that the container may have used without spares.
+        ranks_peak: The sum of the peaks of the pod's ranks, in bytes.
+    """
+    for limit in limits:
+        needed = int((2 * container_peak if limit.is_container else limit.used + 2 * ranks_peak) / MEMORY_FRACTION)
+        if needed > limit.size:
+            return f"{_describe_limit(limit)}, and the peak use with spares would need {format_size(needed)}"
+    return ""
+
+
+def _describe_limit(limit: MemoryLimit) -> str:
+    container = choose_wording(cluster="spec.resources.limits.memory", local="the memory limit")
+    subject = container if limit.is_container else "the machine's memory"
+    return f"{subject} is {format_size(limit.size)}"
 
 
 class SparePool:
@@ -50,15 +70,17 @@ class SparePool:
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
         self._wanted: Sequence[RankSpec] = ()
-        self._monitoring = False
-        self._disabled = False
-        """Set once a spare had to be killed: the ranks' peak memory use is higher than what was measured."""
+        self._monitor: asyncio.TimerHandle | None = None
+        self._peak = 0
+        """The container's highest use without spares, in any incarnation. It includes processes that have exited."""
+        self._has_shortage = False
 
     def maintain(self, wanted: Sequence[RankSpec]) -> None:
         """Kill the spares for other positions, and start the missing ones after a short delay."""
         self._wanted = wanted
         self._supervisor.kill_spares(lambda spare: not any(can_replace(spare, spec) for spec in wanted))
         self._schedule(SPARE_DELAY_SECONDS)
+        self._check_memory()
 
     def replenish(self) -> None:
         """Start the spares that could not be forked while the fork server was unavailable."""
@@ -74,36 +96,59 @@ class SparePool:
         for spare in self._supervisor.spares:
             if (match := next((spec for spec in missing if can_replace(spare.spec, spec)), None)) is not None:
                 missing.remove(match)
-        if self._is_stopping() or self._disabled or not missing:
+        if self._is_stopping() or not missing:
             return
         ranks = self._supervisor.ranks
         if not all(map(_has_stepped, ranks)):
             self._schedule(POLL_SECONDS)
             return
-        limit = self._memory.limit_bytes()
-        needed = len(missing) * max((procfs.read_anonymous_bytes(rank.pid) for rank in ranks), default=0)
-        if limit is None and needed > NODE_MEMORY_SHARE * procfs.read_available_bytes():
-            logger.debug("no spare rank is started: the node has too little free memory")
+        if ranks and (shortage := self._find_shortage(ranks)):  # A standby's spares run in place of ranks.
+            if not self._has_shortage:
+                logger.info("no spares are started, so a recovery takes longer: %s", shortage)
+            self._has_shortage = True
             return
-        if limit is not None and self._memory.unreclaimable_bytes() + needed > START_THRESHOLD * limit:
-            logger.debug("no spare rank is started: it would not fit within the container's memory limit")
-            return
-        if limit is not None and not self._monitoring:
-            self._monitoring = True
-            self._loop.call_later(POLL_SECONDS, self._check_memory, limit)
+        self._has_shortage = False
         for spec in missing:
             self._supervisor.start_spare(spec)
+        self._check_memory()
 
-    def _check_memory(self, limit: int) -> None:
-        """Check memory use for as long as a spare exists. A standby has no ranks that could need the memory."""
-        self._monitoring = self._supervisor.spare_count > 0
-        if self._monitoring and self._supervisor.ranks and self._memory.unreclaimable_bytes() > KILL_THRESHOLD * limit:
-            logger.debug("killing the spare rank and starting no other: the container is close to its memory limit")
-            self._disabled = True
-            self._monitoring = False
-            self._supervisor.kill_spares()
-        elif self._monitoring:
-            self._loop.call_later(POLL_SECONDS, self._check_memory, limit)
+    def _find_shortage(self, ranks: Sequence[RankProcess]) -> str:
+        limits = self._memory.read_limits()
+        own = {rank.pid: procfs.read_resident_memory(rank.pid) for rank in ranks}
+        for limit in (limit for limit in limits if limit.is_container):
+            # These are loader workers and other children, and in a local run also the ranks of the other workers.
+            others = set(procfs.list_container_processes()) - {*own, *(spare.pid for spare in self._supervisor.spares)}
+            released = sum(memory.peak - memory.total for memory in map(procfs.read_resident_memory, others))
+            # Files that a rank has mapped since its peak must not hide that peak.
+            self._record_peak(limit.used + released + sum(memory.peak - memory.anonymous for memory in own.values()))
+        return describe_shortage(limits, self._peak, sum(memory.peak for memory in own.values()))
+
+    def _record_peak(self, used: int) -> None:
+        in_spares = sum(procfs.read_resident_memory(spare.pid).anonymous for spare in self._supervisor.spares)
+        self._peak = max(self._peak, used - in_spares)
+
+    def _check_memory(self) -> None:
+        """Record the peak and kill the spares near a limit, for as long as spares exist or are about to start."""
+        if self._monitor is not None:
+            self._monitor.cancel()
+        spares = self._supervisor.spares
+        if not spares and (self._has_shortage or not self._wanted):
+            return
+        seconds = POLL_SECONDS
+        # A rank that was asked to stop counts, because it may need memory for a save.
+        for limit in self._memory.read_limits() if self._supervisor.has_ranks else ():
+            if limit.is_container and not self._supervisor.spare_count:
+                self._record_peak(limit.used)
+            if spares and limit.used > MEMORY_FRACTION * limit.size:
+                self._supervisor.kill_spares()
+                self._has_shortage = True
+                if limit.is_container:  # The measurement was too low, so rule out later spares.
+                    self._peak = limit.used
+                reason = f"{_describe_limit(limit)}, and {format_size(limit.used)} is in use"
+                logger.info("killing the spares, so a recovery takes longer: %s", reason)
+                return
+            seconds = min(seconds, (limit.size - limit.used) / FILL_BYTES_PER_SECOND)
+        self._monitor = self._loop.call_later(max(seconds, MIN_POLL_SECONDS), self._check_memory)
 
 
 def _has_stepped(rank: RankProcess) -> bool:

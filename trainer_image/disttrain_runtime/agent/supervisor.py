@@ -14,6 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from disttrain_contract.messages import Reconfigure
+from disttrain_runtime.agent.cleanup import is_cleanup_process, is_resource_tracker, kill_processes
 from disttrain_runtime.agent.execute import Launcher, execute
 from disttrain_runtime.agent.forkserver.client import ForkServerClient
 from disttrain_runtime.agent.launch import RankSpec, can_replace, is_script_spare
@@ -22,6 +23,8 @@ from disttrain_runtime.agent.shard_memory import ShardMemory
 from disttrain_runtime.system import process, procfs
 
 logger = logging.getLogger(__name__)
+TRACKER_SECONDS = 10.0
+"""How long a resource tracker gets to exit. It needs milliseconds, unless a client cannot be killed."""
 
 
 class Supervisor:
@@ -58,6 +61,7 @@ class Supervisor:
         """The orphans that the parked command had left before it was parked."""
         self._retired_fork_servers: list[ForkServerClient] = []
         self._shard_memory = shard_memory
+        self._tracker_deadlines: dict[int, float] = {}
         self.wait_for_descendants = False
         """Set during an orderly stop: however a signalled rank exits, it has not ended until its descendants have."""
         if init:
@@ -122,6 +126,11 @@ class Supervisor:
     def ranks(self) -> tuple[RankProcess, ...]:
         """The ranks that have not been asked to stop. Spares are not included."""
         return tuple(rank for rank in self._ranks.values() if not rank.signalled)
+
+    @property
+    def has_ranks(self) -> bool:
+        """Whether any rank exists, even one that has been asked to stop."""
+        return bool(self._ranks)
 
     @property
     def spare_count(self) -> int:
@@ -235,6 +244,10 @@ class Supervisor:
                 self._notify_exit(rank, rank.deferred_status)
 
     def _find_orphans(self, rank: RankProcess) -> list[int]:
+        """Return the rank's adopted children, except the cleanup processes, which exit by themselves."""
+        return [pid for pid in self._find_adopted(rank) if not is_cleanup_process(pid)]
+
+    def _find_adopted(self, rank: RankProcess) -> list[int]:
         """Return the adopted children in the rank's sessions.
 
         Process groups are not enough to find them, because `timeout` and shell jobs create their own.
@@ -250,15 +263,36 @@ class Supervisor:
         self._reap_fork_server()
         self._on_exit(rank, status)
 
-    def kill_orphans(self) -> None:
-        """Kill leftover orphans, which may hold GPU memory or ports. This does nothing while a rank exists."""
+    def kill_orphans(self) -> bool:
+        """Kill leftover orphans, which may hold GPU memory or ports. This does nothing while a rank exists.
+
+        Returns:
+            Whether new ranks may start. If not, a resource tracker still has to unlink names that they may use, so
+            repeat the call. `torch_shm_manager` is not waited for, because its names are unique.
+        """
         if not self._init or self._ranks:
-            return
+            return True
+        trackers = filter(is_resource_tracker, kill_processes(self._list_leftovers))
+        now = self._loop.time()
+        self._tracker_deadlines = {pid: self._tracker_deadlines.get(pid, now + TRACKER_SECONDS) for pid in trackers}
+        if not self._tracker_deadlines:
+            return True
+        if now < max(self._tracker_deadlines.values()):
+            return False
+        logger.warning("killing a resource tracker that has not exited, so shared memory may remain in /dev/shm")
+        _kill(list(self._tracker_deadlines))  # Later, it would unlink what the new ranks have created.
+        return True
+
+    def _list_leftovers(self) -> list[int]:
+        """Return the descendants that belong to no spare, fork server or parked command."""
         known = {*self._spares, self._fork_server.pid if self._fork_server is not None else None}
+        for spare in self.spares:
+            known.update(self._find_adopted(spare))
         for command, _ in self._parked.values():
             if not command.killed:
-                known |= {command.pid, *self._daemons, *self._find_orphans(command)}
-        _kill([pid for pid in self._list_children() if pid not in known])
+                known |= {command.pid, *self._daemons, *self._find_adopted(command)}
+        orphans = [pid for pid in self._list_children() if pid not in known]
+        return [pid for orphan in orphans for pid in (orphan, *procfs.list_descendants(orphan))]
 
     def close(self) -> None:
         """Remove the SIGCHLD handler."""

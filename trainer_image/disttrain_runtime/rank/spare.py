@@ -2,8 +2,8 @@
 
 The spare has the rank and the arguments of a running rank. It executes the script for as long as that only computes and
 reads files, and then waits until the agent promotes it. It stops before it changes a file, opens a connection, starts a
-process, initializes CUDA or looks for the rendezvous. After the promotion it carries on from exactly that point, so it
-behaves like a replacement that was started earlier.
+process, uses named shared memory, initializes CUDA or looks for the rendezvous. After the promotion it carries on from
+exactly that point, so it behaves like a replacement that was started earlier.
 
 Most of these actions are seen through the interpreter's audit events (PEP 578). Native code raises none, so the common
 native writers are wrapped. See docs/design/0039-script-spares.md.
@@ -12,12 +12,14 @@ native writers are wrapped. See docs/design/0039-script-spares.md.
 from __future__ import annotations
 
 import functools
+import importlib
 import os
 import socket
 import sys
 import tempfile
 import threading
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -50,6 +52,8 @@ _NATIVE_FUNCTIONS = (
     *NATIVE_WRITERS,
     ("torch.distributed.distributed_c10d", "rendezvous", "init_process_group"),
     ("multiprocessing.util", "spawnv_passfds", "multiprocessing"),
+    ("_posixshmem", "shm_open", "opening shared memory"),
+    ("_posixshmem", "shm_unlink", "removing shared memory"),
 )
 """The module and the name of each function whose side effect raises no audit event, and what the user has called."""
 _RENDEZVOUS_VARIABLES = frozenset({"MASTER_ADDR", "MASTER_PORT"})
@@ -95,12 +99,38 @@ def install() -> None:
 
     for module, name, action in _NATIVE_FUNCTIONS:
         when_imported(module, functools.partial(_wrap_function, name=name, action=action))
+    when_imported("_multiprocessing", _wrap_semaphore)
     # torch runs this callback before it creates a context, which would take memory on the GPU of the running rank.
     when_imported("torch", lambda torch: call_on_cuda_init(torch, lambda: wait_for_promotion("initializing CUDA")))
     _initial.update(os.environ)
     os.environ.__class__ = Environment
     _is_waiting = True
     sys.addaudithook(audit)
+
+
+class SharedMemoryRefused(BaseException):
+    """A task's spare has tried to open named shared memory. The task's own handlers must not catch this."""
+
+
+@contextmanager
+def refuse_shared_memory() -> Iterator[None]:
+    """Raise `SharedMemoryRefused` if this process opens named shared memory in the block. For a task's spare.
+
+    The name may be that of a running rank's segment, which the spare's resource tracker would unlink.
+    """
+    module: Any = importlib.import_module("_posixshmem")
+    original, pid = module.shm_open, os.getpid()
+
+    def refuse(name: str, *args: Any, **kwargs: Any) -> Any:
+        if os.getpid() == pid and module.shm_open is refuse:  # A forked child or a reference may outlive the block.
+            raise SharedMemoryRefused(name)
+        return original(name, *args, **kwargs)
+
+    module.shm_open = refuse
+    try:
+        yield
+    finally:
+        module.shm_open = original
 
 
 def is_waiting() -> bool:
@@ -196,6 +226,21 @@ def _wrap_function(module: ModuleType, *, name: str, action: str) -> None:
         return function(*args, **kwargs)
 
     setattr(module, name, wait_and_call)
+
+
+def _wrap_semaphore(module: Any) -> None:
+    """Wait before a named semaphore is created. A spare cannot start the resource tracker that would remove it."""
+    original = module.SemLock
+
+    class SemLock(original):  # type: ignore[misc,valid-type]
+        _rebuild = original._rebuild
+
+        def __new__(cls, kind: int, value: int, maxvalue: int, name: str, unlink: bool) -> Any:
+            if not unlink:
+                wait_for_promotion("creating a semaphore")
+            return original(kind, value, maxvalue, name, unlink)
+
+    module.SemLock = SemLock
 
 
 def _resolve(path: Any, directory_fd: int = -1) -> Path:

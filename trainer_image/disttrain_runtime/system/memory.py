@@ -156,3 +156,7 @@ class MemoryMonitor:
     def limit_bytes(self) -> int | None:
         """Return the memory limit, or None if there is none."""
         return self._group.limit_bytes()
+
+    def read_limits(self) -> list[MemoryLimit]:
+        """Return the container's limit if it has one, and the machine's memory."""
+        return read_memory_limits(self._group)

@@ -40,6 +40,16 @@ class ThreadStatus:
     """The time for which it was runnable but had no CPU, or 0 if the kernel does not measure that."""
 
 
+@dataclass(frozen=True, slots=True)
+class ResidentMemory:
+    """The resident memory of a process, in bytes."""
+
+    peak: int
+    """The most that it has had. The kernel records this, so no short peak is missed. Mapped files count too."""
+    total: int
+    anonymous: int
+
+
 def read_stat_fields(path: Path) -> list[str]:
     """Return the fields of a `stat` file after the name, which may contain spaces, parentheses and invalid UTF-8.
 
@@ -102,30 +112,39 @@ def read_wait_channel(pid: int) -> str:
 
 def has_signal_handler(pid: int, number: int) -> bool:
     """Return whether a process exists and catches a signal."""
+    return _is_in_signal_mask(pid, number, "SigCgt:")
+
+
+def is_signal_ignored(pid: int, number: int) -> bool:
+    """Return whether a process exists and ignores or blocks a signal."""
+    return _is_in_signal_mask(pid, number, "SigIgn:", "SigBlk:")
+
+
+def _is_in_signal_mask(pid: int, number: int, *masks: str) -> bool:
     try:
         status = Path(f"/proc/{pid}/status").read_text(errors="replace")  # The name may be invalid UTF-8.
     except OSError:
         return False
-    caught = next((line.split()[1] for line in status.splitlines() if line.startswith("SigCgt:")), "0")
-    return bool(int(caught, 16) >> (number - 1) & 1)
+    return any(int(line.split()[1], 16) >> (number - 1) & 1 for line in status.splitlines() if line.startswith(masks))
 
 
-def read_anonymous_bytes(pid: int) -> int:
-    """Return the resident memory of a process that is not backed by a file, or 0 if the process no longer exists."""
+def read_resident_memory(pid: int) -> ResidentMemory:
+    """Return the resident memory of a process, which is zero if the process no longer exists."""
     try:
-        _, resident, file_backed, *_ = map(int, Path(f"/proc/{pid}/statm").read_text().split())
-    except OSError:
-        return 0
-    return (resident - file_backed) * os.sysconf("SC_PAGE_SIZE")
-
-
-def read_available_bytes() -> int:
-    """Return the memory that the node can give to new processes without swapping, or 0 if that is unknown."""
-    try:
-        fields = Path("/proc/meminfo").read_text().split()
-        return int(fields[fields.index("MemAvailable:") + 1]) * 1024
+        fields = Path(f"/proc/{pid}/status").read_bytes().split()
+        sizes = [int(fields[fields.index(name) + 1]) * 1024 for name in (b"VmHWM:", b"VmRSS:", b"RssAnon:")]
     except (OSError, ValueError):
-        return 0
+        return ResidentMemory(0, 0, 0)
+    return ResidentMemory(*sizes)
+
+
+def list_process_group(group: int) -> list[int]:
+    """Return the members of a process group. Raises OSError if /proc cannot be read."""
+    members = []
+    for pid in (int(entry.name) for entry in Path("/proc").iterdir() if entry.name.isdecimal()):
+        with suppress(OSError):  # The process has exited.
+            members += [pid] if os.getpgid(pid) == group else []
+    return members
 
 
 def list_descendants(root: int) -> dict[int, int]:
@@ -213,13 +232,14 @@ def read_environment(pid: int) -> dict[str, str]:
 
 
 def list_container_processes() -> list[int]:
-    """Return the other processes in this process's cgroup."""
-    own = Path("/proc/self/cgroup").read_bytes()
+    """Return the other processes in this process's cgroup, or none if /proc cannot be read."""
     pids = []
-    for entry in Path("/proc").glob("[0-9]*"):
-        with suppress(OSError):  # The process has exited.
-            if int(entry.name) != os.getpid() and (entry / "cgroup").read_bytes() == own:
-                pids.append(int(entry.name))
+    with suppress(OSError):
+        own = Path("/proc/self/cgroup").read_bytes()
+        for entry in Path("/proc").glob("[0-9]*"):
+            with suppress(OSError):  # The process has exited.
+                if int(entry.name) != os.getpid() and (entry / "cgroup").read_bytes() == own:
+                    pids.append(int(entry.name))
     return pids
 
 

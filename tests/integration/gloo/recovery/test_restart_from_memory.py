@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import shutil
 import signal
+import uuid
 from dataclasses import replace
 from pathlib import Path
 
@@ -257,3 +258,15 @@ def test_spare_that_cannot_build_the_task_waits_for_its_rank(tmp_path: Path) -> 
         ranks.promote(0, {"TEST_STEPS": "3"})
         assert ranks.wait_for_exit() == [0], ranks.output(0)
     assert ranks.reports.progress.step == 3 and "KeyError('TEST_STEPS')" in ranks.output(0)
+
+
+@pytest.mark.more
+def test_spare_opens_shared_memory_only_as_rank(tmp_path: Path) -> None:
+    segment = Path("/dev/shm", f"test-{uuid.uuid4().hex}")
+    segment.write_text("data")
+    config = RunConfig(entrypoint="support.tasks.basic:build_with_shared_memory")
+    with Ranks(tmp_path / "logs", config, 1, supervised=True, env={SPARE: "1", "TEST_SEGMENT": segment.name}) as ranks:
+        ranks.promote(0, {"TEST_STEPS": "3"})
+        assert ranks.wait_for_exit() == [0], ranks.output(0)
+    segment.unlink(missing_ok=True)
+    assert ranks.reports.progress.step == 3 and "SharedMemoryRefused" in ranks.output(0)

@@ -23,7 +23,7 @@ spare.install()
 exec(sys.argv[1])
 """
 HARMLESS = """
-os.environ.copy(); list(os.environ.items())
+os.environ.copy(); list(os.environ.items()); multiprocessing.get_context("fork").Lock()
 open("data").read(); open(os.devnull, "w"); os.makedirs("folder", exist_ok=True); socket.socket().bind(("", 0))
 with tempfile.TemporaryDirectory() as folder: pathlib.Path(folder, "probe").write_text("")
 """
@@ -53,6 +53,8 @@ def run_spare(folder: Path, code: str, *, promote: bool) -> subprocess.Completed
         "socket.create_connection(('127.0.0.1', 9))",
         "subprocess.run(['true'])",
         "os.environ['MASTER_PORT']",
+        "from multiprocessing.shared_memory import SharedMemory; SharedMemory('of-the-running-rank')",
+        "import _multiprocessing; _multiprocessing.SemLock(1, 1, 1, '/not/valid', False)",
         *more(
             "os.replace('data', 'other')",
             "pathlib.Path('new').mkdir()",

@@ -12,7 +12,6 @@ import asyncio
 import logging
 import os
 import shutil
-import signal
 import tempfile
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -25,6 +24,7 @@ from disttrain_contract.failures import FailureClass
 from disttrain_contract.launchers import PYTHON
 from disttrain_contract.messages import Assignment, Failure, LaunchState, Membership
 from disttrain_contract.topology import rank_of
+from disttrain_runtime.agent.cleanup import kill_processes
 from disttrain_runtime.agent.command.group_check import ExpectedGroup, GroupCheck
 from disttrain_runtime.agent.command.program import Program, decide_launch, name_script, plan_per_pod, plan_program
 from disttrain_runtime.agent.command.server import CommandServer, Connection
@@ -315,9 +315,7 @@ class CommandController:
             self._killed |= processes
             self._supervisor.park(copy, lambda _: None)
             self._supervisor.kill_parked(copy)
-            for pid in processes:  # A launcher gives its ranks sessions of their own.
-                with suppress(OSError):
-                    os.kill(pid, signal.SIGKILL)
+            kill_processes(processes.copy)  # A launcher gives its ranks sessions of their own.
         self.program = self._command = command
         self._callbacks.use_program(command)
         self._begin_check(has_trained=False)

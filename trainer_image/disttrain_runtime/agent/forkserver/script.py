@@ -39,6 +39,7 @@ from disttrain_runtime.instrumentation.loops import loading
 from disttrain_runtime.rank import spare
 from disttrain_runtime.rank.features import guard
 from disttrain_runtime.rank.heartbeat import enable_stack_dumps
+from disttrain_runtime.system import procfs
 
 _ARCHIVES = (("zipfile", "ZipFile"), ("h5py", "File"), ("shelve", "Shelf"))
 """Classes that are not streams, but write their last data when they are closed or finalized."""
@@ -79,6 +80,9 @@ def _execute_again(argv: Sequence[str], environment: Mapping[str, str], director
         os._exit(0)
     if env.SPARE in environment:  # It has been promoted, so its first environment is out of date.
         environment = dict(os.environ)
+    tracker = getattr(sys.modules.get("multiprocessing.resource_tracker"), "_resource_tracker", None)
+    if tracker is not None and list(procfs.list_descendants(os.getpid())) == [tracker._pid]:  # It has no other client.
+        tracker._stop()  # It must unlink the shared memory before the script creates the same names again.
     os.chdir(directory)
     os.execve(sys.executable, list(argv), {**environment, instrumentation.PRELOAD_CONFLICT_VARIABLE: reason})
 
