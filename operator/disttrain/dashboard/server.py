@@ -14,9 +14,13 @@ from __future__ import annotations
 import json
 import re
 import secrets
+import socket
 import socketserver
 import sys
+import threading
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
 from http import HTTPStatus
@@ -33,8 +37,12 @@ from disttrain.dashboard.views import JobEntry, Json
 from disttrain.sdk import errors
 from disttrain.sdk.job import Worker
 from disttrain.sdk.usage import describe_usage
+from disttrain_contract.pending import PendingConnections
 from disttrain_contract.usage import WorkerUsage
 
+MAX_PENDING = 64
+REQUEST_SECONDS = 30
+"""The limits on connections that have not sent a complete request."""
 LOOPBACK = "127.0.0.1"
 SECURITY_HEADERS = {
     # With Trusted Types, the browser itself refuses to parse any string as HTML.
@@ -190,6 +198,8 @@ class DashboardServer(socketserver.ThreadingTCPServer):
 
     def __init__(self, dashboard: Dashboard, port: int) -> None:
         self.dashboard = dashboard
+        self._pending = PendingConnections(MAX_PENDING, _shut_down)
+        self._lock = threading.Lock()
         super().__init__((LOOPBACK, port), _Handler)
 
     @property
@@ -197,19 +207,41 @@ class DashboardServer(socketserver.ThreadingTCPServer):
         """The server's address, without the token."""
         return f"http://{LOOPBACK}:{self.server_address[1]}"
 
+    def end_pending(self, connection: socket.socket) -> None:
+        """Exempt a connection whose request has arrived from the limits. Without the token, it is answered at once."""
+        with self._lock:
+            self._pending.discard(connection)
+
+    @override
+    def process_request(self, request: Any, client_address: Any) -> None:
+        with self._lock:
+            self._pending.add(request, client_address[0], time.monotonic())
+        super().process_request(request, client_address)
+
+    @override
+    def service_actions(self) -> None:
+        with self._lock:
+            self._pending.close_older(time.monotonic() - REQUEST_SECONDS)
+
     @override
     def handle_error(self, request: Any, client_address: Any) -> None:
         if not isinstance(sys.exception(), ConnectionError):  # The page cancels its requests when the user leaves it.
             super().handle_error(request, client_address)
 
 
+def _shut_down(connection: socket.socket) -> None:
+    with suppress(OSError):  # Its thread has closed it.
+        connection.shutdown(socket.SHUT_RDWR)
+
+
 class _Handler(BaseHTTPRequestHandler):
     """Handles GET. The base class refuses every other method."""
 
     server: DashboardServer
-    timeout = 30
+    timeout = REQUEST_SECONDS
 
     def do_GET(self) -> None:
+        self.server.end_pending(self.connection)
         headers = {name.lower(): value for name, value in self.headers.items()}
         response = self.server.dashboard.respond(self.path, headers)
         self.send_response(response.status)

@@ -68,6 +68,11 @@ class Connection:
         self._window_start = 0.0
         self._frames = self._reports = 0
 
+    @property
+    def is_open(self) -> bool:
+        """Whether the connection carries the stream of an authenticated agent."""
+        return self._protocol is not None
+
     # The opening handshake
 
     async def read_request(self) -> Request:

@@ -13,6 +13,7 @@ from collections import Counter
 from http import HTTPStatus
 
 from disttrain_contract.names import STREAM_PATH
+from disttrain_contract.pending import PendingConnections
 from disttrain_operator.agent_server.connection import Connection
 from disttrain_operator.agent_server.hub import AgentHub
 
@@ -22,6 +23,8 @@ FIRST_REQUEST_SECONDS = 10
 """The timeout for the TLS handshake and the request that follows it."""
 MAX_CONNECTIONS_PER_ADDRESS = 512
 """The limit on connections from one IP address. All pods of a node may share an address."""
+MAX_PENDING = 4096
+"""The limit on all connections that have not authenticated. Thousands of agents connect to a new leader at once."""
 BACKLOG = 1024
 """The listen backlog. The kernel's limit may be lower."""
 ACCEPT_RETRY_SECONDS = 0.5
@@ -35,6 +38,8 @@ class AgentServer:
         self._tls = tls
         self._addresses: dict[Connection, str] = {}
         self._connections_by_address: Counter[str] = Counter()
+        self._pending = PendingConnections(MAX_PENDING, self._drop)
+        self._handshakes: dict[Connection, asyncio.Task[None]] = {}
         self._listener: socket.socket | None = None
         self._task: asyncio.Task[None] | None = None
 
@@ -87,7 +92,8 @@ class AgentServer:
                 try:
                     for _ in range(BACKLOG):
                         if (connection := self._accept(listener)) is not None:
-                            tasks.create_task(self._open_stream(connection))
+                            self._handshakes[connection] = tasks.create_task(self._open_stream(connection))
+                            self._pending.add(connection, self._addresses[connection], loop.time())
                 except BlockingIOError:
                     pass
                 except OSError as error:  # For example, no file descriptor is left.
@@ -112,7 +118,16 @@ class AgentServer:
         self._connections_by_address[address] += 1
         return connection
 
+    def _drop(self, connection: Connection) -> None:
+        self._handshakes[connection].cancel()
+        connection.abort()
+
+    def _end_handshake(self, connection: Connection) -> None:
+        self._pending.discard(connection)
+        self._handshakes.pop(connection, None)
+
     def _forget(self, connection: Connection) -> None:
+        self._end_handshake(connection)
         address = self._addresses.pop(connection)
         self._connections_by_address[address] -= 1
         if not self._connections_by_address[address]:
@@ -124,6 +139,8 @@ class AgentServer:
                 request = await connection.read_request()
             if request.path == STREAM_PATH:
                 await self._hub.handle(connection, request)
+                if connection.is_open:
+                    self._end_handshake(connection)
             else:
                 connection.refuse(HTTPStatus.NOT_FOUND, f"the only path is {STREAM_PATH}")
         except OSError:  # This includes timeouts and TLS errors.

@@ -2,20 +2,38 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 import time
 from collections.abc import Callable, Mapping
+from typing import cast
 
 from aiohttp import web
+from typing_extensions import override
 
+from disttrain_contract.pending import PendingConnections
 from disttrain_operator.kube.metrics import Metrics
 
 METRICS_CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 METRICS_CACHE_SECONDS = 1.0
 """How long rendered metrics are reused. Scrapes are unauthenticated and share the event loop with lease renewal."""
+MAX_CONNECTIONS = 128
+CONNECTION_SECONDS = 30.0
+"""The limits on connections, each of which serves one request. Agents need the process's descriptors too."""
 
 Check = Callable[[], str | None]
 """Returns an error message, or None if the component is healthy."""
+
+
+class _AcceptProtocol(asyncio.Protocol):
+    """Passes on the transport of a new connection. aiohttp has no hook before the first request."""
+
+    def __init__(self, accept: Callable[[asyncio.Transport], None]) -> None:
+        self._accept = accept
+
+    @override
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._accept(cast("asyncio.Transport", transport))
 
 
 class HealthServer:
@@ -24,6 +42,9 @@ class HealthServer:
     def __init__(self, metrics: Metrics, live: Mapping[str, Check], ready: Mapping[str, Check]) -> None:
         self._rendered_at = -math.inf
         self._text = b""
+        self._server: asyncio.Server | None = None
+        self._pending = PendingConnections(MAX_CONNECTIONS, self._abort)
+        self._timeouts: dict[asyncio.Transport, asyncio.TimerHandle] = {}
 
         async def healthz(request: web.Request) -> web.Response:
             return _run_checks(live)
@@ -50,14 +71,31 @@ class HealthServer:
     async def start(self, host: str | None, port: int) -> int:
         """Start listening and return the bound port. Port 0 selects a free one."""
         await self._runner.setup()
-        site = web.TCPSite(self._runner, host, port)
-        await site.start()
-        bound: int = self._runner.addresses[0][1]
+        self._server = await asyncio.get_running_loop().create_server(lambda: _AcceptProtocol(self._accept), host, port)
+        bound: int = self._server.sockets[0].getsockname()[1]
         return bound
 
     async def stop(self) -> None:
         """Stop listening and close all connections."""
+        if self._server is not None:
+            self._server.close()
         await self._runner.cleanup()
+        self._pending.close_older(math.inf)
+
+    def _accept(self, transport: asyncio.Transport) -> None:
+        assert self._runner.server is not None
+        handler = self._runner.server()
+        transport.set_protocol(handler)
+        handler.connection_made(transport)
+        loop = asyncio.get_running_loop()
+        self._timeouts[transport] = loop.call_later(CONNECTION_SECONDS, self._pending.close, transport)
+        host, *_ = transport.get_extra_info("peername") or ("",)
+        self._pending.add(transport, host, loop.time())
+
+    def _abort(self, transport: asyncio.Transport) -> None:
+        self._timeouts.pop(transport).cancel()
+        if not transport.is_closing() or transport.get_write_buffer_size():
+            transport.abort()
 
 
 def _run_checks(checks: Mapping[str, Check]) -> web.Response:

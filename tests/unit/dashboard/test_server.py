@@ -5,11 +5,12 @@ from __future__ import annotations
 import fcntl
 import hashlib
 import json
+import socket
 import stat
 import threading
 import webbrowser
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from http.client import HTTPConnection
 from importlib import resources
@@ -21,7 +22,7 @@ import pytest
 
 from disttrain.dashboard.browser import open_in_browser
 from disttrain.dashboard.local import LocalSource, get_run_id
-from disttrain.dashboard.server import Dashboard, DashboardServer
+from disttrain.dashboard.server import MAX_PENDING, Dashboard, DashboardServer
 from disttrain.local.directory import OutputDirectory
 from disttrain_operator.manifests.status import to_wire
 from support.cli import run_cli
@@ -163,3 +164,13 @@ def test_vendored_files_are_unmodified() -> None:
     vendor = resources.files("disttrain.dashboard") / "static/vendor/uplot"
     for name in ("uPlot.iife.min.js", "uPlot.min.css"):
         assert hashlib.sha256((vendor / name).read_bytes()).hexdigest() in (vendor / "README.md").read_text()
+
+
+def test_idle_connections_are_limited(server: DashboardServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(server.RequestHandlerClass, "timeout", None)
+    with ExitStack() as stack:
+        idle = [stack.enter_context(socket.create_connection(server.server_address, 20)) for _ in range(MAX_PENDING)]
+        assert request(server, "/")[0] == 200
+        assert idle[0].recv(1) == b""
+        monkeypatch.setattr("disttrain.dashboard.server.REQUEST_SECONDS", 0)
+        assert idle[-1].recv(1) == b""

@@ -1,14 +1,13 @@
 """Makes the ranks of a new process group prove to each other that they have the job's secret.
 
 TCPStore and gloo accept anyone who can reach them, so a stranger could take the place of a replacement and be sent the
-model. Each pair of ranks therefore exchanges a challenge and its HMAC over the group's own connection, before the group
-carries any state. The secret itself is never sent. This does not encrypt the connection or detect a relay between two
-genuine ranks (docs/design/0050).
+model. Each pair of ranks therefore exchanges the nonces and proofs of `handshake` over the group's own connection,
+before the group carries any state. The higher rank has the client's role, but both proofs travel in one collective.
+This does not encrypt the connection or detect a relay between two genuine ranks (docs/design/0050).
 """
 
 from __future__ import annotations
 
-import hmac
 import os
 from collections.abc import Sequence
 from weakref import WeakSet
@@ -17,10 +16,8 @@ import torch
 import torch.distributed as dist
 
 from disttrain_contract import env
-from disttrain_runtime.errors import UnknownPeerError
+from disttrain_runtime.distributed.handshake import MESSAGE_BYTES, Transcript, create_nonce
 
-MESSAGE_BYTES = 32
-"""The size of a challenge, and of a response."""
 _authenticated: WeakSet[dist.ProcessGroup] = WeakSet()
 
 
@@ -33,7 +30,7 @@ def authenticate_peers(group: dist.ProcessGroup | None = None) -> None:
         group: A group that supports CPU tensors, or None for the default group.
 
     Raises:
-        UnknownPeerError: A rank has given a wrong response. The group must not be used.
+        UnknownPeerError: A rank has given a wrong proof. The group must not be used.
     """
     secret = os.environ.get(env.JOB_SECRET)
     group = group or dist.group.WORLD
@@ -42,21 +39,14 @@ def authenticate_peers(group: dist.ProcessGroup | None = None) -> None:
         return
     rank = group.rank()
     peers = range(group.size())
-    challenge = os.urandom(MESSAGE_BYTES)  # torch's generators are seeded, and their state belongs to the script.
-    challenges = _exchange([challenge for _ in peers], group)
-    responses = _exchange([compute_response(secret, challenges[peer], rank, peer) for peer in peers], group)
+    nonce = create_nonce()
+    nonces = _exchange([nonce for _ in peers], group)
+    pairs = [(max(rank, peer), min(rank, peer)) for peer in peers]
+    transcripts = [Transcript(("gloo",), client, server, nonces[client], nonces[server]) for client, server in pairs]
+    proofs = _exchange([transcripts[peer].compute_proof(secret, is_client=rank > peer) for peer in peers], group)
     for peer in peers:
-        if not hmac.compare_digest(responses[peer], compute_response(secret, challenge, peer, rank)):
-            raise UnknownPeerError(
-                f"the process that joined as rank {peer} does not have the job's secret, so it was sent no state. "
-                "If this happens again, check who can reach the job's pods"
-            )
+        transcripts[peer].check_proof(secret, proofs[peer], is_client=peer > rank)
     _authenticated.add(group)
-
-
-def compute_response(secret: str, challenge: bytes, prover: int, verifier: int) -> bytes:
-    """Return the response of rank `prover`. It names both ranks, so that it is useless for any other pair."""
-    return hmac.digest(secret.encode(), f"{prover} {verifier} ".encode() + challenge, "sha256")
 
 
 def _exchange(messages: Sequence[bytes], group: dist.ProcessGroup) -> list[bytes]:

@@ -5,13 +5,11 @@ with the job. Collectives go up and down a tree, which takes logarithmic time an
 Threads forward them, so a rank can start one, compute, and collect the result later. When a connection of the tree
 closes, each rank closes its others, and so all ranks learn of a death.
 
-Both ends of a connection prove that they have the job's secret. See docs/design/0065-constant-cost-per-rank.md.
+Both ends of a connection prove the job's secret in a `handshake`. See docs/design/0065-constant-cost-per-rank.md.
 """
 
 from __future__ import annotations
 
-import hmac
-import logging
 import os
 import socket
 import struct
@@ -24,22 +22,18 @@ from functools import partial
 from queue import SimpleQueue
 from typing import Any, ClassVar, TypeVar
 
-from disttrain_runtime.distributed.authentication import MESSAGE_BYTES, compute_response
-from disttrain_runtime.errors import PeerGoneError, UnknownPeerError
+from disttrain_runtime.distributed.handshake import RETRY_SECONDS, HandshakeServer, authenticate_to_server
+from disttrain_runtime.errors import PeerGoneError
 
-logger = logging.getLogger(__name__)
 T = TypeVar("T")
 Merge = Callable[[Sequence[bytes]], bytes]
 """Combines the messages of several subtrees. It runs on any thread, and their order is not that of the ranks."""
 
 FAN_OUT = 4
 CONNECT_SECONDS = 10.0
-_HANDSHAKE_SECONDS = 60.0
-_RETRY_SECONDS = 0.1
+_HANDSHAKE_ATTEMPTS = 100
 _TREE = 0
 """The channel of the tree's connections."""
-_HELLO = struct.Struct(f"=qq{MESSAGE_BYTES}s")
-"""The rank that connects, the channel and a challenge."""
 _HEADER = struct.Struct("=IQ")
 """The channel and the length of a message."""
 
@@ -62,7 +56,7 @@ class Links:
         self._pid = os.getpid()
         self.parent = (rank - 1) // FAN_OUT if rank else None
         self._children = range(world_size)[rank * FAN_OUT + 1 : (rank + 1) * FAN_OUT + 1]
-        self._listener = socket.create_server((host, 0), family=family)
+        self._listener = socket.create_server((host, 0), family=family, backlog=socket.SOMAXCONN)
         self.address: tuple[str, int] = self._listener.getsockname()[:2]
         self.addresses: dict[int, tuple[str, int]] = {}
         self.is_broken = self._is_closed = False
@@ -79,7 +73,8 @@ class Links:
         self._tree_lock = threading.Lock()
         self._merges: defaultdict[int, deque[tuple[Merge, bool]]] = defaultdict(deque)
         self._inputs: defaultdict[tuple[int, int], deque[bytes]] = defaultdict(deque)
-        _start_thread(self._accept_all)
+        server = HandshakeServer(self._listener, secret, rank, self._admit)
+        _start_thread(partial(server.serve, lambda: self._is_closed))
         Links.latest = self
 
     def create_channel(self) -> int:
@@ -102,19 +97,10 @@ class Links:
     def connect(self, peer: int, channel: int) -> socket.socket:
         """Return the connection to a rank that calls `accept`. Raises PeerGoneError."""
         if (peer, channel) not in self._outgoing:
-            challenge = os.urandom(MESSAGE_BYTES)
             try:
-                connection = self._adopt(socket.create_connection(self.addresses[peer], CONNECT_SECONDS))
+                self._outgoing[peer, channel] = self._open_connection(peer, channel)
             except OSError as error:
                 raise PeerGoneError(f"rank {peer} cannot be reached ({error})") from None
-            send_all(connection, _HELLO.pack(self._rank, channel, challenge))
-            if not self._is_proof(_receive(connection, MESSAGE_BYTES), challenge, peer):
-                raise UnknownPeerError(
-                    f"the process that joined as rank {peer} does not have the job's secret, so it was sent no state. "
-                    "If this happens again, check who can reach the job's pods"
-                )
-            send_all(connection, compute_response(self._secret, _receive(connection, MESSAGE_BYTES), self._rank, peer))
-            self._outgoing[peer, channel] = connection
         return self._outgoing[peer, channel]
 
     def accept(self, peer: int, channel: int) -> socket.socket:
@@ -151,30 +137,23 @@ class Links:
                 _shut_down(connection)
         return connection
 
-    def _accept_all(self) -> None:
-        while not self._is_closed:
-            try:
-                connection, _ = self._listener.accept()
-            except OSError:  # The peer has gone again, or no descriptor is free at the moment.
-                time.sleep(_RETRY_SECONDS)
-            else:
-                _start_thread(partial(self._admit, connection))
+    def _open_connection(self, peer: int, channel: int) -> socket.socket:
+        """Connect and authenticate. A busy listener may end a handshake, whereas a dead one refuses the connection."""
+        for _ in range(_HANDSHAKE_ATTEMPTS):
+            connection = self._adopt(socket.create_connection(self.addresses[peer], CONNECT_SECONDS))
+            with suppress(OSError):
+                authenticate_to_server(connection, self._secret, self._rank, peer, channel)
+                return connection
+            with self._lock:
+                self._sockets.remove(connection)
+            connection.close()
+            if self.is_broken:
+                break
+            time.sleep(RETRY_SECONDS)
+        raise ConnectionError("the connection was closed during the handshake")
 
-    def _admit(self, connection: socket.socket) -> None:
-        challenge = os.urandom(MESSAGE_BYTES)
-        with suppress(PeerGoneError, OSError):
-            connection.settimeout(_HANDSHAKE_SECONDS)
-            peer, channel, theirs = _HELLO.unpack(_receive(connection, _HELLO.size))
-            if peer != self._rank:  # Otherwise this rank could be made to answer its own challenge.
-                send_all(connection, compute_response(self._secret, theirs, self._rank, peer) + challenge)
-                if self._is_proof(_receive(connection, MESSAGE_BYTES), challenge, peer):
-                    self._get_queue((peer, channel)).put(self._adopt(connection))
-                    return
-            logger.warning("a process without the job's secret has connected as rank %d", peer)
-        connection.close()
-
-    def _is_proof(self, response: bytes, challenge: bytes, peer: int) -> bool:
-        return hmac.compare_digest(response, compute_response(self._secret, challenge, peer, self._rank))
+    def _admit(self, connection: socket.socket, peer: int, channel: int) -> None:
+        self._get_queue((peer, channel)).put(self._adopt(connection))
 
     def _get_queue(self, key: object) -> SimpleQueue[Any]:
         with self._lock:

@@ -382,6 +382,24 @@ async def test_connections_per_address_are_limited(rig: Rig, monkeypatch: pytest
         await rig.until(lambda: rig.view("b").connected)
 
 
+@pytest.fixture
+def two_pending(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(server_module, "FIRST_REQUEST_SECONDS", 3600)
+    monkeypatch.setattr(server_module, "MAX_PENDING", 2)
+
+
+@pytest.mark.usefixtures("two_pending")
+async def test_idle_strangers_displace_no_agent(rig: Rig) -> None:
+    async with agent(rig):
+        strangers = [await asyncio.open_connection("127.0.0.1", rig.port) for _ in range(5)]
+        for reader, _ in strangers[:3]:
+            assert await asyncio.wait_for(reader.read(), WAIT_SECONDS) == b""
+        async with agent(rig, "b"):
+            await rig.until(lambda: rig.view("a").connected and rig.view("b").connected)
+    for _, writer in strangers:
+        writer.close()
+
+
 async def test_report_larger_than_a_tls_record_is_stored(rig: Rig) -> None:
     async with agent(rig, ping_interval=None) as stream:
         await stream.send(encode(replace(FAILED, failure=replace(FAILURE, traceback="x" * 50_000))))

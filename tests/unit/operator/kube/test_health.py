@@ -77,3 +77,19 @@ def probe(port: int, seconds: float) -> str:
             return str(response.read().decode())
     except TimeoutError:
         return "timed out"
+
+
+@pytest.mark.parametrize(("limit", "value"), [("MAX_CONNECTIONS", 1), ("CONNECTION_SECONDS", 0.0)])
+async def test_unfinished_request_is_closed(monkeypatch: pytest.MonkeyPatch, limit: str, value: float) -> None:
+    monkeypatch.setattr("disttrain_operator.kube.health.CONNECTION_SECONDS", 3600)
+    monkeypatch.setattr(f"disttrain_operator.kube.health.{limit}", value)
+    server = HealthServer(Metrics(), live={}, ready={})
+    port = await server.start("127.0.0.1", 0)
+    streams = [await asyncio.open_connection("127.0.0.1", port) for _ in range(2)]
+    try:
+        assert await asyncio.wait_for(streams[0][0].read(), 30) == b""
+        assert len(server._timeouts) <= 1
+    finally:
+        for _, writer in streams:
+            writer.close()
+        await server.stop()

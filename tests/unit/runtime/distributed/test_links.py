@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import socket
-import threading
-from contextlib import suppress
 
 import pytest
 
@@ -14,10 +12,10 @@ import torch
 
 from disttrain_runtime.distributed import links as module
 from disttrain_runtime.distributed.linked_group import LinkedGroup
-from disttrain_runtime.errors import PeerGoneError, UnknownPeerError
+from disttrain_runtime.errors import PeerGoneError
 from disttrain_runtime.recovery.comparison import Comparison, start_comparison
 from disttrain_runtime.recovery.memory.exchange import BuddyExchange
-from support.harness.linked_ranks import link_threads, open_links, run_ranks
+from support.harness.linked_ranks import link_threads, run_ranks
 
 pytestmark = pytest.mark.torch
 
@@ -108,40 +106,6 @@ def test_result_arrives_although_peers_exit(attempt: int) -> None:
 
     with link_threads(22) as groups:
         assert run_ranks(groups, run) == [[21]] * 22
-
-
-def test_listener_with_wrong_secret_is_sent_nothing() -> None:
-    with open_links(0, 2) as rank, socket.create_server(("127.0.0.1", 0)) as server:
-        rank.addresses[1] = server.getsockname()
-        received = bytearray()
-
-        def answer() -> None:
-            with server.accept()[0] as connection:
-                connection.sendall(bytes(2 * module.MESSAGE_BYTES))
-                while data := connection.recv(1024):
-                    received.extend(data)
-
-        thread = threading.Thread(target=answer)
-        thread.start()
-        with pytest.raises(UnknownPeerError, match="rank 1 does not have the job's secret"):
-            rank.post(b"weights", 1, 1)
-        rank.close()
-        thread.join()
-    assert len(received) == module._HELLO.size
-
-
-def test_caller_with_wrong_secret_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    with open_links(0, 2) as rank, open_links(1, 2, "guess") as attacker, open_links(1, 2) as peer:
-        attacker.addresses[0] = peer.addresses[0] = rank.address
-        monkeypatch.setattr(attacker, "_is_proof", lambda *_: True)
-        wait = rank.listen(1, 1)
-        connection = attacker.connect(0, 1)
-        with suppress(PeerGoneError):
-            attacker.post(b"forged", 0, 1)
-        with pytest.raises(PeerGoneError):
-            module.receive_into(connection, memoryview(bytearray(1)))
-        peer.post(b"genuine", 0, 1)
-        assert wait() == b"genuine"
 
 
 def measure_step(size: int, monkeypatch: pytest.MonkeyPatch) -> tuple[int, int]:
