@@ -23,7 +23,6 @@ from disttrain_contract.preflight import MAX_ROUNDS, PreflightReport, PreflightR
 from disttrain_contract.stall import Stall
 
 VERSION = 2
-FIRST_VERSION_WITH_SECRET = 2
 MAX_MESSAGE_BYTES = 64 * 1024
 """A typical report has about 1 KB. The operator closes the stream on a message that exceeds this limit."""
 MAX_TRACEBACK = 6000
@@ -481,6 +480,8 @@ class Report:
     port_block: int | None = None
     """The first of the ports that a pod with host networking has reserved on its node."""
     preflight: PreflightReport | None = None
+    runtime_digest: str = ""
+    """Identifies the pod's build of the runtime. It is empty during the preparation and in a termination message."""
     version: int = VERSION
 
 
@@ -505,8 +506,6 @@ class Membership:
     """Whether the ranks hand their checkpoint to the framework's own resume, and restore nothing else."""
     was_oom_killed: bool = False
     """Whether the job's recorded failures include an OOM kill. Its ranks then keep no copies of model shards."""
-    uses_secret: bool = True
-    """False while the group has a pod from before an upgrade, whose ranks would not take part in the proof."""
     secret: str = field(default="", repr=False)
     """The job's secret, which a rank must prove before it is sent any state. The planner leaves it empty."""
 
@@ -696,6 +695,7 @@ def truncate_report(report: Report) -> Report:
         checkpoint_problem=problem,
         remote_copy=copy,
         file_warning=warning,
+        runtime_digest=report.runtime_digest[:MAX_DIGEST],
         uploaded_digest=report.uploaded_digest[:100],
         activity=report.activity and replace(report.activity, stalls=report.activity.stalls[-MAX_STALLS:]),
         restore=restore,
@@ -789,6 +789,7 @@ def _shrink_report(report: Report) -> Iterator[Report]:
         non_finite=report.non_finite if reduced.failure is None else None,
         file_warning=report.file_warning if reduced.failure is None else None,
         terminating=report.terminating,
+        runtime_digest=report.runtime_digest,
     )
     yield reduced
     if reduced.failure is not None:

@@ -20,7 +20,7 @@ def add_job_secret(assignment: Assignment, key: bytes) -> Assignment:
         assignment: The planner's assignment.
         key: A private key that all replicas of the operator share, so that a new leader hands out the same secrets.
     """
-    if assignment.membership is None or not assignment.membership.uses_secret:
+    if assignment.membership is None:
         return assignment
     return replace(assignment, membership=_add_to_membership(assignment.membership, assignment.job_uid, key))
 

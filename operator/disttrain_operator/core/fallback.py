@@ -121,14 +121,14 @@ def describe_obstacle(snapshot: JobSnapshot, status: Status, now: datetime) -> s
     is_restored = report is not None and report.restore is not None
     if (stall := script_health.find_stall(snapshot)) is not None and stall.is_deadlock:
         return stall.message
-    timeout = _compute_timeout(snapshot)
+    timeout = compute_timeout(snapshot)
     if is_restored and not all(pod.report is not None and pod.report.is_idle for pod in pods):
         # The next method would repeat that work, and lose steps. A task's agents find its hangs by themselves.
         if not status.joins_survivors or snapshot.job.spec.runs_task:
             return None
         timeout *= BUSY_FACTOR
     awaits_bucket = not is_restored and _has_outage(snapshot, status)  # The next method would wait for it too.
-    if awaits_bucket or (deadline := _find_deadline(snapshot, status, timeout, now)) is None or deadline > now:
+    if awaits_bucket or (deadline := find_deadline(snapshot, status, timeout, now)) is None or deadline > now:
         return None
     problem = "the ranks made no new step" if is_restored else "the state was not restored"
     return f"{problem} within {timeout.total_seconds():.0f} s (spec.recovery.timeoutSeconds)"
@@ -138,12 +138,12 @@ def next_timeout_check(snapshot: JobSnapshot, status: Status, now: datetime) -> 
     """Return when the pending method may time out."""
     if find_pending_method(snapshot, status) not in _SURVIVOR_METHODS:
         return None
-    deadline = _find_deadline(snapshot, status, _compute_timeout(snapshot), now)
+    deadline = find_deadline(snapshot, status, compute_timeout(snapshot), now)
     return deadline if deadline is None or deadline > now else now + timedelta(seconds=HEARTBEAT_SECONDS)
 
 
-def _find_deadline(snapshot: JobSnapshot, status: Status, timeout: timedelta, now: datetime) -> datetime | None:
-    """Leave out the wait for pods and the time in which state was moving, because any other method needs them too."""
+def find_deadline(snapshot: JobSnapshot, status: Status, timeout: timedelta, now: datetime) -> datetime | None:
+    """Return when a running group has used up `timeout`, without the time in which state was moving."""
     timeout += timedelta(seconds=min(max([0, *group.list_transfer_seconds(snapshot)]), _MAX_TRANSFER_SECONDS))
     running = find(status.conditions, ConditionType.RUNNING)
     if running is None or running.status != "True":
@@ -159,7 +159,8 @@ def _has_outage(snapshot: JobSnapshot, status: Status) -> bool:
     return snapshot.job.spec.is_remote_only and any(s is not None and s.reason in _OUTAGES for s in sources)
 
 
-def _compute_timeout(snapshot: JobSnapshot) -> timedelta:
+def compute_timeout(snapshot: JobSnapshot) -> timedelta:
+    """Return how long a new group may take to make a step."""
     job = snapshot.job
     default = BASE_TIMEOUT_SECONDS + STARTUP_FACTOR * (job.status.startup_seconds or 0.0)
     return job.spec.recovery_timeout or timedelta(seconds=default)

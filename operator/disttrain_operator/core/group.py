@@ -15,7 +15,7 @@ from math import gcd
 
 from disttrain_contract import topology
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import FIRST_VERSION_WITH_SECRET, AgentState, Assignment, Membership, RecoveryMode
+from disttrain_contract.messages import AgentState, Assignment, Membership, RecoveryMode
 from disttrain_operator.core import admission, node_health, program, relocation, timing
 from disttrain_operator.core.actions import Assign, CreatePod, DeletePod
 from disttrain_operator.core.conditions import ConditionType, find, is_true
@@ -312,7 +312,6 @@ def build_membership(snapshot: JobSnapshot, completed_launches: int = 0) -> Memb
         rejects_survivors_since=_find_rejected_incarnation(job.status),
         uses_plain_resume=job.status.last_recovery is not None and job.status.last_recovery.uses_plain_resume,
         was_oom_killed=drops_memory(job),
-        uses_secret=all(pod.report.version >= FIRST_VERSION_WITH_SECRET for pod in members.values() if pod.report),
     )
 
 

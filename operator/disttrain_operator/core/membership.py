@@ -7,12 +7,12 @@ because they have the training state in memory.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import replace
 
 from disttrain_contract.messages import Assignment
 from disttrain_contract.names import pod_name
-from disttrain_operator.core import failure, group, program, progress, relocation
+from disttrain_operator.core import failure, group, program, progress, relocation, versions
 from disttrain_operator.core.actions import Assign
 from disttrain_operator.core.conditions import ConditionType, is_true
 from disttrain_operator.core.members import all_member_pods, member_indices
@@ -85,15 +85,19 @@ def _find_stateless_workers(snapshot: JobSnapshot) -> set[int]:
     return {p.index for p in snapshot.pods if last is not None and last.restored_step is None and p.name == last.pod}
 
 
-def list_compatible_standbys(snapshot: JobSnapshot, members: Iterable[Pod]) -> list[int]:
-    """Return the worker indices of the ready standbys that run as many ranks as `members`.
+def list_compatible_standbys(snapshot: JobSnapshot, members: Collection[Pod]) -> list[int]:
+    """Return the worker indices of the ready standbys that can join `members`.
 
-    Standbys on healthy nodes come first, and then those that have warmed up. Otherwise the order is by index.
+    Standbys on healthy nodes come first, then those with the members' runtime, and then those that have warmed up.
+    Otherwise the order is by index.
     """
     counts = {pod.report.processes for pod in members if pod.report is not None}
     pods = [p for p in group.ready_standbys(snapshot) if not counts or (p.report and p.report.processes in counts)]
+    builds = versions.index_by_build(members)
+    pods = [pod for pod in pods if versions.describe_obstacle(snapshot, pod, builds) is None]
     pods.sort(key=lambda pod: pod.agent is not None and pod.agent.known_seconds < WARM_UP_SECONDS)
     pods.sort(key=lambda pod: pod.report is not None and pod.report.is_importing)
+    pods.sort(key=lambda pod: versions.get_build(pod) not in builds)
     pods.sort(key=lambda pod: pod.node in snapshot.unhealthy_nodes)
     return [pod.index for pod in pods]
 

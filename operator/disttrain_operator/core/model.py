@@ -490,7 +490,8 @@ class Pod:
     excluded_nodes: tuple[str, ...] = ()
     """The nodes that the pod may not use, because they were unhealthy when it was created."""
     created: datetime | None = None
-    """Recorded only for the pods of a PodGroup."""
+    runtime_image: str = ""
+    """The name of the image from which the pod has copied the runtime."""
     gang: str | None = None
     """The `GangScheduler` whose PodGroup the pod is in."""
     deleting: bool = False

@@ -33,6 +33,7 @@ from disttrain_operator.core import (
     failure,
     fallback,
     finish,
+    first_step,
     gang,
     goodput,
     graceful_stop,
@@ -52,6 +53,8 @@ from disttrain_operator.core import (
     standby,
     startup,
     timing,
+    upgrade,
+    versions,
     waiting,
 )
 from disttrain_operator.core.actions import Action, Assign, CreateClaim, CreateService, DeletePod, Plan
@@ -123,7 +126,7 @@ def _decide(snapshot: JobSnapshot, now: datetime) -> Plan:
         return finish.fail(snapshot, progress.apply_reports(snapshot, now), now, "DeadlineExceeded", message)
     if (pod := etcd_rollback.find_pod_ahead(snapshot)) is not None:
         return etcd_rollback.skip_incarnations(snapshot, pod, now)
-    return _recover(snapshot, now) or _reconcile_group(snapshot, now)
+    return _recover(snapshot, now) or upgrade.replace_older_pods(snapshot, now) or _reconcile_group(snapshot, now)
 
 
 def _resume(snapshot: JobSnapshot, now: datetime) -> Plan | None:
@@ -207,7 +210,8 @@ def _reconcile_group(snapshot: JobSnapshot, now: datetime, *, observe_only: bool
     actions: list[Action] = []
     if not observe_only:
         # Agents start their ranks when an assignment contains a membership. Until then they wait.
-        must_wait = backing_off or saving or preflight.is_due(snapshot) or group.describe_process_mismatch(snapshot)
+        mismatch = group.describe_process_mismatch(snapshot) or versions.describe_mismatch(snapshot)
+        must_wait = backing_off or saving or preflight.is_due(snapshot) or mismatch
         actions += _create_service_and_claim(snapshot)
         actions += expansion.expand_claim(snapshot)
         actions += group.reconcile_pods(snapshot, now)
@@ -228,6 +232,7 @@ def _reconcile_group(snapshot: JobSnapshot, now: datetime, *, observe_only: bool
         standby.next_requeue(snapshot, status, now),
         failure.next_silence_timeout(snapshot, now),
         fallback.next_timeout_check(snapshot, status, now),
+        first_step.next_warning(snapshot, status, now),
         next_connect_warning(snapshot, now),
         next_claim_warning(snapshot, status, now),
         next_scheduler_warning(snapshot, status, now),

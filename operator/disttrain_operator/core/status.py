@@ -15,6 +15,7 @@ from disttrain_contract.env import InstrumentationLevel
 from disttrain_contract.messages import AgentState, Restore
 from disttrain_operator.core import (
     admission,
+    first_step,
     group,
     program,
     progress,
@@ -23,6 +24,7 @@ from disttrain_operator.core import (
     script_health,
     standby,
     timing,
+    versions,
 )
 from disttrain_operator.core.actions import Event
 from disttrain_operator.core.conditions import Condition, ConditionType, find, is_true, remove_condition, set_condition
@@ -231,7 +233,7 @@ def _update_workers_ready(snapshot: JobSnapshot, status: Status, now: datetime) 
     kind = ConditionType.WORKERS_READY
     members = frozenset(member_indices(snapshot.job))
     connected = status.workers.ready + status.workers.succeeded
-    mismatch = group.describe_process_mismatch(snapshot)
+    mismatch = group.describe_process_mismatch(snapshot) or versions.describe_mismatch(snapshot)
     if connected >= len(members) and mismatch is None:
         slow_restart = _describe_fork_server_errors(snapshot)
         if group.count_vacancies(snapshot.job):
@@ -319,7 +321,10 @@ def _describe_fork_server_errors(snapshot: JobSnapshot) -> str | None:
 def _describe_shrunk_group(snapshot: JobSnapshot, status: Status, now: datetime) -> str:
     blocker = _check_standbys(snapshot, status, now)
     size = f"{len(member_indices(snapshot.job))} of {snapshot.job.spec.workers} workers"
-    detail = f"; {blocker[1]}" if blocker is not None else ""
+    builds = versions.index_by_build(group.member_pods(snapshot).values())
+    obstacles = (versions.describe_obstacle(snapshot, pod, builds) for pod in group.ready_standbys(snapshot))
+    cause = blocker[1] if blocker is not None else next(filter(None, obstacles), None)
+    detail = f"; {cause}" if cause else ""
     return f"the group continues with {size} until more are ready (spec.elastic){detail}"
 
 
@@ -693,12 +698,14 @@ def _update_restore_source(snapshot: JobSnapshot, status: Status, now: datetime)
 
 
 def _update_stuck(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
-    """Report a script that makes no steps, with the stack of the rank that is most likely the cause."""
+    """Report a group that makes no steps, with the stack of the most likely cause if an agent has found a stall."""
     kind = ConditionType.STUCK
     if (hang := script_health.find_stall(snapshot)) is not None:
         stack = f"\n{keep_last_lines(hang.stall.traceback, MAX_STACK_LENGTH).rstrip()}" if hang.stall.traceback else ""
         message = f"rank {hang.stall.rank} on {hang.pod.name}: {hang.message}{stack}"
         return set_job_condition(snapshot, status, kind, True, "Hang" if hang.is_hung else "NoSteps", message, now)
+    if (delay := first_step.describe_delay(snapshot, status, now)) is not None:
+        return set_job_condition(snapshot, status, kind, True, "NoFirstStep", delay, now)
     # An agent that has not reconnected yet, for example after an operator restart, may still have the stall.
     is_known = all(pod.exit is not None or group.is_ready(pod) for pod in group.member_pods(snapshot).values())
     if not is_true(status.conditions, kind) or not is_known:

@@ -8,7 +8,7 @@ the same for all ranks of an incarnation, and is stored in `Status.joins_survivo
 
 from __future__ import annotations
 
-from disttrain_operator.core import group, progress
+from disttrain_operator.core import group, progress, versions
 from disttrain_operator.core.members import member_indices
 from disttrain_operator.core.model import JobSnapshot, Pod, Status
 
@@ -32,6 +32,9 @@ def can_join_survivors(
     needs_checkpoint = job.spec.resize_needs_checkpoint or (attached is not None and not attached.can_resize)
     if needs_checkpoint and len(members) != len(member_indices(job)):
         return False
+    joining = (pod for pod in snapshot.pods if pod.index in members and pod.uid not in pods_to_replace)
+    if len(versions.index_by_build(joining)) > 1:
+        return False  # The older pods will be replaced, so their ranks must save.
     pods = (p for p in group.member_pods(snapshot).values() if p.index in members and p.uid not in pods_to_replace)
     return any(map(_has_surviving_rank, pods))
 

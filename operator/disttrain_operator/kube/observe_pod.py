@@ -59,7 +59,8 @@ def parse_pod(obj: Raw) -> Pod:
         ip=raw.text(status, "podIP"),
         node=raw.text(raw.obj(obj, "spec"), "nodeName"),
         excluded_nodes=tuple((raw.text(raw.obj(meta, "annotations"), labels.EXCLUDED_NODES) or "").split()),
-        created=parse_time(meta.get("creationTimestamp")) if gang is not None else None,
+        created=parse_time(meta.get("creationTimestamp")),
+        runtime_image=_read_runtime_image(obj),
         gang=gang,
         deleting="deletionTimestamp" in meta,
         has_finalizers=bool(meta.get("finalizers")),
@@ -82,6 +83,11 @@ def parse_pod(obj: Raw) -> Pod:
         is_restoring_volumes=is_orphan and _is_restoring_volumes(obj),
         foreign=not has_worker_name,
     )
+
+
+def _read_runtime_image(obj: Raw) -> str:
+    containers = raw.objects(raw.obj(obj, "spec"), "initContainers")
+    return next((raw.text(c, "image") or "" for c in containers if c.get("name") == names.INIT_CONTAINER), "")
 
 
 def _find_pending_claim_template(obj: Raw) -> str | None:

@@ -74,6 +74,7 @@ from disttrain_runtime.agent.supervisor import Supervisor
 from disttrain_runtime.agent.termination import write_termination_message
 from disttrain_runtime.agent.watchdog.detection import HangPolicy
 from disttrain_runtime.agent.watchdog.monitor import Watchdog, WatchdogCallbacks
+from disttrain_runtime.bundle.digest import compute_runtime_digest
 from disttrain_runtime.checkpoint.previous_run import is_run_refused
 from disttrain_runtime.rank.heartbeat import ExitState
 from disttrain_runtime.run_record import RunRecord, build_record
@@ -331,7 +332,10 @@ class App:
             self._loop.call_soon(self._handle, sm.ConnectionChanged(connected))
 
         endpoint = OperatorEndpoint(self._worker.operator_url, self._worker.operator_ca, self._paths.token_file)
-        return OperatorClient(endpoint, lambda: self.report, on_assignment, on_connection_change)
+        digest = compute_runtime_digest()
+        return OperatorClient(
+            endpoint, lambda: replace(self.report, runtime_digest=digest), on_assignment, on_connection_change
+        )
 
     def _create_watchdog(self, *, has_gpus: bool) -> Watchdog:
         run = self._worker.run

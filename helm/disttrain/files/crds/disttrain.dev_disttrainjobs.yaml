@@ -1641,8 +1641,9 @@ spec:
                     minimum: 1
                     type: integer
                     description: Seconds in which the ranks must make a new step from a survivor's state. After that, the
-                      next method of recovery is tried. Ranks that have the state and still compute get more time. The default
-                      is 120 s plus twice the time that the program took to reach its first step. Can be changed at any time.
+                      next method of recovery is tried. Any other start without a step sets the Stuck condition. Ranks that
+                      have the state and still compute get more time. The default is 120 s plus twice the time that the program
+                      took to reach its first step. Can be changed at any time.
                   resumeLoops:
                     type: boolean
                     description: If true, the runtime finds the training loops of an unchanged script, saves their state,

@@ -92,7 +92,7 @@ def _script_advice(job: Job) -> Iterator[str]:
             "the script has lost steps; to continue its loops where they stopped, without changing it, use "
             "--resume-loops or spec.recovery.resumeLoops"
         )
-    if job.is_condition_true("Stuck"):
+    if (stuck := job.condition("Stuck")) is not None and stuck.status == "True" and stuck.reason != "NoFirstStep":
         yield (
             "the Stuck condition shows the stack of the stuck rank; to restart a job that hangs, add "
             "{onReason: Hang, action: RestartGroup} to spec.recovery.rules"

@@ -197,6 +197,8 @@ def test_failures_of_two_jobs_add_up() -> None:
 
 def test_scores_do_not_disturb_running_job() -> None:
     job = make_job(status=running(node_failures=(LOST,)))
-    first = run_plan(job, *(active(n, node="bad") for n in range(3)), other_node_failures=((LOST, LOST),))
-    again = run_plan(replace(job, status=first.status), *(active(n, node="bad") for n in range(3)), now=later(7200))
+    first = run_plan(job, *(active(n, step=1, node="bad") for n in range(3)), other_node_failures=((LOST, LOST),))
+    again = run_plan(
+        replace(job, status=first.status), *(active(n, step=1, node="bad") for n in range(3)), now=later(7200)
+    )
     assert (again.actions, again.requeue_at) == ((), None) and again.status == first.status

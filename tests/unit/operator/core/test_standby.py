@@ -214,7 +214,7 @@ def test_failed_standby_is_recreated_without_restart_or_charge() -> None:
 
 
 def test_failing_standby_backs_off_exponentially() -> None:
-    job, group = make_standby_job(running()), (active(0), active(1), active(2))
+    job, group = make_standby_job(running()), (active(0, step=1), active(1), active(2))
     waits, status, now = [], job.status, NOW
     for n in range(8):
         status = run_plan(replace(job, status=status), *group, with_uid(dead(3), f"u{n}"), now=now).status

@@ -1,0 +1,112 @@
+"""Tests that the pods of a group have one build of the runtime."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from disttrain_contract.messages import AgentState, Instrumentation, RecoveryMode
+from disttrain_operator.core.actions import Plan
+from disttrain_operator.core.conditions import ConditionType
+from disttrain_operator.core.model import ClaimSpec, Pod
+from support.snapshots import CommandJob, condition, failed, get_assignments, later, make_pod, make_report
+
+CLAIM = ClaimSpec(name="claim")
+TRAINING: dict[str, Any] = {
+    "state": AgentState.RUNNING,
+    "step": 25,
+    "instrumentation": Instrumentation(integration="Trainer", recovery=RecoveryMode.MEMORY),
+    "surviving_ranks": 1,
+    "ranks_with_state": 1,
+}
+Build = tuple[str, str]
+"""A digest and an image."""
+OLD, NEW, REBUILT = ("a", "operator:1"), ("b", "operator:2"), ("b", "operator:1")
+
+
+def pod(index: int, build: Build, created: int = 0, **report: Any) -> Pod:
+    reported = make_report(runtime_digest=build[0], **{"state": AgentState.IDLE, **report})
+    return make_pod(index, reported, uid=f"{index}@{created}", runtime_image=build[1], created=later(created))
+
+
+def starts_ranks(decision: Plan) -> bool:
+    return any(assignment.membership for assignment in get_assignments(decision).values())
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [(OLD, NEW), (OLD, REBUILT), (("", "operator:1"), REBUILT), (("", "operator:0.2.0"), ("", "operator:0.3.0"))],
+)
+def test_older_pod_saves_and_is_replaced(old: Build, new: Build) -> None:
+    job = CommandJob(claim=CLAIM)
+    survivor, replacement = pod(0, old, **TRAINING), pod(1, new, 21)
+    job.plan(20, survivor)
+    assert job.status.joins_survivors
+    for seconds in (22, 23, 24):
+        assert not starts_ranks(job.plan(seconds, survivor, replacement))
+        assert (job.status.incarnation, job.status.joins_survivors, job.status.replacing) == (3, False, ())
+    assert not job.plan(25, pod(0, old, incarnation=3), replacement).actions
+    assert job.status.replacing == (survivor.uid,)
+    assert starts_ranks(job.plan(30, pod(0, new, 26), replacement))
+    assert job.status.recoveries == 1
+
+
+def test_replacements_end_if_nodes_have_different_images() -> None:
+    job = CommandJob(claim=CLAIM)
+    job.plan(20, pod(0, OLD))
+    job.plan(30, pod(0, OLD), pod(1, REBUILT, 26))
+    assert job.status.replacing == ("0@0",)
+    decision = job.plan(40, pod(0, OLD, 31), pod(1, REBUILT, 26))
+    assert (job.status.state, job.status.replacing, starts_ranks(decision)) == ("UnequalWorkers", (), False)
+    assert "mnist-0 has a, mnist-1 has b" in condition(decision, ConditionType.WORKERS_READY).message
+
+
+def test_same_build_under_another_name_joins() -> None:
+    job = CommandJob()
+    job.plan(20, pod(0, REBUILT, **TRAINING))
+    assert starts_ranks(job.plan(30, pod(0, REBUILT, **TRAINING), pod(1, NEW, 21)))
+
+
+def test_old_group_restarts_beside_new_standby() -> None:
+    job = CommandJob(claim=CLAIM, standby=1)
+    pods = pod(0, OLD, **TRAINING), pod(1, OLD, state=AgentState.FAILED, failure=failed(rank=1)), pod(2, NEW, 10)
+    job.plan(20, *pods)
+    assert starts_ranks(job.plan(30, *pods)) and job.status.joins_survivors
+
+
+def test_standby_of_the_same_build_is_preferred() -> None:
+    job = CommandJob(claim=CLAIM, standby=2)
+    job.plan(20, pod(0, OLD, **TRAINING), pod(2, NEW, 10), pod(3, OLD))
+    assert (job.status.members, job.status.joins_survivors) == ((0, 3), True)
+
+
+def test_old_standby_is_replaced_with_the_members() -> None:
+    job = CommandJob(claim=CLAIM, standby=1)
+    job.plan(20, pod(0, OLD))
+    job.plan(30, pod(0, OLD), pod(1, NEW, 26), pod(2, OLD))
+    assert (job.status.replacing, job.status.standby_failures) == (("0@0", "2@0"), None)
+
+
+def grow(build: Build, **spec: Any) -> tuple[CommandJob, Plan]:
+    job = CommandJob(min_workers=1, **spec)
+    job.job = replace(job.job, status=replace(job.status, members=(0,)))
+    job.plan(10, pod(0, OLD, **TRAINING))
+    return job, job.plan(100, pod(0, OLD, **TRAINING), pod(1, build, 50))
+
+
+def test_group_saves_before_it_grows_by_another_build() -> None:
+    job, _ = grow(NEW, claim=CLAIM)
+    stop = get_assignments(job.plan(101, pod(0, OLD, **TRAINING), pod(1, NEW, 50)))["0@0"]
+    assert (stop.planned, stop.joins_survivors, stop.membership) == (True, False, None)
+    for seconds in (102, 103):
+        job.plan(seconds, pod(0, OLD, incarnation=2), pod(1, NEW, 50))
+    assert (job.status.members, job.status.replacing, job.status.recoveries) == ((0, 1), ("0@0",), 0)
+
+
+@pytest.mark.parametrize(("build", "claim", "why"), [(NEW, None, "start over"), (REBUILT, CLAIM, "the same name")])
+def test_group_says_why_it_does_not_grow(build: Build, claim: ClaimSpec | None, why: str) -> None:
+    job, decision = grow(build, claim=claim)
+    assert job.status.incarnation == 1
+    assert why in condition(decision, ConditionType.WORKERS_READY).message
