@@ -19,6 +19,7 @@ from websockets.asyncio.server import ServerConnection, serve
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import AgentState, Assignment, Report, encode
 from disttrain_runtime.agent import operator_client
+from disttrain_runtime.bundle.digest import compute_runtime_digest
 from support.harness.limits import limit_file_descriptors, temporary_cgroup
 from tests.support.harness.agent_process import AgentProcess, is_alive, make_assignment, python, until
 from tests.support.harness.agent_server import TO_AGENT, TO_HUB, Proxy, Rig, make_certificates, pod
@@ -66,7 +67,9 @@ def test_websockets_is_imported_lazily() -> None:
 async def test_full_lifecycle(rig: Rig, connected_agent: MakeAgent) -> None:
     agent = connected_agent(python("print('trained')")).start()
     report = await wait_for_state(rig, AgentState.IDLE, 0)
-    assert report == Report(incarnation=0, state=AgentState.IDLE, processes=2, launch=report.launch)
+    assert report == Report(
+        incarnation=0, state=AgentState.IDLE, processes=2, launch=report.launch, runtime_digest=compute_runtime_digest()
+    )
     rig.hub.assign(UID, Assignment(job_uid="job-uid", incarnation=1))
     await wait_for_state(rig, AgentState.IDLE, 1)
     rig.hub.assign(UID, make_assignment(1))

@@ -389,14 +389,14 @@ def two_pending(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("two_pending")
-async def test_idle_strangers_displace_no_agent(rig: Rig) -> None:
+async def test_idle_attackers_displace_no_agent(rig: Rig) -> None:
     async with agent(rig):
-        strangers = [await asyncio.open_connection("127.0.0.1", rig.port) for _ in range(5)]
-        for reader, _ in strangers[:3]:
+        attackers = [await asyncio.open_connection("127.0.0.1", rig.port) for _ in range(5)]
+        for reader, _ in attackers[:3]:
             assert await asyncio.wait_for(reader.read(), WAIT_SECONDS) == b""
         async with agent(rig, "b"):
             await rig.until(lambda: rig.view("a").connected and rig.view("b").connected)
-    for _, writer in strangers:
+    for _, writer in attackers:
         writer.close()
 
 

@@ -106,7 +106,7 @@ def test_group_saves_before_it_grows_by_another_build() -> None:
 
 
 @pytest.mark.parametrize(("build", "claim", "why"), [(NEW, None, "start over"), (REBUILT, CLAIM, "the same name")])
-def test_group_says_why_it_does_not_grow(build: Build, claim: ClaimSpec | None, why: str) -> None:
+def test_blocked_growth_is_reported(build: Build, claim: ClaimSpec | None, why: str) -> None:
     job, decision = grow(build, claim=claim)
     assert job.status.incarnation == 1
     assert why in condition(decision, ConditionType.WORKERS_READY).message

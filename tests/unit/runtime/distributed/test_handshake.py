@@ -1,4 +1,4 @@
-"""Tests that a rank's listener admits only ranks, and that strangers can neither exhaust nor block it."""
+"""Tests that a rank's listener admits only ranks, and that attackers can neither exhaust nor block it."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def assert_first_message_is_genuine(ranks: Ranks) -> None:
     assert ranks[0].listen(1, CHANNEL)() == b"genuine"
 
 
-def test_answer_of_another_listener_admits_no_stranger(ranks: Ranks, caplog: pytest.LogCaptureFixture) -> None:
+def test_answer_of_another_listener_admits_no_attacker(ranks: Ranks, caplog: pytest.LogCaptureFixture) -> None:
     with socket.create_connection(ranks[0].address) as first, socket.create_connection(ranks[1].address) as second:
         nonces = read(first), read(second)
         second.sendall(_HELLO.pack(0, CHANNEL, nonces[0], ZEROS))
@@ -82,34 +82,34 @@ def test_false_listener_can_neither_relay_nor_reflect(ranks: Ranks) -> None:
 
 
 def test_wrong_secret_is_refused_and_logged_once(ranks: Ranks, caplog: pytest.LogCaptureFixture) -> None:
-    with open_links(1, 2, "guess") as stranger:
-        stranger.addresses[0] = ranks[0].address
+    with open_links(1, 2, "guess") as attacker:
+        attacker.addresses[0] = ranks[0].address
         for _ in range(3):
             with pytest.raises(PeerGoneError):
-                stranger.post(b"forged", 0, CHANNEL)
+                attacker.post(b"forged", 0, CHANNEL)
     assert caplog.text.count("refused a connection") == 1
     assert_first_message_is_genuine(ranks)
 
 
-def test_idle_strangers_displace_only_each_other(ranks: Ranks) -> None:
+def test_idle_attackers_displace_only_each_other(ranks: Ranks) -> None:
     threads = set(threading.enumerate())
     with ExitStack() as stack:
         slow = stack.enter_context(socket.create_connection(ranks[0].address, source_address=("127.0.0.2", 0)))
-        strangers = [stack.enter_context(socket.create_connection(ranks[0].address)) for _ in range(3 * MAX_PENDING)]
-        assert all(map(read, strangers))
-        assert not any(map(read, strangers[:-MAX_PENDING]))
+        attackers = [stack.enter_context(socket.create_connection(ranks[0].address)) for _ in range(3 * MAX_PENDING)]
+        assert all(map(read, attackers))
+        assert not any(map(read, attackers[:-MAX_PENDING]))
         assert set(threading.enumerate()) <= threads
         handshake.authenticate_to_server(slow, "secret", 1, 0, CHANNEL + 1)
         assert_first_message_is_genuine(ranks)
 
 
 def test_incomplete_handshake_expires(ranks: Ranks, monkeypatch: pytest.MonkeyPatch) -> None:
-    with socket.create_connection(ranks[0].address) as stranger:
-        read(stranger)
-        stranger.sendall(b"x")
+    with socket.create_connection(ranks[0].address) as attacker:
+        read(attacker)
+        attacker.sendall(b"x")
         monkeypatch.setattr(handshake, "HANDSHAKE_SECONDS", 0.1)
         with suppress(ConnectionResetError):
-            assert read(stranger) == b""
+            assert read(attacker) == b""
 
 
 def test_displaced_ranks_connect_again(monkeypatch: pytest.MonkeyPatch) -> None:
