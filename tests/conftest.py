@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import importlib
 import multiprocessing
 import os
 import signal
@@ -37,6 +38,10 @@ def kubeconfig() -> Path:
 # A background job inherits an ignored SIGINT, and nohup an ignored SIGHUP. Tests that send these signals would hang.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 signal.signal(signal.SIGHUP, signal.SIG_DFL)
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.pluginmanager.register(importlib.import_module("support.suppressed_errors"))
 
 
 @pytest.hookimpl(wrapper=True)

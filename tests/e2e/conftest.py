@@ -11,6 +11,7 @@ import pytest
 from dev.access import environment
 from support.harness.cluster import RUN_ID, RUN_LABEL, Cluster, fresh_namespaces
 from support.harness.project import Project
+from support.suppressed_errors import record_from_output
 
 
 @pytest.fixture(scope="session")
@@ -31,13 +32,17 @@ def delete_stale_namespaces(kubeconfig: Path, kubectl_path: str) -> None:
 @pytest.fixture
 def cluster(kubeconfig: Path, kubectl_path: str) -> Iterator[Cluster]:
     """A fresh namespace."""
-    yield from fresh_namespaces(kubeconfig, kubectl_path, "t")
+    for namespace in fresh_namespaces(kubeconfig, kubectl_path, "t"):
+        yield namespace
+        record_from_output(namespace.read_job_output())
 
 
 @pytest.fixture
 def other_cluster(kubeconfig: Path, kubectl_path: str) -> Iterator[Cluster]:
     """Another fresh namespace."""
-    yield from fresh_namespaces(kubeconfig, kubectl_path, "u")
+    for namespace in fresh_namespaces(kubeconfig, kubectl_path, "u"):
+        yield namespace
+        record_from_output(namespace.read_job_output())
 
 
 @pytest.fixture

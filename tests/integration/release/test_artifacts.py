@@ -16,6 +16,7 @@ from dev.cluster.paths import REPOSITORY
 from dev.lint_workflows import lint_workflows
 from dev.release import build_wheel, check_versions, package_chart, read_versions
 from support.helm import get_one, require_helm
+from support.suppressed_errors import get_environment
 
 VERSION = check_versions(read_versions(REPOSITORY))
 IMPORT_ALL = """
@@ -55,7 +56,7 @@ def test_installed_cli_works_without_checkout(wheel: Path, tmp_path: Path) -> No
     uv, venv = Path(sys.executable).with_name("uv"), tmp_path / "venv"
     subprocess.run([uv, "venv", "--quiet", "--python", sys.executable, venv], cwd=tmp_path, check=True)
     subprocess.run([uv, "pip", "install", "--quiet", "--python", venv, f"{wheel}[cli]"], cwd=tmp_path, check=True)
-    env = {"PATH": f"{venv / 'bin'}{os.pathsep}{os.defpath}", "HOME": str(tmp_path)}
+    env = {"PATH": f"{venv / 'bin'}{os.pathsep}{os.defpath}", "HOME": str(tmp_path)} | get_environment()
 
     def run(*command: str) -> str:
         process = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=120)

@@ -14,6 +14,7 @@ from disttrain_contract.env import RunConfig, WorkerEnv
 from disttrain_contract.strategy import Privacy, StrategyConfig
 from disttrain_runtime.agent.bootstrap import check_task, link_home
 from disttrain_runtime.bundle.bytecode import compile_imports
+from support.suppressed_errors import get_environment
 
 SOURCE = Path(__file__).parents[3] / "trainer_image"
 SITE_PACKAGES = f"lib/python3.{sys.version_info.minor}/site-packages"
@@ -46,7 +47,7 @@ def start(bundle: Path, folder: Path, path: Path, run: RunConfig, *arguments: st
     """Run the pod's command for a job of one worker without an operator."""
     names = dict.fromkeys(("job", "job_uid", "namespace", "pod_name", "pod_uid", "pod_ip", "node_name"), "x")
     worker = WorkerEnv(**names, worker_index=0, workers=1, operator_url="", run=run)
-    environment = worker.to_env() | {"PATH": str(path), "HOME": str(folder / "home")}
+    environment = worker.to_env() | {"PATH": str(path), "HOME": str(folder / "home")} | get_environment()
     command = ["/bin/sh", str(bundle / "bin/start"), *arguments]
     return subprocess.run(command, env=environment, cwd=folder, capture_output=True, text=True, timeout=60)
 

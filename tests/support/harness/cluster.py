@@ -12,6 +12,7 @@ import subprocess
 import time
 import uuid
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
@@ -173,6 +174,16 @@ class Cluster:
         parts += [self.kubectl("get", "events", check=False).stdout[-3000:]]
         parts += [f"---- {name}\n{self._describe_worker(name)}" for name in self._running_workers()]
         return "\n".join(parts)
+
+    def read_job_output(self) -> str:
+        """Return the instrumentation's message for each job, and the logs of all workers that can still be read."""
+        messages = '-o=jsonpath={range .items[*]}{.status.instrumentation.message}{"\\n"}{end}'
+        output = ""
+        for command in (("get", "dtj", messages), ("logs", "-l", "disttrain.dev/job", "--tail=-1", "--ignore-errors")):
+            with suppress(subprocess.TimeoutExpired):  # The test may have stopped a node.
+                result = subprocess.run(self.build_command(*command), capture_output=True, timeout=20)
+                output += result.stdout.decode(errors="replace")
+        return output
 
     def _running_workers(self) -> Iterator[str]:
         for pod in self.list("pods", "disttrain.dev/job"):

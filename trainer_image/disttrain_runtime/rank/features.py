@@ -6,6 +6,7 @@ The error is logged once, the feature is switched off, and `connection` adds the
 from __future__ import annotations
 
 import functools
+import os
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -13,6 +14,9 @@ from typing import ParamSpec, TypeVar
 
 P = ParamSpec("P")
 T = TypeVar("T")
+
+ERROR_FILE_VARIABLE = "_DISTTRAIN_ERROR_FILE"
+"""Names a file that gets one line of JSON for each suppressed exception. The tests set it."""
 
 _reasons: dict[str, str] = {}
 """Why each feature is off."""
@@ -70,7 +74,14 @@ def guarded(feature: str) -> Callable[[Callable[P, T]], Callable[P, T | None]]:
 def _handle_error(feature: str, error: Exception) -> None:
     if type(error).__name__ == "PeerGoneError":  # Reading a tensor raises it after an abort. Importing it is slow.
         raise error
-    switch_off(feature, _describe_error(error))
+    reason = _describe_error(error)
+    switch_off(feature, reason)
+    if path := os.environ.get(ERROR_FILE_VARIABLE):
+        with suppress(Exception), open(path, "a") as file:  # noqa: PTH123 - Every process would import pathlib.
+            import json
+            import traceback
+
+            file.write(json.dumps(f"{feature} is off: {reason}\n{''.join(traceback.format_exception(error))}") + "\n")
 
 
 def _describe_error(error: Exception) -> str:

@@ -8,6 +8,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from disttrain_contract import env
 from disttrain_contract.messages import decode_rank_message
 from disttrain_runtime import instrumentation
@@ -51,6 +53,7 @@ def test_sitecustomize_of_image_still_runs(tmp_path: Path) -> None:
     assert run(code, tmp_path) == ("of the image False True\n", "")
 
 
+@pytest.mark.suppresses("import of library is off: ZeroDivisionError")
 def test_hook_runs_after_import_and_cannot_break_it(tmp_path: Path) -> None:
     (tmp_path / "library.py").write_text("VALUE = 7")
     code = (
@@ -67,6 +70,7 @@ def test_hook_runs_after_import_and_cannot_break_it(tmp_path: Path) -> None:
     assert "a hook on the import of library is off: ZeroDivisionError" in errors
 
 
+@pytest.mark.suppresses("dividing is off: ZeroDivisionError")
 def test_only_one_process_is_rank_and_reports_features_off(tmp_path: Path) -> None:
     page, (agent, rank) = HeartbeatPage(), socket.socketpair()
     variables = {
