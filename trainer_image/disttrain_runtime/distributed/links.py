@@ -61,6 +61,7 @@ class Links:
         self.addresses: dict[int, tuple[str, int]] = {}
         self.is_broken = self._is_closed = False
         self._num_channels = _TREE
+        self._retired = range(0)
         self._lock = threading.RLock()
         """Guards the tables below. It is never held while waiting for a peer."""
         self._sockets: list[socket.socket] = []
@@ -81,6 +82,22 @@ class Links:
         """Return a new channel. All ranks must create theirs in the same order."""
         self._num_channels += 1
         return self._num_channels
+
+    def retire_channels(self, first: int) -> None:
+        """Note that this rank is done with all channels from `first` on. A slower peer may still use them."""
+        self._retired = range(first, self._num_channels + 1)
+
+    def close_retired_channels(self) -> None:
+        """End the connections and the threads of those channels. Call this when all ranks are done with them."""
+        with self._lock:
+            for key in [key for key in self._mailboxes if key[1] in self._retired]:
+                del self._mailboxes[key]
+                self._get_queue(key).put(None)  # The peer may never have connected.
+            for connections in (self._outgoing, self._incoming):
+                for connection in [connections.pop(key) for key in list(connections) if key[1] in self._retired]:
+                    self._sockets.remove(connection)
+                    _shut_down(connection)
+                    connection.close()
 
     def close(self) -> None:
         """Make all waits fail, here and on the peers. Any thread may call this."""

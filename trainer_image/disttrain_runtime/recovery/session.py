@@ -10,6 +10,7 @@ import json
 import logging
 import signal
 import threading
+import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import asdict, replace
@@ -26,7 +27,7 @@ from disttrain_contract.stall import Phase
 from disttrain_runtime.checkpoint.framework import CallIdentity, FrameworkCheckpoints
 from disttrain_runtime.checkpoint.manager import CheckpointManager
 from disttrain_runtime.distributed.group import Group
-from disttrain_runtime.distributed.linked_group import link_ranks
+from disttrain_runtime.distributed.linked_group import LinkedGroup, link_ranks
 from disttrain_runtime.errors import (
     LaunchError,
     PeerStoppedError,
@@ -145,17 +146,26 @@ class TrainingSession:
         memory = get_pod_memory(runtime) if config.run.recovers_from_memory and not call.obstacle else None
         self._copies = MemoryCopies(runtime, group, call, checkpoints, state, memory)
         self.status = CallStatus(connection, group, call.identity.framework)
+        # A reference cycle would keep the script's model in memory after the call, until a full garbage collection.
+        session: TrainingSession = weakref.proxy(self)
         self.steps = StepProtocol(
-            runtime, group, state, self._copies.load_history(), self._request_flags, derives_seeds=call.is_task
+            runtime,
+            group,
+            state,
+            self._copies.load_history(),
+            lambda step: session._request_flags(step),
+            derives_seeds=call.is_task,
         )
         self.protection = Protection(runtime, group, call, checkpoints, state, self._copies, self.steps, self.status)
         self.saver = CheckpointSaver(
-            runtime, group, checkpoints, state, self._list_replicated, self.protection.review_before_save
+            runtime, group, checkpoints, state, lambda: session._list_replicated(), self.protection.review_before_save
         )
         self._finder = StateFinder(runtime, group, call, checkpoints, self._copies, self.saver.share_directory)
         self.restorer = StateRestorer(runtime, group, state, self._copies)
         if self._copies.buddies is not None:
-            self._copies.buddies.is_being_saved = lambda: self.saver.is_writing
+            self._copies.buddies.is_being_saved = lambda: session.saver.is_writing
+        if isinstance(group, LinkedGroup):  # After the collectives above, no rank is in an earlier call.
+            group.links.close_retired_channels()
 
     @contextmanager
     def protect(
@@ -180,7 +190,7 @@ class TrainingSession:
             TrainingStopped: This rank or a peer received SIGTERM, or all ranks restart. The state has been saved if
                 that was possible.
         """
-        self._client = self.protection.client = client
+        self._client = self.protection.client = weakref.proxy(client)
         runtime = self._runtime
         with ExitStack() as cleanup:
             cleanup.callback(self._release)
@@ -235,6 +245,9 @@ class TrainingSession:
         self.heartbeat.mark_ended_call()
         self._end_steps()
         self._connection.release()
+        self._state.release()
+        if isinstance(self.group, LinkedGroup) and not self._copies.has_other_call:  # That state may be on its way.
+            self.group.links.retire_channels(self.group.channel_id)
 
     def _end_steps(self) -> None:
         self.steps.finish()

@@ -16,6 +16,7 @@ import functools
 import os
 import threading
 import time
+import weakref
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -42,7 +43,8 @@ _STEPS_WITHOUT_LOOP = 3
 _ARRIVAL_SECONDS = 30
 """How long a rank waits for the others at a loop that may be its own."""
 
-_call: LoopCall | None = None
+_call: weakref.ref[LoopCall] | None = None
+"""The latest call. Its outermost loop owns it, so that the script can free the model afterward."""
 _pid = 0
 _unprotected_steps = 0
 _refused: set[str] = set()
@@ -79,7 +81,12 @@ def _record_metrics(values: Mapping[str, Any]) -> None:
 
 def _get_call() -> LoopCall | None:
     is_own = _pid == os.getpid() and threading.current_thread() is threading.main_thread()
-    return _call if is_own and _call is not None and _call.is_open else None
+    return _get_open_call() if is_own else None
+
+
+def _get_open_call() -> LoopCall | None:
+    call = _call() if _call is not None else None
+    return call if call is not None and call.is_open else None
 
 
 def _find_driver(loop: marks.Loop) -> LoopCall | None:
@@ -89,7 +96,7 @@ def _find_driver(loop: marks.Loop) -> LoopCall | None:
         return call
     objects = None
     with guard(FEATURE):
-        is_free = loop.key not in _refused and not torch.compiler.is_compiling() and not (_call and _call.is_open)
+        is_free = loop.key not in _refused and not torch.compiler.is_compiling() and _get_open_call() is None
         objects = find_objects(loop.frame) if is_free else None
     if objects is None or not objects.optimizers:
         return None
@@ -106,9 +113,10 @@ def _find_driver(loop: marks.Loop) -> LoopCall | None:
         switch_off(FEATURE, f"{obstacle}, so a failure restarts the script")
         return None
     _pid = os.getpid()
-    _call = LoopCall(loop, objects, loading.source_ids)
-    _call.open()
-    return _call
+    call = LoopCall(loop, objects, loading.source_ids)
+    _call = weakref.ref(call)
+    call.open()
+    return call
 
 
 def _wait_for_ranks(key: str) -> bool:

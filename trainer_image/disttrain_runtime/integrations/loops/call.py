@@ -638,7 +638,7 @@ class LoopCall(SessionClient):
                 self._session.checks.add_not_restored(f"the position of {text}, which is first created inside the loop")
                 continue
             if text not in cursor.named or cursor.named[text].iterator is not iterator:
-                cursor.named[text] = Cursor(text, iterator)
+                cursor.named[text] = Cursor(text, iterator, is_owner=False)
             # The attributes of the script's own iterator are tracked, so it needs only its loaders.
             if position["loaders"] or classify(iterator) is not Kind.OBJECT:
                 self._seek(cursor.named[text], position)

@@ -15,11 +15,11 @@ import os
 import threading
 import time
 import weakref
-from collections import OrderedDict, deque
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from types import GeneratorType
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch.utils.data import DataLoader, IterableDataset
@@ -43,7 +43,6 @@ from disttrain_runtime.torch_compat.data import (
 )
 from disttrain_runtime.torch_compat.pytree import tree_leaves, tree_map
 
-_MAX_LOADERS = 8
 _MAX_RECORDED_ITEMS = 16
 """If a step takes more items without tensors from one iterator, they are tokens or rows and are only counted."""
 _WATCHED_PLACEHOLDERS = 16
@@ -63,7 +62,7 @@ named: dict[str, Cursor] = {}
 """The cursors of the iterators that the program passes to `next`, by the text of that argument."""
 _active: list[Cursor] = []
 """The cursors that are inside `next`, innermost last."""
-_recorders: OrderedDict[int, tuple[object, DataRecorder]] = OrderedDict()
+_recorders: dict[int, DataRecorder] = {}
 """The latest recorder of each loader that a cursor has used, which knows what earlier epochs have changed."""
 _main_thread: int | None = None
 """The ID of the main thread, or None in a child process."""
@@ -142,7 +141,7 @@ def _advance(next_: Callable[..., Any], text: str, iterator: Any, default: tuple
         if not isinstance(iterator, Iterator):
             return next_(iterator, *default)
         if (cursor := _find_named(iterator)) is None:
-            cursor = named[text] = Cursor(text, iterator)
+            cursor = named[text] = Cursor(text, iterator, is_owner=False)
     if on_batch is not None:
         count = step_counts[text] = step_counts.get(text, 0) + 1
         if count <= _MAX_RECORDED_ITEMS or cursor.has_batches:
@@ -166,10 +165,14 @@ def _find_named(iterator: object) -> Cursor | None:
 class _LoaderUse:
     """The passes that one cursor has made over one loader, and what remains of them during a seek."""
 
-    current: LoaderPass
+    get_current: Callable[[], Any]
     lengths: list[int] = field(default_factory=list)
     """The number of batches of each earlier pass."""
     replay: _Replay | None = None
+
+    @property
+    def current(self) -> LoaderPass:
+        return cast(LoaderPass, self.get_current())
 
 
 @dataclass(slots=True)
@@ -217,7 +220,7 @@ class LoaderPass:
         self.is_exhausted = False
         self.start = 0
         """How many batches the loader has left out by itself, because the program has loaded its state."""
-        _, earlier = _recorders.get(id(loader), (None, None))
+        earlier = _recorders.get(id(loader))
         self.recorder = earlier.fork() if earlier else _create_recorder(_UNUSED_CHECKS)
         self.iterator: Iterator[Any] | None = None
         self.workers: list[bytes] = []
@@ -230,10 +233,14 @@ class LoaderPass:
 
     def remember(self) -> None:
         """Keep the recorder for the loader's next pass."""
-        _recorders[id(self.loader)] = (self.loader, self.recorder)
-        _recorders.move_to_end(id(self.loader))
-        if len(_recorders) > _MAX_LOADERS:
-            _recorders.popitem(last=False)
+        key = id(self.loader)
+        if key not in _recorders:
+            weakref.finalize(self.loader, _recorders.pop, key, None)
+        _recorders[key] = self.recorder
+
+    def __del__(self) -> None:
+        if "recorder" in vars(self):  # `_recorders` must not keep the dataset and the persistent workers alive.
+            self.recorder.release()
 
     def __iter__(self) -> LoaderPass:
         return self
@@ -299,17 +306,21 @@ def _create_recorder(checks: RecoveryChecks) -> DataRecorder:
 class Cursor:
     """An iterator that counts its items.
 
+    Args:
+        is_owner: If False, the iterator ends when the program drops it, provided that it supports weak references.
+
     Attributes:
-        iterator: The program's iterator.
         count: The number of items so far.
         tensors: The address, shape, type and device of each tensor in the last item.
     """
 
-    def __init__(self, name: str, iterator: Iterator[Any]) -> None:
+    def __init__(self, name: str, iterator: Iterator[Any], *, is_owner: bool = True) -> None:
         self._name = name
-        self.iterator = iterator
         self.count = 0
-        self._uses: dict[int, _LoaderUse] = {}
+        uses: dict[int, _LoaderUse] = {}
+        self._uses = uses
+        is_weak = not is_owner and type(iterator).__weakrefoffset__
+        self._get_iterator = weakref.ref(iterator, lambda _: uses.clear()) if is_weak else lambda: iterator
         self._number: int | None = None
         """The last item, if the items count upward. A program that resumes by itself starts such a loop elsewhere."""
         self._stride = 0
@@ -329,6 +340,12 @@ class Cursor:
         """Whether a seek has loaded a batch that follows the recorded ones."""
         self._put_back: list[Any] = []
         self._placeholders: list[list[weakref.ref[Any]]] = []
+
+    @property
+    def iterator(self) -> Iterator[Any]:
+        """The program's iterator, or an empty one after the program has dropped it."""
+        iterator = self._get_iterator()
+        return iter(()) if iterator is None else iterator
 
     def __iter__(self) -> Cursor:
         return self
@@ -411,13 +428,14 @@ class Cursor:
 
     def find_use(self, current: LoaderPass) -> _LoaderUse:
         """Note that the iterator takes a batch from this pass."""
+        get_current = weakref.ref(current) if current is self.iterator else lambda: current
         if (use := self._uses.get(id(current.loader))) is None:
-            use = self._uses[id(current.loader)] = _LoaderUse(current)
+            use = self._uses[id(current.loader)] = _LoaderUse(get_current)
             if self._unread and self._start_replay is not None:
                 use.replay = self._start_replay(current, self._unread.pop(0))
         elif use.current is not current:
             use.lengths.append(use.current.count)
-            use.current = current
+            use.get_current = get_current
         return use
 
     def check_length(self, epoch: int) -> None:

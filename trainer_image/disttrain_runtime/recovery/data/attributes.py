@@ -104,6 +104,10 @@ class LoaderAttributes:
         ]
         self._orders = {path: list(slot.read()) for path, slot in self._slots.items() if _is_plain_list(slot.read())}
 
+    def release(self) -> None:
+        """Drop the references to the loader's objects until the next `find`."""
+        self._slots, self._constant, self._orders = {}, [], {}
+
     def _find_slots(self, loader: object) -> None:
         num_generators = 0
         for node in _walk(loader, self._excluded):

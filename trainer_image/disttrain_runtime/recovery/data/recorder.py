@@ -141,6 +141,11 @@ class DataRecorder:
         self._loader = loader
         self._attributes.find(loader)
 
+    def release(self) -> None:
+        """Drop the references to the loader until its next epoch, and keep what is known about it."""
+        self._loader = None
+        self._attributes.release()
+
     def fork(self) -> DataRecorder:
         """Return a recorder for a further pass over the loader, which may overlap with the current one."""
         other = copy.copy(self)

@@ -415,7 +415,10 @@ class Decoder:
         self._graph = graph
         self._device = device
         self._labeled: dict[str, Any] = {}
-        self._decoders: dict[str, Callable[..., Any]] = {
+
+    def _build_decoders(self) -> dict[str, Callable[..., Any]]:
+        graph, device = self._graph, self._device
+        return {
             "missing": lambda: MISSING,
             "path": graph.objects.__getitem__,
             "id": lambda path: id(graph.objects[path]),
@@ -449,7 +452,11 @@ class Decoder:
         self._name = name
         self._tensors = encoded.tensors
         self._num_labels = 0
-        return self._decode(json.loads(encoded.text))
+        self._decoders = self._build_decoders()
+        try:
+            return self._decode(json.loads(encoded.text))
+        finally:
+            del self._decoders  # They refer to this object, so the decoded tensors would wait for a collection.
 
     def _decode(self, node: Any) -> Any:
         return self._decoders[node[0]](*node[1:]) if isinstance(node, list) else node
@@ -534,9 +541,10 @@ class Decoder:
 class ExactDecoder(Decoder):
     """Decodes the values of one `ExactEncoder`, in the same order."""
 
-    def __init__(self, graph: ObjectGraph, device: torch.device) -> None:
-        super().__init__(graph, device)
-        self._decoders |= {
+    @override
+    def _build_decoders(self) -> dict[str, Callable[..., Any]]:
+        graph, device = self._graph, self._device
+        return super()._build_decoders() | {
             "storage": lambda index, is_on_device: self._tensors[index].to(
                 device if is_on_device else "cpu", copy=True
             ),

@@ -621,10 +621,13 @@ def _describe(
             return f"#{seen[id(value)][0]}"
         if kind is not Kind.TUPLE:
             seen[id(value)] = (len(seen), value)
-        items = list(map(describe, _list_children(value, kind)))
+        items = list(map(describe, _list_children(value, kind)))  # noqa: F821 - It is deleted only at the end.
         return f"{cls.__name__}({', '.join(sorted(items) if isinstance(value, set | frozenset) else items)})"
 
-    return describe(root)
+    try:
+        return describe(root)
+    finally:
+        del describe  # The function refers to itself, which would keep the tensors alive.
 
 
 def _list_readable_parts(value: Any) -> list[Tensor]:

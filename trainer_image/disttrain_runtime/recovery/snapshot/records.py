@@ -130,6 +130,12 @@ class CheckedState:
         self.carried.track(roots)
         self.optimizers = OptimizerState(roots, self._device)
 
+    def release(self) -> None:
+        """Stop tracking, and drop all references to the objects and all copies of them."""
+        self._roots = StateRoots(models={})
+        self.carried = CarriedState(self._device)
+        self.optimizers = self._left = None
+
     @property
     def _layout(self) -> str:
         return self._placement + self._roots.describe_layout()

@@ -217,8 +217,7 @@ class StateTracker:
         self._weights = WeightWatcher(weights)
         self._parameters = weights
         self._memory = _WeightMemory()
-        self._locate_saved = functools.cache(self._locate_weights)
-        """Locates the weights once for each sync point, and only if a tensor has to be told apart from them."""
+        self._saved_memory: _WeightMemory | None = None
         restored = _list_parameters(value for value in roots.excluded.values() if isinstance(value, nn.Module))
         known = {*map(id, parameters), *map(id, restored)}
         groups = [] if roots.is_opaque else [g for o in roots.get_optimizers() for g in o.param_groups]
@@ -259,6 +258,12 @@ class StateTracker:
             views: dict[Hashable, str] = {identify_view(part): path for part, path in parts}
             self._memory = _WeightMemory(addresses, views, {part.untyped_storage().data_ptr() for part, _ in parts})
         return self._memory
+
+    def _locate_saved(self) -> _WeightMemory:
+        """Locate the weights once for each sync point, and only if a tensor has to be told apart from them."""
+        if self._saved_memory is None:
+            self._saved_memory = self._locate_weights()
+        return self._saved_memory
 
     def _has_own_values(self, value: Any) -> bool:
         if isinstance(value, Tensor):
@@ -414,7 +419,7 @@ class StateTracker:
         self._saved_variables = {key: entry[0].get(entry[1]) for key, entry in self._entries.items() if entry}
         previous = self._saved
         self._saved = {}
-        self._locate_saved.cache_clear()
+        self._saved_memory = None
         pending = list(self._saved_variables.values())
         for key in self._entries.keys() - self._saved_variables.keys():
             pending += self._save(self._graph.objects[key], previous)
