@@ -33,6 +33,7 @@ BENCHMARKS = {
     "old-version-recovery": Benchmark("scripts.real_size --overlay=transformers-5.6", "The same for transformers 5.6"),
     "loop-recovery": Benchmark("scripts.loop_recovery", "Recovery of an unchanged DDP loop, against torchrun"),
     "pods": Benchmark("recovery.pods", "Recovery from a deleted pod, against JobSet and an Indexed Job"),
+    "no-harm": Benchmark("no_harm", "Results, files and growing resources without faults, against torchrun"),
     "script-throughput": Benchmark("scripts.throughput", "Speed of a Trainer without faults, against torchrun"),
     "fsdp-throughput": Benchmark("scripts.throughput fsdp", "The same with FSDP2"),
     "task-throughput-03": Benchmark("recovery.task throughput", "Speed of a Task, against an older commit"),
