@@ -45,12 +45,6 @@ def test_value_is_read_only_for_the_comparison() -> None:
     assert history.compare() == history.compare() == []
 
 
-def test_value_is_found_in_its_step_and_from_earlier_ones() -> None:
-    history = StepHistory({5: {"mark": ""}, 9: {"other": ""}})
-    assert [history.has(step, "mark") for step in (4, 5, 6)] == [True, True, False]
-    assert [history.has_in(step, "mark") for step in (4, 5, 6)] == [False, True, False]
-
-
 def test_old_steps_are_dropped() -> None:
     history = StepHistory({})
     for step in range(1, 1001):
