@@ -49,6 +49,15 @@ def test_each_fold_gets_its_own_state(tmp_path, kind):
     assert run.digests == reference_digests(SCRIPT, "folds-skipped")
     assert [step for step in list_steps(run.log) if step not in (10, 16)] == sorted({*range(1, 19)} - {10, 16})
     assert run.condition("RecoveryExact")["status"] == "True"
+    assert "before its last save" not in run.log
+
+
+@pytest.mark.more
+def test_fold_in_doubt_starts_over_and_says_so(tmp_path):
+    run = submit(tmp_path, "folds-renumbered", "1@10")
+    assert run.digests == reference_digests(SCRIPT, "folds-skipped")
+    assert list_steps(run.log).count(7) == 2
+    assert "was not recognized as the interrupted one" in run.log
 
 
 @pytest.mark.parametrize(

@@ -52,6 +52,7 @@ def train_fold(fold):
     print(f"the fold took {time.perf_counter() - began} s")
     dist.barrier()
     if dist.get_rank() == 0:
+        torch.save(model.state_dict(), args.output_dir / f"weights-{fold}.pt")
         (args.output_dir / f"fold-{fold}").write_text(str(model.module.weight.tolist()))
     dist.barrier()
 
@@ -65,6 +66,9 @@ def train_folds():
             train_fold(len(list_results()))
     elif args.kind == "folds-repeated":
         [train_fold(fold) for fold in range(3)]
+    elif args.kind == "folds-renumbered":
+        for _, fold in enumerate(range(len(list_results()), 3)):
+            train_fold(fold)
     else:
         for fold in range(len(list_results()), 3):
             train_fold(fold)

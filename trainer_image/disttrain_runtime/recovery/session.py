@@ -221,6 +221,7 @@ class TrainingSession:
         if self._copies.loss:
             self.status.add_note(self._copies.loss)
         start = self.restorer.set_start(self._finder.find(self._client, named_checkpoint, read_step, own_step))
+        self._note_unused_state(start)
         self.steps.can_return = start.checkpoint is None and self.checkpoints.is_enabled
         self._connection.is_repeating_call = start.checkpoint is not None and start.checkpoint.is_finished
         self.steps.step = start.step
@@ -240,6 +241,20 @@ class TrainingSession:
         self.heartbeat.enter(Phase.SAVING)
         self.checkpoints.finish()
         self._copies.close()
+
+    def _note_unused_state(self, start: Start) -> None:
+        if (checkpoint := start.checkpoint) is None or checkpoint.is_finished or self._call.is_task:
+            return
+        if self._copies.has_other_call:
+            self.status.add_note(
+                "the state in memory was not used, because this training call was not recognized as the interrupted "
+                "one. Keep its settings and the variables of the loops around it the same in each start"
+            )
+        if checkpoint.changed_settings:
+            self.status.add_note(
+                f"settings have changed ({checkpoint.changed_settings}), but the framework takes those of the "
+                "optimizer, such as the learning rate, from the checkpoint"
+            )
 
     def _release(self) -> None:
         self.heartbeat.mark_ended_call()

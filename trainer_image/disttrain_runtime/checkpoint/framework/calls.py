@@ -160,8 +160,10 @@ def describe_other_call(record: CallRecord, call: CallRecord) -> str:
         is_changed["the initial weights"] = old.entry.weights != new.entry.weights
         is_changed["the schedule"] = old.entry.schedule != new.entry.schedule
         is_changed["its callers"] = old.entry.callers != new.entry.callers
-        is_changed["the job"] = old.entry.run != new.entry.run
-    names = summarize_names([*list_changed_settings(old, new), *(name for name in is_changed if is_changed[name])])
+    changed = [*list_changed_settings(old, new), *(name for name in is_changed if is_changed[name])]
+    names = summarize_names(changed) or "its place in the command"
+    if old.entry and new.entry and old.entry.run != new.entry.run and record.is_finished and not record.is_exhausted:
+        return "its loop was left early or has ended at a learning rate of 0, so a changed run cannot continue it"
     return f"it belongs to {'a finished' if record.is_finished else 'another'} training call, which differs in {names}"
 
 

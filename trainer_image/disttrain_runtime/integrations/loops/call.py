@@ -526,7 +526,8 @@ class LoopCall(SessionClient):
             return self._capture_position(iterators, is_inside=is_inside)
 
         self._origin = steps.advance_sync_point(capture)
-        if has_step and steps.num_steps == 1 and (kept := RECORDER.describe_later_saves()):
+        is_first_call = session.checkpoints.call_number <= 1  # The journal adds up the steps of all calls.
+        if has_step and steps.num_steps == 1 and is_first_call and (kept := RECORDER.describe_later_saves()):
             session.status.add_note(f"The script continues from a step before its last save. {kept}")
         if has_step:
             flags = session.run_sync_point()
