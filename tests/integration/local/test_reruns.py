@@ -53,7 +53,7 @@ def test_each_fold_gets_its_own_state(tmp_path, kind):
 
 
 @pytest.mark.more
-def test_fold_in_doubt_starts_over_and_says_so(tmp_path):
+def test_renumbered_fold_restarts_with_warning(tmp_path):
     run = submit(tmp_path, "folds-renumbered", "1@10")
     assert run.digests == reference_digests(SCRIPT, "folds-skipped")
     assert list_steps(run.log).count(7) == 2
