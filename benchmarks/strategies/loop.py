@@ -14,7 +14,7 @@ from benchmarks.strategies.stand_in import stand_in_for_agent
 from disttrain_contract.env import RunConfig
 from disttrain_contract.strategy import StrategyConfig
 from disttrain_runtime.config import JobIdentity, RankInfo, WorkerConfig
-from disttrain_runtime.distributed.abort import GroupSockets
+from disttrain_runtime.distributed.traffic import GroupSockets
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.rendezvous import form_group, select_device
 from disttrain_runtime.errors import TrainingStopped
@@ -41,7 +41,7 @@ class InstrumentedLoop:
     ) -> None:
         make_deterministic()
         self.rank_info = RankInfo.from_env(os.environ)
-        run = RunConfig(entrypoint="benchmark", seed=seed, strategy=config, buddy_every_steps=buddy_every)
+        run = RunConfig(entrypoint="benchmark", seed=seed, strategy=config, snapshot_every_steps=buddy_every)
         volume = _folder() if config.privacy is not None else None
         self.config = WorkerConfig(
             rank_info=self.rank_info, identity=JobIdentity(), run=run, job_dir=volume, report_fd=stand_in_for_agent()

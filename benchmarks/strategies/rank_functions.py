@@ -19,7 +19,7 @@ from benchmarks.strategies.loop import InstrumentedLoop, StopTraining
 from benchmarks.strategies.rows import BLOCK, Row, get_row
 from benchmarks.strategies.workload import BATCH, MODELS
 from disttrain_runtime.config import RankInfo
-from disttrain_runtime.distributed.abort import GroupSockets
+from disttrain_runtime.distributed.traffic import GroupSockets
 from disttrain_runtime.distributed.group import leave_group
 from disttrain_runtime.distributed.rendezvous import form_group
 

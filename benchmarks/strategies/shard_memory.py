@@ -61,7 +61,7 @@ def make_environment(arm: str, blocks: int, directory: Path) -> dict[str, str]:
         "args": [f"--blocks={blocks}"],
         "strategy": asdict(StrategyConfig(parallelism=Parallelism(shard="full"))),
         "checkpoint": {"every_steps": 2 if has_defaults else None, "keep": 1},
-        "buddy_every_steps": 1 if has_defaults else 0,
+        "snapshot_every_steps": 1 if has_defaults else 0,
     }
     volume = {contract.JOB_DIR: str(directory / "job")} if has_defaults else {}
     identity = {"DISTTRAIN_JOB": "memory", "DISTTRAIN_JOB_UID": "memory"}

@@ -196,7 +196,7 @@ class RunConfig:
     evaluation: EvaluationConfig = field(default_factory=EvaluationConfig)
     hang_timeout_seconds: float | None = None
     """Time without progress after which a rank counts as hung. None derives it from the rank's step times."""
-    buddy_every_steps: int | None = None
+    snapshot_every_steps: int | None = None
     """Steps between in-memory copies of a model shard to its buddy. None adapts to their cost; 0 disables them."""
     elastic: bool = False
     """Whether the number of workers may change during training."""

@@ -112,6 +112,19 @@ class BestMetric:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class SnapshotReport:
+    """The newest snapshot, and what snapshots cost. Exactly one of the intervals is set."""
+
+    step: int
+    every_steps: int | None = None
+    every_seconds: float | None = None
+    pause_seconds: float
+    """How long training waits for one."""
+    bytes: int
+    """The size of the state of rank zero in it."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Progress:
     """Training progress, as reported by rank zero."""
 
@@ -134,6 +147,7 @@ class Progress:
     evaluated: bool = False
     """Whether `metrics` comes from an evaluation since the last restart. If so, a missing metric was not finite."""
     ended: EarlyTermination | None = None
+    snapshot: SnapshotReport | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -149,7 +149,6 @@ def from_command_line(argv: Sequence[str], env: Mapping[str, str]) -> WorkerConf
                 resume=options.resume,
             ),
             evaluation=EvaluationConfig(every_steps=options.evaluate_every),
-            buddy_every_steps=0,  # Without an agent, no rank outlives a failure, so copies would only take memory.
         ),
         job_dir=options.checkpoints,
     )

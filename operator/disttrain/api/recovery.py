@@ -152,7 +152,7 @@ class Recovery(ApiModel):
         "written output for this long. Existing pods keep their value, so suspend and resume the job to apply a "
         "change.",
     )
-    buddy_every_steps: int | None = Field(
+    snapshot_every_steps: int | None = Field(
         None,
         ge=0,
         description="Steps between in-memory copies of each model shard (strategy.parallelism) to another worker, its "

@@ -417,12 +417,6 @@ SPEC_RULES = (
         "training. Remove the field.",
     ),
     Rule(
-        "!has(self.recovery) || !has(self.recovery.buddyEverySteps) || !has(self.entrypoint) || has(self.strategy) && "
-        "has(self.strategy.parallelism)",
-        "spec.recovery.buddyEverySteps copies model shards, but without spec.strategy.parallelism every "
-        "rank already holds the full model. Remove the field.",
-    ),
-    Rule(
         "!has(self.seed) || self.seed == 0 || has(self.entrypoint)",
         "spec.seed applies only to jobs with an entrypoint. Pass the seed to a command in spec.args or spec.env.",
     ),

@@ -52,7 +52,7 @@ def _has_kept_unchecked_steps(status: Status, restore: Restore | None) -> bool:
     saved = status.checkpoint
     if checks.pending_step is None:
         return False
-    if restore is not None and restore.source in ("survivor", "buddy") and restore.step > checks.pending_step:
+    if restore is not None and restore.source == "memory" and restore.step > checks.pending_step:
         return True
     return saved is not None and saved.incarnation == checks.incarnation and saved.step > checks.pending_step
 

@@ -253,7 +253,7 @@ def _credit_unobserved_steps(status: Status, last: Recovery, restore: Restore) -
 
 
 def _apply_method(status: Status, last: Recovery, restore: Restore) -> Recovery:
-    if last.source in ("survivor", "buddy"):
+    if last.source == "memory":
         return replace(last, method=RecoveryMode.MEMORY.value)
     method = RecoveryMode.SURVIVOR_CHECKPOINT
     if last.method is None:  # Otherwise that method has been given up.

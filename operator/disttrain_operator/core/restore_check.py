@@ -26,7 +26,7 @@ def check_restore(incarnation: int, restore: Restore, recorded: Checkpoint | Non
         resumed += ", fetched from checkpoint.remote"
     if restore.source == "survivor":
         return True, "FromSurvivor", f"{resumed}, using the state of a surviving rank"
-    if restore.source == "buddy":
+    if restore.source == "memory":
         return True, "FromBuddy", f"{resumed}, using the buddy copies of surviving ranks"
     skipped = f"; skipped: {'; '.join(restore.skipped)}" if restore.skipped else ""
     if restore.source == "none" and restore.skipped:

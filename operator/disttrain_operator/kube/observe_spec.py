@@ -161,7 +161,7 @@ def build_run_config(spec: DistTrainJobSpec, raw_spec: Raw, job: Job) -> env.Run
         strategy=parse_strategy(raw_spec.get("strategy")),
         checkpoint=_convert_checkpoint(spec.checkpoint, job) if spec.checkpoint else env.CheckpointConfig(),
         evaluation=_convert_evaluation(spec.evaluation) if spec.evaluation else env.EvaluationConfig(),
-        buddy_every_steps=spec.recovery.buddy_every_steps,
+        snapshot_every_steps=spec.recovery.snapshot_every_steps,
         hang_timeout_seconds=spec.recovery.hang_timeout_seconds,
         elastic=job.spec.min_workers is not None,
         grace_seconds=float(job.spec.grace_seconds),

@@ -47,7 +47,7 @@ def test_two_ranks_per_pod_recover_exactly(gpus, program):
 
 @pytest.mark.more
 def test_sharded_loop_restarts_from_memory(gpus):
-    options = {"workers": 1, "processesPerWorker": 2, "recovery": {"buddyEverySteps": 5}}
+    options = {"workers": 1, "processesPerWorker": 2, "recovery": {"snapshotEverySteps": 5}}
     run = gpus.run("own_loop", "fsdp kill:1:27", **options)
     assert_exact_recovery(run, gpus.run_undisturbed("own_loop", "fsdp", **options), "buddy")
     assert run.status["recovery"]["last"]["lostSteps"] == 2
@@ -106,7 +106,7 @@ def test_fifty_random_faults_keep_result(gpus, program, interval):
 @pytest.mark.more
 def test_fsdp_trainer_restarts_from_memory(gpus):
     script = SCRIPTS / "fsdp_faults.py"
-    run = gpus.run(script, env={"FAULTS": "1:1:7:rank 2:0:14:pod"}, recovery={"buddyEverySteps": 4})
+    run = gpus.run(script, env={"FAULTS": "1:1:7:rank 2:0:14:pod"}, recovery={"snapshotEverySteps": 4})
     assert run.digests == parse_digests(gpus.run_undisturbed(script)) != {}
     last = run.status["recovery"]["last"]
     assert (last["method"], last["restoredStep"]) == ("Memory", 12)

@@ -81,7 +81,7 @@ def list_restores(run):
 def test_loop_continues_exactly(tmp_path, kind, ranks, faults, restores):
     command = ["python", SCRIPTS / "own_loops.py", "--output-dir", OUT, kind]
     spec = {"workers": 1, "processesPerWorker": ranks, "checkpoint": {"everySteps": 5}}
-    recovery = {"resumeLoops": True, "buddyEverySteps": 5}
+    recovery = {"resumeLoops": True, "snapshotEverySteps": 5}
     with LocalRun(tmp_path, command, env={"FAULTS": faults, "STEP_SECONDS": "0.1"}, recovery=recovery, **spec) as run:
         job = run.wait()
 

@@ -12,7 +12,7 @@ from support.harness.local_run import SCRIPTS, LocalRun, reference_digests
 pytestmark = pytest.mark.torch
 
 SCRIPT = SCRIPTS / "fsdp_faults.py"
-COPIES = {"buddyEverySteps": 4}
+COPIES = {"snapshotEverySteps": 4}
 
 
 def recover(folder: Path, faults: str, *arguments: str, **spec: Any) -> list[tuple[str, str, int, int]]:

@@ -82,6 +82,7 @@ class LocalRun:
         env: Variables for the CLI, which the workers inherit. They are not part of the spec.
         cli: If given, these arguments describe the job instead of `command` and `spec`.
         spec: Further fields of the spec, such as `workers=2`. `checkpoint` gets a volume unless it is None.
+            `recovery.snapshotEverySteps` is 1, so that the restored step is known. None gives the real default.
     """
 
     def __init__(
@@ -107,6 +108,10 @@ class LocalRun:
     def _write_job(self, command: Sequence[str], spec: Raw) -> Path:
         checkpoint = spec.pop("checkpoint", {})
         spec = {"image": "local", **({"command": [str(word) for word in command]} if command else {}), **spec}
+        recovery = {"snapshotEverySteps": 1, **spec.get("recovery", {})}
+        if recovery["snapshotEverySteps"] is None or recovery.get("fromMemory") is False:
+            del recovery["snapshotEverySteps"]
+        spec["recovery"] = recovery
         if checkpoint is not None:
             spec["checkpoint"] = {"volume": {"size": "1Gi"}, **checkpoint}
         job = {"apiVersion": labels.API_VERSION, "kind": labels.KIND, "metadata": {"name": "job"}, "spec": spec}

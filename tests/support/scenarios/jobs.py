@@ -27,7 +27,7 @@ JOB = RunConfig(
     evaluation=EvaluationConfig(every_steps=4),
 )
 BUDDY_JOB = replace(
-    JOB, args=(*JOB.args, "--dropout=0.2", "--planned=true"), buddy_every_steps=3, evaluation=EvaluationConfig()
+    JOB, args=(*JOB.args, "--dropout=0.2", "--planned=true"), snapshot_every_steps=3, evaluation=EvaluationConfig()
 )
 """A job with dropout that makes buddy copies after steps 1, 3, 5 (with the checkpoint) and 6."""
 TRANSFORMER_JOB = replace(JOB, entrypoint="support.tasks.parallel:build_sequences")

@@ -19,7 +19,7 @@ from torch.distributed.tensor.debug import _clear_sharding_prop_cache
 from torch.utils.data import TensorDataset
 
 from disttrain_contract.strategy import StrategyConfig
-from disttrain_runtime.distributed.abort import GroupSockets
+from disttrain_runtime.distributed.traffic import GroupSockets
 from disttrain_runtime.distributed.buckets import WeightedSum
 from disttrain_runtime.distributed.buffer_pool import Message
 from disttrain_runtime.distributed.group import Group, leave_group

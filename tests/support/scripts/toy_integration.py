@@ -7,7 +7,7 @@ import torch.distributed as dist
 
 from disttrain_runtime.checkpoint.framework.calls import CallIdentity, hash_description
 from disttrain_runtime.recovery import script_group
-from disttrain_runtime.recovery.client import SessionClient, TrainingCall
+from disttrain_runtime.recovery.client import Capture, SaveReason, SessionClient, TrainingCall
 from disttrain_runtime.recovery.rank_state import capture_rng, from_bytes, restore_rng, to_bytes
 from disttrain_runtime.recovery.save import read_state_file, write_state_file
 from disttrain_runtime.recovery.session import TrainingSession, connect_for_training
@@ -45,58 +45,33 @@ class ToyClient(SessionClient):
         trainer = self.trainer
         session = self.session
         session.track_state(StateRoots(models={"model": trainer.model}, get_optimizers=lambda: [trainer.optimizer]))
-        self.restore(start)
-        session.restorer.confirm_restore()
+        session.restore()
         for step in range(start.step + 1, trainer.steps + 1):
-            session.steps.begin_step()
+            session.begin_step()
             session.status.progress.add_loss(trainer.compute_gradients(step - 1), weight=1)
-            session.steps.before_update(capture_rng)
             trainer.optimizer.step()
-            session.steps.end_step(step, snapshot={})
-            flags = session.run_sync_point()
-            if flags.copy or flags.save or flags.stop:
-                session.copy_shard(dict, capture_rng)
-            if flags.save or flags.stop or step == trainer.steps:
-                self.save(step)
-            if flags.stop:
-                session.stop()
+            session.end_step(step)
+            session.sync(is_last=step == trainer.steps)
+        session.save(SaveReason.RESULT)
 
     def list_weights(self):
         return list(self.trainer.model.parameters())
 
-    def count_shards(self, world_size):
-        return 1
+    def capture(self):
+        return Capture(position={}, state={"model": self.trainer.model.state_dict(), "rng": from_bytes(capture_rng())})
 
-    def state_dict(self, point):
-        return {"model": self.trainer.model.state_dict()}
-
-    def write_checkpoint(self, directory, point):
-        self.write(directory, point.locals.values())
-
-    def write(self, directory, generators):
-        state = {"model": self.trainer.model.state_dict(), "optimizer": self.trainer.optimizer.state_dict()}
-        write_state_file(directory, {**state, "rng": [from_bytes(state) for state in generators]})
-
-    def save(self, step):
-        session = self.session
-        generators = session.group.gather_bytes(capture_rng())
-        with session.saver.save(step, is_finished=step == self.trainer.steps) as directory:
-            if directory is not None and session.group.is_rank_zero:
-                self.write(directory, generators)
-
-    def restore(self, start):
-        if start.checkpoint is None:
-            loaded = self.session.restorer.load_state()
-            state = loaded.state
-            restore_rng(loaded.local)
-        elif start.checkpoint.path is not None:
-            state = read_state_file(start.checkpoint.path)
-            restore_rng(to_bytes(state["rng"][dist.get_rank()]))
-        else:
-            return
+    def load_state_dict(self, state):
         self.trainer.model.load_state_dict(state["model"])
-        if not self.session.restorer.loads_optimizers:
-            self.trainer.optimizer.load_state_dict(state["optimizer"])
+        restore_rng(to_bytes(state["rng"]))
+
+    def save_files(self, draft):
+        generators = [from_bytes(state) for state in self.session.group.gather_bytes(capture_rng())]
+        if self.session.group.is_rank_zero:
+            write_state_file(draft.path, {"model": self.trainer.model.state_dict(), "rng": generators})
+
+    def load_files(self, directory):
+        state = read_state_file(directory)
+        self.load_state_dict({"model": state["model"], "rng": state["rng"][dist.get_rank()]})
 
 
 def install():
@@ -108,7 +83,7 @@ def install():
         shapes = {name: list(value.shape) for name, value in trainer.model.state_dict().items()}
         settings = {"steps": str(trainer.steps)}
         identity = CallIdentity(framework="Toy", model=hash_description(shapes), settings=settings, output_dir="")
-        session = TrainingSession(TrainingCall(identity=identity, device=torch.device("cpu")))
+        session = TrainingSession(TrainingCall(identity=identity, device=torch.device("cpu"), saves_optimizers=False))
         session.status.set_position(total_steps=trainer.steps)
         client = ToyClient(trainer, session)
         with session.protect(client) as start:

@@ -38,7 +38,7 @@ BF16 = {"method": "bf16", "errorFeedback": False}
     "spec",
     [
         {"strategy": {"parallelism": {"pipeline": {"stages": 3}, "shard": "full"}, "compression": BF16}, **TASK},
-        {"strategy": {"parallelism": {"tensor": 3, "shard": "full"}}, "recovery": {"buddyEverySteps": 5}, **TASK},
+        {"strategy": {"parallelism": {"tensor": 3, "shard": "full"}}, "recovery": {"snapshotEverySteps": 5}, **TASK},
         {"strategy": {"parallelism": {"tensor": 3}, "synchronization": {"method": "diLoCo"}}, **TASK},
         {"elastic": {"minWorkers": 2, "maxWorkers": 6}, **VOLUME},
         {"standby": 2, "suspend": True},
@@ -68,7 +68,7 @@ def test_storage_warning(explained: Callable[..., str], checkpoint: dict[str, An
 @pytest.mark.parametrize(
     ("spec", "expected"),
     [
-        ({"recovery": {"buddyEverySteps": 5}}, "every rank already holds the full model"),
+        ({"recovery": {"snapshotEverySteps": 5}}, "every rank already holds the full model"),
         (
             {"strategy": {"parallelism": {"pipeline": {"stages": 3}, "shard": "hybrid"}}, "workers": 2},
             "pipeline.stages must divide workers",

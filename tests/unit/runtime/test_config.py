@@ -122,4 +122,4 @@ def test_more_steps_need_resume_always() -> None:
 
 
 def test_run_by_hand_makes_no_buddy_copies() -> None:
-    assert from_command_line(["--entrypoint", "task:build"], {}).run.buddy_every_steps == 0
+    assert from_command_line(["--entrypoint", "task:build"], {}).run.snapshot_every_steps == 0

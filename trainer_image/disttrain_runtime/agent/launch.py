@@ -20,7 +20,6 @@ from disttrain_contract.strategy import runtime_modules
 from disttrain_contract.topology import rank_env, rank_of
 from disttrain_runtime.agent.python_command import can_fork, parse_python_command
 from disttrain_runtime.instrumentation import SITE_DIRECTORY
-from disttrain_runtime.rank.nccl import NCCL_RECOVERY_ENV
 from disttrain_runtime.system.allocator import DEFAULT_MMAP_THRESHOLD
 from disttrain_runtime.torch_compat.lazy import COMPILER_MODULE
 
@@ -95,7 +94,7 @@ def build_base_environment(worker: WorkerEnv, processes: int, base: Mapping[str,
 
     The fork server starts with it.
     """
-    specific = NCCL_RECOVERY_ENV if worker.run.entrypoint is not None else _launcher_defaults(worker.run)
+    specific = {} if worker.run.entrypoint is not None else _launcher_defaults(worker.run)
     return (
         build_default_environment(processes)
         | specific

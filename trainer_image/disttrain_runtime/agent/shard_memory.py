@@ -6,7 +6,7 @@ import logging
 import os
 from pathlib import Path
 
-from disttrain_runtime.checkpoint.memory_file import FILES_PER_RANK, read_label, store_copy, store_rank_file
+from disttrain_runtime.checkpoint.memory_file import FILES_PER_RANK, read_label
 from disttrain_runtime.system import syscalls
 
 logger = logging.getLogger(__name__)
@@ -35,14 +35,6 @@ class ShardMemory:
 
     def store(self, job_dir: Path) -> None:
         """Put the state on the volume if no checkpoint has it, before the pod exits. This blocks."""
-        for index, fd in reversed(list(enumerate(self._files))):
-            try:
-                if index % FILES_PER_RANK == FILES_PER_RANK - 1:
-                    store_rank_file(fd, job_dir)
-                elif (step := store_copy(fd, job_dir)) is not None:
-                    logger.info("stored the state of step %d from memory on the volume", step)
-            except OSError as error:
-                logger.warning("the state in memory could not be stored on the volume: %s", error)
 
     def clear(self) -> None:
         """Drop all copies. No rank may be running."""

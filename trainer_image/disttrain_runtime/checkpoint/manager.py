@@ -37,7 +37,6 @@ from disttrain_runtime.checkpoint.drafts import CheckpointOverwrittenError, Scri
 from disttrain_runtime.checkpoint.fence import Fence
 from disttrain_runtime.checkpoint.interval import MIN_SECONDS, choose_interval, read_history, write_history
 from disttrain_runtime.checkpoint.manifest import NO_FINGERPRINT, NO_SAMPLING, FileEntry, Manifest, RejectedError
-from disttrain_runtime.checkpoint.memory_file import delete_stored_copies, take_stored_copy
 from disttrain_runtime.checkpoint.read_back import ReadBackVerifier
 from disttrain_runtime.checkpoint.remote.mirror import FileUpload
 from disttrain_runtime.checkpoint.sharing import FileWriter, SnapshotFile
@@ -70,7 +69,7 @@ class StartingPoint:
         world_size: The size of the group that wrote a verified checkpoint.
         is_finished: Whether the checkpoint is the result of the call, so that nothing is left to train.
         digest: The digest of a verified checkpoint's manifest.
-        stored_copy: A file with the state of `step` that an agent has stored. It takes the place of `path`.
+        stored_snapshot: The directory of a snapshot that agents have stored. It takes the place of `path`.
         changed_settings: The names of the settings that differ from those of the checkpoint, for a message.
         is_plain: Whether `path` is the directory of a verified checkpoint that only the framework may load. Without
             a path, a checkpoint was given up for the state that the script has loaded itself.
@@ -83,7 +82,7 @@ class StartingPoint:
     world_size: int | None = None
     is_finished: bool = False
     digest: str = ""
-    stored_copy: str = ""
+    stored_snapshot: str = ""
     changed_settings: str = ""
     is_plain: bool = False
     needs_repair: bool = False
@@ -187,7 +186,7 @@ class CheckpointManager(ABC):
         own_step: int = 0,
         prefers_own_step: bool = False,
         has_later_call: bool = False,
-        copy_owner: int = 0,
+        snapshot_owner: int = 0,
     ) -> StartingPoint:
         """Claim the volume, apply the resume policy, and choose and report where the call starts. Rank zero only.
 
@@ -199,7 +198,7 @@ class CheckpointManager(ABC):
             own_step: The step whose state the script has already loaded. It wins if it is the newer one.
             prefers_own_step: Whether `own_step` also wins over newer state, unless that is the result of the call.
             has_later_call: Whether the state of another call is in memory, so that a finished one is only passed.
-            copy_owner: The call's `Label.owner` if the ranks can load what an agent has stored from its memory.
+            snapshot_owner: The call's `Label.owner` if the ranks can load what an agent has stored from its memory.
 
         Raises:
             RunChangedError: The checkpoints are from a different run.
@@ -222,12 +221,6 @@ class CheckpointManager(ABC):
             message = replace(message, step=start.step, source="script" if start.step else "none")
         self.committed_step = start.step if start.is_verified else None
         self._store.last_save = StepTime(start.step, self._clock())
-        can_load = copy_owner and not (start.is_finished or self._config.identity.rejects_survivors_since)
-        world_size = self._config.rank_info.world_size
-        if can_load and self._volume and (stored := take_stored_copy(self._volume, start.step, world_size, copy_owner)):
-            start = StartingPoint(stored_copy=str(stored[0]), step=stored[1])
-            message = replace(message, step=start.step, source="volume", digest="")
-            self._store.last_save = StepTime(start.step - 1, -math.inf)
         is_given_up = prefers_own_step and start.step > 0 and start.step >= own_step and not start.is_finished
         if is_given_up:
             self.committed_step = None  # That step must be saved again when training reaches it.
@@ -257,14 +250,13 @@ class CheckpointManager(ABC):
         if start.path is not None:
             self._store.reject(start.digest, reason)
 
-    def resume(self, step: int, source: str = "survivor", schedule: tuple[int, float] | None = None) -> None:
+    def resume(self, step: int, schedule: tuple[int, float] | None = None) -> None:
         """Continue with state from memory, and fence older incarnations. Rank zero only.
 
         This does not wait for the volume, because a full or hanging disk is no reason to lose that state.
 
         Args:
             step: The number of completed steps.
-            source: The value for `Restore.source`.
             schedule: The `export_schedule` of an earlier process. Without it, a save is due at once.
         """
         if self._config.job_dir is not None:
@@ -273,7 +265,7 @@ class CheckpointManager(ABC):
         if schedule is not None:
             self._store.last_save = StepTime(schedule[0], self._clock() - schedule[1])
         call = paths.parse_call_number(self.call_name)
-        self._report_restore(Restore(step=step, source=source, call=call))
+        self._report_restore(Restore(step=step, source="memory", call=call))
 
     def _report_restore(self, restore: Restore) -> None:
         self._reporter.report_restore(restore)
@@ -598,7 +590,6 @@ class CheckpointManager(ABC):
             if self._is_owner:
                 keep = self._config.run.checkpoint.keep
                 apply_retention(volume, fence, step, self._rejected, keep, self._store.best_steps or (), self._verifier)
-                delete_stored_copies(volume)
                 self._latest[volume.call] = step
             if self._known_steps is not None:
                 self._known_steps.add(step)

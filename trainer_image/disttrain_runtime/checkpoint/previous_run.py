@@ -15,7 +15,7 @@ from disttrain_contract import paths
 from disttrain_contract.env import ResumePolicy
 from disttrain_runtime.checkpoint.fence import Fence, read_holder
 from disttrain_runtime.checkpoint.manifest import RejectedError
-from disttrain_runtime.checkpoint.memory_file import STORED_PREFIX
+from disttrain_runtime.checkpoint.stored_snapshots import STORED_PREFIX
 from disttrain_runtime.checkpoint.volume import REPLACING, CheckpointReader, Volume
 from disttrain_runtime.errors import RunChangedError
 from disttrain_runtime.run_record import (

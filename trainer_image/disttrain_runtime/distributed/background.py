@@ -6,10 +6,9 @@ import time
 from collections.abc import Callable, Sequence
 from threading import Thread
 
-from disttrain_runtime.distributed.group import MONITOR_SECONDS
-
+_POLL_SECONDS = 0.1
 _CANCEL_SECONDS = 1.0
-"""How long threads get to notice an abort. It takes milliseconds, but gloo can leave one blocked forever."""
+"""How long threads get to notice that the group is gone. That takes milliseconds."""
 
 
 class BackgroundTransfer:
@@ -37,12 +36,12 @@ class BackgroundTransfer:
         """Wait for all functions, and raise the error of any."""
         while not self.is_done and self._error is None:
             for thread in self._threads:
-                thread.join(MONITOR_SECONDS)
+                thread.join(_POLL_SECONDS)
         if self._error is not None:
             raise self._error
 
     def cancel(self) -> None:
-        """Give up after the group was aborted."""
+        """Give up after the group was destroyed."""
         end = time.monotonic() + _CANCEL_SECONDS
         for thread in self._threads:
             thread.join(max(0.0, end - time.monotonic()))

@@ -1,4 +1,4 @@
-"""`Group`, the runtime's handle on the default process group, and the functions that abort and leave a group.
+"""`Group`, the runtime's handle on the default process group, and the function that leaves a group.
 
 `Group` offers the small collectives that recovery and checkpoints need. It avoids torch's object collectives, which use
 pickle: anything that is not a tensor travels as bytes.
@@ -6,30 +6,25 @@ pickle: anything that is not a tensor travels as bytes.
 
 from __future__ import annotations
 
-import struct
-import threading
-import time
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field, replace
-from weakref import WeakKeyDictionary, WeakSet
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from weakref import WeakMethod
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 from typing_extensions import override
 
-from disttrain_runtime.distributed.abort import GroupSockets
 from disttrain_runtime.distributed.authentication import authenticate_peers
 from disttrain_runtime.distributed.links import Links
-from disttrain_runtime.distributed.results import RESULTS
 from disttrain_runtime.errors import PeerGoneError
 from disttrain_runtime.system.buffers import view_bytes
 from disttrain_runtime.system.gloo_threads import batch_scheduled_threads
-from disttrain_runtime.torch_compat.groups import get_cuda_backend, list_process_groups
+from disttrain_runtime.torch_compat.groups import list_cuda_backends, list_process_groups
 
 CHUNK = 64 * 1024 * 1024
 """Bytes per broadcast. This is large enough for full bandwidth, and small enough that no rank needs the state twice."""
-_LENGTH = struct.Struct("=q")
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,8 +41,6 @@ class Group:
     """The number of ranks in one pod."""
     channel: dist.ProcessGroup | None = None
     """A separate process group for sends and receives, or None to use the default group."""
-    _row_bytes: dict[str, int] = field(default_factory=dict, init=False, repr=False, compare=False)
-    """The room that `all_gather_bytes` provides for each kind of message."""
 
     @property
     def is_rank_zero(self) -> bool:
@@ -90,24 +83,23 @@ class Group:
         work.wait()
         return rows
 
-    def all_gather_bytes(self, message: bytes, kind: str = "") -> list[bytes]:
-        """Return the message of each rank. The lengths may differ. Collective.
-
-        This takes one round, and a second one if a message is much longer than the previous ones of the same `kind`.
-        """
-        while True:
-            room = self._row_bytes.get(kind, 0)
-            row = bytearray(_LENGTH.pack(len(message)) + message[:room].ljust(room, b"\0"))
-            table = self.all_gather(torch.frombuffer(row, dtype=torch.uint8))
-            rows = [bytes(view_bytes(received)) for received in table]
-            lengths = [_LENGTH.unpack_from(received)[0] for received in rows]
-            self._row_bytes[kind] = max(lengths) + max(lengths) // 8
-            if max(lengths) <= room:
-                return [data[_LENGTH.size :][:length] for data, length in zip(rows, lengths, strict=True)]
+    def all_gather_bytes(self, message: bytes) -> list[bytes]:
+        """Return the message of each rank. The lengths may differ. Collective."""
+        lengths = self.all_gather_int(len(message))
+        table = self.all_gather(torch.frombuffer(bytearray(message.ljust(max(1, *lengths))), dtype=torch.uint8))
+        return [bytes(view_bytes(row)[:length]) for row, length in zip(table, lengths, strict=True)]
 
     def gather_bytes(self, message: bytes) -> list[bytes]:
         """Return the message of each rank on rank zero. The other ranks may get an empty list. Collective."""
-        return self.all_gather_bytes(message)
+        return self.gather_bytes_async(message)()
+
+    def gather_bytes_async(self, message: bytes) -> Callable[[], list[bytes]]:
+        """Start `gather_bytes`, and return a function that waits for the result. Collective."""
+        return self.all_gather_bytes(message).copy
+
+    def subscribe(self, receive: Callable[[int], None]) -> Callable[[int], None]:
+        """Return a function with which any rank passes a number to `receive` on all ranks. See `Links.publish`."""
+        raise NotImplementedError("gloo cannot reach a rank that does not wait for a message")
 
     def reduce_bytes_async(self, message: bytes, merge: Callable[[Sequence[bytes]], bytes]) -> Callable[[], bytes]:
         """Start combining the messages of all ranks, and return a function that waits for the result. Collective."""
@@ -127,31 +119,8 @@ class Group:
         return require_work(dist.isend(tensor, dst=to, group=self.channel))
 
     def wait_for_send(self, work: dist.Work) -> None:
-        """Wait for a send of a CPU tensor.
-
-        gloo can lose a send whose receiver has died, and nothing ends the wait for it (docs/design/0018). So a thread
-        waits, which is left behind in that case.
-
-        Raises:
-            PeerGoneError: The group was aborted.
-        """
-        world = dist.group.WORLD
-        errors: list[Exception] = []
-
-        def wait() -> None:
-            try:
-                work.wait()
-            except Exception as error:
-                errors.append(error)
-
-        thread = threading.Thread(target=wait, name="gloo-send", daemon=True)
-        thread.start()
-        while thread.is_alive():
-            thread.join(MONITOR_SECONDS)
-            if thread.is_alive() and world in _aborted_worlds:
-                raise PeerGoneError("the process group was aborted during a send")
-        if errors:
-            raise errors.pop()
+        """Wait for the result of `start_send`."""
+        work.wait()
 
     def start_receive(self, tensor: Tensor, src_rank: int) -> dist.Work:
         """Start receiving into a CPU tensor."""
@@ -183,30 +152,21 @@ class Group:
         """
         for tensor in tensors:
             flat = tensor.detach().contiguous()
-            if flat.is_cuda and self.rank != src_rank:
-                flat = torch.empty_like(flat)  # An aborted broadcast must not overwrite the tensor.
             if flat.numel():
                 dist.broadcast(flat.view(-1).view(torch.uint8), src=src_rank)
             if flat.data_ptr() != tensor.data_ptr():
-                self.confirm_collectives()
                 tensor.detach().copy_(flat)
-        self.wait_for_device()
 
     def wait_for_device(self) -> None:
-        """Wait for the collectives on the current CUDA stream. Call this before their results become part of the state.
-
-        On a CPU this does nothing, because every collective is waited for and raises its own errors.
+        """Wait for the current CUDA stream, before the results of its collectives are saved.
 
         Raises:
-            PeerGoneError: The group was aborted. torch does not report that, and would continue with partial results.
+            PeerGoneError: NCCL has failed. Those results are undefined, and torch ends the process only later.
         """
         if self.device.type == "cuda":
-            RESULTS.confirm(self.device)
-
-    def confirm_collectives(self) -> None:
-        """Like `wait_for_device`, but only if a GPU collective has started since the last wait."""
-        if RESULTS.has_unconfirmed():
-            self.wait_for_device()
+            torch.cuda.current_stream(self.device).synchronize()
+            if error := find_backend_error():
+                raise PeerGoneError(error)
 
     def barrier(self) -> None:
         """Wait for all ranks. Collective."""
@@ -221,8 +181,13 @@ class SoloGroup(Group):
         return self
 
     @override
-    def all_gather_bytes(self, message: bytes, kind: str = "") -> list[bytes]:
+    def all_gather_bytes(self, message: bytes) -> list[bytes]:
         return [message]
+
+    @override
+    def subscribe(self, receive: Callable[[int], None]) -> Callable[[int], None]:
+        method = WeakMethod(receive)  # The subscriber keeps the result, which must not form a reference cycle.
+        return lambda number: (method() or (lambda _: None))(number)
 
     @override
     def all_reduce_max_async(self, values: Sequence[int]) -> Callable[[], list[int]]:
@@ -293,40 +258,13 @@ def require_work(work: dist.Work | None) -> dist.Work:
     return work
 
 
-def abort_group(sockets: GroupSockets, reason: str = "") -> None:
-    """Make all pending collectives of the current group fail, here and on its peers. Any thread may call this."""
-    if torch.cuda.is_available() and dist.is_initialized():
-        RESULTS.abort_reason = RESULTS.abort_reason or reason or "a collective on the GPU was aborted"
-        _abort_cuda_backends()
-    if (world := dist.group.WORLD) is not None:
-        _aborted_worlds.add(world)
-    sockets.abort()
-
-
-_aborted_worlds: WeakSet[dist.ProcessGroup] = WeakSet()
-MONITOR_SECONDS = 0.1
-"""How often a rank with a GPU looks for an error of NCCL or a lost peer."""
-_aborts: WeakKeyDictionary[dist.ProcessGroup, threading.Thread] = WeakKeyDictionary()
-"""The groups whose GPU collectives were aborted, with the thread that did it."""
-ABORT_SECONDS = 10.0
-"""How long `leave_group` waits for all aborts together. A GPU that hangs is not waited for."""
-
-
-def _abort_cuda_backends() -> None:
-    """Abort the CUDA backend of every group, because closing sockets does not release a GPU.
-
-    Each group gets its own thread, because one abort may have to wait for another. Errors in those threads are printed.
-    """
-    for group in list_process_groups():
-        if group not in _aborts or not _aborts[group].is_alive():
-            # Aborted kernels can send undefined data, so the peers must see the sockets close first.
-            _aborts[group] = threading.Timer(0 if group in _aborts else 2 * MONITOR_SECONDS, _abort, (group,))
-            _aborts[group].daemon = True
-            _aborts[group].start()
-
-
-def _abort(group: dist.ProcessGroup) -> None:
-    get_cuda_backend(group).abort()  # This does nothing for gloo.
+def find_backend_error() -> str:
+    """Return the error that NCCL has recorded for any group, or an empty string."""
+    for backend in (backend for group in list_process_groups() for backend in list_cuda_backends(group)):
+        with suppress(AttributeError, RuntimeError):  # The backend does not record errors.
+            if (name := backend.get_error().name) != "SUCCESS":
+                return f"NCCL has reported {name} for a collective. Set NCCL_DEBUG to WARN to log the cause"
+    return ""
 
 
 _left_groups: list[dist.ProcessGroup] = []
@@ -334,22 +272,10 @@ _left_groups: list[dist.ProcessGroup] = []
 work whose completion was lost with a connection never ends (docs/design/0018)."""
 
 
-def is_group_aborted() -> bool:
-    """Return whether the GPU collectives of the current group were aborted. Later errors are then not this rank's."""
-    return dist.is_initialized() and dist.group.WORLD in _aborts
-
-
 def leave_group() -> None:
-    """Unregister all process groups, but keep the objects alive until the process ends.
-
-    The group must have been aborted, or have no pending collective.
-    """
+    """Unregister all process groups, but keep the objects alive until the process ends."""
     if dist.is_initialized():
-        deadline = time.monotonic() + ABORT_SECONDS
-        for thread in list(_aborts.values()):  # Otherwise torch would wait for the collectives being aborted.
-            thread.join(max(0.0, deadline - time.monotonic()))
         if Links.latest is not None:
             Links.latest.close()
         _left_groups.extend(list_process_groups())
         dist.destroy_process_group()
-    RESULTS.reset()

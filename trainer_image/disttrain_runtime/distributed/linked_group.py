@@ -68,23 +68,22 @@ class LinkedGroup(Group):
         return torch.frombuffer(table, dtype=row.dtype).view(self.world_size, -1)
 
     @override
-    def all_gather_bytes(self, message: bytes, kind: str = "") -> list[bytes]:
-        return self._gather(message, to_all=True)
+    def all_gather_bytes(self, message: bytes) -> list[bytes]:
+        return self._start_gather(message, to_all=True)()
 
     @override
-    def gather_bytes(self, message: bytes) -> list[bytes]:
-        return self._gather(message, to_all=False)
+    def gather_bytes_async(self, message: bytes) -> Callable[[], list[bytes]]:
+        return self._start_gather(message, to_all=False)
 
-    def _gather(self, message: bytes, *, to_all: bool) -> list[bytes]:
+    def _start_gather(self, message: bytes, *, to_all: bool) -> Callable[[], list[bytes]]:
         row = _ROW.pack(self.rank, len(message)) + message
-        table = self.links.start_reduce(row, b"".join, self.channel_id, to_all=to_all)()
-        rows = {}
-        end = 0
-        while end < len(table):
-            rank, size = _ROW.unpack_from(table, end)
-            end += _ROW.size + size
-            rows[rank] = table[end - size : end]
-        return [rows[rank] for rank in sorted(rows)]
+        wait = self.links.start_reduce(row, b"".join, self.channel_id, to_all=to_all)
+        return lambda: _split_rows(wait())
+
+    @override
+    def subscribe(self, receive: Callable[[int], None]) -> Callable[[int], None]:
+        self.links.subscribe(self.channel_id, receive)
+        return partial(self.links.publish, self.channel_id)
 
     @override
     def broadcast_bytes(self, data: bytes | None, src_rank: int = 0) -> bytes:
@@ -109,6 +108,16 @@ class LinkedGroup(Group):
     @override
     def start_receive(self, tensor: Tensor, src_rank: int) -> Any:
         return _Work(partial(self.receive, tensor, src_rank))
+
+
+def _split_rows(table: bytes) -> list[bytes]:
+    rows = {}
+    end = 0
+    while end < len(table):
+        rank, size = _ROW.unpack_from(table, end)
+        end += _ROW.size + size
+        rows[rank] = table[end - size : end]
+    return [rows[rank] for rank in sorted(rows)]
 
 
 def link_ranks(device: torch.device) -> Group:
@@ -147,7 +156,7 @@ def _connect_tree() -> Links:
     if links.parent is not None:
         key = f"disttrain/links/{links.parent}/{attempt}"
         seconds, longest = _POLL_SECONDS
-        while not store.check([key]):  # `get` could not be aborted.
+        while not store.check([key]):  # `get` would not notice a broken tree.
             if links.is_broken:
                 raise PeerGoneError(f"rank {links.parent} has not joined")
             time.sleep(seconds)

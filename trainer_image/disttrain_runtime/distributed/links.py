@@ -34,6 +34,8 @@ CONNECT_SECONDS = 10.0
 _HANDSHAKE_ATTEMPTS = 100
 _TREE = 0
 """The channel of the tree's connections."""
+_PUBLICATION = struct.Struct("=Iq")
+"""The channel and the number of `publish`, which travel on the channel of the tree itself."""
 _HEADER = struct.Struct("=IQ")
 """The channel and the length of a message."""
 
@@ -67,11 +69,12 @@ class Links:
         self._sockets: list[socket.socket] = []
         self._outgoing: dict[tuple[int, int], socket.socket] = {}
         self._incoming: dict[tuple[int, int], socket.socket] = {}
-        self._mailboxes: dict[tuple[int, int], SimpleQueue[bytes | None]] = {}
         self._queues: dict[object, SimpleQueue[Any]] = {}
         """What waits for a connection or for a result. Each queue gets None when the tree breaks."""
         self._tree: dict[int, socket.socket] = {}
-        self._tree_lock = threading.Lock()
+        self._tree_lock = threading.RLock()
+        self._subscribers: dict[int, Callable[[int], None]] = {}
+        self._published: defaultdict[int, int] = defaultdict(int)
         self._merges: defaultdict[int, deque[tuple[Merge, bool]]] = defaultdict(deque)
         self._inputs: defaultdict[tuple[int, int], deque[bytes]] = defaultdict(deque)
         server = HandshakeServer(self._listener, secret, rank, self._admit)
@@ -88,11 +91,11 @@ class Links:
         self._retired = range(first, self._num_channels + 1)
 
     def close_retired_channels(self) -> None:
-        """End the connections and the threads of those channels. Call this when all ranks are done with them."""
+        """End the connections and the subscriptions of those channels. Call this when all ranks are done with them."""
         with self._lock:
-            for key in [key for key in self._mailboxes if key[1] in self._retired]:
-                del self._mailboxes[key]
-                self._get_queue(key).put(None)  # The peer may never have connected.
+            for channel in self._retired:
+                self._subscribers.pop(channel, None)
+                self._published.pop(channel, None)
             for connections in (self._outgoing, self._incoming):
                 for connection in [connections.pop(key) for key in list(connections) if key[1] in self._retired]:
                     self._sockets.remove(connection)
@@ -125,25 +128,6 @@ class Links:
         if (peer, channel) not in self._incoming:
             self._incoming[peer, channel] = _take(self._get_queue((peer, channel)))
         return self._incoming[peer, channel]
-
-    def post(self, message: bytes, peer: int, channel: int) -> None:
-        """Send a message to a rank that calls `listen`. Raises PeerGoneError."""
-        _send_message(self.connect(peer, channel), channel, message)
-
-    def listen(self, peer: int, channel: int) -> Callable[[], bytes]:
-        """Receive what a rank posts in the background, and return a function that waits for its next message."""
-        if (peer, channel) not in self._mailboxes:
-            mailbox = self._mailboxes[peer, channel] = SimpleQueue()
-
-            def receive_all() -> None:
-                with suppress(PeerGoneError):
-                    connection = self.accept(peer, channel)
-                    while True:
-                        mailbox.put(_receive_message(connection)[1])
-                mailbox.put(None)
-
-            _start_thread(receive_all)
-        return partial(_take, self._mailboxes[peer, channel])
 
     def _adopt(self, connection: socket.socket) -> socket.socket:
         connection.settimeout(None)
@@ -206,13 +190,40 @@ class Links:
             self._add_input(self._rank, channel, message)
         return partial(_take, self._get_queue(channel))
 
+    def subscribe(self, channel: int, receive: Callable[[int], None]) -> None:
+        """Pass the numbers that any rank publishes to `receive`, which runs on any thread and must not wait."""
+        self._subscribers[channel] = receive
+
+    def publish(self, channel: int, number: int) -> None:
+        """Send a positive number to all ranks, unless it or a greater one is sent already. This does not wait.
+
+        It goes through rank zero, so all ranks get the same numbers in ascending order.
+        """
+        with self._tree_lock, suppress(PeerGoneError):
+            if number <= self._published[channel]:
+                return
+            self._published[channel] = number
+            if self.parent is None:
+                self._spread(channel, number)
+            else:
+                _send_message(self._tree[self.parent], _TREE, _PUBLICATION.pack(channel, number))
+
+    def _spread(self, channel: int, number: int) -> None:
+        for child in self._children:
+            with suppress(PeerGoneError):
+                _send_message(self._tree[child], _TREE, _PUBLICATION.pack(channel, number))
+        if (receive := self._subscribers.get(channel)) is not None:
+            receive(number)
+
     def _forward_all(self, peer: int) -> None:
         try:
             with suppress(PeerGoneError):
                 while True:
                     channel, message = _receive_message(self._tree[peer])
                     with self._tree_lock:
-                        if peer == self.parent:
+                        if channel == _TREE:
+                            (self._spread if peer == self.parent else self.publish)(*_PUBLICATION.unpack(message))
+                        elif peer == self.parent:
                             self._deliver(channel, message, message)
                         else:
                             self._add_input(peer, channel, message)

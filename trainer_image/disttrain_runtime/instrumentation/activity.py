@@ -19,7 +19,7 @@ from functools import cache
 from itertools import pairwise
 from types import FrameType
 
-from disttrain_runtime.distributed.abort import count_traffic
+from disttrain_runtime.distributed.traffic import count_traffic
 from disttrain_runtime.rank.features import guard
 from disttrain_runtime.rank.heartbeat import Heartbeat
 from disttrain_runtime.system.procfs import MIN_PROGRESS_BYTES

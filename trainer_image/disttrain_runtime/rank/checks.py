@@ -73,10 +73,6 @@ class RecoveryChecks:
         """Whether a difference has been found since the last `publish`."""
         return self.has_restored and not self.is_pending and len(self._not_restored) > self._num_published
 
-    def is_unverified(self, step: int) -> bool:
-        """Return whether `step` was made after the restore, and the ranks have not compared their results yet."""
-        return self.is_pending and step > self._step
-
     def add_passed(self, check: Check) -> None:
         """Record that the live state equals what was recorded before the failure."""
         self._checked.add(check.value)

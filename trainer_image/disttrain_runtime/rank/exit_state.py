@@ -56,8 +56,7 @@ def flush_at_restart(writer: Any) -> None:
 
 
 def flush_writers() -> None:
-    """Write what logs and trackers still hold, before an exit that runs no handlers."""
-    logging.shutdown()
-    for writer in (*_writers, sys.stdout, sys.stderr):
+    """Write what logs and trackers still hold, because a restart runs no exit handlers."""
+    for writer in (*_writers, *logging.getLogger().handlers, sys.stdout, sys.stderr):
         with suppress(Exception):
             writer.flush()

@@ -11,13 +11,14 @@ import struct
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import replace
 
 from torch import Tensor
 
 from disttrain_contract.history import SENT_BYTES_METRIC
 from disttrain_contract.messages import PROGRESS_SECONDS, Progress
-from disttrain_runtime.distributed.abort import GroupSockets
 from disttrain_runtime.distributed.group import Group
+from disttrain_runtime.distributed.traffic import GroupSockets
 from disttrain_runtime.rank.heartbeat import Heartbeat
 from disttrain_runtime.rank.straggler import StragglerState, update_straggler_state
 from disttrain_runtime.serialization.host_copy import HostCopy
@@ -32,7 +33,7 @@ _REPORT_SCHEDULE = PeriodicSchedule(every_seconds=PROGRESS_SECONDS)
 
 
 class ProgressTracker:
-    """Accumulates one rank's measurements. Values on a GPU count from the next wait for it, so they add none."""
+    """Accumulates one rank's measurements. Values on a GPU count once they have arrived, so nothing waits."""
 
     def __init__(self, group: Group, heartbeat: Heartbeat, clock: Callable[[], float]) -> None:
         self._group = group
@@ -109,8 +110,8 @@ class ProgressTracker:
         self._last_report = StepTime(step, now)
         self._report_seconds = self._clock() - start
 
-    def collect(self, step: int, *, waits: bool = True) -> Progress:
-        """Return the group's mean loss, throughput and straggler since the last call, on rank zero. Collective.
+    def start_collecting(self, *, waits: bool = True) -> Callable[[Progress], Progress]:
+        """Return a function that adds the mean loss, the throughput and the straggler on rank zero. Collective.
 
         Without `waits`, values that are still on a GPU are left to the next report, unless this is the first.
         """
@@ -118,21 +119,25 @@ class ProgressTracker:
         self._has_reported = True
         compute_seconds = self._heartbeat.pop_mean_compute_seconds()
         own = _ROW.pack(self._loss_sum, self._loss_weight, compute_seconds)
-        losses, weights, seconds = zip(*map(_ROW.unpack, self._group.gather_bytes(own) or [own]), strict=True)
-        loss_sum, loss_weight = sum(losses), sum(weights)
+        wait = self._group.gather_bytes_async(own)
         now = self._clock()
         speed = self._samples / max(now - self._interval_start, 1e-9)
         self._loss_sum = 0.0
         self._loss_weight = 0.0
         self._samples = 0
         self._interval_start = now
-        self._stragglers = update_straggler_state(self._stragglers, list(seconds))
-        return Progress(
-            step=step,
-            loss=loss_sum / loss_weight if loss_weight else None,
-            samples_per_second=round(speed, 1 if speed >= 1 else 4) if speed else None,
-            straggler=self._stragglers.straggler,
-        )
+
+        def add_measurements(progress: Progress) -> Progress:
+            losses, weights, seconds = zip(*map(_ROW.unpack, wait() or [own]), strict=True)
+            self._stragglers = update_straggler_state(self._stragglers, list(seconds))
+            return replace(
+                progress,
+                loss=sum(losses) / sum(weights) if sum(weights) else None,
+                samples_per_second=round(speed, 1 if speed >= 1 else 4) if speed else None,
+                straggler=self._stragglers.straggler,
+            )
+
+        return add_measurements
 
     def measure_traffic(self, sockets: GroupSockets | None, step: int) -> dict[str, float]:
         """Return the metric for the TCP bytes that this rank sent per step since the last call.

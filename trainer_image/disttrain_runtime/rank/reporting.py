@@ -9,6 +9,7 @@ import logging
 import math
 import os
 import sys
+import threading
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
@@ -21,7 +22,6 @@ from disttrain_contract.messages import (
     Checkpoint,
     CheckpointProblem,
     Failure,
-    GroupAborted,
     Instrumentation,
     LoggedMetrics,
     NonFinite,
@@ -48,6 +48,7 @@ class Reporter:
     def __init__(self, fd: int | None, clock: Callable[[], float]) -> None:
         self._fd = fd
         self._clock = clock
+        self._lock = threading.RLock()
         self._logged_at = -math.inf
 
     def report_progress(self, progress: Progress, *, is_final: bool = False) -> None:
@@ -72,7 +73,7 @@ class Reporter:
             self._send(RankEvent.METRICS, LoggedMetrics(step=step, values=part, is_evaluation=True))
 
     def report_instrumentation(self, instrumentation: Instrumentation) -> None:
-        """Report what is attached to the program, and whether this rank can now outlive its process group."""
+        """Report what is attached to the program, and from where a recovery would start."""
         not_recoverable = merge_not_recoverable([instrumentation])  # The agent drops a line that is too long.
         self._send(RankEvent.INSTRUMENTATION, replace(instrumentation, not_recoverable=not_recoverable))
 
@@ -87,10 +88,8 @@ class Reporter:
             logger.info("starting from step 0 (resume: Never); the previous run was moved to %s", restore.archive_path)
         for reason in restore.skipped:
             logger.warning("checkpoint skipped: %s", reason)
-        if restore.source == "survivor":
-            logger.info("resuming at step %d with the state of a surviving rank", restore.step)
-        elif restore.source == "buddy":
-            logger.info("resuming at step %d with buddy copies from surviving ranks", restore.step)
+        if restore.source == "memory":
+            logger.info("resuming at step %d from a snapshot in memory", restore.step)
         elif restore.source == "script":
             logger.info("starting at step %d, from the checkpoint that the script names", restore.step)
         elif restore.step and not restore.digest:
@@ -134,19 +133,14 @@ class Reporter:
         """Report the error with which this rank is about to exit."""
         self._send(RankEvent.FAILURE, failure)
 
-    def report_group_aborted(self, incarnation: int, failure: Failure, step: int | None) -> None:
-        """Report that the group has failed and that this rank keeps running, with the state of `step` if any."""
-        self._send(RankEvent.GROUP_ABORTED, GroupAborted(incarnation=incarnation, failure=failure))
-        kept = f"; keeping the state of step {step}" if step is not None else ""
-        logger.warning("the process group failed (%s)%s", failure.message, kept)
-
     def _send(self, event: RankEvent, body: RankBody) -> None:
-        if self._fd is None:
+        if (fd := self._fd) is None:
             return
         line = memoryview(encode_rank_message(event, body))
         try:
-            while line:
-                line = line[os.write(self._fd, line) :]
+            with self._lock:
+                while line:
+                    line = line[os.write(fd, line) :]
         except OSError:  # The agent is gone, and this rank will be killed with it.
             self._fd = None
 

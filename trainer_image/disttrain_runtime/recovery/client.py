@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from enum import Enum, auto
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,17 @@ from torch import Tensor
 
 from disttrain_runtime.checkpoint.framework import CallIdentity
 from disttrain_runtime.checkpoint.manager import StartingPoint
+from disttrain_runtime.recovery.save import CheckpointSaver, Draft
+
+
+class PlainResume(Enum):
+    """Who resumes a call when the runtime's own restore has failed."""
+
+    FRAMEWORK = auto()
+    """A framework loads the client's checkpoint."""
+    SCRIPT = auto()
+    """The script loads what it has saved itself."""
+    NOBODY = auto()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -27,11 +39,8 @@ class TrainingCall:
         checks_data_position: Whether the client adds the outcome of that check to `TrainingSession.checks`.
         kept_checkpoints: How many checkpoints the script itself keeps, if it has a limit.
         saves_optimizers: Whether the client's checkpoints have the optimizers' state dicts.
-        is_task: Whether the loop is the runtime's own. Its random numbers follow from the step, its weights must be
-            finite and equal on all replicas, and every error ends the process.
-        num_shards: The number of shards, if a group of any size that has as many can continue from their copies.
-        has_rank_state: Whether the client has a `SessionClient.rank_state_dict`.
-        has_framework_resume: Whether a framework can load the client's checkpoints without the runtime.
+        num_shards: The number of shards, if a group of any size that has as many can continue from a snapshot.
+        plain_resume: The last method of recovery.
     """
 
     identity: CallIdentity
@@ -41,10 +50,8 @@ class TrainingCall:
     checks_data_position: bool = False
     kept_checkpoints: int | None = None
     saves_optimizers: bool = True
-    is_task: bool = False
     num_shards: int | None = None
-    has_rank_state: bool = False
-    has_framework_resume: bool = True
+    plain_resume: PlainResume = PlainResume.FRAMEWORK
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -53,78 +60,130 @@ class Start:
 
     Attributes:
         step: The number of completed steps.
-        checkpoint: A checkpoint or the beginning, or None if the state comes from `StateRestorer.load_state`.
+        checkpoint: A checkpoint or the beginning, or None if the state comes from a snapshot.
+        world_size: The size of the group that made the step, if that is known.
+        is_from_volume: Whether the state was stored, so that an earlier job with other settings may have made it.
+        loads_optimizers: Whether the session loads the optimizers, so that the client must not.
     """
 
     step: int
     checkpoint: StartingPoint | None = None
+    world_size: int | None = None
+    is_from_volume: bool = False
+    loads_optimizers: bool = True
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SyncPoint:
-    """The last completed optimizer step.
+class Capture:
+    """One rank's state at a sync point, as nested tensors, numbers, strings, lists and dicts.
+
+    The tensors may be live ones, on any device. The session adds the optimizers and the tracked state, finds out what
+    is equal on the replicas, and leaves out the frozen weights.
 
     Attributes:
-        snapshot: What the client has passed to `end_step` or `set_snapshot`.
-        locals: What the ranks have passed to `before_update`, by rank. Only `write_checkpoint` gets that of all.
-        revision: How often the snapshot has been replaced by a later one.
-        stage: How often `advance_sync_point` has been called since the step.
+        position: The little that the client needs early, to go to this point of its loop.
+        state: The weights, and whatever else it loads when it is there.
+    """
+
+    position: Mapping[str, Any]
+    state: Mapping[str, Any]
+
+
+class SaveReason(Enum):
+    """Why a checkpoint is written."""
+
+    PERIODIC = auto()
+    BEST = auto()
+    """The step has the best evaluation so far."""
+    STOP = auto()
+    RESULT = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class SaveRequest:
+    """One checkpoint.
+
+    Attributes:
+        borrow_snapshot: Returns views of this step's `Capture.state` if a snapshot has it. No further snapshot is taken
+            until the files of a sharded save are written. All ranks or none must call it.
     """
 
     step: int
-    snapshot: Mapping[str, Any]
-    locals: Mapping[int, bytes]
-    revision: int = 0
-    stage: int = 0
+    reason: SaveReason
+    borrow_snapshot: Callable[[], Mapping[str, Any] | None]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class MemoryState:
-    """What the previous processes have left in memory.
+class WeightReview:
+    """What the ranks have found out about the results of `SessionClient.list_weights`.
 
     Attributes:
-        state: The result of `SessionClient.state_dict`, on the CPU. `confirm_restore` empties it.
-        snapshot: That of the sync point.
-        local: What the rank with this number has passed to `before_update`, or another rank if there was none.
-        world_size: The size of the group that made the step.
-        rank_state: The `SessionClient.rank_state_dict` of the process that this one replaces, if that has survived.
+        digest: That of this rank.
+        is_finite: Whether those of this rank are finite.
+        has_changed: Whether those of any rank differ from the previous review.
     """
 
-    state: dict[str, Any]
-    snapshot: Mapping[str, Any]
-    local: bytes
-    world_size: int
-    rank_state: Mapping[str, Any] = field(default_factory=dict)
+    step: int
+    digest: int
+    is_finite: bool
+    are_all_finite: bool
+    has_changed: bool
+    are_replicas_equal: bool
 
 
 class SessionClient(ABC):
-    """A training call. These methods do not communicate, unless noted."""
+    """A training call. The session calls each method on all ranks, and only at a sync point or in the restore."""
 
     @abstractmethod
     def list_weights(self) -> Sequence[Tensor]:
         """Return the parameters, or this rank's parts of those of a sharded model, or nothing if that is unknown."""
 
     @abstractmethod
+    def capture(self) -> Capture:
+        """Return this rank's present state for a snapshot. This must not communicate."""
+
+    @abstractmethod
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Copy `Capture.state` into the live objects. A rank that a resize has added gets that of a replica."""
+
+    def save_files(self, draft: Draft) -> None:
+        """Write this rank's files of a checkpoint. A client implements either this or `save_checkpoint`."""
+        raise NotImplementedError
+
+    def read_position(self, directory: Path) -> Mapping[str, Any] | None:
+        """Return `Capture.position` from the files of a checkpoint."""
+        return None
+
+    def load_files(self, directory: Path) -> None:  # noqa: B027 - Optional.
+        """Load a checkpoint, unless a framework has done so."""
+
+    # Few clients need the following.
+
     def count_shards(self, world_size: int) -> int:
-        """Return the n for which rank r holds shard r modulo n. It is 1 for a replicated model."""
+        """Return the n for which rank r of a sharded call holds shard r modulo n."""
+        return world_size
 
-    @abstractmethod
-    def state_dict(self, point: SyncPoint) -> Mapping[str, Any]:
-        """Return the weights of `point`, and what else is equal on replicas, as tensors, numbers, lists and dicts.
+    def list_wrappers(self) -> Sequence[torch.nn.Module]:
+        """Return the modules that are or contain a wrapper of DDP."""
+        return ()
 
-        The tensors may be live ones, on any device. The session adds the optimizers.
-        """
+    def prepare_review(self) -> None:  # noqa: B027 - Optional.
+        """Bring the tracked objects up to date, before a review and the snapshot or checkpoint that may follow it."""
 
-    @abstractmethod
-    def write_checkpoint(self, directory: Path, point: SyncPoint) -> None:
-        """Write the files that all ranks of a replicated model would have written at `point`."""
+    def check_weights(self, review: WeightReview) -> None:  # noqa: B027 - Optional.
+        """Raise an error if training must not continue with these weights."""
 
-    def rank_state_dict(self, point: SyncPoint) -> Mapping[str, Any]:
-        """Return the state of `point` that only this rank has, and that is too large to be sent in each step."""
-        return {}
+    def prepare_save(self, saver: CheckpointSaver, reason: SaveReason) -> bool:
+        """Wait for an earlier checkpoint if that is needed, and return whether to write this one."""
+        return True
 
-    def roll_back(self) -> None:  # noqa: B027 - Optional.
-        """Undo what an interrupted step has changed and the session does not track. The group has been left."""
+    def save_checkpoint(self, saver: CheckpointSaver, request: SaveRequest) -> None:
+        """Write a checkpoint with `save_files`, while training waits."""
+        with saver.save(request.step, is_finished=request.reason is SaveReason.RESULT) as draft:
+            if draft is not None:
+                self.save_files(draft)
+        if request.reason is SaveReason.STOP and saver.has_shards:
+            saver.wait()
 
     def repair_checkpoints(self) -> None:  # noqa: B027 - Optional.
-        """Write the damaged files again that `StartingPoint.needs_repair` is about. Collective."""
+        """Write the damaged files again that `StartingPoint.needs_repair` is about."""

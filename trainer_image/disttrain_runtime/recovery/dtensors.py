@@ -59,7 +59,7 @@ def load_local_tensors(targets: Mapping[str, Tensor], values: Mapping[str, Tenso
 
 
 def clone_state(state: Any) -> Any:
-    """Return a copy of state from a `ShardBuffer`, with each tensor on the kind of device that it came from."""
+    """Return a copy of state from a `StateFile`, with each tensor on the kind of device that it came from."""
 
     def clone(view: Tensor) -> Tensor:
         restored: Tensor = restore_layouts(view)

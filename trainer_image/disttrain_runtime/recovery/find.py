@@ -8,14 +8,23 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
-from dataclasses import asdict, replace
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 from disttrain_runtime.checkpoint.manager import CheckpointManager, StartingPoint
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.rank.runtime import RankRuntime
-from disttrain_runtime.recovery.client import SessionClient, TrainingCall
-from disttrain_runtime.recovery.memory.copies import MemoryCopies
+from disttrain_runtime.recovery.client import PlainResume, SessionClient, TrainingCall
+from disttrain_runtime.recovery.memory.snapshots import Snapshots
+
+
+@dataclass(frozen=True, slots=True)
+class FoundSnapshot:
+    """A complete snapshot. `directory` is where agents have stored it, or empty if it is in memory."""
+
+    step: int
+    world_size: int | None
+    directory: str = ""
 
 
 class StateFinder:
@@ -27,32 +36,36 @@ class StateFinder:
         group: Group,
         call: TrainingCall,
         checkpoints: CheckpointManager,
-        copies: MemoryCopies,
+        snapshots: Snapshots,
         share_directory: Callable[[Path], Path],
     ) -> None:
         self._runtime = runtime
         self._group = group
         self._call = call
         self._checkpoints = checkpoints
-        self._copies = copies
+        self._snapshots = snapshots
         self._share_directory = share_directory
 
     def find(
         self, client: SessionClient, named: Path | None, read_step: Callable[[Path], int], own_step: int
-    ) -> StartingPoint | int:
-        """Return the step in memory, or else the checkpoint or the beginning. Collective.
+    ) -> StartingPoint | FoundSnapshot:
+        """Return a snapshot, or else the checkpoint or the beginning. Collective.
 
         See `TrainingSession.protect` for the arguments.
         """
         own_step = -self._group.all_reduce_max([-own_step])[0]
-        if (step := self._copies.find_step()) is not None and step >= own_step:
-            return step
+        # A snapshot follows each save of a script, so it is at most seconds older than the script's own state.
+        if (latest := self._snapshots.latest) is not None and self._snapshots.is_enabled:
+            return FoundSnapshot(latest.step, latest.world_size)
         while (checkpoint := self._ask_rank_zero(named, read_step, own_step)).needs_repair:
             client.repair_checkpoints()
             self._group.barrier()
+        if checkpoint.stored_snapshot:
+            return FoundSnapshot(checkpoint.step, checkpoint.world_size, checkpoint.stored_snapshot)
         if checkpoint.is_verified and checkpoint.path is not None:
             checkpoint = replace(checkpoint, path=self._share_directory(checkpoint.path))
-            if self._runtime.config.identity.uses_plain_resume and not (checkpoint.is_finished or self._call.is_task):
+            has_plain_resume = self._call.plain_resume is not PlainResume.NOBODY and not checkpoint.is_finished
+            if self._runtime.config.identity.uses_plain_resume and has_plain_resume:
                 checkpoint = StartingPoint(path=checkpoint.path, step=checkpoint.step, is_plain=True)
                 self._runtime.checks.add_not_restored("whatever the framework's own resume leaves out")
         if changed := checkpoint.changed_settings:
@@ -61,16 +74,15 @@ class StateFinder:
 
     def _ask_rank_zero(self, named: Path | None, read_step: Callable[[Path], int], own_step: int) -> StartingPoint:
         message = None
-        buddies = self._copies.buddies
         uses_plain_resume = self._runtime.config.identity.uses_plain_resume
         if self._group.is_rank_zero:
             found = self._checkpoints.restore(
                 named,
                 read_step,
                 own_step=own_step,
-                prefers_own_step=uses_plain_resume and not self._call.has_framework_resume,
-                has_later_call=self._copies.has_other_call,
-                copy_owner=buddies.owner if buddies is not None and not self._call.is_sharded else 0,
+                prefers_own_step=uses_plain_resume and self._call.plain_resume is PlainResume.SCRIPT,
+                has_later_call=self._snapshots.has_other_call,
+                snapshot_owner=self._snapshots.owner if self._snapshots.is_enabled else 0,
             )
             message = json.dumps([asdict(found), self._checkpoints.find_call_name()], default=str).encode()
         fields, self._checkpoints.call_name = json.loads(self._group.broadcast_bytes(message))

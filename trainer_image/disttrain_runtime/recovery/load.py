@@ -1,14 +1,15 @@
 """Load: `StateRestorer` is the one place where state is restored, and compared with what was live when it was kept.
 
-The client puts its own part in place: that of `load_state` from memory, or that of its files in a checkpoint.
-`confirm_restore` adds the optimizers and the tracked state, and checks all of it. `TaskTrainer._restore` is the
-shortest client.
+The client puts its own part in place, from a snapshot or from its files in a checkpoint. The restorer adds the
+optimizers and the tracked state, and checks all of it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
 
 from disttrain_contract.env import ResumePolicy
 from disttrain_contract.stall import Phase
@@ -16,101 +17,93 @@ from disttrain_runtime.checkpoint.manager import StartingPoint
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import RecoveryError, is_device_failure, is_peer_failure
 from disttrain_runtime.rank.runtime import RankRuntime
-from disttrain_runtime.recovery.client import MemoryState, Start
-from disttrain_runtime.recovery.memory.copies import MemoryCopies
+from disttrain_runtime.recovery.client import SessionClient, Start
+from disttrain_runtime.recovery.find import FoundSnapshot
+from disttrain_runtime.recovery.memory.snapshots import SavedSnapshot, Snapshots
 from disttrain_runtime.recovery.snapshot.records import CheckedState, StateRecord, find_tensors_file, read_record
 
 
 class StateRestorer:
-    """The start of one training call.
+    """The start of one training call, from the result of `StateFinder.find`. See `TrainingSession` for the methods."""
 
-    Attributes:
-        start: Where training begins, after `set_start`.
-        is_confirmed: Whether the client has called `confirm_restore`.
-    """
-
-    def __init__(self, runtime: RankRuntime, group: Group, state: CheckedState, copies: MemoryCopies) -> None:
+    def __init__(
+        self,
+        runtime: RankRuntime,
+        group: Group,
+        state: CheckedState,
+        snapshots: Snapshots,
+        client: SessionClient,
+        found: StartingPoint | FoundSnapshot,
+    ) -> None:
         self._runtime = runtime
         self._group = group
         self._state = state
-        self._copies = copies
-        self._stored_copy = ""
-        self._loaded: MemoryState | None = None
-        self.start = Start(step=0)
-        self.is_confirmed = False
+        self._snapshots = snapshots
+        self._client = client
+        self._found = found
+        self._saved: SavedSnapshot | None = None
+        self._is_resized = found.world_size != group.world_size
+        self._directory: Path | None = None
+        """That of a verified checkpoint."""
+        if isinstance(found, FoundSnapshot):
+            self.start = Start(step=found.step, world_size=found.world_size, is_from_volume=bool(found.directory))
+            return
+        path = self._directory = found.path if found.is_verified else None
+        self.start = Start(
+            step=found.step,
+            checkpoint=found,
+            world_size=found.world_size,
+            is_from_volume=True,
+            loads_optimizers=bool(path and find_tensors_file(path, group.rank, is_resized=self._is_resized)),
+        )
 
-    def set_start(self, found: StartingPoint | int) -> Start:
-        """Prepare to load the result of `StateFinder.find`."""
-        if isinstance(found, int):
-            self.start = Start(step=found)
-        else:
-            self._stored_copy = found.stored_copy
-            self.start = Start(step=found.step, checkpoint=None if found.stored_copy else found)
-        self._runtime.checks.set_restored_step(self.start.step)
-        return self.start
+    def _open_snapshot(self) -> SavedSnapshot | None:
+        if self._saved is None and isinstance(self._found, FoundSnapshot):
+            self._runtime.heartbeat.enter(Phase.STATE_TRANSFER)
+            with convert_to_recovery_error("the state in memory cannot be read"):
+                self._saved = self._snapshots.open(self._found.directory)
+            self._runtime.heartbeat.enter(Phase.STARTING, self.start.step)
+        return self._saved
 
-    @property
-    def is_from_volume(self) -> bool:
-        """Whether the state was stored, so that an earlier job with other settings may have made it."""
-        return self.start.checkpoint is not None or bool(self._stored_copy)
+    def read_position(self) -> Mapping[str, Any] | None:
+        """Return the client's position. Collective."""
+        if (saved := self._open_snapshot()) is not None:
+            return saved.read_position()
+        return self._client.read_position(self._directory) if self._directory is not None else None
 
-    @property
-    def loads_optimizers(self) -> bool:
-        """Whether `confirm_restore` loads the optimizers, so that the client must not let its framework do so."""
-        if (checkpoint := self.start.checkpoint) is None:
-            return True
-        if checkpoint.path is None or not checkpoint.is_verified:
-            return False
-        is_resized = checkpoint.world_size != self._group.world_size
-        return find_tensors_file(checkpoint.path, self._group.rank, is_resized=is_resized) is not None
-
-    def load_state(self) -> MemoryState:
-        """Wait for the state in memory, and return it. Call this once if `start` has no checkpoint. Collective.
-
-        The later a client calls this, the more of its set-up overlaps with the transfer between the pods.
-        """
-        heartbeat = self._runtime.heartbeat
-        heartbeat.enter(Phase.STATE_TRANSFER)
-        with convert_to_recovery_error("the state in memory cannot be read"):
-            self._loaded = self._copies.load(self._stored_copy)
-        heartbeat.enter(Phase.STARTING, self.start.step)
-        return self._loaded
-
-    def preview(self, row: bytes) -> None:
-        """Approximate the tracked state of an earlier moment, for code that runs before the real load.
-
-        Args:
-            row: That of a `RankState`, or the result of `TrainingSession.pack_counters`.
-        """
-        checkpoint = self.start.checkpoint
-        if checkpoint is None:
-            record: StateRecord | None = self._copies.read_record()
-        else:
-            record = read_record(checkpoint.path, self._group.rank) if checkpoint.path else None
-        if record is not None:
-            self._state.carried.preview(record.export, row)
-
-    def confirm_restore(self) -> None:
-        """Restore the tracked state and, if `loads_optimizers`, the optimizers, and compare all with what was live.
-
-        Call this after the load, from memory or from a checkpoint. It does not communicate.
-
-        Raises:
-            StateMismatchError: The load has not reached the live objects.
-        """
-        checkpoint = self.start.checkpoint
-        self.is_confirmed = True
-        if checkpoint is None:
-            assert self._loaded is not None, "the client has not called load_state"
-            self._loaded.state.clear()
+    def _load_client(self) -> None:
+        if (saved := self._open_snapshot()) is not None:
             with convert_to_recovery_error("the state in memory cannot be loaded"):
-                self._copies.confirm()
-        elif checkpoint.path is not None and not checkpoint.is_plain:
+                self._client.load_state_dict(saved.read_state())
+        elif self._directory is not None:
+            self._client.load_files(self._directory)
+
+    def preview(self, counters: bytes) -> None:
+        """Load the state without checking it."""
+        self._load_client()
+        if self._saved is not None:
+            record: StateRecord | None = StateRecord.from_state_dict(self._saved.read_checked()["record"])
+        else:
+            record = read_record(self._directory, self._group.rank) if self._directory is not None else None
+        if record is not None:
+            self._state.carried.preview(record.export, counters)
+
+    def restore(self) -> None:
+        """Load all state, and compare it with what was live."""
+        config = self._runtime.config
+        checkpoint = self.start.checkpoint
+        self._load_client()
+        self._state.is_restored = True
+        if self._saved is not None:
+            with convert_to_recovery_error("the state in memory cannot be loaded"):
+                can_refuse = config.job_dir is not None
+                self._state.load(self._saved.read_checked(), is_resized=self._is_resized, can_refuse=can_refuse)
+        elif checkpoint is not None and checkpoint.path is not None and not checkpoint.is_plain:
             self._state.confirm_checkpoint(
                 checkpoint.path,
                 self._group.rank,
-                is_resized=checkpoint.world_size != self._group.world_size,
-                allows_changes=self._runtime.config.run.checkpoint.resume == ResumePolicy.ALWAYS,
+                is_resized=self._is_resized,
+                allows_changes=config.run.checkpoint.resume == ResumePolicy.ALWAYS,
             )
 
 

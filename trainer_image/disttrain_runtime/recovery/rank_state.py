@@ -1,7 +1,6 @@
-"""Captures the state that differs between ranks as bytes of a fixed length, and copies weights between ranks.
+"""Captures a rank's random generators as bytes, and lists and loads the weights of a model.
 
-An unchanged script is never reseeded. Its ranks instead give their buddies these bytes in every step, so that each
-rank continues with its own random numbers and running statistics after a restart.
+An unchanged script is never reseeded, so each rank continues with its own random numbers after a restart.
 """
 
 from __future__ import annotations
@@ -12,7 +11,7 @@ import random
 import struct
 import sys
 from collections.abc import Mapping
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -27,31 +26,6 @@ _PYTHON_STATE = struct.Struct("=625Id")
 _NUMPY_STATE = struct.Struct("=2496sqqd")
 """The Mersenne Twister's words, its position (-1 for no state), and whether and which normal variate is cached."""
 _LENGTH = struct.Struct("=q")
-
-
-class RankState(NamedTuple):
-    """What only one rank has at a sync point. Any replica of the model makes it that rank's whole state.
-
-    Attributes:
-        local: What the client has passed to `before_update`.
-        row: The checksums and the small values of the tracked state. See `CarriedState`.
-        constants: The checksums of the tracked tensors that training does not change.
-        checksums: Those of the live weights and optimizers, if the rank has survived at this step.
-    """
-
-    local: bytes
-    row: bytes = b""
-    constants: bytes = b""
-    checksums: bytes = b""
-
-    def encode(self) -> bytes:
-        """Return the state as bytes."""
-        return join_parts(*self)
-
-    @classmethod
-    def decode(cls, data: bytes) -> RankState:
-        """Invert `encode`."""
-        return cls(*split_parts(data))
 
 
 def to_bytes(tensor: Tensor) -> bytes:

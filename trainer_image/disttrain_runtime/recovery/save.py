@@ -1,8 +1,8 @@
 """`CheckpointSaver`: the one place where the ranks write a checkpoint.
 
 A framework writes its own files while training waits (`save`). A `Task` hands over a copy in memory, which a background
-thread writes (`start_save`). A survivor writes the files of all ranks alone (`save_without_group`). Each way adds the
-records with which a restore is checked, and ends in `CheckpointManager.commit`.
+thread writes (`start_save`). Each way adds the records with which a restore is checked, and ends in
+`CheckpointManager.commit`.
 
 Without a volume, each pod uploads its large files itself, and rank zero commits when all have done so.
 """
@@ -32,7 +32,7 @@ from disttrain_contract.stall import Phase
 from disttrain_runtime.checkpoint.drafts import seal_draft
 from disttrain_runtime.checkpoint.manager import CheckpointManager
 from disttrain_runtime.checkpoint.manifest import FileEntry
-from disttrain_runtime.checkpoint.pod_transfer import Gathered, list_signatures, open_transfer
+from disttrain_runtime.checkpoint.pod_transfer import Gathered, list_signatures
 from disttrain_runtime.checkpoint.remote.mirror import FileUpload, make_remote_error
 from disttrain_runtime.checkpoint.remote.mirror_request import MirrorResponse
 from disttrain_runtime.checkpoint.script_record import SCRIPT_RECORD, add_checkpoint
@@ -40,11 +40,11 @@ from disttrain_runtime.checkpoint.sharing import SnapshotFile
 from disttrain_runtime.checkpoint.volume import WRITING
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.state_transfer import pack_state, unpack_state
-from disttrain_runtime.errors import RecoveryError, StorageError, is_device_failure, is_peer_failure
+from disttrain_runtime.errors import StorageError, is_device_failure, is_peer_failure
 from disttrain_runtime.rank.runtime import RankRuntime
-from disttrain_runtime.recovery.client import SyncPoint
 from disttrain_runtime.recovery.collective_save import catch_collective_errors
-from disttrain_runtime.recovery.rank_state import RankState, from_bytes, to_bytes
+from disttrain_runtime.recovery.job_directory import JobDirectory
+from disttrain_runtime.recovery.rank_state import from_bytes, to_bytes
 from disttrain_runtime.recovery.snapshot.records import RECORD_FILE, CheckedState
 from disttrain_runtime.recovery.weights import digest_tensors
 from disttrain_runtime.system import syscalls
@@ -56,6 +56,25 @@ STATE_FILE = "disttrain_state"
 _POLL_SECONDS = 0.1
 _NO_FILES: Future[list[FileEntry]] = Future()
 _NO_FILES.set_result([])
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Draft:
+    """A checkpoint that the ranks are writing.
+
+    Attributes:
+        path: Its directory.
+        is_result: Whether it is the result of the call.
+        has_own_optimizers: Whether the session saves each rank's optimizers, because they differ.
+        catch_write_errors: Lets an error inside a block fail the checkpoint, while the rank goes on with the others.
+        catch_collective_errors: Does so for a block that also communicates, or raises `StorageError`. Collective.
+    """
+
+    path: Path
+    is_result: bool
+    has_own_optimizers: bool
+    catch_write_errors: Callable[[], AbstractContextManager[None]]
+    catch_collective_errors: Callable[[], AbstractContextManager[None]]
 
 
 @dataclass(slots=True)
@@ -87,11 +106,11 @@ class CheckpointSaver:
         group: Group,
         checkpoints: CheckpointManager,
         state: CheckedState,
+        directory: JobDirectory,
         list_replicated: Callable[[], Sequence[Tensor]],
-        review: Callable[[], None],
     ) -> None:
-        """Prepare the saves. `review` precedes each, and `list_replicated` returns the weights that must be finite."""
-        self._review = review
+        """Prepare the saves. `list_replicated` returns the weights that must be finite."""
+        self._owns_job_dir = directory.is_owner
         self._sharded: _ShardedSave | None = None
         self._config = runtime.config
         self._heartbeat = runtime.heartbeat
@@ -99,75 +118,14 @@ class CheckpointSaver:
         self._checkpoints = checkpoints
         self._state = state
         self._list_replicated = list_replicated
-        self._transfer = open_transfer(runtime.config, group, runtime.heartbeat)
+        self._transfer = directory.transfer
         self._write_error: Exception | None = None
         self._failed_upload: MirrorResponse | None = None
         self.job_dir = runtime.config.job_dir
         self.is_spread = False
 
-    @property
-    def owns_job_dir(self) -> bool:
-        """Whether this is the first of the ranks that share its job directory. Without a volume, each pod has one."""
-        rank_info = self._config.rank_info
-        return (rank_info.rank if self._transfer is None else rank_info.local_rank) == 0
-
-    @property
-    def has_own_optimizers(self) -> bool:
-        """Whether each rank's optimizers are saved apart, because the framework saves those of one rank."""
-        return self._state.has_own_tensors and not self._state.are_optimizers_equal and not self._state.is_sharded
-
-    def share_directory(self, path: Path) -> Path:
-        """Return where this rank can read a directory in rank zero's job directory. Collective."""
-        return self._transfer.broadcast(path) if self._transfer is not None else path
-
-    def collect_directory(self, path: Path | None) -> None:
-        """Give a folder that rank zero names in its job directory the files that other pods have in it. Collective."""
-        if self._transfer is not None and self.job_dir is not None:
-            name = os.path.relpath(path.resolve(), self.job_dir.resolve()) if path is not None else ""
-            name = self._group.broadcast_bytes(name.encode()).decode()
-            if name and (problem := self._transfer.gather(self.job_dir / name, sends_all=True).problem):
-                raise StorageError(f"{name} was not copied to the pod of rank 0: {problem}")
-
-    def share_deletions(self, parent: Path, pattern: str) -> None:
-        """Delete in the other pods the matching folders in rank zero's `parent` that it no longer has. Collective."""
-        if self._transfer is not None and self.job_dir is not None:
-            own = os.path.relpath(parent.resolve(), self.job_dir.resolve()), [p.name for p in parent.glob(pattern)]
-            name, kept = json.loads(self._group.broadcast_bytes(json.dumps(own).encode()))
-            if self.owns_job_dir and not self._group.is_rank_zero and os.pardir not in Path(name).parts:
-                for path in [path for path in (self.job_dir / name).glob(pattern) if path.name not in kept]:
-                    shutil.rmtree(path, ignore_errors=True)
-
-    def save_without_group(self, point: SyncPoint, states: Sequence[RankState], write: Callable[[Path], None]) -> None:
-        """Save the step to which this rank has rolled back, unless another rank has.
-
-        Args:
-            point: That step.
-            states: What only each rank had then.
-            write: Puts the client's files into a directory.
-        """
-        step = point.step
-
-        def fill(draft: Path) -> None:
-            self._write_error = None
-            with self.catch_write_errors():
-                try:
-                    self._state.write_all_ranks(draft, states, self._group.rank, point.revision)
-                    write(draft)
-                except RecoveryError as lost:  # Nothing is wrong with the volume.
-                    logger.warning("this rank cannot save step %d alone, because %s", step, lost)
-                    self._checkpoints.discard(draft)
-                    return
-            if problem := self._write_error or self._check_weights():
-                self._checkpoints.abandon(draft, step, problem)
-            else:
-                self._checkpoints.commit(draft, step)
-
-        self._checkpoints.save_without_group(step, fill)
-
     @contextmanager
-    def save(
-        self, step: int, *, source: Path | None = None, is_finished: bool = False, at_sync_point: bool = False
-    ) -> Iterator[Path | None]:
+    def save(self, step: int, *, source: Path | None = None, is_finished: bool = False) -> Iterator[Draft | None]:
         """Yield a directory for the checkpoint of `step`, and commit it after the block. Collective.
 
         The directory is None if there is no usable volume. A checkpoint that fails is reported, and training continues.
@@ -176,40 +134,49 @@ class CheckpointSaver:
             step: The number of completed steps.
             source: Where the script's own save, inside the block, writes. Its errors are the script's and propagate.
             is_finished: Whether this is the result of the call.
-            at_sync_point: Whether the client resumes from the last `end_step`, and not from the present moment.
         """
         group = self._group
         checkpoints = self._checkpoints
         phase = self._heartbeat.phase
-        group.confirm_collectives()
         if not checkpoints.is_enabled:
             yield None
             return
+        group.wait_for_device()
         if (earlier := self._sharded) is not None:
             earlier.is_superseded = True
             self.wait()
         self._heartbeat.enter(Phase.SAVING)
         began = time.monotonic()
-        if not is_finished:
-            self._review()
         created = checkpoints.create_draft(step) if group.is_rank_zero else None
         name = group.broadcast_bytes(os.path.relpath(created, self.job_dir).encode() if created else b"").decode()
         draft = self.job_dir / name if name and self.job_dir is not None else None
         self._write_error = None
         with self._gather_files(draft, source) as gathered:
             with self.catch_write_errors() if source is None else ExitStack():
-                yield draft
+                yield self._open_draft(draft, is_finished=is_finished) if draft is not None else None
             if draft is not None:
-                write_record = self._state.prepare_save(group, at_sync_point=at_sync_point)
+                write_record = self._state.prepare_save(group)
                 with self.catch_write_errors():
                     write_record(draft.joinpath)
-        group.confirm_collectives()  # Sharded weights are gathered inside the block.
+        group.wait_for_device()  # Sharded weights are gathered inside the block.
         if draft is not None:
             stalled = time.monotonic() - began if source is None else 0.0
             self._commit(_ShardedSave(draft, step, _NO_FILES, stalled, is_finished, is_gathered=True), source, gathered)
             if not self._config.run.checkpoint.asynchronous:
                 self.wait()
         self._heartbeat.enter(phase)
+
+    def _open_draft(self, path: Path, *, is_finished: bool) -> Draft:
+        state = self._state
+        return Draft(
+            path=path,
+            is_result=is_finished,
+            has_own_optimizers=state.has_own_tensors and not state.are_optimizers_equal and not state.is_sharded,
+            catch_write_errors=self.catch_write_errors,
+            catch_collective_errors=partial(
+                catch_collective_errors, path, self._group.world_size, self._record_write_error
+            ),
+        )
 
     def _commit(self, save: _ShardedSave, source: Path | None, gathered: Sequence[Gathered]) -> None:
         """Commit what the ranks have written in `save`, or first let the pods upload their files. Collective."""
@@ -256,11 +223,10 @@ class CheckpointSaver:
         """
         group = self._group
         checkpoints = self._checkpoints
-        group.confirm_collectives()
+        group.wait_for_device()
         self._heartbeat.enter(Phase.SAVING)
         began = time.monotonic()
-        self._review()
-        files = {**capture(), **_capture_writes(self._state.prepare_save(group, at_sync_point=False))}
+        files = {**capture(), **_capture_writes(self._state.prepare_save(group))}
         records = group.gather_bytes(b"".join(files.pop(RECORD_FILE.format(group.rank)).parts))
         if group.is_rank_zero:
             files |= {RECORD_FILE.format(rank): SnapshotFile([record]) for rank, record in enumerate(records)}
@@ -385,7 +351,7 @@ class CheckpointSaver:
             yield gathered
             return
         is_private = source is not None and source.resolve().is_relative_to(job_dir.resolve())
-        before = list_signatures(source) if source is not None and is_private and self.owns_job_dir else {}
+        before = list_signatures(source) if source is not None and is_private and self._owns_job_dir else {}
         if not all(self._group.all_gather_int(is_private)):
             source = None
         with self.catch_write_errors():
@@ -397,7 +363,7 @@ class CheckpointSaver:
 
     def _delete_drafts(self, draft: Path) -> None:
         """Delete a draft in a pod that never commits it, and those that failed groups have left there."""
-        if self._transfer is not None and self.owns_job_dir:
+        if self._transfer is not None and self._owns_job_dir:
             for path in draft.parent.glob(f"{WRITING}*"):
                 shutil.rmtree(path, ignore_errors=True)
 
@@ -413,10 +379,6 @@ class CheckpointSaver:
             if isinstance(error, StorageError) or is_peer_failure(error) or is_device_failure(error):
                 raise
             self._record_write_error(error)
-
-    def catch_collective_errors(self, draft: Path) -> AbstractContextManager[None]:
-        """Do as `catch_write_errors` for a block that also communicates, or raise `StorageError`. Collective."""
-        return catch_collective_errors(draft, self._group.world_size, self._record_write_error)
 
     def _record_write_error(self, error: Exception) -> None:
         logger.warning("this rank's files of the checkpoint were not saved: %s", error)

@@ -1,4 +1,4 @@
-"""Makes the process group that a script creates one that can be aborted, and starts fetching the state in memory.
+"""Starts fetching a snapshot as soon as a script has created its process group.
 
 `install` routes the script's `init_process_group` through the runtime's rendezvous, with the script's own backend and
 timeout.
@@ -10,7 +10,8 @@ import functools
 import inspect
 import os
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -26,7 +27,9 @@ from disttrain_runtime.rank.connection import connect
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.rank.spare import wait_for_promotion
 from disttrain_runtime.recovery.memory.pod import get_pod_memory
+from disttrain_runtime.recovery.snapshot.watchers import compute_checksums, view_samples
 from disttrain_runtime.system.versions import describe_old_torch
+from disttrain_runtime.torch_compat.ddp import watch_initial_broadcasts
 
 _BACKENDS = frozenset({"gloo", "nccl"})
 _REPEATABLE_OPTIONS = frozenset({"backend", "timeout", "device_id"})
@@ -34,6 +37,21 @@ _REPEATABLE_OPTIONS = frozenset({"backend", "timeout", "device_id"})
 
 _is_installed = False
 _has_group = False
+_has_replaced_frozen = False
+
+
+def has_replaced_frozen_weights() -> bool:
+    """Return whether DDP has replaced frozen weights with those of rank zero. The set-up may then draw them anew."""
+    return _has_replaced_frozen
+
+
+@contextmanager
+def _watch_frozen_weights(module: torch.nn.Module) -> Iterator[None]:
+    global _has_replaced_frozen
+    samples = [[view_samples(parameter) for parameter in module.parameters() if not parameter.requires_grad]]
+    before = compute_checksums(samples)
+    yield
+    _has_replaced_frozen |= compute_checksums(samples) != before
 
 
 def install() -> None:
@@ -42,6 +60,7 @@ def install() -> None:
     if _is_installed or not dist.is_available() or describe_old_torch(torch.__version__, "") is not None:
         return
     _is_installed = True
+    watch_initial_broadcasts(_watch_frozen_weights)
     original = dist.init_process_group
 
     @functools.wraps(original)

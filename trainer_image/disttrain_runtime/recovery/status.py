@@ -6,8 +6,9 @@ import logging
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
-from disttrain_contract.messages import Instrumentation, Progress, RecoveryMode
+from disttrain_contract.messages import Instrumentation, Progress, RecoveryMode, SnapshotReport
 from disttrain_contract.stall import Phase
+from disttrain_runtime.distributed.background import BackgroundTransfer
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.rank.connection import Connection
 from disttrain_runtime.rank.progress import ProgressTracker
@@ -21,9 +22,19 @@ class CallStatus:
     Attributes:
         progress: Takes the loss and the number of samples of each step from the client.
         extend: Adds the client's fields to a report, given whether that is the last. It runs on all ranks.
+        problems: The sentences that `add_problem` has made.
     """
 
-    def __init__(self, connection: Connection, group: Group, integration: str) -> None:
+    def __init__(
+        self,
+        connection: Connection,
+        group: Group,
+        integration: str,
+        describe_snapshots: Callable[[], SnapshotReport | None],
+    ) -> None:
+        self._describe_snapshots = describe_snapshots
+        self._sending: BackgroundTransfer | None = None
+        self.problems: dict[str, None] = {}
         self._connection = connection
         self._runtime = connection.runtime
         self._group = group
@@ -36,14 +47,22 @@ class CallStatus:
         self._epoch: int | None = None
         self._metrics: dict[str, float] = {}
         self.extend: Callable[[Progress, bool], Progress] = lambda progress, _: progress
-        self.progress = ProgressTracker(group, connection.heartbeat, self._runtime.clock)
+        self.progress = ProgressTracker(group.open_channel(), connection.heartbeat, self._runtime.clock)
 
     def set_mode(self, mode: RecoveryMode, *, can_resize: bool = False) -> None:
-        """Tell the agent what this rank would do if a peer failed now. See `Instrumentation`."""
+        """Tell the agent from where a recovery would start. See `Instrumentation`."""
         changed = replace(self._instrumentation, recovery=mode, can_resize=can_resize)
         if changed != self._instrumentation or not self._connection.is_taken_over:
             self._instrumentation = changed
             self._connection.take_over(changed)
+
+    def enter_phase(self, phase: Phase) -> None:
+        """Tell the agent what this rank is doing, which also counts as progress."""
+        self._connection.heartbeat.enter(phase)
+
+    def add_problem(self, lost: str, fix: str) -> None:
+        """Record state that a recovery would not restore, as a noun phrase, and a sentence that says what to do."""
+        self.problems[f"{lost} would be lost. {fix}"] = None
 
     def set_not_recoverable(self, problems: tuple[str, ...]) -> None:
         """Tell the agent what a recovery would not restore, which may be nothing."""
@@ -78,15 +97,29 @@ class CallStatus:
         if self._group.is_rank_zero:
             self._runtime.reporter.report_metrics(step, values)
 
-    def report(self, step: int, *, is_final: bool) -> None:
-        """Report the progress. Collective."""
+    def report(self, step: int, *, is_final: bool = False, waits: bool = True) -> None:
+        """Report the progress. Collective. Without `waits`, a thread collects the values of the other ranks."""
         self._connection.heartbeat.enter(Phase.REPORTING)
         with self.progress.measure_report(step, self._runtime.clock()):
-            progress = self.progress.collect(step, waits=is_final)
-            self._loss = progress.loss if progress.loss is not None else self._loss
-            progress = replace(
-                progress, loss=self._loss, total_steps=self._total_steps, epoch=self._epoch, metrics=dict(self._metrics)
+            if self._sending is not None:
+                self._sending.finish()
+            add_measurements = self.progress.start_collecting(waits=is_final)
+            known = Progress(
+                step=step,
+                total_steps=self._total_steps,
+                epoch=self._epoch,
+                metrics=dict(self._metrics),
+                snapshot=self._describe_snapshots(),
             )
-            progress = self.extend(progress, is_final)
-        if self._group.is_rank_zero:
-            self._runtime.reporter.report_progress(progress, is_final=is_final)
+            known = self.extend(known, is_final)
+
+        def send() -> None:
+            progress = add_measurements(known)
+            self._loss = progress.loss if progress.loss is not None else self._loss
+            if self._group.is_rank_zero:
+                self._runtime.reporter.report_progress(replace(progress, loss=self._loss), is_final=is_final)
+
+        if waits:
+            send()
+        else:
+            self._sending = BackgroundTransfer([send])

@@ -1,13 +1,11 @@
 """Reads small tensors from a GPU without a wait of their own.
 
-A step waits for the device once, before its update. Whatever the runtime needs on the host is requested before that
-wait and read after it. A function named `start_...` makes such a request, and returns the function that reads it.
+The copy goes into pinned memory, and is read in a later step, when it has arrived.
 """
 
 from __future__ import annotations
 
 import os
-from collections import Counter
 from collections.abc import Sequence
 from typing import Any
 from weakref import WeakSet
@@ -17,17 +15,10 @@ from torch import Tensor
 
 from disttrain_runtime.serialization.digests import flatten_to_bytes
 
-_num_waits: Counter[Any] = Counter()
 _pinned: WeakSet[HostCopy] = WeakSet()
 _inherited: list[HostCopy] = []
 # Freeing pinned memory calls CUDA, which would end a forked data loader worker when it collects garbage.
 os.register_at_fork(after_in_child=lambda: _inherited.extend(_pinned))
-
-
-def wait_for_stream(stream: Any) -> None:
-    """Wait for a CUDA stream, which completes every `HostCopy` that was started on it."""
-    stream.synchronize()
-    _num_waits[stream] += 1
 
 
 class HostCopy:
@@ -35,7 +26,7 @@ class HostCopy:
 
     def __init__(self, tensors: Sequence[Tensor]) -> None:
         self._tensors = list(tensors)
-        self._streams: dict[Any, int] = {}
+        self._events: list[Any] = []
         by_device: dict[torch.device, list[int]] = {}
         for index, tensor in enumerate(tensors):
             if not tensor.is_cpu:
@@ -51,18 +42,17 @@ class HostCopy:
             for index, data in zip(indices, torch.split(fetched, [len(part) for part in parts]), strict=True):
                 self._tensors[index] = data.view(tensors[index].dtype).view(tensors[index].shape)
             if joined.is_cuda:
-                stream = torch.cuda.current_stream(device)
-                self._streams[stream] = _num_waits[stream]
+                self._events.append(torch.cuda.current_stream(device).record_event())
                 _pinned.add(self)
 
     @property
     def is_complete(self) -> bool:
         """Whether `read` would return without a wait."""
-        return all(_num_waits[stream] > count for stream, count in self._streams.items())
+        return all(event.query() for event in self._events)
 
     def read(self) -> list[Tensor]:
-        """Return contiguous CPU tensors, after waiting for the device if that has not happened since the start."""
-        for stream, count in self._streams.items():
-            if _num_waits[stream] == count:
-                wait_for_stream(stream)
+        """Return contiguous CPU tensors, after waiting for the device unless they have arrived."""
+        for event in self._events:
+            if not event.query():
+                event.synchronize()
         return [tensor.contiguous() for tensor in self._tensors]

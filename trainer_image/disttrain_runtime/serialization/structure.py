@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import math
 from collections import Counter
-from collections.abc import Callable, Hashable, Mapping, MutableMapping
+from collections.abc import Callable, Collection, Hashable, Mapping, MutableMapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -68,11 +68,13 @@ def collect_tensors(state: Mapping[str, Any]) -> list[Tensor]:
     return [tensor for tensors in groups.values() for tensor in tensors.values()]
 
 
-def unflatten_state(structure: bytes, tensors: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
-    """Rebuild the state from the output of `flatten_state`. Raises ValueError if the two do not match."""
+def unflatten_state(
+    structure: bytes, tensors: Mapping[str, Mapping[str, Any]], keys: Collection[str] = ()
+) -> dict[str, Any]:
+    """Invert `flatten_state`, for all top-level keys or for `keys`. Raises ValueError if its results do not match."""
     try:
         tree = json.loads(structure)
-        return {key: _decode(node, tensors.get(key, {}), 0) for key, node in tree.items()}
+        return {key: _decode(node, tensors.get(key, {}), 0) for key, node in tree.items() if not keys or key in keys}
     except (KeyError, TypeError, AttributeError, RecursionError) as error:
         raise ValueError(f"the structure does not match the tensors ({type(error).__name__}: {error})") from error
 

@@ -10,7 +10,7 @@ bit-identical to that of an undisturbed run only if the new reducer starts with 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
 import torch.distributed as dist
@@ -78,6 +78,17 @@ def skip_equal_broadcast(are_equal: Callable[[list[Tensor]], bool]) -> Iterator[
 
     with patch_attribute(ddp_module, "_sync_module_states", sync_states):
         yield
+
+
+def watch_initial_broadcasts(watch: Callable[[nn.Module], AbstractContextManager[None]]) -> None:
+    """Make each new wrapper broadcast the parameters of its module inside `watch(module)`."""
+    broadcast = ddp_module._sync_module_states  # type: ignore[attr-defined]
+
+    def sync_states(module: nn.Module, *args: Any, **options: Any) -> None:
+        with watch(module):
+            broadcast(module, *args, **options)
+
+    ddp_module._sync_module_states = sync_states  # type: ignore[attr-defined]
 
 
 def release_ddp(ddp: DistributedDataParallel) -> None:

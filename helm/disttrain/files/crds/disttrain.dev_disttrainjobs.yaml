@@ -224,10 +224,6 @@ spec:
             - message: spec.strategy applies only to jobs with an entrypoint, because a command distributes its own training.
                 Remove the field.
               rule: '!has(self.strategy) || has(self.entrypoint)'
-            - message: spec.recovery.buddyEverySteps copies model shards, but without spec.strategy.parallelism every rank
-                already holds the full model. Remove the field.
-              rule: '!has(self.recovery) || !has(self.recovery.buddyEverySteps) || !has(self.entrypoint) || has(self.strategy)
-                && has(self.strategy.parallelism)'
             - message: spec.seed applies only to jobs with an entrypoint. Pass the seed to a command in spec.args or spec.env.
               rule: '!has(self.seed) || self.seed == 0 || has(self.entrypoint)'
             - message: spec.processesPerWorker must be auto or a number from 1 to 64
@@ -1756,7 +1752,7 @@ spec:
                       time. If unset, a hang of an unchanged script only sets the Stuck condition, unless a rule has onReason
                       Hang. A command that reports no steps counts as hung when none of its processes has used CPU or written
                       output for this long. Existing pods keep their value, so suspend and resume the job to apply a change.
-                  buddyEverySteps:
+                  snapshotEverySteps:
                     minimum: 0
                     type: integer
                     description: Steps between in-memory copies of each model shard (strategy.parallelism) to another worker,

@@ -15,7 +15,7 @@ import torch
 import torch.distributed as dist
 
 from disttrain_runtime.distributed import abort
-from disttrain_runtime.distributed.abort import GroupSockets
+from disttrain_runtime.distributed.traffic import GroupSockets
 from disttrain_runtime.distributed.group import Group, leave_group, require_work
 from support.harness.gloo_group import run_on_ranks
 

@@ -22,7 +22,7 @@ from support.scenarios.jobs import kill_and_recover, kill_ranks, load_state, run
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
 CHECKPOINT = CheckpointConfig(every_steps=4, asynchronous=False)
-LOSSY = RunConfig(entrypoint="support.tasks.lossy:build", checkpoint=CHECKPOINT, buddy_every_steps=1)
+LOSSY = RunConfig(entrypoint="support.tasks.lossy:build", checkpoint=CHECKPOINT, snapshot_every_steps=1)
 REPLICATED = StrategyConfig()
 SHARDED = StrategyConfig(parallelism=Parallelism(shard="full"))
 

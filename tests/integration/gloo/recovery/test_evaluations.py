@@ -174,7 +174,7 @@ def test_early_stop_is_unchanged_by_recovery(tmp_path: Path, shard: str, source:
         TASK,
         evaluation=EvaluationConfig(every_steps=4, metric="evalLoss", mode="max", patience=3, min_delta=100),
         strategy=StrategyConfig(parallelism=Parallelism(shard=shard)),
-        buddy_every_steps=1,
+        snapshot_every_steps=1,
     )
     if source == "volume":
         first = run_until_failure(tmp_path, config, 14)

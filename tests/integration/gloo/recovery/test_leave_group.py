@@ -20,7 +20,7 @@ import torch.distributed as dist
 from torch.distributed.device_mesh import init_device_mesh
 
 from disttrain_runtime.distributed import group as groups
-from disttrain_runtime.distributed.abort import GroupSockets
+from disttrain_runtime.distributed.traffic import GroupSockets
 from disttrain_runtime.distributed.group import Group, abort_group, leave_group
 from disttrain_runtime.errors import PeerGoneError
 from support.harness.gloo_group import run_on_ranks

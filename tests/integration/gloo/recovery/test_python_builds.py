@@ -42,7 +42,7 @@ async def test_recovery_without_memfd_and_pidfd(rig: Rig, tmp_path: Path) -> Non
         processes_per_worker=2,
         strategy=StrategyConfig(parallelism=Parallelism(shard="full")),
         checkpoint=CheckpointConfig(every_steps=10),
-        buddy_every_steps=0,
+        snapshot_every_steps=0,
     )
     with closing(PlannerLoop(rig, tmp_path, run)) as loop:
         loop.start(

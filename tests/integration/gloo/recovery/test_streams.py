@@ -98,9 +98,9 @@ def test_inexact_state_is_not_trusted(tmp_path: Path) -> None:
 
 
 @pytest.mark.more
-@pytest.mark.parametrize(("buddy_every_steps", "source"), [(0, "checkpoint"), (3, "buddy")])
-def test_sharded_model_rolls_stream_back(tmp_path: Path, buddy_every_steps: int, source: str) -> None:
-    job = replace(with_parallelism(make_job("stateful"), shard="full"), buddy_every_steps=buddy_every_steps)
+@pytest.mark.parametrize(("snapshot_every_steps", "source"), [(0, "checkpoint"), (3, "buddy")])
+def test_sharded_model_rolls_stream_back(tmp_path: Path, snapshot_every_steps: int, source: str) -> None:
+    job = replace(with_parallelism(make_job("stateful"), shard="full"), snapshot_every_steps=snapshot_every_steps)
     ranks = run_with_failure(tmp_path, job, sample=17 * BATCH_SIZE, victim=0)
     assert (list_restores(ranks)[-1][1] == "buddy") == (source == "buddy")
     assert_trained_on(tmp_path, cut(range(200)))

@@ -24,7 +24,7 @@ RUN = RunConfig(
     entrypoint="support.tasks.parallel:build",
     args=("--steps=1000000", "--blocks=2"),
     processes_per_worker=2,
-    buddy_every_steps=1,
+    snapshot_every_steps=1,
     grace_seconds=6.0,
 )
 RUNS = {

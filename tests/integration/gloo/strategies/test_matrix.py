@@ -517,11 +517,11 @@ FAILURES = {
         with_pipeline(BUDDY_JOB, microbatches=2, shard="hybrid"), 4, 1, 7 * 2 - 1, env=TWO_PER_WORKER
     ),
     "sequence": from_buddy(
-        with_parallelism(replace(TRANSFORMER_JOB, buddy_every_steps=BUDDY_JOB.buddy_every_steps), **SEQUENCE), 2, 1, 7
+        with_parallelism(replace(TRANSFORMER_JOB, snapshot_every_steps=BUDDY_JOB.snapshot_every_steps), **SEQUENCE), 2, 1, 7
     ),
     # There is no buddy copy either, so all ranks load the checkpoint.
     "full-no-buddies": Failure(
-        replace(with_parallelism(DROPOUT_JOB, shard="full"), buddy_every_steps=0),
+        replace(with_parallelism(DROPOUT_JOB, shard="full"), snapshot_every_steps=0),
         3,
         (1,),
         8,

@@ -192,7 +192,7 @@ def test_survivor_recovers_without_buddy(
         args=(f"--meta={str(meta).lower()}", "--steps=8", f"--gate_dir={gate.path.parent}", "--trigger_step=6"),
         strategy=FULL,
         checkpoint=CheckpointConfig(every_steps=every_steps, asynchronous=False),
-        buddy_every_steps=0,
+        snapshot_every_steps=0,
     )
     with Ranks(tmp_path / "logs", config, 2, job_dir=tmp_path / "job", supervised=True) as ranks:
         gate.wait_for_rank()
@@ -207,7 +207,7 @@ def test_survivor_recovers_without_buddy(
 def measure_memory(folder: Path, strategy: StrategyConfig, world: int, *args: str, saves: bool = False) -> Any:
     """Return the highest resident and peak memory in model sizes at each pass, and the restored step."""
     config = RunConfig(
-        entrypoint="support.tasks.large_model:build", args=args, strategy=strategy, buddy_every_steps=0,
+        entrypoint="support.tasks.large_model:build", args=args, strategy=strategy, snapshot_every_steps=0,
         checkpoint=CheckpointConfig(every_steps=100 if saves else None, resume="Always"),
     )  # fmt: skip
     logs = folder / f"logs-{len(list(folder.iterdir()))}"

@@ -149,7 +149,7 @@ def test_tied_embeddings_combine_with_other_parallelism() -> None:
 @pytest.mark.more
 @pytest.mark.parametrize(("buddy_steps", "restore"), [(3, (6, "buddy")), (0, (5, "volume"))], ids=["buddy", "volume"])
 def test_tied_weights_recover_bitwise(tmp_path: Path, buddy_steps: int, restore: tuple[int, str]) -> None:
-    job = replace(BUDDY_JOB, entrypoint="support.tasks.hub_pipelines:build_job", args=(), buddy_every_steps=buddy_steps)
+    job = replace(BUDDY_JOB, entrypoint="support.tasks.hub_pipelines:build_job", args=(), snapshot_every_steps=buddy_steps)
     config = with_pipeline(job, microbatches=2, split=("transformer.h.1",))
     ranks, gate = start_paused(tmp_path, config, 2, 7 * 2)
     kill_and_recover(ranks, gate, 1)

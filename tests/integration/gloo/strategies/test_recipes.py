@@ -38,7 +38,7 @@ JOB = RunConfig(
     entrypoint="support.tasks.recipes:build",
     checkpoint=CheckpointConfig(every_steps=6, asynchronous=False),
     evaluation=EvaluationConfig(every_steps=3),
-    buddy_every_steps=2,
+    snapshot_every_steps=2,
 )
 STRATEGIES = {
     "allReduce": StrategyConfig(),

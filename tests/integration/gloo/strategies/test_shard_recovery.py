@@ -60,7 +60,7 @@ def test_single_pipeline_returns_to_buddy_copies(tmp_path: Path) -> None:
 
 
 RESIZED = with_pipeline(
-    replace(JOB, evaluation=EvaluationConfig(), checkpoint=CheckpointConfig(), buddy_every_steps=100, elastic=True),
+    replace(JOB, evaluation=EvaluationConfig(), checkpoint=CheckpointConfig(), snapshot_every_steps=100, elastic=True),
     microbatches=2,
 )
 """A pipeline without dropout, whose masks depend on the number of replicas. Rank 1 calls the loss twice in a step."""
@@ -176,5 +176,5 @@ def test_only_the_failed_diloco_replica_resets_to_global_parameters(tmp_path: Pa
 
 
 def test_mixed_buddy_settings_disable_copies() -> None:
-    """This happens if `buddyEverySteps` is set to 0 between the creation of two pods."""
+    """This happens if `snapshotEverySteps` is set to 0 between the creation of two pods."""
     assert run_on_ranks(2, is_buddy_copy_due_with_mixed_settings) == [False, False]

@@ -63,7 +63,7 @@ def test_only_first_replica_writes(tmp_path: Path) -> None:
 
 def test_checkpoint_from_buddy_copy_equals_one_from_live_tensors(tmp_path: Path) -> None:
     """Training goes on while rank 1 has not read the copy of step 5, and another copy is due after step 6."""
-    run_job(tmp_path, "baseline", replace(FULL, buddy_every_steps=0), 2)
+    run_job(tmp_path, "baseline", replace(FULL, snapshot_every_steps=0), 2)
     config, write_gate = with_slow_write(FULL, tmp_path)
     ranks, gate = start_paused(tmp_path, config, 2, 7)
     with ranks:

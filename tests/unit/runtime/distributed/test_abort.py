@@ -15,7 +15,7 @@ from unittest.mock import Mock
 import pytest
 
 from disttrain_runtime.distributed import abort
-from disttrain_runtime.distributed.abort import GroupSockets
+from disttrain_runtime.distributed.traffic import GroupSockets
 
 Pair = tuple[socket.socket, socket.socket]
 

@@ -15,7 +15,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from disttrain_runtime.distributed.abort import GroupSockets
+from disttrain_runtime.distributed.traffic import GroupSockets
 from disttrain_runtime.distributed.group import Group, abort_group
 from disttrain_runtime.distributed.rendezvous import single_rank_group
 from disttrain_runtime.distributed.state_transfer import (

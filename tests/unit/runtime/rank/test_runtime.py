@@ -18,7 +18,7 @@ from disttrain_contract.env import RunConfig
 from disttrain_contract.messages import Reconfigure, encode_reconfigure
 from disttrain_contract.stall import Phase
 from disttrain_runtime.config import from_env
-from disttrain_runtime.distributed.abort import GroupSockets
+from disttrain_runtime.distributed.traffic import GroupSockets
 from disttrain_runtime.rank.heartbeat import Heartbeat
 from disttrain_runtime.rank.runtime import RankRuntime
 

@@ -1,18 +1,14 @@
 """`LoopCall`: one execution of an outermost training loop, as the client of a `TrainingSession`.
 
-A step has two sync points. The usual one is the top of the step loop's next iteration, where a new process simply goes
-on. The other is right after the update, for a rank that dies before it gets to the top, as during an evaluation. Its
-state at the top has never existed, and the weights before the update are gone. So a new process repeats that iteration
-up to the update, without using what it computes, puts the state in place, and runs the rest of the iteration.
+The sync point of a step is the top of the step loop's next iteration, where a new process simply goes on.
 """
 
 from __future__ import annotations
 
-import io
 import json
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, redirect_stdout, suppress
+from contextlib import ExitStack, suppress
 from dataclasses import asdict, dataclass, field
 from enum import Enum, auto
 from pathlib import Path
@@ -25,10 +21,11 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 from typing_extensions import override
 
+from disttrain_contract.paths import parse_call_number
 from disttrain_contract.stall import Phase
 from disttrain_runtime.checkpoint.framework import CallIdentity, hash_description
 from disttrain_runtime.checkpoint.framework.calls import LoopEntry
-from disttrain_runtime.errors import PositionError, RecoveryError, TrainingStopped, WorkerError
+from disttrain_runtime.errors import PositionError, RecoveryError, StateMismatchError, TrainingStopped, WorkerError
 from disttrain_runtime.instrumentation.loops.marks import Loop
 from disttrain_runtime.instrumentation.observer import read_optimizer_step
 from disttrain_runtime.instrumentation.records import get_incarnation
@@ -45,11 +42,24 @@ from disttrain_runtime.integrations.loops.variables import (
 )
 from disttrain_runtime.rank.connection import report_fixed_workers
 from disttrain_runtime.recovery import dtensors
-from disttrain_runtime.recovery.client import SessionClient, Start, SyncPoint, TrainingCall
+from disttrain_runtime.recovery.client import (
+    Capture,
+    PlainResume,
+    SaveReason,
+    SessionClient,
+    Start,
+    TrainingCall,
+)
 from disttrain_runtime.recovery.data.recorder import has_random_workers
-from disttrain_runtime.recovery.keep import StepPhase
 from disttrain_runtime.recovery.load import convert_to_recovery_error
-from disttrain_runtime.recovery.rank_state import RankState, capture_rng, export_weights, restore_rng
+from disttrain_runtime.recovery.rank_state import (
+    capture_rng,
+    export_weights,
+    from_bytes,
+    restore_rng,
+    to_bytes,
+)
+from disttrain_runtime.recovery.save import Draft
 from disttrain_runtime.recovery.session import TrainingSession
 from disttrain_runtime.recovery.snapshot.kinds import Kind, add_trainer_package, classify
 from disttrain_runtime.serialization.digests import summarize_names
@@ -67,10 +77,6 @@ class _Stage(Enum):
 
     SEEKING = auto()
     """On the way to the restored position. An update here belongs to another loop, and is undone."""
-    REPEATING = auto()
-    """In the iteration whose update is restored."""
-    RESTORED = auto()
-    """In the rest of that iteration."""
     COMPUTING = auto()
     UPDATING = auto()
     """After some of the step's optimizers."""
@@ -116,7 +122,6 @@ class LoopCall(SessionClient):
         self._encoded_entry = json.dumps(asdict(self._entry)).encode()
         self._session = TrainingSession(_describe_call(loop, objects, source_ids, iteration.key, self._entry))
         self._exit = ExitStack()
-        self._muted = ExitStack()
         self._stage = _Stage.COMPUTING
         self._step_loop: _OpenLoop | None = None
         self._step_key = ""
@@ -130,8 +135,9 @@ class LoopCall(SessionClient):
         self._failure: BaseException | None = None
         self._depth = self._calls = 0
         self._calls_per_step = 1
-        self._origin = b""
-        """The `RankState` at the last top, from which the current iteration could be repeated."""
+        self._has_synced = self._is_inside = False
+        self._iterators: Mapping[str, Cursor] = {}
+        """The named iterators that the last review has found in the frames."""
         self._layouts: list[ddp_compat.BucketLayout | None] | None = None
         self._leftover: set[int] = set()
         """The parameters that had a gradient at the last top, which has not been cleared since."""
@@ -139,9 +145,6 @@ class LoopCall(SessionClient):
         self._known_iterators: dict[int, object] = {}
         self._target: Mapping[str, Any] = {}
         """The position to go to."""
-        self._update: Mapping[str, Any] = {}
-        """What was recorded after the update that follows `_target`, if that is where training continues."""
-        self._weights: Mapping[str, Tensor] = {}
         self._is_finished = False
         self.is_open = False
 
@@ -153,23 +156,41 @@ class LoopCall(SessionClient):
         return list(map(dtensors.get_local_tensor, self._objects.parameters))
 
     @override
-    def count_shards(self, world_size: int) -> int:
-        """Return 1 for a replicated model. The replicas of a shard are not used."""
-        return world_size if self._objects.is_sharded else 1
+    def list_wrappers(self) -> Sequence[torch.nn.Module]:
+        return self._objects.ddp_wrappers
 
     @override
-    def state_dict(self, point: SyncPoint) -> dict[str, Any]:
-        """Return this rank's part of the weights."""
-        if not all(point.locals.values()):
-            raise RecoveryError("the rest of the interrupted iteration cannot be repeated")
-        return {"weights": self._list_local_weights()}
+    def prepare_review(self) -> None:
+        frames = self._list_frames()
+        self._variables.read(frames)
+        self._iterators = self._locate_iterators(frames)
 
     @override
-    def write_checkpoint(self, directory: Path, point: SyncPoint) -> None:
-        """Write the files of all ranks."""
-        files.write_weights(directory, None, self.state_dict(point)["weights"])
-        for rank, local in point.locals.items():
-            (directory / files.POSITION_FILE.format(rank)).write_bytes(local)
+    def capture(self) -> Capture:
+        return Capture(position={"loops": from_bytes(self._capture_position())}, state=self._list_local_weights())
+
+    @override
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        for model in self._objects.models.values():
+            reshard(model)  # The next forward pass would use the gathered initial weights.
+        dtensors.load_local_tensors(self._list_local_weights(), state)
+
+    @override
+    def save_files(self, draft: Draft) -> None:
+        group = self._session.group
+        (draft.path / files.POSITION_FILE.format(group.rank)).write_bytes(self._capture_position())
+        if group.is_rank_zero or self._shard is not None:
+            files.write_weights(draft.path, self._shard, self._list_local_weights())
+
+    @override
+    def read_position(self, directory: Path) -> Mapping[str, Any]:
+        return {"loops": from_bytes((directory / files.POSITION_FILE.format(self._session.group.rank)).read_bytes())}
+
+    @override
+    def load_files(self, directory: Path) -> None:
+        weights = files.read_weights(directory, self._shard)
+        with convert_to_recovery_error("the weights cannot be loaded"):
+            self.load_state_dict(weights)
 
     def _list_local_weights(self) -> dict[str, Tensor]:
         """Return the weights by the names of their state dicts, with the name of the model if there are several."""
@@ -198,7 +219,6 @@ class LoopCall(SessionClient):
             self._read_start(start, own_step)
             stack.callback(setattr, cursor, "on_batch", cursor.on_batch)
             stack.callback(self._gradient_hooks.close)
-            stack.callback(self._muted.close)
             cursor.on_batch = self._record_batch
             self._exit = stack.pop_all()
         self.is_open = True
@@ -206,14 +226,9 @@ class LoopCall(SessionClient):
     def _read_start(self, start: Start, own_step: int) -> None:
         session = self._session
         checkpoint = start.checkpoint
-        if checkpoint is None:
-            loaded = session.restorer.load_state()
-            self._weights, local = loaded.state["weights"], loaded.local
-        elif checkpoint.is_verified and checkpoint.path is not None:
-            self._weights = files.read_weights(checkpoint.path, self._shard)
-            local = (checkpoint.path / files.POSITION_FILE.format(session.group.rank)).read_bytes()
-            self._is_finished = checkpoint.is_finished
-        else:
+        self._is_finished = checkpoint is not None and checkpoint.is_finished
+        if (position := session.read_position()) is None:
+            assert checkpoint is not None
             if checkpoint.is_plain:  # Going to the position has failed, so the script starts as it would anyway.
                 session.checks.add_not_restored("whatever the script's own resume leaves out")
             elif own_step and get_incarnation() > 1:  # It usually loses the random state, and nothing can prove that.
@@ -221,12 +236,11 @@ class LoopCall(SessionClient):
             elif own_step:
                 session.checks.add_unchecked(_OWN_RESUME)
             return
-        self._target = files.decode_position(local)
-        if "origin" in self._target:
-            self._update = self._target
-            self._target = files.decode_position(RankState.decode(self._update["origin"]).local)
-        self._calls_per_step = (self._update or self._target)["calls"]
-        if not session.restorer.is_from_volume and not self._entry.may_continue(self._earlier_entry):
+        self._target = files.decode_position(to_bytes(position["loops"]))
+        if "loops" not in self._target:
+            raise StateMismatchError("version 0.3 has written this checkpoint in the middle of an iteration")
+        self._calls_per_step = self._target["calls"]
+        if not start.is_from_volume and not self._entry.may_continue(self._earlier_entry):
             raise RecoveryError(
                 f"the loop in line {self._loops[0].loop.line} has other callers or settings than the one whose state "
                 "is in memory. If the script draws its settings, give it a seed"
@@ -267,18 +281,17 @@ class LoopCall(SessionClient):
         with self._exit:
             self._raise_if_failed(self._loops[0])
             self._session.finish_steps()
-            steps = self._session.steps
-            is_saved = self._is_finished or (self._target.get("is_result") and not steps.num_steps)
-            if loop.can_skip and steps.step and not is_saved:
+            is_saved = self._is_finished or (self._target.get("is_result") and not self._updates)
+            if loop.can_skip and self._session.step and not is_saved:
                 self._save_result(self._loops[0])
 
     def _save_result(self, outermost: _OpenLoop) -> None:
         frames = [outermost.loop.frame]
         self._variables.read(frames)
-        if outermost.loop.is_exhausted and not (outermost.is_cut_short or has_zero_rates(self._objects.optimizers)):
-            self._session.checkpoints.mark_exhausted()
-        iterators = {text: each for text, each in cursor.named.items() if _evaluate(text, frames) is each.iterator}
-        self._save(self._capture_position(iterators, is_inside=False), is_finished=True)
+        self._iterators = {text: c for text, c in cursor.named.items() if _evaluate(text, frames) is c.iterator}
+        self._is_inside = False
+        has_ended = outermost.is_cut_short or has_zero_rates(self._objects.optimizers)
+        self._session.save(SaveReason.RESULT, is_exhausted=outermost.loop.is_exhausted and not has_ended)
 
     def note_failure(self, error: BaseException) -> None:
         """Raise this error again at the top or the end of each loop, in case the script catches it."""
@@ -286,12 +299,10 @@ class LoopCall(SessionClient):
 
     def log_metrics(self, values: Mapping[str, Any]) -> None:
         """Report scalars of the current step."""
-        if self._stage in (_Stage.SEEKING, _Stage.REPEATING):
+        if self._stage is _Stage.SEEKING:
             return
         status = self._session.status
-        step = self._session.steps.step + (
-            self._stage is _Stage.COMPUTING and self._backward_passes > self._synced_passes
-        )
+        step = self._session.step + (self._stage is _Stage.COMPUTING and self._backward_passes > self._synced_passes)
 
         def report(numbers: dict[str, float]) -> None:
             status.log_metrics(step, numbers)
@@ -323,7 +334,7 @@ class LoopCall(SessionClient):
                 if current.loop.key == self._step_key and self._stage is not _Stage.SEEKING:
                     epochs = self._loops[-2].cursor if len(self._loops) > 1 else None
                     items.check_length(epochs.count - 1 if epochs else 0)
-                self._session.heartbeat.enter(Phase.BETWEEN_STEPS)
+                self._session.status.enter_phase(Phase.BETWEEN_STEPS)
                 return
             self._begin_body(current, is_inside=True)
             yield item
@@ -345,36 +356,37 @@ class LoopCall(SessionClient):
     def _reach_top(self, current: _OpenLoop) -> None:
         self._depth = 0  # The script may have caught an error of an optimizer.
         self._raise_if_failed(current)
-        if current is self._step_loop and self._stage in (_Stage.RESTORED, _Stage.UPDATING, _Stage.UPDATED):
+        if current is self._step_loop and self._stage in (_Stage.UPDATING, _Stage.UPDATED):
             self._run_sync_point(is_inside=False)
         if self._stage is _Stage.COMPUTING and self._step_key in ("", current.loop.key):
-            self._session.steps.begin_step()
+            self._session.begin_step()
 
     def _begin_body(self, current: _OpenLoop, *, is_inside: bool) -> None:
         current.entered.clear()
-        is_resuming = self._stage in (_Stage.SEEKING, _Stage.REPEATING)
+        is_resuming = self._stage is _Stage.SEEKING
         current.top = {}
         if current.loop.key in self._outer_keys or all(each.loop.key != self._step_key for each in self._loops):
+            if self._has_synced:
+                self._variables.read(self._list_frames())
             numbers = read_scalars(current.loop.frame)
             current.top = {"numbers": numbers, "row": self._session.pack_counters(), "rng": capture_rng()}
         if current.loop.key == self._step_key and current is not self._step_loop and not is_resuming:
-            self._step_loop = current  # A new epoch begins, and what the last one has ended with is not repeated.
+            self._step_loop = current  # The previous epoch may have been left before the top.
             if not self._is_accumulating:
                 self._run_sync_point(is_inside=is_inside)
 
     def _record_batch(self, name: str, read: Any) -> None:
-        if self._stage not in (_Stage.SEEKING, _Stage.REPEATING, _Stage.RESTORED):
-            self._session.steps.record_batch(name, read)
+        if self._stage is not _Stage.SEEKING:
+            self._session.record_batch(name, read)
 
     def _signal_progress(self) -> None:
-        self._session.heartbeat.enter(Phase.STARTING)
+        self._session.status.enter_phase(Phase.STARTING)
 
     # Updates
 
     def begin_backward(self) -> None:
         """Count a backward pass."""
         self._backward_passes += 1
-        self._session.steps.raise_if_aborted()  # DDP would report a failed peer only after the pass.
 
     def is_own(self, optimizer: Optimizer) -> bool:
         """Return whether an optimizer's step is part of training, and not, for example, of one rank's evaluation."""
@@ -386,20 +398,13 @@ class LoopCall(SessionClient):
         self._depth += 1
         if self._depth > 1 or self._stage is _Stage.SEEKING:
             return
-        if self._stage is _Stage.RESTORED:
-            raise RecoveryError("another optimizer follows the restored update, and its gradients are gone")
         self._calls += 1
         self._updates[_identify(optimizer)] += 1
         self._choose_step_loop()
-        if self._stage is _Stage.REPEATING:
-            return
-        steps = self._session.steps
-        if self._calls == self._calls_per_step and self._stage is not _Stage.UPDATED:
+        if self._stage is _Stage.COMPUTING:
             self._stage = _Stage.UPDATING
-            self._before_update(can_repeat=True)
-        elif steps.phase is not StepPhase.UPDATING:
-            self._stage = _Stage.UPDATING if self._stage is _Stage.COMPUTING else self._stage
-            steps.begin_early_update()
+            self._read_layouts()
+            self._session.status.enter_phase(Phase.UPDATING)
 
     def _choose_step_loop(self) -> None:
         if self._backward_passes > self._synced_passes:  # A loop over the optimizers begins after the backward pass.
@@ -415,33 +420,10 @@ class LoopCall(SessionClient):
         self._step_key = self._step_loop.loop.key
         self._outer_keys.update(each.loop.key for each in self._loops[:index])
 
-    def _is_batch(self, value: Any) -> bool:
-        """Return whether a value is a tensor of the latest items, or looks like its copy on another device."""
-        return cursor.is_dense(value) and any(
-            address == value.data_ptr() or ((shape, dtype) == (value.shape, value.dtype) and device != value.device)
-            for each in self._list_cursors()
-            for address, shape, dtype, device in each.tensors
-        )
-
-    def _before_update(self, *, can_repeat: bool) -> None:
-        session = self._session
+    def _read_layouts(self) -> None:
         if self._layouts is None:  # With two ranks, a sum does not depend on the order.
-            wrappers = self._objects.ddp_wrappers if session.group.world_size > 2 else ()
+            wrappers = self._objects.ddp_wrappers if self._session.group.world_size > 2 else ()
             self._layouts = list(map(ddp_compat.read_bucket_layout, wrappers))
-        # A wrapper that has no hooks may change its state after the optimizer inside it has stepped.
-        can_repeat &= all(getattr(type(each).step, "hooked", False) for each in self._objects.optimizers)
-        if not (can_repeat and self._origin and session.steps.keeps_snapshots and self._step_loop):
-            session.steps.before_update()
-            return
-        loop = self._step_loop.loop
-        self._variables.read_at_update(self._list_frames(), loop.frame, loop.line, self._is_batch)
-        update = {
-            "origin": self._origin,
-            "counts": self._list_counts(),
-            "calls": self._calls,
-            "recomputed": self._variables.recomputed,
-        }
-        session.steps.before_update(lambda: files.encode_position({"rng": capture_rng(), **update}))
 
     def end_update(self, optimizer: Optimizer) -> None:
         """Handle the end of an optimizer's step."""
@@ -450,17 +432,12 @@ class LoopCall(SessionClient):
             return
         self._check_gradients(optimizer)  # Its closure may have cleared them.
         self._synced_passes = self._backward_passes
-        if self._calls == self._calls_per_step and self._stage is _Stage.REPEATING:
-            self._restore_update()
-        elif self._calls == self._calls_per_step and self._stage is _Stage.UPDATING:
+        if self._calls == self._calls_per_step and self._stage is _Stage.UPDATING:
             self._end_step()
+        self._session.status.enter_phase(Phase.BETWEEN_STEPS)
 
     def _end_step(self) -> None:
-        session = self._session
-        for wrapper in self._objects.ddp_wrappers:
-            session.check_comm_hooks(wrapper)
-        session.steps.end_step(session.steps.step + 1, {})
-        session.heartbeat.enter(Phase.BETWEEN_STEPS)
+        self._session.end_step(self._session.step + 1)
         self._stage = _Stage.UPDATED
 
     def _watch_gradients(self) -> None:
@@ -487,7 +464,7 @@ class LoopCall(SessionClient):
             self._report("the gradients that remain from earlier steps", "Call zero_grad() in every step")
 
     def _report(self, lost: str, fix: str) -> None:
-        self._session.protection.add_problem(lost, fix)
+        self._session.status.add_problem(lost, fix)
         if self._session.checks.has_restored:
             self._session.checks.add_not_restored(lost)
 
@@ -499,14 +476,8 @@ class LoopCall(SessionClient):
     def _list_cursors(self) -> list[Cursor]:
         return [*cursor.named.values(), *(each.cursor for each in self._loops if each.cursor is not None)]
 
-    def _list_counts(self) -> list[Any]:
-        return [[each.name, each.cursor and each.cursor.count] for each in self._loops]
-
     def _run_sync_point(self, *, is_inside: bool) -> None:
-        session = self._session
-        steps = session.steps
         if self._stage is _Stage.UPDATING:  # This step has had fewer optimizers than the last one.
-            self._before_update(can_repeat=False)
             self._end_step()
         has_step = self._stage is _Stage.UPDATED
         self._calls_per_step = self._calls or self._calls_per_step
@@ -515,28 +486,22 @@ class LoopCall(SessionClient):
         self._stage = _Stage.COMPUTING
         self._synced_passes = self._backward_passes
         self._is_accumulating = False
-        if not steps.num_steps:  # The source of the restored state stands for this point too.
+        if not has_step:
             return
-        frames = self._list_frames()
-        self._variables.read(frames)
-        iterators = self._locate_iterators(frames)
         self._watch_gradients()
+        if not self._has_synced:
+            self._has_synced = True
+            self._note_later_saves()
+        self._is_inside = is_inside
+        self._session.sync()
+        self._variables.clear()
+        self._iterators = {}
 
-        def capture() -> bytes:
-            return self._capture_position(iterators, is_inside=is_inside)
-
-        self._origin = steps.advance_sync_point(capture)
-        is_first_call = session.checkpoints.call_number <= 1  # The journal adds up the steps of all calls.
-        if has_step and steps.num_steps == 1 and is_first_call and (kept := RECORDER.describe_later_saves()):
-            session.status.add_note(f"The script continues from a step before its last save. {kept}")
-        if has_step:
-            flags = session.run_sync_point()
-            if flags.copy or flags.save or flags.stop:
-                session.copy_shard(dict, capture)
-            if flags.save or flags.stop:
-                self._save(capture())
-            if flags.stop:
-                session.stop()
+    def _note_later_saves(self) -> None:
+        # The journal adds up the steps of all calls.
+        kept = RECORDER.describe_later_saves()
+        if kept and parse_call_number(self._session.directory.find_call_name()) <= 1:
+            self._session.status.add_note(f"The script continues from a step before its last save. {kept}")
 
     def _locate_iterators(self, frames: Sequence[FrameType]) -> dict[str, Cursor]:
         """Return the cursors of the iterators that the frames can name, and report any other iterator in them."""
@@ -553,27 +518,19 @@ class LoopCall(SessionClient):
     def _is_positioned(self, value: object) -> bool:
         return id(value) in self._known_iterators or any(each.iterator is value for each in self._list_cursors())
 
-    def _capture_position(self, iterators: Mapping[str, Cursor], *, is_inside: bool) -> bytes:
+    def _capture_position(self) -> bytes:
         loops = [{"name": e.name, "cursor": e.cursor and e.cursor.capture(), "top": e.top} for e in self._loops]
         return files.encode_position({
             "rng": capture_rng(),
             "loops": loops,
-            "is_inside": is_inside,
-            "iterators": {text: each.capture() for text, each in iterators.items()},
+            "is_inside": self._is_inside,
+            "iterators": {text: each.capture() for text, each in self._iterators.items()},
             "functions": self._variables.functions,
             "calls": self._calls_per_step,
             "layouts": self._layouts,
             "entry": self._encoded_entry,
             "is_result": not self.is_open,
         })  # fmt: skip
-
-    def _save(self, position: bytes, *, is_finished: bool = False) -> None:
-        session = self._session
-        with session.saver.save(session.steps.step, is_finished=is_finished) as directory:
-            if directory is not None:
-                (directory / files.POSITION_FILE.format(session.group.rank)).write_bytes(position)
-                if session.group.is_rank_zero or self._shard is not None:
-                    files.write_weights(directory, self._shard, self._list_local_weights())
 
     # Resuming
 
@@ -589,14 +546,11 @@ class LoopCall(SessionClient):
     def _raise_if_failed(self, current: _OpenLoop) -> None:
         if self._failure is not None:
             raise self._failure
-        self._session.steps.raise_if_aborted()
         if self._stage is _Stage.SEEKING and current.is_on_path:
             line = self._target["loops"][len(self._loops)]["name"].partition(":")[2].partition("/")[0]
             raise PositionError(
                 f"the script does not enter the loop in line {line} again, in which training had stopped"
             )
-        if self._stage is _Stage.REPEATING and current is self._loops[0] and not self.is_open:
-            raise RecoveryError("the script does not repeat the update at which training had stopped")
 
     def _arrive(self, current: _OpenLoop, position: Mapping[str, Any]) -> bool:
         """Continue a loop that is at its position, and return whether its current iteration is still to be run."""
@@ -605,7 +559,8 @@ class LoopCall(SessionClient):
             # The code before the inner loop must see this iteration's state. Whatever it changes is loaded again.
             current.top = position["top"]
             if current.top:
-                self._preview(current.top["row"])
+                self._session.preview(current.top["row"])
+                self._variables.write(self._list_frames())
                 write_frame(current.loop.frame, current.top["numbers"])
                 restore_rng(current.top["rng"])
             return True
@@ -615,14 +570,7 @@ class LoopCall(SessionClient):
             self._session.checks.add_not_restored(f"the function that the loop had assigned to {key}")
         self._seek_iterators()
         self._impose_layouts(target["layouts"] or ())
-        if not self._update:
-            self._load(target["rng"])
-            self._stage = _Stage.COMPUTING
-        else:
-            self._preview(RankState.decode(self._update["origin"]).row)
-            restore_rng(target["rng"])
-            self._muted.enter_context(redirect_stdout(io.StringIO()))  # Its loss would not be that of any step.
-            self._stage = _Stage.REPEATING
+        self._load(target["rng"])
         self._synced_passes = self._backward_passes
         return bool(target["is_inside"])
 
@@ -654,27 +602,14 @@ class LoopCall(SessionClient):
             else:
                 ddp_compat.replace_buckets(wrapper, layout)
 
-    def _load_weights(self) -> None:
-        with convert_to_recovery_error("the weights cannot be loaded"):
-            for model in self._objects.models.values():
-                reshard(model)  # The next forward pass would use the gathered initial weights.
-            dtensors.load_local_tensors(self._list_local_weights(), self._weights)
-
-    def _preview(self, row: bytes) -> None:
-        self._load_weights()
-        self._session.restorer.preview(row)
-        self._variables.write(self._list_frames())
-
     def _load(self, rng: bytes) -> None:
-        self._load_weights()
-        self._weights = {}
-        self._session.restorer.confirm_restore()
+        self._session.restore()
         self._variables.write(self._list_frames())
         self._apply_new_settings()
         self._check_other_loaders()
         restore_rng(rng)
         self._stage = _Stage.COMPUTING
-        self._session.heartbeat.enter(Phase.BETWEEN_STEPS)
+        self._session.status.enter_phase(Phase.BETWEEN_STEPS)
 
     def _apply_new_settings(self) -> None:
         """Let the values that this run sets differently take effect, and report them."""
@@ -683,7 +618,6 @@ class LoopCall(SessionClient):
             return
         session = self._session
         apply_hyperparameters(self._objects.optimizers, earlier, self._entry)
-        session.steps.keep_hyperparameters()
         session.checks.add_unchecked(f"the effect of settings that have changed ({summarize_names(changed)})")
         if replaced := [name for name in changed if name in self._loops[0].loop.assigned]:
             session.status.add_note(
@@ -698,17 +632,6 @@ class LoopCall(SessionClient):
             is_started = isinstance(loader, DataLoader) and vars(loader).get(LOADER_ITERATOR) is not None
             if is_started and not any(each.uses(loader) for each in cursors) and has_random_workers(loader):
                 self._session.checks.add_unchecked(f"the random state of the persistent workers of {path}")
-
-    def _restore_update(self) -> None:
-        self._muted.close()
-        if self._list_counts() != self._update["counts"]:
-            raise RecoveryError("the repeated iteration has not reached the update at which training had stopped")
-        self._load(self._update["rng"])
-        self._stage = _Stage.RESTORED
-        if names := self._update["recomputed"]:
-            self._session.checks.add_unchecked(
-                f"the values of {summarize_names(names)} in one step, which were computed again"
-            )
 
 
 def _identify(optimizer: Optimizer) -> int:
@@ -747,5 +670,5 @@ def _describe_call(
         is_sharded=objects.is_sharded,
         checks_data_position=True,
         saves_optimizers=False,
-        has_framework_resume=False,
+        plain_resume=PlainResume.SCRIPT,
     )

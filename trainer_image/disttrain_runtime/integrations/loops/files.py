@@ -19,7 +19,7 @@ POSITION_FILE = "disttrain_position_{}"
 
 
 def encode_position(position: Mapping[str, Any]) -> bytes:
-    """Encode nested JSON values and bytes. The bytes stay as they are, so that unchanged ones are not sent again."""
+    """Encode nested JSON values and bytes."""
     parts: dict[bytes, int] = {}
     text = json.dumps(position, default=lambda part: {"bytes": parts.setdefault(part, len(parts))})
     return join_parts(*parts, text.encode())

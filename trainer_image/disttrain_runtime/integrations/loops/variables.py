@@ -6,18 +6,13 @@ import ast
 import functools
 import linecache
 import sys
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from types import FrameType, ModuleType, SimpleNamespace
 from typing import Any
 
-from torch import Tensor
-
 from disttrain_runtime.integrations.frames import read_frame, write_frame
 from disttrain_runtime.integrations.loops.liveness import Names, find_live_variables
-from disttrain_runtime.recovery.snapshot.kinds import SCALAR_TYPES, Kind, classify, is_script_module
-from disttrain_runtime.torch_compat.pytree import tree_leaves
-
-_MAX_SMALL_VALUES = 16
+from disttrain_runtime.recovery.snapshot.kinds import Kind, classify, is_script_module
 
 
 @functools.cache
@@ -51,7 +46,6 @@ class FrameVariables:
         namespace: The values by "function.variable", as a root for the tracker.
         iterators: The iterators in the variables that were last read, which are not in `namespace`.
         functions: The name of the function in each variable that was last read. These are not in it either.
-        recomputed: The variables that `read_at_update` has left out although they may depend on the weights.
     """
 
     def __init__(self, assigned: Collection[str]) -> None:
@@ -60,11 +54,10 @@ class FrameVariables:
         self.namespace = SimpleNamespace()
         self.iterators: dict[str, object] = {}
         self.functions: dict[str, str] = {}
-        self.recomputed: list[str] = []
 
-    def _list_values(self, frames: Sequence[FrameType], lines: Mapping[FrameType, int]) -> Iterator[tuple[str, Any]]:
+    def _list_values(self, frames: Sequence[FrameType]) -> Iterator[tuple[str, Any]]:
         for index, (prefix, frame) in enumerate(_name_frames(frames)):
-            names = list_live_names(frame, lines.get(frame))
+            names = list_live_names(frame)
             for name, value in read_frame(frame, names).items():
                 if (kind := classify(value)) is Kind.ITERATOR:
                     self.iterators[prefix + name] = value
@@ -77,33 +70,19 @@ class FrameVariables:
 
     def read(self, frames: Sequence[FrameType]) -> None:
         """Put the variables that the frames may still read into `namespace`."""
-        self.iterators, self.functions = {}, {}
-        self._replace(dict(self._list_values(frames, {})))
+        self.clear()
+        vars(self.namespace).update(self._list_values(frames))
 
     def find_other_functions(self, frames: Sequence[FrameType], recorded: Mapping[str, str]) -> list[str]:
         """Return the variables whose function differs from that in an earlier value of `functions`."""
         self.functions = {}
-        list(self._list_values(frames, {}))
+        list(self._list_values(frames))
         return [key for key, name in recorded.items() if self.functions.get(key) != name]
 
-    def read_at_update(
-        self, frames: Sequence[FrameType], loop_frame: FrameType, loop_line: int, is_batch: Callable[[Any], bool]
-    ) -> None:
-        """Do so in the middle of an iteration. Large values of that iteration are left to its repetition."""
-        values = dict(self._list_values(frames[: frames.index(loop_frame) + 1], {loop_frame: loop_line}))
-        carried = set(map(id, values.values()))
-        self.recomputed = []
-        for key, value in self._list_values(frames, {}):
-            leaves = [] if key in values else tree_leaves(value)
-            if id(value) in carried or _is_small(leaves):
-                values[key] = value
-            elif any(hasattr(type(leaf), "dtype") and not is_batch(leaf) for leaf in leaves):
-                self.recomputed.append(key)
-        self._replace(values)
-
-    def _replace(self, values: Mapping[str, Any]) -> None:
+    def clear(self) -> None:
+        """Drop the references to the values, so that the script can free them."""
+        self.iterators, self.functions = {}, {}
         vars(self.namespace).clear()
-        vars(self.namespace).update(values)
 
     def write(self, frames: Sequence[FrameType]) -> None:
         """Assign what has been loaded into `namespace` to the variables of these frames."""
@@ -121,11 +100,3 @@ def _name_frames(frames: Sequence[FrameType]) -> Iterator[tuple[str, FrameType]]
     names = [frame.f_code.co_name.replace("<module>", "__main__") for frame in frames]
     for index, (name, frame) in enumerate(zip(names, frames, strict=True)):
         yield name + "'" * names[:index].count(name) + ".", frame
-
-
-def _is_small(leaves: Sequence[Any]) -> bool:
-    sizes = [leaf.numel() if type(leaf) is Tensor else 1 for leaf in leaves]
-    is_plain = all(
-        type(leaf) is Tensor or type(leaf) in SCALAR_TYPES or classify(leaf) is Kind.VALUE for leaf in leaves
-    )
-    return is_plain and sum(sizes) <= _MAX_SMALL_VALUES

@@ -1,6 +1,8 @@
-"""The state that outlives a rank in the memory of its agent.
+"""The snapshots, which outlive the ranks in the memory of their agents. See docs/design/0069-snapshots.md.
 
-`copies` packs and unpacks the state of a training call. `pod` has the agent's files and fetches what a pod lacks.
-`buddy` copies shards to another pod during training, and `exchange` does so for each rank's small state in every step.
-`shard_buffer` is one copy, and `budget` decides whether the copies fit.
+- `snapshots`: takes and reads those of one training call.
+- `schedule`, `budget`: decide when the next one is due, and whether it fits.
+- `writer`: the order of the writes, which always leaves a complete snapshot.
+- `placement`: which rank holds which part, and how a new group gets what it lacks.
+- `pod`, `state_file`: the agent's files.
 """

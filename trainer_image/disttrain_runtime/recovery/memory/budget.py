@@ -1,7 +1,7 @@
-"""Decides whether copies of model shards fit into memory. `BuddyCopies` asks before each copy, and between copies.
+"""Decides whether snapshots fit into memory. `Snapshots` asks before each one, and with each progress report.
 
-Each rank measures itself and the limits that apply to it, which are its container's and its machine's. All ranks then
-judge the same measurements. Those under one limit allocate at the same time, so their needs are added up.
+Each rank measures itself and the limits that apply to it, which are its container's and its machine's. Rank zero then
+judges all measurements. Ranks under one limit allocate at the same time, so their needs are added up.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from disttrain_runtime.system.memory import MemoryLimit
 from disttrain_runtime.system.wording import choose_wording
 
 START_FRACTION = 0.9
-"""Copies are started if the expected peak stays below this fraction of each limit."""
+"""Snapshots are started if the expected peak stays below this fraction of each limit."""
 KEEP_FRACTION = 0.95
 """They are given up above this one. The gap keeps noise from ending them."""
 
@@ -24,18 +24,20 @@ class RankMemory:
     """The memory of one rank, in bytes.
 
     Attributes:
-        wanted: The size of its copies.
+        wanted: The size of its parts.
         allocated: The part of that which exists, and which the limits therefore count as used.
         reserve: What it needs at its peak in addition to its present use, as for gradients and activations.
+        problem: Any other reason why it cannot take a snapshot.
     """
 
     wanted: int
     allocated: int
     reserve: int
-    limits: Sequence[MemoryLimit]
+    limits: tuple[MemoryLimit, ...]
+    problem: str = ""
 
 
-def describe_shortage(ranks: Sequence[RankMemory], fraction: float, first_rank: int = 0) -> str:
+def describe_shortage(ranks: Sequence[RankMemory], fraction: float) -> str:
     """Return which limit is too small and how large it must be, or "" if the peak stays below `fraction` of each."""
     members: dict[str, list[tuple[int, MemoryLimit]]] = {}
     for rank, memory in enumerate(ranks):
@@ -48,8 +50,8 @@ def describe_shortage(ranks: Sequence[RankMemory], fraction: float, first_rank: 
         if peak > fraction * limit.size:
             fix = choose_wording(cluster=" (spec.resources.limits.memory)", local="") if limit.is_container else ""
             return (
-                f"the copies take {format_quantity(sum(each.wanted for each in sharing))} in the "
-                f"{'container' if limit.is_container else 'machine'} of rank {first_rank + rank}, which has "
+                f"they take {format_quantity(sum(each.wanted for each in sharing))} in the "
+                f"{'container' if limit.is_container else 'machine'} of rank {rank}, which has "
                 f"{format_quantity(limit.size)} of memory and would need {format_quantity(peak / START_FRACTION)}{fix}"
             )
     return ""

@@ -1,13 +1,13 @@
-"""Rolls back and carries the training state that a framework's own checkpoint does not know about.
+"""Carries the training state that a framework's own checkpoint does not know about.
 
 Such state is whatever changes and is reachable from the model, the loss, the trainer and its callbacks: an average of
 the weights, a teacher, a queue of negatives, a counter. Read from the top down:
 
 - `records`: `CheckedState`, with which the session saves that state and checks what a framework has loaded.
 - `optimizers`: `OptimizerState`, which copies optimizers exactly and without their `state_dict` methods.
-- `carried`: `CarriedState`, which knows which values differ between ranks.
-- `tracker`: finds the entries that change, copies them at each sync point and rolls them back.
-- `watchers`, `copies`: notice changes cheaply, without copying what stays the same.
+- `carried`: `CarriedState`, which exports and loads the tracked state.
+- `tracker`: finds the entries that change.
+- `watchers`: notice changes without copying what stays the same.
 - `encoding`: an entry as JSON and tensors, without pickle.
 - `graph`: walks the objects, and names each by a path that is the same in every process.
 - `kinds`: which objects hold training state, and how their contents are read and written.

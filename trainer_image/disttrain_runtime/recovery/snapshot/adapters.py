@@ -104,25 +104,15 @@ class Modes(Adapter):
         self._modules = modules
         self._parameters = parameters
         self._initial = list(map(_get_requires_grad, parameters))
-        self._changed: set[int] = set()
-        self._modes: list[bool] = []
-        self._text = ""
-
-    def list_switched(self) -> list[Tensor]:
-        """Return the parameters that had been frozen or unfrozen at some `read`."""
-        return [self._parameters[index] for index in self._changed]
 
     @override
     def read(self) -> Any:
-        if (modes := list(map(_get_mode, self._modules))) != self._modes:
-            self._modes = modes
-            self._text = "".join(["1" if mode else "0" for mode in modes])
-        if (flags := list(map(_get_requires_grad, self._parameters))) != self._initial:
-            self._changed.update(compress(count(), map(operator.ne, flags, self._initial)))
+        flags = list(map(_get_requires_grad, self._parameters))
+        changed = list(compress(count(), map(operator.ne, flags, self._initial)))
         return {
-            "training": self._text,
-            "frozen": [index for index in sorted(self._changed) if not flags[index]],
-            "unfrozen": [index for index in sorted(self._changed) if flags[index]],
+            "training": "".join(["1" if mode else "0" for mode in map(_get_mode, self._modules)]),
+            "frozen": [index for index in changed if not flags[index]],
+            "unfrozen": [index for index in changed if flags[index]],
         }
 
     @override
@@ -130,7 +120,6 @@ class Modes(Adapter):
         for module, flag in zip(self._modules, state["training"], strict=False):
             module.training = flag == "1"
         flags = dict.fromkeys(state["frozen"], False) | dict.fromkeys(state["unfrozen"], True)
-        self._changed = set(flags)
         for index, (parameter, initial) in enumerate(zip(self._parameters, self._initial, strict=True)):
             if parameter.requires_grad != flags.get(index, initial):
                 parameter.requires_grad_(flags.get(index, initial))

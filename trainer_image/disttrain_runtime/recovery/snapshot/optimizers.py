@@ -20,10 +20,9 @@ import xxhash
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from disttrain_runtime.checkpoint.memory_file import Label
 from disttrain_runtime.errors import RecoveryError
 from disttrain_runtime.recovery.dtensors import get_local_tensor
-from disttrain_runtime.recovery.memory.shard_buffer import PackedShard, ShardBuffer
+from disttrain_runtime.recovery.memory.state_file import StateFile
 from disttrain_runtime.recovery.snapshot import kinds
 from disttrain_runtime.recovery.snapshot.encoding import (
     Addresses,
@@ -40,6 +39,7 @@ from disttrain_runtime.recovery.snapshot.kinds import SCALAR_TYPES, Kind, classi
 from disttrain_runtime.recovery.snapshot.tracker import StateRoots
 from disttrain_runtime.recovery.snapshot.watchers import compute_checksums, have_same_items, list_parts
 from disttrain_runtime.serialization.digests import list_dense_parts, summarize_names
+from disttrain_runtime.serialization.packed import PackedState
 from disttrain_runtime.torch_compat.optimizers import has_state_dict_hooks, is_bookkeeping
 
 _STATE, _GROUP, _DEFAULT, _ATTRIBUTE, _CONTENTS, _TENSOR = (
@@ -54,8 +54,6 @@ _MUTABLE = (Kind.CONTAINER, Kind.TENSOR, Kind.ARRAY, Kind.GENERATOR)
 _PROCESS_LOCAL = (Kind.FUNCTION, Kind.RESOURCE)
 _TABLES = {"state": dict, "param_groups": list, "defaults": dict}
 _WRAPPER_PACKAGES = ("accelerate", "lightning", "lightning_fabric", "pytorch_lightning", "transformers")
-_MAX_HYPERPARAMETER_SIZE = 64
-"""A larger tensor in a group is a buffer of the optimizer's step, which is never rolled back."""
 _MAX_INITIAL_BYTES = 64 * 1024
 _DETAILS = re.compile(r'\["(path|id|label|address|storage of)", "[^"]*"|-?\b\d[\d.e+-]*(, )?')
 """What two encoded pieces of the same kind may differ in."""
@@ -122,7 +120,6 @@ class OptimizerState:
         except Exception as error:  # An optimizer can run any code when it is read, and training must go on.
             self._owners, self._mutable = {}, {}
             self._problems[f"the attributes of the optimizer (reading them raised {error!r})"] = None
-        self.capture()
 
     def _name_roots(self) -> None:
         """Name the optimizers, and the objects that are restored by other means."""
@@ -216,32 +213,6 @@ class OptimizerState:
         self._tables = {}
         self._name_tables(self._optimizers)
 
-    # Steps
-
-    def capture(self) -> None:
-        """Remember the hyperparameters of a sync point. This does not wait for the device."""
-        self._follow_replacement()
-        self._captured = [[dict(group) for group in _get_groups(o)] for o in self._optimizers.values()]
-        self._captured_tensors = {
-            id(value): (value, value.detach().clone())
-            for groups in self._captured
-            for group in groups
-            for value in group.values()
-            if type(value) is Tensor and value.numel() <= _MAX_HYPERPARAMETER_SIZE
-        }
-
-    def roll_back(self) -> None:
-        """Put the hyperparameters of the last `capture` back in place, and drop the groups that were added since."""
-        for optimizer, captured in zip(self._optimizers.values(), self._captured, strict=True):
-            groups = _get_groups(optimizer)
-            for parameter in (p for group in groups[len(captured) :] for p in group["params"]):
-                _get_state(optimizer).pop(parameter, None)
-            del groups[len(captured) :]
-            for group, values in zip(groups, captured, strict=False):
-                kinds.replace_items(group, values)
-        for tensor, copy in self._captured_tensors.values():
-            tensor.detach().copy_(copy)
-
     def list_learning_rates(self) -> list[float | Tensor]:
         """Return the learning rate of each group that has one."""
         groups = (group for optimizer in self._roots.get_optimizers() for group in _get_groups(optimizer))
@@ -260,12 +231,11 @@ class OptimizerState:
             if id(key) not in self._external or id(table) not in outer
         ]
 
-    def _list_groups(self, *, at_sync_point: bool) -> list[_Piece]:
-        copies = {key: copy for key, (_, copy) in self._captured_tensors.items()} if at_sync_point else {}
+    def _list_groups(self) -> list[_Piece]:
         return [
-            _Piece(_GROUP, f"{path}.param_groups[{index}]", str(key), {key: copies.get(id(value), value)})
-            for (path, optimizer), captured in zip(self._optimizers.items(), self._captured, strict=True)
-            for index, group in enumerate(captured if at_sync_point else _get_groups(optimizer))
+            _Piece(_GROUP, f"{path}.param_groups[{index}]", str(key), {key: value})
+            for path, optimizer in self._optimizers.items()
+            for index, group in enumerate(_get_groups(optimizer))
             for key, value in group.items()
         ]
 
@@ -295,23 +265,15 @@ class OptimizerState:
         checksums = self._checksum({piece.name: piece.value for piece in pieces})
         return [piece for piece in pieces if checksums[piece.name] != self._initial.get(piece.name)]
 
-    def _list_pieces(self, *, at_sync_point: bool = False) -> list[_Piece]:
+    def _list_pieces(self) -> list[_Piece]:
         self._refresh()
-        return [*self._list_changed(), *self._list_groups(at_sync_point=at_sync_point), *self._list_state()]
-
-    def list_tensors(self) -> list[Tensor]:
-        """Return dense tensors whose size is about that of `state_dict`."""
-        self._refresh()
-        tensors: list[Tensor] = []
-        values = [piece.value for piece in (*self._list_state(), *self._list_attributes())]
-        _describe(values, self._graph, Addresses(self._graph), tensors)
-        return tensors
+        return [*self._list_changed(), *self._list_groups(), *self._list_state()]
 
     # Other processes
 
-    def state_dict(self, *, at_sync_point: bool = False) -> dict[str, Any]:
+    def state_dict(self) -> dict[str, Any]:
         """Return the state with views of the live tensors, and without the pieces that `find_problems` names."""
-        pieces = self._list_pieces(at_sync_point=at_sync_point)
+        pieces = self._list_pieces()
         encoder = ExactEncoder(self._graph, self._modules)
         rows, tensors = [], {}
         for index, piece in enumerate(pieces):
@@ -369,7 +331,6 @@ class OptimizerState:
                     self._initial[name] = initial
         except (LookupError, TypeError, ValueError, AttributeError, RuntimeError) as error:
             raise RecoveryError(f"{name} does not fit the optimizer of this process ({error!r})") from error
-        self.capture()
 
     def _prepare_tables(self, pieces: Sequence[_Piece], shared: Mapping[str, str]) -> None:
         """Give the optimizers the saved groups and keys, and free their state."""
@@ -492,10 +453,9 @@ class OptimizerState:
         try:
             encoder.forget_shared()
             encoded = _encode(encoder, "", piece)
-            packed, buffer = PackedShard({"text": encoded.text, "tensors": encoded.tensors}), ShardBuffer()
-            label = Label(0, tensor_bytes=packed.tensor_bytes, total_bytes=packed.total_bytes)
-            buffer.write(packed, label, lambda: None)
-            copy = ExactDecoder(self._graph, self._device).decode("", Encoded(**buffer.read()))
+            file = StateFile()
+            file.write(PackedState({"text": encoded.text, "tensors": encoded.tensors}))
+            copy = ExactDecoder(self._graph, self._device).decode("", Encoded(**file.read()))
             checksums = self._checksum({"live": piece.value, "copy": copy}, with_strides=True)
         except Exception as error:  # A tensor class can raise anything.
             return f"copying it raised {type(error).__name__}"

@@ -1,7 +1,7 @@
 """`CheckedState`: records the live state of a framework's ranks, and compares the objects with it after every load.
 
 A framework loads its weights and its optimizer itself, and may silently skip some. The digest of a file says nothing
-about that. So each checkpoint and each copy in memory includes one `StateRecord` per rank, with checksums of the
+about that. So each checkpoint and each snapshot includes one `StateRecord` per rank, with checksums of the
 objects that were training and with the tracked state that the framework knows nothing about. A checkpoint also gets
 the optimizers if the framework would not restore them exactly, and each rank's own ones and weights if they differ.
 """
@@ -11,7 +11,7 @@ from __future__ import annotations
 import json
 import os
 import sys
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Mapping
 from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any
@@ -20,21 +20,24 @@ import torch
 from torch import Tensor
 
 from disttrain_contract.checkpoint_files import MODEL_KEY, RECORD_PREFIX
-from disttrain_runtime.checkpoint.memory_file import Label
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.state_transfer import pack_state, unpack_state
 from disttrain_runtime.errors import RecoveryError, StateMismatchError
 from disttrain_runtime.rank.checks import Check, RecoveryChecks
-from disttrain_runtime.recovery.memory.shard_buffer import PackedShard, ShardBuffer
-from disttrain_runtime.recovery.rank_state import RankState, from_bytes, to_bytes
+from disttrain_runtime.recovery.memory.state_file import StateFile
+from disttrain_runtime.recovery.rank_state import from_bytes
 from disttrain_runtime.recovery.snapshot.carried import CarriedState, Export, checksum_entries
 from disttrain_runtime.recovery.snapshot.optimizers import OptimizerState
 from disttrain_runtime.recovery.snapshot.tracker import StateRoots
 from disttrain_runtime.recovery.snapshot.watchers import compute_checksums
 from disttrain_runtime.serialization.digests import digest_state, find_differences, list_dense_parts, summarize_names
+from disttrain_runtime.serialization.frozen import identify_view
+from disttrain_runtime.serialization.packed import PackedState
 from disttrain_runtime.system.buffers import view_bytes
 from disttrain_runtime.torch_compat.pytree import tree_leaves
 
+MIN_FROZEN_BYTES = 16 * 1024 * 1024
+"""Fewer frozen weights are copied, because that is cheap and a set-up without a seed would build others."""
 RECORD_FILE = RECORD_PREFIX + "rank_{}"
 Locate = Callable[[str], Path]
 """Returns where to write the file of a checkpoint that has the given name."""
@@ -54,7 +57,7 @@ class StateRecord:
         layout: What the checksums depend on: the type of device and, for a sharded model, the number of ranks.
         are_replicas_equal: Whether all ranks had the same parameters.
         are_optimizers_equal: See `CheckedState`.
-        own_state: Likewise.
+        frozen: The weights that are still as the set-up has built them, and that a snapshot leaves out.
     """
 
     export: Export
@@ -66,7 +69,7 @@ class StateRecord:
     job_uid: str
     are_replicas_equal: bool
     are_optimizers_equal: bool = True
-    own_state: str = ""
+    frozen: list[str] = field(default_factory=list)
 
     def state_dict(self, shared: Collection[str] = ()) -> dict[str, Any]:
         """Return the record as nested strings and tensors."""
@@ -77,7 +80,8 @@ class StateRecord:
     @classmethod
     def from_state_dict(cls, state: Mapping[str, Any], base: Export | None = None) -> StateRecord:
         """Invert `state_dict`."""
-        return cls(**{**state, "export": Export.from_state_dict(state["export"], base)})
+        known = {item.name: state[item.name] for item in fields(cls) if item.name in state}
+        return cls(**{**known, "export": Export.from_state_dict(state["export"], base)})
 
 
 class CheckedState:
@@ -88,7 +92,7 @@ class CheckedState:
         is_sharded: Whether the ranks hold different parts of the model or of the optimizer.
         are_replicas_equal: Whether the ranks had the same parameters when they were last compared.
         are_optimizers_equal: Whether no comparison has found that the replicas have different optimizer state.
-        own_state: Why a replica cannot stand in for a rank, or an empty string.
+        is_restored: Whether the client has let the session restore and check the state.
         optimizers: The state of the optimizers, after `track`.
     """
 
@@ -101,12 +105,14 @@ class CheckedState:
         *,
         adds_optimizers: bool = False,
         num_shards: int = 1,
+        omits_frozen: bool = True,
     ) -> None:
         """Prepare the records.
 
         Args:
             adds_optimizers: Whether each checkpoint gets the optimizers.
             num_shards: How many ranks, counted from rank zero, save the result of `StateRoots.read_state`.
+            omits_frozen: Whether snapshots may leave out frozen weights.
         """
         self._num_shards = num_shards
         self._adds_optimizers = adds_optimizers
@@ -116,12 +122,13 @@ class CheckedState:
         self._checks = checks
         self.carried = CarriedState(device)
         self.are_replicas_equal = self.are_optimizers_equal = True
-        self.own_state = ""
+        self.is_restored = False
         self.optimizers: OptimizerState | None = None
         self._roots = StateRoots(models={})
         self._placement = device.type
-        self._left: StateRecord | None = None
-        """The record that `roll_back` has taken."""
+        self._omits_frozen = omits_frozen
+        self._frozen: dict[str, str] = {}
+        self._weights: dict[str, Tensor] = {}
 
     def track(self, roots: StateRoots, world_size: int) -> None:
         """Start tracking objects that are set up and have not been trained."""
@@ -134,7 +141,8 @@ class CheckedState:
         """Stop tracking, and drop all references to the objects and all copies of them."""
         self._roots = StateRoots(models={})
         self.carried = CarriedState(self._device)
-        self.optimizers = self._left = None
+        self.optimizers = None
+        self._weights = {}
 
     @property
     def _layout(self) -> str:
@@ -145,7 +153,7 @@ class CheckedState:
         """Whether `find_problems` sees all of the state."""
         return self.optimizers is not None and not self._roots.is_opaque
 
-    def find_problems(self) -> list[tuple[str, str]]:
+    def find_problems(self, step: int) -> list[tuple[str, str]]:
         """Return what would not survive a save and a load, and for each what the user can do."""
         if self.optimizers is None:
             return []
@@ -156,34 +164,21 @@ class CheckedState:
         )
         in_optimizers = self.optimizers.find_problems() if self.is_testable else []
         return [(lost, for_optimizer) for lost in in_optimizers] + [
-            (x, for_others) for x in self.carried.find_problems()
+            (x, for_others) for x in self.carried.find_problems(step)
         ]
 
-    def capture(self) -> None:
-        """Make the current state the sync point."""
-        self.carried.capture()
-        if self.optimizers is not None:
-            self.optimizers.capture()
-
-    def list_tensors(self, weights: object = None) -> list[Tensor]:
-        """Return about what a copy in memory would hold, given the client's part of it or else with all weights."""
-        optimizers = self.optimizers.list_tensors() if self.optimizers is not None else []
-        leaves = tree_leaves([weights or self._roots.list_weights(), optimizers, self.carried.list_tensors()])
-        return [part for leaf in leaves if isinstance(leaf, Tensor) for part in list_dense_parts(leaf)]
-
-    def _take_record(
-        self, *, at_sync_point: bool, with_later_entries: bool = False, with_client: bool = True
-    ) -> StateRecord:
-        export = self.carried.export(at_sync_point=at_sync_point, with_later_entries=with_later_entries)
+    def _take_record(self, *, with_client: bool = True) -> StateRecord:
+        export = self.carried.export()
         if self.optimizers is not None and self.is_testable:
             export = replace(export, not_restored=[*export.not_restored, *self.optimizers.find_problems()])
         tracker = self.carried.tracker
         carried = {id(tracker.get_value(key)) for key in export.entries} if tracker is not None else set()
         weights = {name: tensor for name, tensor in self._roots.list_weights().items() if id(tensor) not in carried}
         client = self._roots.read_state() if with_client else {}
+        checksums = _checksum_values(weights)
         return StateRecord(
             export=export,
-            weights=_checksum_values(weights),
+            weights=checksums,
             optimizer=self._checksum_optimizers(),
             client=digest_state(client),
             is_client_plain=all(type(x.detach()) is Tensor for x in tree_leaves(client) if isinstance(x, Tensor)),
@@ -191,73 +186,63 @@ class CheckedState:
             job_uid=self._job_uid,
             are_replicas_equal=self.are_replicas_equal,
             are_optimizers_equal=self.are_optimizers_equal,
-            own_state=self.own_state,
+            frozen=[name for name, checksum in self._frozen.items() if checksums.get(name) == checksum],
         )
 
     def _checksum_optimizers(self) -> dict[str, str]:
         return self.optimizers.compute_checksums() if self.optimizers is not None else {}
 
-    # After a failure
+    # Snapshots
 
-    def roll_back(self, revision: int) -> bytes:
-        """Return to the last sync point, and return the value for `RankState.checksums`. Raises RecoveryError."""
-        self.carried.roll_back()
-        if self.optimizers is not None:
-            self.optimizers.roll_back()
-        record = self._left = self._take_record(at_sync_point=True)
-        return json.dumps([revision, record.weights, record.optimizer]).encode()
+    def record_frozen(self) -> None:
+        """Take the frozen parameters for ones that the set-up builds again in each process, if they are large."""
+        weights = self._roots.list_weights() if self._omits_frozen and self._roots.omits_frozen else {}
+        frozen = {name: w for name, w in weights.items() if isinstance(w, torch.nn.Parameter) and not w.requires_grad}
+        if sum(part.nbytes for weight in frozen.values() for part in list_dense_parts(weight)) >= MIN_FROZEN_BYTES:
+            self._frozen = _checksum_values(frozen)
 
-    def pack(self, own: RankState, revision: int) -> dict[str, Any]:
-        """Return this rank's record and its optimizers for `load`, as of `roll_back` or else of the present moment."""
+    def find_frozen(self, reference: str) -> Tensor:
+        """Return the live tensor for a reference of `pack`."""
+        self._weights = self._weights or self._roots.list_weights()
+        name, _, index = reference.rpartition("#")
+        return list_dense_parts(self._weights[name])[int(index)].as_subclass(Tensor)
+
+    def pack(self) -> tuple[dict[str, Any], dict[Hashable, str]]:
+        """Return this rank's record and optimizers, and a reference for the view of each frozen weight to leave out."""
         assert self.optimizers is not None
-        return {
-            "record": (self._left or self._take_record(at_sync_point=False)).state_dict(),
-            "optimizers": self.optimizers.state_dict(),
-            "own": from_bytes(own.encode()),
-            "revision": revision,
-            "updated": self.carried.list_updated(own.row, at_sync_point=True),
+        record = self._take_record()
+        weights = self._roots.list_weights() if record.frozen else {}
+        references = {
+            view: f"{name}#{index}"
+            for name in record.frozen
+            for index, part in enumerate(list_dense_parts(weights[name]))
+            if (view := identify_view(part)) is not None
         }
+        return {"record": record.state_dict(), "optimizers": self.optimizers.state_dict()}, references
 
-    def _derive_record(
-        self, base: StateRecord, base_state: RankState, updated: Collection[str], revision: int, state: RankState
-    ) -> StateRecord:
-        record = replace(base, export=self.carried.derive_export(base.export, base_state, updated, state))
-        own_revision, weights, optimizer = json.loads(state.checksums or b"[null, {}, {}]")
-        return replace(record, weights=weights, optimizer=optimizer) if own_revision == revision else record
-
-    def unpack_record(self, packed: Mapping[str, Any], state: RankState | None) -> StateRecord:
-        """Return the record of the rank with `state` from a replica's `pack`, or else the record in it."""
-        base = StateRecord.from_state_dict(packed["record"])
-        if state is None:
-            return base
-        base_state = RankState.decode(to_bytes(packed["own"]))
-        return self._derive_record(base, base_state, packed["updated"], packed["revision"], state)
-
-    def load(self, packed: Mapping[str, Any], state: RankState | None, *, is_resized: bool, can_refuse: bool) -> None:
+    def load(self, packed: Mapping[str, Any], *, is_resized: bool, can_refuse: bool) -> None:
         """Load the result of `pack`, and compare it and the client's weights with what was live.
 
         Args:
-            packed: What this rank or a replica has left.
-            state: That of this rank, unless `packed` is its own.
+            packed: That of this rank, or of a replica if the group has grown.
             is_resized: Whether the group had another size.
-            can_refuse: Whether there is another source, for the case that only the lost rank had some value.
+            can_refuse: Whether there is another source.
 
         Raises:
-            RecoveryError: The state is incomplete, or the load has not reached the live objects.
+            RecoveryError: The load has not reached the live objects.
         """
         assert self.optimizers is not None
-        record, base = (self.unpack_record(packed, each) for each in (state, None))
-        if record.export.missing and can_refuse:
-            raise RecoveryError(f"no survivor has this rank's value of {summarize_names(record.export.missing)}")
+        record = StateRecord.from_state_dict(packed["record"])
+        self._weights = {}
         self.optimizers.load_state_dict(packed["optimizers"])
         self._load_record(record, replace(record.export, checksums={}) if is_resized else record.export)
-        self._check_weights(record, base)
+        self._check_weights(record, record, omitted=record.frozen)
         is_optimizer_equal = self._check_client(record, allows_changes=False)
         if not is_optimizer_equal and can_refuse and record.is_client_plain and not is_resized:
             raise StateMismatchError("the optimizer state differs after loading")
         if names := find_differences(record.optimizer, self._checksum_optimizers()):
             problem = f"the optimizer state of {summarize_names(names)}"
-            if can_refuse and not base.export.not_restored:
+            if can_refuse and not record.export.not_restored:
                 raise StateMismatchError(f"{problem} differs after loading")
             self._checks.add_not_restored(problem)
         elif is_optimizer_equal:
@@ -267,16 +252,15 @@ class CheckedState:
         self.carried.load(export, self._checks)
         self.are_replicas_equal = record.are_replicas_equal
         self.are_optimizers_equal = record.are_optimizers_equal
-        self.own_state = record.own_state
-        if self.optimizers is not None:
-            self.optimizers.capture()
+        if self._omits_frozen and record.layout == self._layout:
+            self._frozen = {name: record.weights[name] for name in record.frozen}
 
     # Checkpoints
 
-    def prepare_save(self, group: Group, *, at_sync_point: bool) -> Callable[[Locate], None]:
+    def prepare_save(self, group: Group) -> Callable[[Locate], None]:
         """Return a function that writes this rank's record into a checkpoint. Collective."""
         with_client = group.rank < self._num_shards
-        record = self._take_record(at_sync_point=at_sync_point, with_later_entries=True, with_client=with_client)
+        record = self._take_record(with_client=with_client)
         checksums = checksum_entries(record.export.values)
         first = json.loads(group.broadcast_bytes(json.dumps(checksums).encode()))
         shared = [key for key in checksums if not group.is_rank_zero and checksums[key] == first.get(key)]
@@ -285,9 +269,9 @@ class CheckedState:
         def write(locate: Locate) -> None:
             _write_record(locate, group.rank, record, shared)
             if self.has_own_tensors or (self.is_sharded and not is_plain):
-                self._write_tensors(locate, group.rank, at_sync_point=at_sync_point)
+                self._write_tensors(locate, group.rank)
             elif group.is_rank_zero and not is_plain:
-                self._write_tensors(locate, "all", at_sync_point=at_sync_point)
+                self._write_tensors(locate, "all")
 
         return write
 
@@ -302,28 +286,14 @@ class CheckedState:
             self.optimizers is None or not self.is_testable or (not self._adds_optimizers and self.optimizers.is_plain)
         )
 
-    def _write_tensors(self, locate: Locate, owner: int | str, *, at_sync_point: bool = False) -> None:
+    def _write_tensors(self, locate: Locate, owner: int | str) -> None:
         assert self.optimizers is not None
         weights = {} if self.are_replicas_equal else self._roots.list_weights()
-        packed = PackedShard({
-            "optimizers": self.optimizers.state_dict(at_sync_point=at_sync_point),
+        packed = PackedState({
+            "optimizers": self.optimizers.state_dict(),
             "weights": {name: list_dense_parts(tensor) for name, tensor in weights.items()},
         })  # fmt: skip
-        label = Label(0, tensor_bytes=packed.tensor_bytes, total_bytes=packed.total_bytes)
-        ShardBuffer(locate(TENSORS_FILE.format(owner)), os.O_WRONLY | os.O_CREAT).write(packed, label, lambda: None)
-
-    def write_all_ranks(self, directory: Path, states: Sequence[RankState], rank: int, revision: int) -> None:
-        """Write the records of all ranks after `roll_back`. Raises RecoveryError if only a lost rank had some value."""
-        assert self._left is not None
-        updated = self.carried.list_updated(states[rank].row, at_sync_point=True)
-        records = [self._derive_record(self._left, states[rank], updated, revision, state) for state in states]
-        for owner, record in enumerate(records):
-            if record.export.missing:
-                raise RecoveryError(f"only rank {owner} had its value of {summarize_names(record.export.missing)}")
-            shared = record.export.list_shared(records[0].export) if owner else []
-            _write_record(directory.joinpath, owner, record, shared)
-        if not self._is_plain:
-            self._write_tensors(directory.joinpath, "all")
+        StateFile(locate(TENSORS_FILE.format(owner)), os.O_WRONLY | os.O_CREAT).write(packed)
 
     def confirm_checkpoint(self, directory: Path, rank: int, *, is_resized: bool, allows_changes: bool) -> None:
         """Restore the tracked state from a checkpoint, and check what the client has loaded from it.
@@ -346,7 +316,7 @@ class CheckedState:
         if is_resized or record.layout != self._layout or (allows_changes and record.job_uid != self._job_uid):
             export = replace(export, checksums={}, constants={})
         if self._roots.is_tracked and (path := find_tensors_file(directory, rank, is_resized=is_resized)) is not None:
-            self._load_tensors(ShardBuffer(path, os.O_RDONLY).read())
+            self._load_tensors(StateFile(path, os.O_RDONLY).read())
         self._load_record(record, export)
         if record.layout != self._layout:
             self._checks.add_unchecked("the weights and the optimizer state, which were saved in another layout")
@@ -383,9 +353,14 @@ class CheckedState:
             self._checks.add_not_restored(summarize_names(names))
         return not any(name.startswith("optimizer.") for name in names)
 
-    def _check_weights(self, record: StateRecord, first: StateRecord) -> None:
+    def _check_weights(self, record: StateRecord, first: StateRecord, omitted: Collection[str] = ()) -> None:
         live = _checksum_values(self._roots.list_weights())
         names = find_differences(record.weights, live)
+        if rebuilt := [name for name in names if name in omitted]:
+            raise StateMismatchError(
+                f"the snapshot leaves out frozen weights, but the set-up has built other values of "
+                f"{summarize_names(rebuilt)} this time. Set a seed before the model is built"
+            )
         # A framework saves the model of rank zero only, which is all that the script would get without disttrain.
         if wrong := [name for name in names if name not in live or first.weights.get(name, live[name]) != live[name]]:
             raise StateMismatchError(f"after loading, the values of {summarize_names(wrong)} are not the saved ones")

@@ -1,4 +1,4 @@
-"""`StateTracker`: finds what training changes, copies it at each sync point and rolls it back. It never communicates.
+"""`StateTracker`: finds what training changes, and encodes and loads it. It never communicates.
 
 An entry is a variable that was assigned to, or an object that was changed in place, since the tracker was created. Only
 entries are copied, sent and saved, because another process gets everything else by running the script.
@@ -6,11 +6,9 @@ entries are copied, sent and saved, because another process gets everything else
 
 from __future__ import annotations
 
-import copy
 import functools
 import json
 import sys
-from collections import deque
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -19,8 +17,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from disttrain_runtime.errors import RecoveryError
-from disttrain_runtime.recovery.dtensors import describe_shard, is_dtensor
+from disttrain_runtime.recovery.dtensors import describe_shard
 from disttrain_runtime.recovery.snapshot import kinds
 from disttrain_runtime.recovery.snapshot.adapters import (
     ExternalParameters,
@@ -29,13 +26,11 @@ from disttrain_runtime.recovery.snapshot.adapters import (
     get_ignored_state,
     get_registered_state,
 )
-from disttrain_runtime.recovery.snapshot.copies import SMALL_BYTES, TensorCopies
 from disttrain_runtime.recovery.snapshot.encoding import (
     Decoder,
     Encoded,
     Encoder,
     EncodingError,
-    is_plain_data,
     read_attributes,
     write_attributes,
 )
@@ -48,12 +43,12 @@ from disttrain_runtime.recovery.snapshot.graph import (
     is_script_function,
     list_script_hooks,
 )
-from disttrain_runtime.recovery.snapshot.kinds import SCALAR_TYPES, Kind, classify
+from disttrain_runtime.recovery.snapshot.kinds import Kind, classify
 from disttrain_runtime.recovery.snapshot.watchers import (
+    SMALL_BYTES,
     ConstantWatcher,
     ItemWatcher,
     VariableWatcher,
-    WeightWatcher,
     have_same_items,
     list_addresses,
 )
@@ -66,16 +61,8 @@ from disttrain_runtime.torch_compat.optimizers import HAS_STEPPED, list_hook_tab
 MODES = "training modes"
 _MAX_ARRAY_BYTES = 256 * 1024 * 1024
 """A larger array, or tensor outside a module, is probably data and may be mapped from a file, so it is not read."""
-_MAX_FULL_CHECK_INTERVAL = 256
-_MAX_FIXED_LIST = 32
-"""A longer list whose items come and go is a log or a queue. Its items are not expected to change in place."""
-_MAX_FIXED_DICT = 4096
-"""Likewise, a larger dict has an item for each sample rather than for each parameter."""
-_MAX_RECHECKED_LAYERS = 500
-"""If a model has more modules of libraries, their attributes are not read again after the optimizer step."""
 _SEPARATOR = "="
 """Joins a scope and a variable in the key of an entry."""
-_MUTABLE = frozenset({Kind.CONTAINER, Kind.OBJECT, Kind.TENSOR, Kind.ARRAY, Kind.GENERATOR, Kind.ADAPTER})
 _OPTIMIZER_INTERNALS = ("state", "param_groups", "defaults", "step", HAS_STEPPED)
 
 
@@ -92,8 +79,9 @@ class StateRoots:
         is_sharded: Whether the ranks hold different parts of the models or of the optimizers.
         has_modes: Whether `module.training` and `requires_grad` are part of the state.
         is_restored: Returns whether the client restores an iterator.
-        is_tracked: Whether `models` and the optimizers are given. Otherwise the client rolls back all of its state.
-        read_state: Returns nested state that the client itself rolls back, saves and loads, so that it is only
+        is_tracked: Whether `models` and the optimizers are given. Otherwise the client saves all of its state.
+        omits_frozen: Whether snapshots may leave out frozen weights, for which tracking must precede the restore.
+        read_state: Returns nested state that the client itself saves and loads, so that it is only
             compared. A difference under the key "model" rejects the source of the state.
         describe_layout: Returns what the result of `read_state` depends on, such as the partition of the model.
     """
@@ -107,6 +95,7 @@ class StateRoots:
     has_modes: bool = True
     is_restored: Callable[[object], bool] = lambda _: False
     is_tracked: bool = True
+    omits_frozen: bool = True
     read_state: Callable[[], Mapping[str, Any]] = dict
     describe_layout: Callable[[], str] = str
 
@@ -134,11 +123,6 @@ class _WeightMemory:
     addresses: list[int] | None = None
     views: dict[Hashable, str] = field(default_factory=dict)
     storages: set[int] = field(default_factory=set)
-
-
-def is_full_check_step(steps: int) -> bool:
-    """Return whether the costlier checks run this many steps after a restore: 0, 1, 2, 4, 8 and so on."""
-    return steps & (steps - 1) == 0 or steps % _MAX_FULL_CHECK_INTERVAL == 0
 
 
 def build_graph(roots: StateRoots) -> ObjectGraph:
@@ -171,8 +155,6 @@ def build_graph(roots: StateRoots) -> ObjectGraph:
 class StateTracker:
     """Tracks the objects that are reachable from some roots. Create it when they are set up, before the first step.
 
-    In each step, call `start_step_check` before the optimizer changes the weights, and `capture` at the sync point.
-
     Attributes:
         constants: Watches the tensors and arrays that have not changed.
     """
@@ -183,41 +165,27 @@ class StateTracker:
         self._graph = build_graph(roots)
         self._entries: dict[str, tuple[Scope, str] | None] = {}
         """The scope and the name of each variable, or None for an object whose key is its path."""
-        self.copies = TensorCopies()
-        self._resource_steps: dict[tuple[Scope, str], int] = {}
-        """The step in which each variable was last given a resource."""
+        self._resource_reviews: dict[tuple[Scope, str], int] = {}
+        """The review in which each variable was last given a resource."""
         self._opened_resources: set[tuple[Scope, str]] = set()
-        """Those of the variables that do not get a new one in every step."""
+        """Those of the variables that do not get a new one before each review."""
         self._wrapper_attributes = {id(v): set(dir(v)) for v in roots.excluded.values() if isinstance(v, nn.Module)}
         """The initial attributes of each module that is not entered, such as DDP's wrapper."""
-        self._logs: set[int] = set()
-        self._num_steps = 0
-
-        # The state at the last sync point.
-        self._saved: dict[int, tuple[Any, Any]] = {}
-        self._saved_variables: dict[str, Any] = {}
-        self._saved_keys: list[str] = []
-        self._lost: list[str] = []
-        """The entries whose first change was found too late to be undone."""
-        self._is_capture_full = True
-        self._has_captured_layers = True
-        self._undated: list[str] = []
-        """The variables of layers that have first changed either just before the last step ended, or after that."""
-        self._is_step_checked = False
-
+        self._step = self._num_reviews = self._num_known_entries = 0
+        self._reset_objects: dict[str, Any] = {}
+        self._reset_variables: dict[str, Any] = {}
+        """The initial values of what has changed before the first step, to which `load` returns."""
         self._watch_tensors()
         self._watch_containers()
-        self.capture()
 
     def _watch_tensors(self) -> None:
         graph = self._graph
         roots = self.roots
         parameters = [] if roots.is_opaque else _list_parameters(roots.models.values())
         weights = {graph.paths[id(parameter)]: parameter for parameter in parameters}
-        self._weights = WeightWatcher(weights)
         self._parameters = weights
         self._memory = _WeightMemory()
-        self._saved_memory: _WeightMemory | None = None
+        self._locate_weights()
         restored = _list_parameters(value for value in roots.excluded.values() if isinstance(value, nn.Module))
         known = {*map(id, parameters), *map(id, restored)}
         groups = [] if roots.is_opaque else [g for o in roots.get_optimizers() for g in o.param_groups]
@@ -231,9 +199,8 @@ class StateTracker:
         if auxiliary := [p for o in own for group in o.param_groups for p in group["params"] if id(p) not in known]:
             graph.add({"the gradients outside the model": ExternalParameters(auxiliary, tuple)})
         modules = list(graph.list_modules().values())
-        self._modes = Modes(modules, parameters)
         if roots.has_modes:
-            graph.add({MODES: self._modes})
+            graph.add({MODES: Modes(modules, parameters)})
         self._entries |= dict.fromkeys([*graph.by_kind[Kind.ADAPTER], *graph.by_kind[Kind.GENERATOR]])
         members = {
             id(t)
@@ -249,7 +216,7 @@ class StateTracker:
         large = {path for path, v in values.items() if id(v) not in members and _count_bytes(v) > _MAX_ARRAY_BYTES}
         shapes = {parameter.shape for parameter in parameters if large and not nn.parameter.is_lazy(parameter)}
         self.constants = ConstantWatcher(values, sampled={path for path in large if values[path].shape not in shapes})
-        self._initial = {path: _copy_contents(v) for path, v in values.items() if _count_bytes(v) <= SMALL_BYTES}
+        self._initial = {path: _copy_values(v) for path, v in values.items() if _count_bytes(v) <= SMALL_BYTES}
 
     def _locate_weights(self) -> _WeightMemory:
         addresses = list_addresses(self._parameters.values())
@@ -259,15 +226,9 @@ class StateTracker:
             self._memory = _WeightMemory(addresses, views, {part.untyped_storage().data_ptr() for part, _ in parts})
         return self._memory
 
-    def _locate_saved(self) -> _WeightMemory:
-        """Locate the weights once for each sync point, and only if a tensor has to be told apart from them."""
-        if self._saved_memory is None:
-            self._saved_memory = self._locate_weights()
-        return self._saved_memory
-
     def _has_own_values(self, value: Any) -> bool:
         if isinstance(value, Tensor):
-            return self._locate_saved().storages.isdisjoint(_list_storages(value))
+            return self._memory.storages.isdisjoint(_list_storages(value))
         return bool(value.dtype.kind not in "OT")
 
     def _watch_containers(self) -> None:
@@ -279,9 +240,6 @@ class StateTracker:
         """The scopes that are compared one by one, because they are no dicts or change in most steps."""
         tables = {path: scope.owner for path, scope in graph.scopes.items() if scope.names is None}
         skipped = dict.fromkeys(graph.list_modules(), BASE_ATTRIBUTES)
-        layers = {path for path in skipped if not graph.scopes[path].is_script}
-        deferred = [p for p in tables if p.rsplit(":", 1)[0] in layers] if len(layers) > _MAX_RECHECKED_LAYERS else []
-        self._layers = VariableWatcher({path: tables.pop(path) for path in deferred}, skipped)
         self._variables = VariableWatcher(tables, skipped)
         self._items = ItemWatcher({path: value for path, value in containers.items() if path not in graph.data})
         self._foreign = {path: _summarize_object(value) for path, value in graph.by_kind[Kind.FOREIGN].items()}
@@ -294,84 +252,57 @@ class StateTracker:
         """The keys of the entries so far."""
         return self._entries.keys()
 
-    @property
-    def is_full_check_due(self) -> bool:
-        """Whether values are compared in the current step."""
-        return is_full_check_step(self._num_steps)
-
-    def start_step_check(self) -> Callable[[], None]:
-        """Start finding what has changed since the last sync point, while the optimizer has not touched the weights."""
-        finish_search = self.start_search(is_full=self.is_full_check_due)
-        list_weights = self._weights.start_check(is_full=False)
-
-        def finish() -> None:
-            finish_search()
-            for path in list_weights():
-                self._add_object(path)
-            self._num_steps += 1
-            self._is_step_checked = True
-
-        return finish
+    def begin_review(self, step: int) -> None:
+        """Find the changes up to a sync point. Nothing can be loaded afterward."""
+        is_new = step != self._step
+        self._step = step
+        self._num_reviews += is_new
+        self._reset_objects, self._reset_variables = {}, {}
+        self.find_changes(is_full=True)
+        # Walking all objects again is costly, and initial tensors are usually replaced early.
+        if len(self._entries) > self._num_known_entries or (is_new and self._num_reviews.bit_count() == 1):
+            self._num_known_entries = len(self._entries)
+            self.forget_unreachable()
 
     def find_changes(self, *, is_full: bool) -> None:
         """Add an entry for everything but the weights that has changed for the first time."""
-        self.start_search(is_full=is_full)()
-
-    def start_search(self, *, is_full: bool, with_layers: bool = True) -> Callable[[], None]:
-        """Start `find_changes`. The returned function adds the tensors and arrays."""
         graph = self._graph
-        for path in self._items.find_changed():
-            self._add_object(path)
-        for path in self._layers.find_changed() if with_layers else ():
-            self._polled.add(path)
-            keys = self._compare_scope(path)
-            self._undated += [] if self._has_captured_layers else map(self.describe, keys)
+        changed = self._items.find_changed()
         self._polled.update(self._variables.find_changed())
         for path in self._polled:
             self._compare_scope(path)
-        data = [path for path in graph.data if path in self._initial]
-        for path in data:
-            if len(graph.objects[path]) != len(self._initial[path]):
-                self._add_object(path)
-        if is_full:  # What only this check finds may have changed before the last sync point.
-            found = [p for p in data if p in self._initial and not have_same_items(graph.objects[p], self._initial[p])]
-            for path in found:
-                self._add_object(path, is_recent=self._is_capture_full)
-        list_constants = self.constants.start_check(is_full=is_full)
+        for path in self._initial.keys() & graph.data:
+            now, before = graph.objects[path], self._initial[path]
+            if len(now) != len(before) or (is_full and not have_same_items(now, before)):
+                changed.append(path)
+        for path in (*changed, *self.constants.find_changed(is_full=is_full)):
+            self._entries[path] = None
+            if (initial := self._initial.pop(path, None)) is not None and not self._num_reviews:
+                self._reset_objects[path] = initial
 
-        def finish() -> None:
-            for path, has_new_version in list_constants().items():
-                self._add_object(path, is_recent=has_new_version or self._is_capture_full)
-
-        return finish
-
-    def _compare_scope(self, path: str) -> list[str]:
-        """Add entries for a scope's new values, and return their keys."""
+    def _compare_scope(self, path: str) -> None:
+        """Add entries for a scope's new values. No reference to those is kept, so that the script can free them."""
         scope = self._graph.scopes[path]
         before = self._seen[path]
-        now = scope.read()
-        if have_same_items(before, now):
-            return []
-        self._seen[path] = now
-        names = [name for name in before | now if before.get(name, MISSING) is not now.get(name, MISSING)]
-        added = []
-        for name in names:
+        now = self._seen[path] = scope.read()
+        for name in [name for name in before | now if before.get(name, MISSING) is not now.get(name, MISSING)]:
             key = f"{path}{_SEPARATOR}{name}"
             if key not in self._entries and self._is_state(scope, name, now.get(name, MISSING)):
                 self._entries[key] = (scope, name)
-                self._saved_variables[key] = before.get(name, MISSING)
-                added.append(key)
-        return added
+                if not self._num_reviews:
+                    self._reset_variables[key] = before.get(name, MISSING)
+            if key in self._entries:
+                now.pop(name, None)
 
     def _is_state(self, scope: Scope, name: str, value: Any) -> bool:
         if name in scope.ignored or self.roots.is_restored(value):
             return False
         if self._is_set_up_by_process(value):
-            if self._resource_steps.get((scope, name)) == self._num_steps - 1:
+            if self._resource_reviews.get((scope, name)) == self._num_reviews - 1:
                 self._opened_resources.discard((scope, name))
-            elif (scope, name) not in self._resource_steps:
+            elif (scope, name) not in self._resource_reviews:
                 self._opened_resources.add((scope, name))
-            self._resource_steps[scope, name] = self._num_steps
+            self._resource_reviews[scope, name] = self._num_reviews
             return False
         if scope.is_script or type(value) is not bool or not name.startswith("_"):
             return True
@@ -388,77 +319,6 @@ class StateTracker:
             return any(not name.startswith("_") for name in set(dir(value)) - initial)
         return classify(value) is Kind.RESOURCE and value is not MISSING and id(value) not in self._graph.paths
 
-    def _add_object(self, path: str, *, is_recent: bool = True) -> None:
-        if path in self._entries:
-            return
-        self._entries[path] = None
-        value = self._graph.objects[path]
-        initial = self._initial.pop(path, None)
-        if initial is not None and is_recent:
-            self._saved[id(value)] = (value, initial)
-        else:
-            self._lost.append(path)
-
-    # Sync points
-
-    @torch.no_grad()
-    def capture(self) -> None:
-        """Make the current state the one to which `restore` returns."""
-        is_full = self.is_full_check_due
-        with_layers = is_full or not self._is_step_checked
-        self.start_search(is_full=is_full, with_layers=with_layers)()
-        self._has_captured_layers = with_layers
-        if self._is_step_checked or not self._num_steps:  # Until then, the other ranks have not seen these entries.
-            self._undated = []
-        self._is_step_checked = False
-        if is_full and self._num_steps:
-            self.forget_unreachable()
-        self._is_capture_full = is_full
-        self._lost = []
-        self._saved_keys = list(self._entries)
-        self._saved_variables = {key: entry[0].get(entry[1]) for key, entry in self._entries.items() if entry}
-        previous = self._saved
-        self._saved = {}
-        self._saved_memory = None
-        pending = list(self._saved_variables.values())
-        for key in self._entries.keys() - self._saved_variables.keys():
-            pending += self._save(self._graph.objects[key], previous)
-        while pending:  # The objects that training has created.
-            value = pending.pop()
-            kind = classify(value)
-            if kind is Kind.TUPLE:
-                pending += value
-            elif id(value) in self._graph.paths or id(value) in self._saved:
-                continue
-            elif kind in _MUTABLE or (kind is Kind.FOREIGN and is_plain_data(value)):
-                pending += self._save(value, previous) if kind is not Kind.TENSOR or self._has_own_values(value) else ()
-        self.copies.finish()
-        if not self.roots.has_modes:  # It is no entry then, so nothing else has read it.
-            self._modes.read()
-        self._weights.record(is_full=is_full, trained=self.list_paths(self._modes.list_switched()))
-
-    def _save(self, value: Any, previous: Mapping[int, tuple[Any, Any]]) -> Iterable[Any]:
-        """Copy the contents of one object, and return the objects in it that need a copy too."""
-        _, earlier = previous.get(id(value), (None, None))
-        if isinstance(value, Tensor):
-            parts = self.copies.update(value, is_full=self._is_capture_full, has_trained=self._num_steps > 0)
-            self._saved[id(value)] = (value, parts)
-            return ()
-        contents = _copy_contents(value)
-        self._saved[id(value)] = (value, contents)
-        if classify(value) not in (Kind.CONTAINER, Kind.OBJECT, Kind.FOREIGN):
-            return ()
-        if isinstance(value, dict) and len(value) > _MAX_FIXED_DICT:
-            return ()
-        if isinstance(value, list | deque) and len(value) > _MAX_FIXED_LIST and earlier:
-            if id(value) in self._logs or not have_same_items(earlier, contents):
-                self._logs.add(id(value))
-                return [contents[-1]]
-        else:
-            self._logs.discard(id(value))
-        items = contents.values() if isinstance(contents, dict) else contents
-        return () if SCALAR_TYPES.issuperset(map(type, items)) else items
-
     def forget_unreachable(self) -> None:
         """Drop the initial tensors that the script has replaced, such as those of an average that is not in place."""
         if not self.constants.checksums or not self._entries.keys() - {MODES}:
@@ -472,36 +332,13 @@ class StateTracker:
             self._graph.remove(path)
             self._initial.pop(path, None)
 
-    def find_lost(self, *, is_full: bool = True, with_weights: bool = True) -> list[str]:
-        """Return what has changed since the last sync point and has no copy."""
-        self.find_changes(is_full=is_full)
-        if with_weights:
-            for path in self._weights.start_check(is_full=is_full)():
-                self._add_object(path)
-        outdated = self.copies.find_outdated() if is_full else []
-        if with_weights and (sharded := [p for p in self._parameters.values() if is_dtensor(p)]):
-            # The tables in which FSDP swaps parameters are not watched, so a replaced one is found only here.
-            current = set(map(id, _list_parameters(self.roots.models.values())))
-            outdated += [parameter for parameter in sharded if id(parameter) not in current]
-        names = [self._graph.paths.get(id(t), f"a tensor of shape {list(t.shape)}") for t in outdated]
-        return self._lost + self._undated + names
-
-    def restore(self) -> None:
-        """Return to the last sync point, in place.
-
-        Raises:
-            RecoveryError: Something has changed that was not captured. Nothing is restored then.
-        """
-        if lost := self.find_lost():
-            raise RecoveryError(f"the interrupted step has changed {summarize_names(lost)}, which cannot be undone")
-        self._write_saved()
-
-    def _write_saved(self, skipped: Collection[int] = ()) -> None:
-        # An adapter may assign to attributes, so it comes first.
-        for value, contents in sorted(self._saved.values(), key=lambda item: classify(item[0]) is not Kind.ADAPTER):
-            if id(value) not in skipped:
-                _write_contents(value, _copy_nested(contents) if isinstance(value, kinds.Adapter) else contents)
-        for key, value in self._saved_variables.items():
+    def _reset(self) -> None:
+        """Undo the changes of this process, other than those of the weights."""
+        weights = self.list_paths(self.roots.list_weights().values())
+        for path, contents in self._reset_objects.items():
+            if path not in weights:
+                _write_contents(self._graph.objects[path], contents)
+        for key, value in self._reset_variables.items():
             scope, name = self._parse_variable(key)
             if classify(current := scope.get(name)) is not Kind.RESOURCE or current is MISSING:
                 scope.set(name, value)
@@ -513,32 +350,25 @@ class StateTracker:
         entry = self._entries[key]
         return self._graph.objects[key] if entry is None else entry[0].get(entry[1])
 
-    def _read_saved(self, value: Any) -> Any:
-        return self._saved[id(value)][1] if id(value) in self._saved else _read_contents(value)
-
     def encode(
-        self, *, at_sync_point: bool, abridge: bool = False, keys: Iterable[str] | None = None
+        self, *, abridge: bool = False, keys: Iterable[str] | None = None
     ) -> tuple[dict[str, Encoded], list[str]]:
         """Return the entries without copying their tensors, and a description of each that cannot be encoded."""
-        read = self._read_saved if at_sync_point else _read_contents
-        locate = self._locate_saved if at_sync_point else functools.cache(self._locate_weights)
+        locate = functools.cache(self._locate_weights)
         incomplete = {scope for scope, _ in self._opened_resources}
         flags: dict[str, Scope] = {}
-        encoder = Encoder(self._graph, read, lambda: locate().views, abridge=abridge)
+        encoder = Encoder(self._graph, _read_contents, lambda: locate().views, abridge=abridge)
         encoded = {}
         failures = []
-        for key in sorted(keys if keys is not None else self._saved_keys if at_sync_point else self._entries):
+        for key in sorted(keys if keys is not None else self._entries):
             scope, name = self._entries.get(key) or (None, "")
             if scope is None and isinstance(tensor := self._graph.objects[key], Tensor):
-                parts = read(tensor)
+                parts = list_dense_parts(tensor)
                 layout = _format_layout(*[(part.dtype, part.shape) for part in parts])
                 shard = describe_shard(tensor)
                 encoded[key] = Encoded(f"{layout}@{shard}" if shard else layout, parts)
                 continue
-            if scope is None:
-                value = read(self._graph.objects[key])
-            else:
-                value = self._saved_variables[key] if at_sync_point else scope.get(name)
+            value = _read_contents(self._graph.objects[key]) if scope is None else scope.get(name)
             if scope is not None and scope.is_script and type(value) in (bool, int):
                 flags[key] = scope
             try:
@@ -572,10 +402,10 @@ class StateTracker:
     def load(self, entries: Mapping[str, Encoded], constants: Mapping[str, Encoded]) -> list[str]:
         """Put the entries and constants of another process in place, and return the names of those that do not fit."""
         self.constants.accept(self.list_paths(self.roots.list_weights().values()))  # The client has loaded them.
-        # Whatever has changed since the last capture, such as in a batch that the client has repeated, is not state.
+        # Whatever has changed in this process, such as in a batch that the client has repeated, is not state.
         self.find_changes(is_full=True)
         loaded = [(o, list(o.param_groups)) for o in self._graph.by_kind[Kind.OBJECT].values() if _has_groups(o)]
-        self._write_saved(skipped={id(tensor) for tensor in self.roots.list_weights().values()})
+        self._reset()
         decoder = Decoder(self._graph, self._device)
         failures = []
         for key, encoded in (*constants.items(), *sorted(entries.items())):
@@ -591,16 +421,9 @@ class StateTracker:
         self.constants.remove(self._entries)
         self.constants.accept(constants)
         for path in self._initial.keys() & self.constants.checksums.keys():
-            self._initial[path] = _copy_contents(self._graph.objects[path])
+            self._initial[path] = _copy_values(self._graph.objects[path])
         self.forget_unreachable()
-        self.restart_checks()
         return failures
-
-    def restart_checks(self) -> None:
-        """Capture the state after a restore, and compare values in the next steps as a new process does."""
-        self._num_steps = 0
-        self._weights.restart()
-        self.capture()
 
     def _load_entry(self, key: str, encoded: Encoded, decoder: Decoder, *, is_constant: bool) -> None:
         if key not in self._graph.objects:
@@ -687,19 +510,9 @@ _READERS: dict[Kind, Callable[[Any], Any]] = {
 }
 
 
-def _copy_contents(value: Any) -> Any:
-    contents = _read_contents(value)
-    return _copy_nested(contents) if classify(value) in (Kind.TENSOR, Kind.ARRAY, Kind.ADAPTER) else contents
-
-
-def _copy_nested(value: Any) -> Any:
-    if isinstance(value, Tensor):
-        return value.detach().clone()
-    if isinstance(value, dict):
-        copied = copy.copy(value)
-        kinds.replace_items(copied, {key: _copy_nested(item) for key, item in value.items()})
-        return copied
-    return type(value)(map(_copy_nested, value)) if type(value) in (list, tuple) else copy.deepcopy(value)
+def _copy_values(value: Any) -> Any:
+    """Return a copy of the contents of a tensor or an array."""
+    return [part.clone() for part in list_dense_parts(value)] if isinstance(value, Tensor) else value.copy()
 
 
 def _write_contents(value: Any, contents: Any) -> None:

@@ -1,19 +1,19 @@
-"""Notices which objects have changed, at a small cost per step and without copying those that stay the same.
+"""Notices which objects have changed since training began, without copying those that stay the same.
 
 A quick check compares the identity of attributes and the version counters of tensors. A write through `.data` or NumPy
-advances no counter, so a full check also compares the values. It runs in the first steps, then at growing intervals,
-and always before the state is saved or rolled back.
-
-A model may have thousands of modules, so a quick check that finds nothing runs no Python code for each of them. It
-passes over flat lists with `map` and functions that are written in C.
+advances no counter, so the full check of a snapshot or a checkpoint also compares the values.
 """
 
 from __future__ import annotations
 
 import operator
+import random
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import cache
 from itertools import chain, compress, repeat
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import torch
 import xxhash
@@ -21,14 +21,20 @@ from torch import Tensor
 
 from disttrain_runtime.recovery.dtensors import get_local_tensor
 from disttrain_runtime.serialization.digests import digest_tensor, flatten_to_bytes, list_dense_parts, split_into_chunks
+from disttrain_runtime.serialization.frozen import identify_view
 from disttrain_runtime.serialization.host_copy import HostCopy
 from disttrain_runtime.system.buffers import view_bytes
 from disttrain_runtime.torch_compat.tensors import get_version
 
+SMALL_BYTES = 64 * 1024
+"""The size up to which reading a tensor costs less than finding out whether that is needed."""
+_ROW_WORDS = 4096
 _SAMPLES_PER_WEIGHT = 16
 _SAMPLED_BYTES = 4096
 _PLAIN_TENSORS = frozenset({Tensor, torch.nn.Parameter})
 _ABSENT = object()
+_hashes: WeakKeyDictionary[Any, dict[object, bytes]] | None = None
+"""The digests of the views of each storage, inside `reuse_hashes`."""
 
 
 def list_parts(value: Any) -> list[Tensor]:
@@ -43,25 +49,57 @@ def hash_bytes(tensor: Tensor) -> bytes:
     return xxhash.xxh3_64_digest(view_bytes(tensor))
 
 
-def compute_checksums(
-    groups: Sequence[Sequence[Tensor]], hash_part: Callable[[Tensor], bytes] = hash_bytes
-) -> list[str]:
+@contextmanager
+def reuse_hashes() -> Iterator[None]:
+    """Hash each large CPU tensor only once inside the block, in which none may change."""
+    global _hashes
+    _hashes = WeakKeyDictionary()
+    try:
+        yield
+    finally:
+        _hashes = None
+
+
+def _hash_on_cpu(part: Tensor) -> bytes:
+    if _hashes is None or part.nbytes <= SMALL_BYTES or type(part) is not Tensor or part.is_inference():
+        return hash_bytes(part.contiguous())
+    known = _hashes.setdefault(part.untyped_storage(), {})
+    if (view := identify_view(part)) not in known:
+        known[view] = hash_bytes(part.contiguous())
+    return known[view]
+
+
+def _hash_parts(parts: Sequence[Tensor], summarize: Callable[[Tensor], Tensor]) -> Iterator[bytes]:
+    fetched = map(hash_bytes, HostCopy([summarize(part) for part in parts if not part.is_cpu]).read())
+    return (_hash_on_cpu(part) if part.is_cpu else next(fetched) for part in parts)
+
+
+def compute_checksums(groups: Sequence[Sequence[Tensor]]) -> list[str]:
     """Return a checksum of each group of dense tensors. Of a large one on a GPU, only a sum and samples are fetched."""
-    return start_checksums(groups, hash_part)()
+    digests = _hash_parts([part for group in groups for part in group], summarize_part)
+    return [xxhash.xxh3_64_hexdigest(b"".join([next(digests) for _ in group])) for group in groups]
 
 
-def start_checksums(
-    groups: Sequence[Sequence[Tensor]], hash_part: Callable[[Tensor], bytes] = hash_bytes
-) -> Callable[[], list[str]]:
-    """Start `compute_checksums` for the present values, without waiting for the device."""
-    rows = [[hash_part(part.contiguous()) if part.is_cpu else b"" for part in group] for group in groups]
-    summaries = HostCopy([summarize_part(part) for group in groups for part in group if not part.is_cpu])
+def hash_contents(parts: Sequence[Tensor]) -> list[bytes]:
+    """Return a digest of each dense tensor that depends on every value and on its place, also on a GPU."""
+    return list(_hash_parts(parts, _compress_part))
 
-    def read() -> list[str]:
-        fetched = map(hash_bytes, summaries.read())
-        return [xxhash.xxh3_64_hexdigest(b"".join([digest or next(fetched) for digest in row])) for row in rows]
 
-    return read
+def _compress_part(part: Tensor) -> Tensor:
+    """Return a weighted sum of each row of 32-bit words, which is the multilinear hash of Carter and Wegman (1979)."""
+    factors = _create_factors(part.device)
+    pieces = []
+    for data in map(flatten_to_bytes, split_into_chunks(part)):
+        end = len(data) - len(data) % (4 * len(factors))
+        words = (data.clone() if data.storage_offset() % 4 else data)[:end].view(torch.int32)
+        pieces += [(words.view(-1, len(factors)) * factors).sum(1).view(torch.uint8), data[end:]]
+    return torch.cat(pieces)
+
+
+@cache
+def _create_factors(device: torch.device) -> Tensor:
+    generator = random.Random(0)
+    return torch.tensor([generator.getrandbits(63) | 1 for _ in range(_ROW_WORDS)], device=device)
 
 
 def compute_checksum_as_on(device: torch.device | None, parts: Sequence[Tensor]) -> str:
@@ -83,11 +121,6 @@ def _summarize(data: Tensor) -> Tensor:
     aligned = data.clone() if data.storage_offset() % 8 else data
     total = aligned[: len(data) // 8 * 8].view(torch.int64).sum(0, keepdim=True)
     return torch.cat([total.view(torch.uint8), data[-8:], data[:: len(data) // _SAMPLED_BYTES | 1]])
-
-
-def _concatenate(vectors: Sequence[Tensor]) -> Tensor:
-    device = vectors[0].device
-    return torch.cat([vector if vector.device == device else vector.to(device) for vector in vectors])
 
 
 def have_same_items(first: Any, second: Any) -> bool:
@@ -213,36 +246,30 @@ class ConstantWatcher:
     def _list_parts(self, path: str) -> list[Tensor]:
         return [view_samples(self._values[path])] if path in self._sampled else list_parts(self._values[path])
 
-    def _start_checksums(self, paths: Sequence[str]) -> Callable[[], dict[str, tuple[str, Any]]]:
+    def _compute_checksums(self, paths: Sequence[str]) -> dict[str, tuple[str, Any]]:
         groups = [self._list_parts(path) for path in paths]
         devices = [group[0].device if group else None for group in groups]
-        read = start_checksums(groups)
-        return lambda: dict(zip(paths, zip(read(), devices, strict=True), strict=True))
+        return dict(zip(paths, zip(compute_checksums(groups), devices, strict=True), strict=True))
 
-    def start_check(self, *, is_full: bool) -> Callable[[], dict[str, bool]]:
-        """Return a function that stops watching the changed ones, and says of each whether its version has changed."""
+    def find_changed(self, *, is_full: bool) -> list[str]:
+        """Return those that have changed, and stop watching them."""
         versions = self._read_versions()
         written = set(compress(versions, map(operator.ne, versions.values(), self._versions.values())))
-        read = self._start_checksums(list(versions) if is_full else sorted(written))
-
-        def finish() -> dict[str, bool]:
-            self._versions = versions
-            changed = {}
-            for path, (checksum, device) in read().items():
-                expected, previous_device = self._expected[path]
-                self._expected[path] = (checksum, device)
-                if device != previous_device:  # Moving a teacher to the GPU does not change it.
-                    checksum = compute_checksum_as_on(previous_device, self._list_parts(path))
-                if checksum != expected or (path in self._sampled and path in written):
-                    changed[path] = path in written
-            self.remove(changed)
-            return changed
-
-        return finish
+        self._versions = versions
+        changed = []
+        for path, (checksum, device) in self._compute_checksums(list(versions) if is_full else sorted(written)).items():
+            expected, previous_device = self._expected[path]
+            self._expected[path] = (checksum, device)
+            if device != previous_device:  # Moving a teacher to the GPU does not change it.
+                checksum = compute_checksum_as_on(previous_device, self._list_parts(path))
+            if checksum != expected or (path in self._sampled and path in written):
+                changed.append(path)
+        self.remove(changed)
+        return changed
 
     def accept(self, paths: Collection[str]) -> None:
         """Take the current values as the initial ones."""
-        current = self._start_checksums([path for path in paths if path in self._values])()
+        current = self._compute_checksums([path for path in paths if path in self._values])
         self._expected |= current
         self.checksums |= {path: checksum for path, (checksum, _) in current.items()}
 
@@ -251,96 +278,6 @@ class ConstantWatcher:
         for path in paths:
             if path in self._values:
                 del self._values[path], self._versions[path], self.checksums[path]
-
-
-class WeightWatcher:
-    """Finds the parameters that change between one optimizer step and the next, as those of a momentum encoder do.
-
-    The others need no copy, because they keep their value until the next step completes.
-
-    A weight is idle until it is trained or is seen to change, and only a full `record` takes new samples of it. A
-    hidden write to it therefore counts as a change in every step up to then, which can only refuse a rollback.
-    """
-
-    def __init__(self, weights: Mapping[str, Tensor]) -> None:
-        self._weights = weights
-        self._read_checksums: Callable[[], list[str]] | None = None
-        self.restart()
-
-    def restart(self) -> None:
-        """Forget which weights have changed, because loading a state changes all of them."""
-        self._active_paths = {path for path, weight in self._weights.items() if weight.requires_grad}
-        self._checksums: list[str] = []
-        self._divide()
-
-    def _divide(self) -> None:
-        self._active = _WeightRecord({p: w for p, w in self._weights.items() if p in self._active_paths})
-        self._idle = _WeightRecord({p: w for p, w in self._weights.items() if p not in self._active_paths})
-
-    def record(self, *, is_full: bool, trained: Collection[str] = ()) -> None:
-        """Remember the weights after an optimizer step, which may have changed `trained`. This does not wait."""
-        self._active_paths.update(self._idle.list_changed(is_full=False), self._weights.keys() & trained)
-        if len(self._active_paths) > len(self._active.weights):
-            self._divide()
-        else:
-            self._active.update()
-            if is_full:
-                self._idle.update()
-        self._read_checksums = self._start_checksums() if is_full else None
-
-    def start_check(self, *, is_full: bool) -> Callable[[], list[str]]:
-        """Return a function that lists the weights that have changed since `record`."""
-        if (read_recorded := self._read_checksums) is None:
-            changed = self._active.list_changed(is_full=is_full) + self._idle.list_changed(is_full=is_full)
-            return lambda: changed
-        read = self._start_checksums()
-
-        def finish() -> list[str]:
-            recorded = read_recorded()
-            self._active_paths.update(compress(self._weights, map(operator.ne, self._checksums, recorded)))
-            self._checksums = recorded
-            return list(compress(self._weights, map(operator.ne, recorded, read())))
-
-        return finish
-
-    def _start_checksums(self) -> Callable[[], list[str]]:
-        return start_checksums([list_dense_parts(weight) for weight in self._weights.values()])
-
-
-class _WeightRecord:
-    """The version counters and a few values of some weights."""
-
-    def __init__(self, weights: Mapping[str, Tensor]) -> None:
-        self.weights = weights
-        self._read_version = _select_version_reader(weights.values())
-        self._addresses: list[int] = []
-        self._views: list[Tensor] = []
-        self.update()
-
-    def update(self) -> None:
-        self._versions = list(map(self._read_version, self.weights.values()))
-        self._samples = self._read_samples()
-
-    def list_changed(self, *, is_full: bool) -> list[str]:
-        versions = list(map(self._read_version, self.weights.values()))
-        if versions == self._versions and not is_full:
-            return []
-        flags = list(map(operator.ne, self._versions, versions))
-        if is_full and self._views:
-            differs = (self._read_samples().nan_to_num() != self._samples.nan_to_num()).cpu()
-            rows = torch.split(differs, [len(view) for view in self._views])
-            flags = [flag or bool(row.any()) for flag, row in zip(flags, rows, strict=True)]
-        return list(compress(self.weights, flags))
-
-    def _read_samples(self) -> Tensor:
-        addresses = list_addresses(self.weights.values())
-        if addresses != self._addresses:  # An assignment to `.data` leaves the old views behind.
-            self._addresses = addresses
-            self._views = [view_samples(weight) for weight in self.weights.values()]
-            self._has_one_device = len({view.device for view in self._views}) == 1
-        if not self._views:
-            return torch.empty(0)
-        return torch.cat(self._views) if self._has_one_device else _concatenate(self._views)
 
 
 def view_samples(weight: Tensor) -> Tensor:

@@ -42,7 +42,7 @@ def make_run_name(
         layout: How the model is sharded, which affects rounding; None if it is not.
     """
     # These fields can be edited while the job runs, so the pods of one group may disagree on them.
-    run = replace(config.run, hang_timeout_seconds=None, buddy_every_steps=None, elastic=False)
+    run = replace(config.run, hang_timeout_seconds=None, snapshot_every_steps=None, elastic=False)
     text = f"{config.identity.job_uid}/{NOISE_SCHEME}/{json.dumps(asdict(run), sort_keys=True)}"
     name = blake2b(text.encode(), digest_size=12).hexdigest()
     if device.type != "cpu":

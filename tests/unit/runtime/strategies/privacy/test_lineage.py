@@ -76,7 +76,7 @@ def test_each_group_on_an_accelerator_is_a_new_run(config: WorkerConfig) -> None
 
 def test_run_name_ignores_editable_fields(config: WorkerConfig) -> None:
     """A recreated pod has the edited values and the others do not, but all must draw the same samples."""
-    edited = replace(config, run=replace(config.run, hang_timeout_seconds=60.0, buddy_every_steps=0, elastic=True))
+    edited = replace(config, run=replace(config.run, hang_timeout_seconds=60.0, snapshot_every_steps=0, elastic=True))
     reseeded = replace(config, run=replace(config.run, seed=9))
     assert make_run_name(config, CPU, 0) == make_run_name(edited, CPU, 0) != make_run_name(reseeded, CPU, 0)
 

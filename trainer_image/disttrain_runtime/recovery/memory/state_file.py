@@ -1,7 +1,7 @@
-"""`ShardBuffer`: one copy of a shard in an in-memory file, which is reused for each new copy.
+"""`StateFile`: a file with packed state, such as one part of a snapshot, which is reused for each new generation.
 
 The file starts with a label, which is erased before the contents change and written after them. A process that is
-killed in between therefore leaves an empty buffer, and never a mixture of two steps. The file is written with system
+killed in between therefore leaves an empty file, and never a mixture of two steps. The file is written with system
 calls, which avoid the page faults of a new mapping.
 """
 
@@ -14,51 +14,32 @@ import mmap
 import os
 import weakref
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
-from dataclasses import astuple
+from collections.abc import Callable, Collection, Iterator
+from dataclasses import replace
 from typing import Any, ClassVar
 
 import torch
 from torch import Tensor
 
-from disttrain_runtime.checkpoint.memory_file import Label, read_label, write_label
+from disttrain_runtime.checkpoint.memory_file import LABEL_BYTES, Label, read_label, write_label
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.state_transfer import CHUNK, MAX_IN_FLIGHT, recv_chunks, send_chunks
-from disttrain_runtime.serialization.digests import flatten_to_bytes, split_into_chunks
-from disttrain_runtime.serialization.structure import flatten_state, unflatten_state
-from disttrain_runtime.serialization.tensor_file import DTYPE_NAMES, DTYPES_BY_NAME
+from disttrain_runtime.serialization.digests import split_into_chunks
+from disttrain_runtime.serialization.host_copy import HostCopy
+from disttrain_runtime.serialization.packed import PackedState
+from disttrain_runtime.serialization.structure import unflatten_state
+from disttrain_runtime.serialization.tensor_file import DTYPES_BY_NAME
 from disttrain_runtime.system import syscalls
 from disttrain_runtime.system.buffers import view_bytes
 
-Shard = Mapping[str, Any]
-"""The state of one shard, as nested dicts and lists of tensors."""
-
 TRANSFER_BYTES = 3 * MAX_IN_FLIGHT * CHUNK
 """By how much a send and a receive together raise the resident memory of a process."""
-_ALIGNMENT = 64
+_FETCH_BYTES = 32 * 1024 * 1024
+"""How much is copied from a GPU into pinned memory for each wait."""
 
 
-class PackedShard:
-    """The places of a shard's tensors in a buffer. Nothing is copied. Raises TaskError for unsupported values."""
-
-    def __init__(self, shard: Shard) -> None:
-        structure, groups = flatten_state(shard, merge_tied=True)
-        self.tensors: list[tuple[int, Tensor]] = []
-        self.tensor_bytes = 0
-        entries = []
-        for key, named in groups.items():
-            for name, tensor in named.items():
-                if type(tensor) is not Tensor:
-                    raise TypeError(f"{key}.{name} is a {type(tensor).__name__}")
-                entries.append([key, name, DTYPE_NAMES[tensor.dtype], tensor.shape, self.tensor_bytes])
-                self.tensors.append((self.tensor_bytes, tensor))
-                self.tensor_bytes += tensor.nbytes + -tensor.nbytes % _ALIGNMENT
-        self.index = json.dumps([structure.decode(), entries]).encode()
-        self.total_bytes = self.tensor_bytes + len(self.index)
-
-
-class ShardBuffer:
-    """The memory for one copy. It lives as long as the file at `path` does, or else as long as this object."""
+class StateFile:
+    """The memory for one part. It lives as long as the file at `path` does, or else as long as this object."""
 
     _views: ClassVar[list[weakref.ref[memoryview]]] = []
 
@@ -68,7 +49,7 @@ class ShardBuffer:
 
     @property
     def label(self) -> Label | None:
-        """What the buffer holds, or None if it has no complete copy."""
+        """What the file holds, or None if it has no complete copy."""
         return read_label(self._fd)
 
     @label.setter
@@ -77,19 +58,25 @@ class ShardBuffer:
 
     @property
     def allocated_bytes(self) -> int:
-        """The memory that the buffer uses now."""
+        """The memory that the file uses now."""
         return os.fstat(self._fd).st_blocks * 512
 
-    def write(self, packed: PackedShard, label: Label, on_chunk: Callable[[], None]) -> None:
-        """Replace the contents. At most one chunk is in host memory at a time. `label` has the sizes of `packed`."""
+    def allocate(self, size: int) -> None:
+        """Get the pages for contents of this size. The present contents stay."""
+        for offset, length in _list_chunks(size):
+            os.posix_fallocate(self._fd, mmap.PAGESIZE + offset, length)
+
+    def write(
+        self, packed: PackedState, label: Label | None = None, on_chunk: Callable[[], None] = lambda: None
+    ) -> None:
+        """Replace the contents, with little further memory. The label gets the sizes of `packed`."""
         self.label = None
-        for start, tensor in packed.tensors:
-            offset = start
-            for chunk in split_into_chunks(tensor, CHUNK) if tensor.numel() else ():
-                offset += self._write_bytes(view_bytes(flatten_to_bytes(chunk).cpu()), offset)
-                on_chunk()
-        self._write_bytes(memoryview(packed.index), label.tensor_bytes)
-        self.label = label
+        for batch in _batch_chunks(packed):
+            for offset, chunk in zip(batch, HostCopy(list(batch.values())).read(), strict=True):
+                self._write_bytes(view_bytes(chunk), offset)
+            on_chunk()
+        self._write_bytes(memoryview(packed.index), packed.tensor_bytes)
+        self.label = replace(label or Label(), tensor_bytes=packed.tensor_bytes, total_bytes=packed.total_bytes)
 
     def _write_bytes(self, data: memoryview, offset: int) -> int:
         written = 0
@@ -97,10 +84,14 @@ class ShardBuffer:
             written += os.pwrite(self._fd, data[written:], mmap.PAGESIZE + offset + written)
         return written
 
-    def read(self) -> dict[str, Any]:
-        """Return the shard. Its tensors are contiguous views, which are valid until the buffer changes.
+    def read(self, keys: Collection[str] = (), resolve: Callable[[str], Tensor] | None = None) -> dict[str, Any]:
+        """Return the state. Its tensors are contiguous views, which are valid until the file changes.
 
-        Writing to one does not change the buffer.
+        Writing to one does not change the file.
+
+        Args:
+            keys: The top-level keys to read, if not all.
+            resolve: Returns the tensor for each of the references of `PackedState`.
         """
         label = self.label
         assert label is not None
@@ -109,13 +100,19 @@ class ShardBuffer:
         tensors: dict[str, dict[str, Tensor]] = {}
         self._views[:] = [view for view in self._views if view() is not None]
         for key, name, dtype_name, shape, offset in entries:
+            if keys and key not in keys:
+                continue
+            if isinstance(offset, str):
+                assert resolve is not None
+                tensors.setdefault(key, {})[name] = resolve(offset)
+                continue
             dtype = DTYPES_BY_NAME[dtype_name]
             # Each view has a storage of its own, because `deepcopy` and `torch.save` copy the whole storage.
             region = data[offset : offset + math.prod(shape) * dtype.itemsize]
             self._views.append(weakref.ref(region))
             flat = torch.frombuffer(region, dtype=dtype) if region else torch.empty(0, dtype=dtype, device="cpu")
             tensors.setdefault(key, {})[name] = flat.view(shape)
-        return unflatten_state(structure.encode(), tensors)
+        return unflatten_state(structure.encode(), tensors, keys)
 
     @classmethod
     def copy_live_views(cls) -> None:
@@ -137,14 +134,14 @@ class ShardBuffer:
                 mapping = mmap.mmap(self._fd, size, mmap.MAP_PRIVATE, offset=mmap.PAGESIZE + offset)
                 yield torch.frombuffer(mapping, dtype=torch.uint8)
 
-        group.send(torch.tensor(astuple(label), device="cpu"), to)
+        group.send(torch.frombuffer(bytearray(label.encode()), dtype=torch.uint8), to)
         send_chunks(read_chunks(), group, to, on_chunk)
 
     def receive(self, group: Group, src_rank: int, on_chunk: Callable[[], None] = lambda: None) -> None:
-        """Replace the contents with those of another rank's buffer. Raises TransferError if they arrive damaged."""
-        fields = torch.zeros(len(astuple(Label(0))), dtype=torch.int64, device="cpu")
+        """Replace the contents with those of another rank's file. Raises TransferError if they arrive damaged."""
+        fields = torch.zeros(LABEL_BYTES, dtype=torch.uint8, device="cpu")
         group.receive(fields, src_rank)
-        label = Label(*fields.tolist())
+        label = Label.decode(bytes(view_bytes(fields)))
         pending: deque[tuple[int, Tensor]] = deque()
         unused: list[Tensor] = []
 
@@ -166,10 +163,26 @@ class ShardBuffer:
         self.label = label
 
     def release(self) -> None:
-        """Empty the buffer and return its memory. Truncating the file instead would crash a reader of old views."""
-        self.label = None
-        with mmap.mmap(self._fd, 0) as memory:
-            memory.madvise(mmap.MADV_REMOVE)
+        """Empty the file and return its memory. Truncating it instead would crash a reader of old views."""
+        if self.allocated_bytes:
+            self.label = None
+            with mmap.mmap(self._fd, 0) as memory:
+                memory.madvise(mmap.MADV_REMOVE)
+
+
+def _batch_chunks(packed: PackedState) -> Iterator[dict[int, Tensor]]:
+    """Yield views of all tensors by their offset, about `_FETCH_BYTES` at a time."""
+    batch: dict[int, Tensor] = {}
+    first = 0
+    for start, tensor in packed.tensors:
+        offset = start
+        for chunk in split_into_chunks(tensor, CHUNK) if tensor.numel() else ():
+            batch[offset] = chunk
+            offset += chunk.nbytes
+            if offset - first >= _FETCH_BYTES:
+                yield batch
+                batch, first = {}, offset
+    yield batch
 
 
 def _list_chunks(size: int) -> list[tuple[int, int]]:

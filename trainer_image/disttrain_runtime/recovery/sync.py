@@ -1,0 +1,281 @@
+"""`SyncPoints`: what happens between two steps, and in which order.
+
+At most sync points, a rank only compares counters and reads the clock. The ranks meet at the first ones of a process,
+at fixed intervals of steps, and where a `StepAgreement` has chosen one. There they review their state, take a snapshot,
+write a checkpoint and stop, as far as any rank asks for that. No checkpoint is newer than the last snapshot.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from enum import IntFlag, auto
+from pathlib import Path
+from typing import Any, NoReturn
+
+from disttrain_contract.messages import RecoveryMode
+from disttrain_contract.stall import Phase
+from disttrain_runtime.checkpoint.manager import CheckpointManager
+from disttrain_runtime.distributed.group import Group
+from disttrain_runtime.errors import PeerStoppedError, TrainingStopped, WorkerError
+from disttrain_runtime.rank.runtime import RankRuntime
+from disttrain_runtime.recovery.agreement import StepAgreement
+from disttrain_runtime.recovery.check import Reviewer
+from disttrain_runtime.recovery.client import SaveReason, SaveRequest, SessionClient
+from disttrain_runtime.recovery.memory.snapshots import Snapshots
+from disttrain_runtime.recovery.save import CheckpointSaver, Draft
+from disttrain_runtime.recovery.snapshot.watchers import reuse_hashes
+from disttrain_runtime.recovery.status import CallStatus
+
+logger = logging.getLogger(__name__)
+
+FIRST_REVIEWS = (1, 2, 4, 8)
+"""The sync points of a process at which it always reviews its state, so that the status names a problem early."""
+
+
+class Request(IntFlag):
+    """What a rank asks for, or tells the others, where they meet."""
+
+    REVIEW = auto()
+    SNAPSHOT = auto()
+    SAVE = auto()
+    UPLOADING = auto()
+    """The rank is still writing or uploading its files of a checkpoint."""
+    READING = auto()
+    """It writes them from the last snapshot, which must not change."""
+
+
+_NOTHING = Request(0)
+
+
+class SyncPoints:
+    """The sync points of one training call on one rank. The constructor and most methods are collectives.
+
+    Attributes:
+        client: The training call, once it runs.
+        step: The number of completed steps.
+        count: The number of sync points that this process has passed.
+    """
+
+    client: SessionClient
+
+    def __init__(
+        self,
+        runtime: RankRuntime,
+        group: Group,
+        checkpoints: CheckpointManager,
+        snapshots: Snapshots,
+        saver: CheckpointSaver,
+        reviewer: Reviewer,
+        status: CallStatus,
+    ) -> None:
+        self._runtime = runtime
+        self._group = group
+        self._checkpoints = checkpoints
+        self._snapshots = snapshots
+        self._saver = saver
+        self._reviewer = reviewer
+        self._status = status
+        self._meetings = StepAgreement(group)
+        self._reports = StepAgreement(group)
+        run = runtime.config.run
+        intervals = [run.snapshot_every_steps or 0, run.checkpoint.every_steps or 0]
+        # Pods that were created at different times may have different settings.
+        self._snapshot_steps, self._save_steps = group.all_reduce_max(intervals if group.is_rank_zero else [0, 0])
+        self._requests = _NOTHING
+        self._is_snapshot_lent = self._is_commit_requested = False
+        self._synced_at = runtime.clock()
+        self.step = self.count = self._synced_step = 0
+
+    def begin(self, client: SessionClient, step: int) -> None:
+        """Start counting at the restored step. This does not communicate."""
+        self.client = client
+        self.step = self._synced_step = step
+
+    def announce(self, *, is_training: bool = True) -> None:
+        """Tell the agent from where a recovery would start. This does not communicate."""
+        snapshots = self._snapshots
+        has_volume = self._checkpoints.is_enabled
+        mode = RecoveryMode.CHECKPOINT if has_volume else RecoveryMode.RESTART
+        if snapshots.obstacle:
+            effect = "returns to the last checkpoint" if has_volume else "starts training over, as there is no volume"
+            self._status.add_note(f"snapshots are off, so a failure {effect}: {snapshots.obstacle}", mode)
+        if snapshots.is_enabled and is_training:
+            self._status.set_mode(RecoveryMode.MEMORY, can_resize=snapshots.can_resize)
+        else:
+            self._status.set_mode(mode)
+
+    def request(self, request: Request) -> None:
+        """Ask for something at one of the next sync points. This does not wait for other ranks."""
+        self._requests |= request
+        self.request_meeting()
+
+    def request_meeting(self) -> None:
+        """Make the ranks meet at one of the next sync points. Any thread may call this."""
+        self._meetings.request()
+
+    def run(self, *, script_saves: bool, is_last: bool) -> None:
+        """Pass a sync point. See `TrainingSession.sync`."""
+        runtime = self._runtime
+        self.count += 1
+        step_seconds = runtime.clock() - self._synced_at if self.count > 1 else 0.0
+        if runtime.stop_requested:
+            self.request_meeting()
+        must_meet = self._meetings.advance()
+        must_report = self._reports.advance()
+        fixed = Request.REVIEW if self.count in FIRST_REVIEWS else _NOTHING
+        if self._has_passed(self._snapshot_steps) or (is_last and self._snapshots.latest is not None):
+            fixed |= Request.SNAPSHOT
+        if must_meet or fixed or self._has_passed(self._save_steps):
+            self._meet(fixed, script_saves=script_saves, is_last=is_last)
+        self._reviewer.compare_steps()
+        if must_report:
+            self._status.report(self.step, waits=False)
+            if self._snapshots.is_memory_short():
+                self.request(Request.SNAPSHOT)
+        self._synced_step = self.step
+        self._synced_at = runtime.clock()
+        if not is_last:
+            self._plan_next(self._synced_at + step_seconds, script_saves=script_saves)
+        runtime.heartbeat.enter(Phase.BETWEEN_STEPS)
+
+    def _has_passed(self, interval: int) -> bool:
+        return bool(interval) and self.step // interval > self._synced_step // interval
+
+    def _plan_next(self, at: float, *, script_saves: bool) -> None:
+        """Ask for what will be due at the next sync point, which is expected at this reading of the clock."""
+        if self._reviewer.has_news:
+            self.request(Request.REVIEW)
+        if self._saver.has_shards and not self._is_commit_requested and not self._saver.poll_shards():
+            self._is_commit_requested = True
+            self.request_meeting()
+        if not self._group.is_rank_zero:
+            return
+        if self._status.progress.is_report_due(self.step + 1, at):
+            self._reports.request()
+        if self._checkpoints.is_due(self.step) and not script_saves:
+            self.request_meeting()
+        if self._is_snapshot_due(at) and not script_saves:
+            self.request(Request.SNAPSHOT)
+        elif not self._snapshots.is_enabled and self._reviewer.is_due(at):
+            self.request(Request.REVIEW)
+
+    def _is_snapshot_due(self, at: float) -> bool:
+        return not self._snapshot_steps and not self._is_snapshot_lent and self._snapshots.is_due(at)
+
+    def _agree(self, own: Request) -> tuple[Request, bool]:
+        """Return what any rank asks for, and whether any must stop."""
+        own, self._requests = own | self._requests, _NOTHING
+        if self._saver.poll_shards():
+            own |= Request.UPLOADING
+        if self._is_snapshot_lent and self._saver.is_writing:
+            own |= Request.READING
+        if self._group.is_rank_zero and self._checkpoints.is_due(self.step):
+            own |= Request.SAVE
+        if self._group.is_rank_zero and self._is_snapshot_due(self._runtime.clock()):
+            own |= Request.SNAPSHOT
+        must_stop, *bits = self._group.all_reduce_max([self._runtime.stop_requested, *(own & bit for bit in Request)])
+        return Request(sum(bits)), bool(must_stop)
+
+    def _meet(self, fixed: Request, *, script_saves: bool, is_last: bool) -> None:
+        self._runtime.heartbeat.enter(Phase.COORDINATING)
+        agreed, must_stop = self._agree(fixed)
+        self._is_snapshot_lent = Request.READING in agreed
+        if Request.UPLOADING not in agreed:
+            self._saver.commit_shards()
+        if self.count == 1:
+            self._complete_start()
+        if must_stop and not is_last:  # Completing is better than stopping.
+            self.stop()
+        if Request.SAVE in agreed and not (script_saves or is_last):
+            self.save(SaveReason.PERIODIC)
+        elif Request.SNAPSHOT in agreed and self._snapshots.is_enabled and not self._is_snapshot_lent:
+            self._take_snapshot(can_wait=Request.SNAPSHOT not in fixed)
+        elif Request.REVIEW in agreed and self.count > 1:
+            self._review()
+        if self._snapshots.obstacle and self._snapshots.latest is not None and not is_last:
+            self.save(SaveReason.PERIODIC)
+
+    def _complete_start(self) -> None:
+        """Check the first step. It completes a recovery, so it is reported only afterward."""
+        self._review()
+        self._reviewer.publish_checks()
+        self._snapshots.begin_training()
+        self._status.report(self.step)
+
+    def _review(self) -> bool:
+        self._group.wait_for_device()
+        return self._reviewer.review(self.client, self.step)
+
+    def _take_snapshot(self, *, can_wait: bool = False, is_stop: bool = False) -> None:
+        """Review the state, and copy it unless it may be wrong."""
+        snapshots = self._snapshots
+        if not self.count:  # The source of the restored state stays until a new step has passed its checks.
+            return
+        self._group.wait_for_device()
+        began = self._runtime.clock()
+        with reuse_hashes():
+            if not self._reviewer.review(self.client, self.step):
+                snapshots.postpone(began)
+            elif snapshots.is_enabled and not self._is_snapshot_lent:
+                snapshots.take(self.client, self.step, began, can_wait=can_wait, is_stop=is_stop)
+                self.announce()
+        if snapshots.obstacle and snapshots.latest is None:
+            snapshots.drop()
+        self._requests &= ~Request.SNAPSHOT
+        self._reviewer.history.restart()
+
+    def save(self, reason: SaveReason) -> None:
+        """Take a snapshot, and have the client write a checkpoint."""
+        phase = self._runtime.heartbeat.phase
+        self._is_commit_requested = False
+        if not self.client.prepare_save(self._saver, reason):
+            self._take_snapshot(is_stop=reason is SaveReason.STOP)
+            return
+        self._is_snapshot_lent &= self._saver.has_shards
+        if reason is not SaveReason.RESULT:
+            self._take_snapshot(is_stop=reason is SaveReason.STOP)
+        self.client.save_checkpoint(self._saver, SaveRequest(self.step, reason, self._lend_snapshot))
+        self._drop_outdated_snapshot()
+        self._runtime.heartbeat.enter(phase)
+
+    def _lend_snapshot(self) -> Mapping[str, Any] | None:
+        if (latest := self._snapshots.latest) is None or latest.step != self.step or not self.count:
+            return None
+        self._is_snapshot_lent = True
+        return self._snapshots.open_latest().read_state()
+
+    def _drop_outdated_snapshot(self) -> None:
+        """Drop the last snapshot of a call that takes no more, when a checkpoint has taken its place."""
+        if self._snapshots.obstacle and self._snapshots.latest is not None:
+            self._saver.wait()
+            self._snapshots.drop()
+
+    @contextmanager
+    def save_with_script(self, source: Path) -> Iterator[Draft | None]:
+        """See `TrainingSession.save_with_script`."""
+        phase = self._runtime.heartbeat.phase
+        self._is_commit_requested = False
+        with self._saver.save(self.step, source=source) as draft:
+            yield draft
+            self._take_snapshot()
+            self._runtime.heartbeat.enter(Phase.SAVING)
+        self._drop_outdated_snapshot()
+        self._runtime.heartbeat.enter(phase)
+
+    def stop(self) -> NoReturn:
+        """See `TrainingSession.stop`."""
+        runtime = self._runtime
+        rank = self._group.all_reduce_max([self._group.rank if runtime.stop_requested else 0])[0]
+        self._status.report(self.step, is_final=True)
+        self.save(SaveReason.STOP)
+        with suppress(RuntimeError, WorkerError):  # The checkpoint has this step too.
+            self._snapshots.wait()
+        runtime.heartbeat.enter(Phase.SAVING)
+        self._checkpoints.finish(is_result=False)
+        if self._group.is_rank_zero:
+            logger.info("stopped at step %d after SIGTERM", self.step)
+        if runtime.stop_requested:
+            raise TrainingStopped
+        raise PeerStoppedError(f"rank {rank} was asked to stop, so the group stopped at step {self.step}")
