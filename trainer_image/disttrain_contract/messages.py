@@ -514,7 +514,7 @@ class Membership:
     """The value of `Assignment.joins_survivors`."""
     completed_launches: int = 0
     """The number of launchers in the command that precede the one whose ranks form this group."""
-    rejects_survivors_since: int = 0
+    rejects_snapshots_since: int = 0
     """If not 0, the checkpoints that survivors wrote in this incarnation or a later one must not be used."""
     uses_plain_resume: bool = False
     """Whether the ranks hand their checkpoint to the framework's own resume, and restore nothing else."""

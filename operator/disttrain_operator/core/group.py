@@ -309,7 +309,7 @@ def build_membership(snapshot: JobSnapshot, completed_launches: int = 0) -> Memb
         master_port=topology.master_port(job.status.incarnation, master.report.port_block if master.report else None),
         image_digest=(master.image_digest or "") if records_run else "",
         joins_survivors=job.status.joins_survivors,
-        rejects_survivors_since=_find_rejected_incarnation(job.status),
+        rejects_snapshots_since=_find_rejected_incarnation(job.status),
         uses_plain_resume=job.status.last_recovery is not None and job.status.last_recovery.uses_plain_resume,
         was_oom_killed=drops_memory(job),
     )

@@ -242,7 +242,7 @@ class CheckpointStore:
             raise make_inexact_error(problem) from None
 
     def _verify(self, verify: Verify, path: Path, step: int, expected: ExpectedCheckpoint) -> VerifiedCheckpoint:
-        rejects_since = self._identity.rejects_survivors_since
+        rejects_since = self._identity.rejects_snapshots_since
         if rejects_since or (self.volume.checkpoints / REJECTIONS).exists():
             with CheckpointReader(path) as reader:
                 manifest, digest = reader.read_manifest()

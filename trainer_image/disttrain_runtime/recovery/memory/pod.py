@@ -205,5 +205,5 @@ class PodMemory:
 def get_pod_memory(runtime: RankRuntime) -> PodMemory:
     """Return the memory of this rank's pod."""
     config = runtime.config
-    is_rejected = config.identity.rejects_survivors_since > 0
+    is_rejected = config.identity.rejects_snapshots_since > 0
     return PodMemory(runtime.shard_files, config.rank_info.local_rank, is_rejected=is_rejected)
