@@ -7,7 +7,7 @@ trainer object for the duration of the call. Outside a job nothing changes.
 - `epoch_call`: resumes a training loop that has the methods in `private_api`.
 - `event_call`: resumes any other loop through its callback events.
 - `loop_state`, `data`, `roots`: the state of the loop, the data position, and where to look for other state.
-- `live_state`: the weights and the optimizer, for a restart from memory.
+- `live_state`: the weights, for a snapshot.
 - `weights`, `best_model`: loading every weight, and checking and keeping the best checkpoint.
 """
 

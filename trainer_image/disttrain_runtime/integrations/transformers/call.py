@@ -6,6 +6,8 @@ wrap the trainer's `CallbackHandler` rather than join its list, so that they run
 The trainer writes every checkpoint itself. Those that the script asks for go to `output_dir` as always, and are then
 linked into the job's volume. Those that `spec.checkpoint` or SIGTERM asks for go only to the volume, so they do not
 count against `save_total_limit`.
+
+Each step has one sync point, after the `on_step_end` callbacks. A save of the script also takes a snapshot.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ import json
 import math
 import shutil
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from copy import deepcopy
 from dataclasses import replace
@@ -25,13 +27,12 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from transformers import TrainerCallback
+from transformers import Trainer, TrainerCallback
 from transformers.trainer import OPTIMIZER_NAME, SCHEDULER_NAME
 from transformers.trainer_utils import get_last_checkpoint
 from typing_extensions import override
 
 from disttrain_contract.stall import Phase
-from disttrain_runtime.distributed.results import RESULTS
 from disttrain_runtime.integrations.transformers import weights
 from disttrain_runtime.integrations.transformers.best_model import (
     BestModelCopies,
@@ -41,18 +42,19 @@ from disttrain_runtime.integrations.transformers.best_model import (
 from disttrain_runtime.integrations.transformers.export import ShardedExport
 from disttrain_runtime.integrations.transformers.live_state import LiveShard, LiveState, uses_fsdp2
 from disttrain_runtime.integrations.transformers.loop_state import (
+    TRAINED_FIELDS,
     LoopState,
     SavedLoop,
     StepStage,
-    get_rng,
+    encode_trainer_state,
     read_saved_loop,
     write_saved_loop,
 )
 from disttrain_runtime.integrations.transformers.roots import find_state_roots, is_custom
-from disttrain_runtime.recovery.client import SessionClient, Start, SyncPoint
+from disttrain_runtime.recovery.client import Capture, SaveReason, SessionClient, Start
 from disttrain_runtime.recovery.data.recorder import DataRecorder, find_length
-from disttrain_runtime.recovery.load import convert_to_recovery_error
-from disttrain_runtime.recovery.rank_state import capture_rng, restore_rng
+from disttrain_runtime.recovery.rank_state import capture_rng, from_bytes, restore_rng
+from disttrain_runtime.recovery.save import Draft
 from disttrain_runtime.recovery.session import TrainingSession
 from disttrain_runtime.serialization.digests import summarize_names
 from disttrain_runtime.system.patching import patch_attribute
@@ -77,11 +79,6 @@ def _select_metrics(logs: Mapping[str, Any]) -> dict[str, float]:
         for name, value in logs.items()
         if isinstance(value, int | float) and name not in _UNREPORTED_LOGS and not name.endswith(_TIMING_SUFFIXES)
     }
-
-
-def _gather_logged_value(original: Method, *args: Any, **kwargs: Any) -> Any:
-    with RESULTS.defer():  # The trainer reads the result at once, and may do so in every step.
-        return original(*args, **kwargs)
 
 
 def is_sharded(trainer: Any) -> bool:
@@ -110,18 +107,16 @@ class TrainerCall(SessionClient):
         self._start = Start(step=0)
         self._step_loss: Tensor | None = None
         self._has_finished = False
-        self._loop = LoopState(trainer, DataRecorder(session.checks, on_load=session.steps.record_batch))
+        self._loop = LoopState(trainer, DataRecorder(session.checks, on_load=session.record_batch))
         self._saved: SavedLoop | None = None
-        self._local: bytes | None = None
-        """What this rank has sent to the others in the current step."""
+        self._learning_rate: float | None = None
         self._has_begun = False
         self._is_in_loop = False
-        self._copied_step = 0
-        self._has_layout = False
+        self._is_in_step = False
+        self._is_script_saving = False
+        self._has_stepped = False
         self._layout: BucketLayout | None = None
         self._live = LiveShard(trainer) if uses_fsdp2(trainer) else LiveState(trainer)
-        self._memory: Mapping[str, Any] = {}
-        """The state from memory, until it is loaded."""
 
     def run(self) -> Any:
         """Train, and return the trainer's result. Collective."""
@@ -141,12 +136,9 @@ class TrainerCall(SessionClient):
             (trainer, "get_batch_samples", self._load_batches),
             (handler, "on_step_begin", self._on_step_begin),
             (trainer, "training_step", self._add_loss),
-            (trainer.accelerator, "backward", self._run_backward),
-            (handler, "on_pre_optimizer_step", self._before_update),
+            (trainer, "_get_learning_rate", self._record_learning_rate),
             (handler, "on_step_end", self._on_step_end),
             (handler, "on_epoch_end", self._on_epoch_end),
-            (sys.modules["transformers.trainer"], "nested_gather", _gather_logged_value),
-            (trainer, "store_flos", _gather_logged_value),
             (handler, "on_log", self._on_log),
             (trainer, "_save_checkpoint", self._save_for_script),
             (trainer, "_load_from_checkpoint", self._load_weights),
@@ -163,19 +155,12 @@ class TrainerCall(SessionClient):
             named = get_last_checkpoint(output_dir) if Path(output_dir).is_dir() else None
         return Path(named) if named else None
 
-    # The interface of a `SessionClient`
-
     def train(self, start: Start) -> Any:
         """Enter the trainer's loop where the session has decided."""
         self._start = start
-        if start.checkpoint is None:
-            loaded = self._session.restorer.load_state()
-            self._memory = loaded.state
-            self._saved = SavedLoop(snapshot=loaded.snapshot, local=loaded.local, layout=loaded.state["layout"])
-        else:
-            self._saved = read_saved_loop(start.checkpoint, self._session.group.rank)
-        self._layout = self._saved.layout if self._saved is not None else None
-        self._has_layout = self._layout is not None
+        if (position := self._session.read_position()) is not None:
+            self._saved = SavedLoop(**position)
+            self._layout = self._saved.layout
         with patch_attribute(self, "_is_in_loop", True):
             if not self._is_restored_result:
                 return self._enter_loop(start)
@@ -192,6 +177,8 @@ class TrainerCall(SessionClient):
     def _train_from(self, path: Path | None) -> Any:
         return self._train(self._trainer, **self._arguments | {"resume_from_checkpoint": path and str(path)})
 
+    # The interface of a `SessionClient`
+
     @override
     def list_weights(self) -> list[Tensor]:
         """Return this rank's part of each parameter."""
@@ -203,35 +190,111 @@ class TrainerCall(SessionClient):
         return self._live.count_shards(world_size)
 
     @override
-    def state_dict(self, point: SyncPoint) -> dict[str, Any]:
-        """Return the live weights and DDP's buckets."""
-        return self._live.state_dict() | {"layout": self._layout}
+    def list_wrappers(self) -> list[torch.nn.Module]:
+        """Return the model as the trainer has wrapped it."""
+        return [self._trainer.model_wrapped]
+
+    @override
+    def capture(self) -> Capture:
+        """Return the fields of a `SavedLoop`, and the live weights."""
+        position = {
+            "common": self._loop.describe(self._stage),
+            "local": from_bytes(self._loop.capture_local()),
+            "layout": self._layout,
+            "trainer_state": encode_trainer_state(self._trainer.state, self._list_state_fields()),
+            "schedule": self._loop.get_schedule(),
+        }
+        return Capture(position=position, state=self._live.state_dict())
+
+    def _list_state_fields(self) -> Sequence[str]:
+        return TRAINED_FIELDS
+
+    @property
+    def _stage(self) -> StepStage:
+        if self._loop.is_epoch_ending:
+            return StepStage.EPOCH
+        return StepStage.STEP if self._is_script_saving else StepStage.CALLBACKS
+
+    @override
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Load what the trainer would have loaded from a checkpoint, other than the optimizer."""
+        assert self._saved is not None
+        self._live.load_state_dict(state)
+        self._loop.restore_schedule(self._saved.schedule)
+
+    @override
+    def read_position(self, directory: Path) -> dict[str, Any] | None:
+        """Return the fields of a `SavedLoop`."""
+        return read_saved_loop(directory, self._session.group.rank)
+
+    @override
+    def save_files(self, draft: Draft) -> None:
+        """Have the trainer write a checkpoint that only goes to the volume. Collective."""
+        session = self._session
+        with draft.catch_collective_errors() if self._is_sharded else draft.catch_write_errors():
+            self._write_trainer_files(draft)
+        self._write_state(draft)
+        session.group.barrier()
+        if session.directory.is_owner:
+            self._move_trainer_files(draft.path)
+        if draft.is_result and session.group.is_rank_zero:
+            self._export.add_joined_weights(draft.path)
 
     # Resuming
 
     def _on_train_begin(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         control = original(*args, **kwargs)
-        self._session.track_state(find_state_roots(self._trainer, is_sharded=self._is_sharded))
+        roots = find_state_roots(self._trainer, is_sharded=self._is_sharded)
+        checkpoint = self._start.checkpoint
+        if checkpoint is not None and checkpoint.path is not None and not weights.has_adapters(self._trainer.model):
+            roots = replace(roots, omits_frozen=False)  # The trainer has replaced what the set-up builds.
+        self._session.track_state(roots)
         self._has_begun = True
         for logs in self._trainer.state.log_history:
             self._record_metrics({name: value for name, value in logs.items() if name != "step"})
         return control
 
-    def _restore(self) -> StepStage:
+    def _restore(self, saved: SavedLoop) -> StepStage:
         """Restore and check what the trainer has not loaded, and return how far the last step had come."""
-        assert self._saved is not None
-        if self._memory:  # Only now may the weights be overwritten, because the set-up hooks must see the initial ones.
-            with convert_to_recovery_error("the state in memory cannot be loaded"):
-                self._live.load_state_dict(self._memory)
-                self._loop.restore_schedule(self._saved.snapshot)
-        stage = self._loop.restore(self._saved, is_finished=self._is_restored_result)
-        snapshot = self._saved.snapshot
+        stage = self._loop.restore(saved, is_finished=self._is_restored_result)
+        self._session.restore()  # Not earlier, because the set-up hooks must see the initial weights.
         self._saved = None
-        self._session.restorer.confirm_restore()
-        if names := self._loop.compare_schedule(snapshot):
+        if names := self._loop.compare_schedule(saved.schedule):
             self._session.checks.add_not_restored(f"the learning rate schedule ({summarize_names(names)})")
-        self._session.heartbeat.enter(Phase.BETWEEN_STEPS)
+        self._session.status.enter_phase(Phase.BETWEEN_STEPS)
         return stage
+
+    def _complete_step(self, saved: SavedLoop, log_save_evaluate: Callable[[], None]) -> None:
+        """Run what had not yet followed the restored step, other than the end of its epoch."""
+        if saved.lacks_callbacks:
+            self._send_event("on_step_end")
+        if saved.stage is StepStage.CALLBACKS:
+            log_save_evaluate()
+        elif self._trainer.control.should_save:
+            self._complete_save()
+
+    def _complete_save(self) -> None:
+        """Continue from state that was kept inside a save of the script, and so before the `on_save` callbacks.
+
+        The files are written again, because they may be lost with a pod, not committed, or changed by a callback.
+        """
+        trainer = self._trainer
+        if self._has_code_around_save():
+            self._session.checks.add_unchecked("what the subclass's _maybe_log_save_evaluate does around a save")
+        if self._start.checkpoint is None or (self._has_save_callback() and not self._is_restored_result):
+            self._save_for_script(self._run_extra_save)
+            self._send_event("on_save")
+        trainer.control.should_save = False
+
+    def _has_code_around_save(self) -> bool:
+        method = getattr(type(self._trainer), "_maybe_log_save_evaluate", None)
+        return method is not getattr(Trainer, "_maybe_log_save_evaluate", None)
+
+    def _has_save_callback(self) -> bool:
+        return any(
+            is_custom(callback) and getattr(type(callback), "on_save", None) is not TrainerCallback.on_save
+            for callback in self._trainer.callback_handler.callbacks
+        )
 
     def _send_event(self, event: str) -> None:
         """Call the callbacks without the hooks of this class."""
@@ -257,7 +320,7 @@ class TrainerCall(SessionClient):
 
     def _load_weights(self, original: Method, checkpoint: str, *args: Any, **kwargs: Any) -> None:
         """Load all weights of the checkpoint from which training resumes, and change nothing else."""
-        if self._memory:
+        if self._is_snapshot_pending:
             return
         if self._is_sharded or self._has_finished:  # A subclass may also load its best model with this method.
             original(checkpoint, *args, **kwargs)
@@ -294,12 +357,12 @@ class TrainerCall(SessionClient):
 
     def _load_optimizer(self, original: Method, checkpoint: str | None) -> None:
         """Load to `cpu` where older versions of transformers ask for `cpu:0`, which torch rejects."""
-        if self._memory:
+        if self._is_snapshot_pending:
             return
         has_no_optimizer = (
             self._saved is not None and not self._is_sharded and not Path(checkpoint or "", OPTIMIZER_NAME).exists()
         )
-        if checkpoint and (self._session.restorer.loads_optimizers or has_no_optimizer):
+        if checkpoint and (self._start.loads_optimizers or has_no_optimizer):
             self._trainer.lr_scheduler.load_state_dict(torch.load(Path(checkpoint, SCHEDULER_NAME), weights_only=True))
             rates: list[Any] = getattr(self._trainer.lr_scheduler, "get_last_lr", list)() if has_no_optimizer else []
             for group, rate in zip(self._trainer.optimizer.param_groups, rates, strict=False):
@@ -320,7 +383,7 @@ class TrainerCall(SessionClient):
             torch.save(self._trainer.lr_scheduler.state_dict(), file)
             torch.load(io.BytesIO(file.getvalue()), weights_only=True)
         except Exception as error:
-            self._session.protection.add_problem(
+            self._session.status.add_problem(
                 f"the state of the learning rate scheduler (loading it raises {type(error).__name__})",
                 "Return only tensors, numbers, strings, lists and dicts from its state_dict()",
             )
@@ -335,6 +398,11 @@ class TrainerCall(SessionClient):
             self._report_not_restored("the data position", reason)
 
     @property
+    def _is_snapshot_pending(self) -> bool:
+        """Whether the state comes from a snapshot that has not been loaded yet."""
+        return self._start.checkpoint is None and self._saved is not None
+
+    @property
     def _is_restored_result(self) -> bool:
         """Whether the call had finished before this process was started."""
         return self._start.checkpoint is not None and self._start.checkpoint.is_finished
@@ -344,7 +412,7 @@ class TrainerCall(SessionClient):
     def _load_batches(self, original: Method, iterator: Iterator[Any], count: int, *args: Any, **kwargs: Any) -> Any:
         if self._loop.is_exhausted:  # The trainer asks a stream that has ended once for every remaining step.
             return original(iterator, count, *args, **kwargs)
-        self._session.steps.begin_step()
+        self._session.begin_step()
         with self._loop.recorder.record_load(iterator) as batches:
             result = original(batches, count, *args, **kwargs)
         self._loop.position = replace(self._loop.position, batches=self._loop.recorder.batches)
@@ -354,7 +422,9 @@ class TrainerCall(SessionClient):
         return result
 
     def _on_step_begin(self, original: Method, *args: Any, **kwargs: Any) -> Any:
-        self._session.heartbeat.enter(Phase.BACKWARD)
+        self._is_in_step = True
+        self._learning_rate = None
+        self._session.status.enter_phase(Phase.BACKWARD)
         return original(*args, **kwargs)
 
     def _add_loss(self, original: Method, *args: Any, **kwargs: Any) -> Any:
@@ -363,85 +433,57 @@ class TrainerCall(SessionClient):
             self._step_loss = loss.detach().mean() + (self._step_loss if self._step_loss is not None else 0)
         return loss
 
-    def _run_backward(self, original: Method, *args: Any, **kwargs: Any) -> Any:
-        self._session.steps.raise_if_aborted()  # DDP would report a failed peer only after the last backward pass.
-        return original(*args, **kwargs)
-
     def _record_grad_norm(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         self._loop.grad_norm = original(*args, **kwargs)
         return self._loop.grad_norm
 
-    def _before_update(self, original: Method, *args: Any, **kwargs: Any) -> Any:
-        control = original(*args, **kwargs)
-        session = self._session
-        if not self._has_layout and (ddp := find_ddp(self._trainer.model_wrapped)) is not None:
-            # With two ranks, a sum does not depend on the order.
-            self._layout = read_bucket_layout(ddp) if session.group.world_size > 2 else None
-        self._has_layout = True
-        self._loop.learning_rate = self._trainer._get_learning_rate()
-        self._local = session.steps.before_update(
-            self._loop.start_capture() if session.steps.keeps_snapshots else bytes
-        )
-        return control
+    def _record_learning_rate(self, original: Method) -> Any:
+        """Note the rate that the trainer will log. Asking for it once more could wait for the device."""
+        self._learning_rate = original()
+        return self._learning_rate
 
     def _on_step_end(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         trainer = self._trainer
-        session = self._session
-        local = self._local
-        self._local = None
-        if local is None or not self._has_begun:
-            session.disable_snapshots("the training loop does not send on_train_begin and on_pre_optimizer_step")
-        if local is None:
-            session.steps.before_update()
-        snapshot = self._loop.take_snapshot(StepStage.UPDATE) if session.steps.keeps_snapshots else {}
-        session.check_comm_hooks(trainer.model_wrapped)
-        session.steps.end_step(trainer.state.global_step, snapshot)
-        trainer.control = original(*args, **kwargs)
-        # A callback is not called twice for a step, unless that is the only way to draw its random numbers again.
-        if snapshot and local and self._has_step_callback() and self._is_current(local):
-            session.steps.set_snapshot(self._loop.take_snapshot(StepStage.CALLBACKS))
-        self._run_sync_point()
+        if not self._has_stepped:
+            self._inspect_first_step()
+            self._has_stepped = True
+        self._loop.learning_rate = self._learning_rate
+        self._session.end_step(trainer.state.global_step)
+        control = trainer.control = original(*args, **kwargs)
+        self._is_in_step = False
+        self._record_progress()
+        # This precedes the trainer's evaluation, which may outlast the grace period.
+        self._session.sync(
+            script_saves=control.should_save and self._can_use_script_checkpoints, is_last=control.should_training_stop
+        )
         return trainer.control
 
-    def _is_current(self, local: bytes) -> bool:
-        return capture_rng() == get_rng(local) and not self._loop.recorder.has_changed()
-
-    def _has_step_callback(self) -> bool:
-        return any(
-            is_custom(callback) and getattr(type(callback), "on_step_end", None) is not TrainerCallback.on_step_end
-            for callback in self._trainer.callback_handler.callbacks
-        )
+    def _inspect_first_step(self) -> None:
+        """Read DDP's buckets, and report what would keep a recovery from working. Collective."""
+        trainer = self._trainer
+        ddp = find_ddp(trainer.model_wrapped)
+        # With two ranks, a sum does not depend on the order.
+        if self._layout is None and ddp is not None and self._session.group.world_size > 2:
+            self._layout = read_bucket_layout(ddp)
+        if not self._has_begun:
+            self._session.disable_snapshots("the training loop does not send on_train_begin")
+        if not trainer.is_deepspeed_enabled:
+            self._check_scheduler()
 
     def _on_epoch_end(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         self._loop.is_epoch_ending = True
-        self._session.heartbeat.enter(Phase.BETWEEN_STEPS)
+        self._is_in_step = False
+        self._session.status.enter_phase(Phase.BETWEEN_STEPS)
         return original(*args, **kwargs)
 
-    def _run_sync_point(self) -> None:
-        """Report, save and stop. This precedes the trainer's evaluation, which may outlast the grace period."""
-        trainer = self._trainer
-        session = self._session
-        args = trainer.args
-        control = trainer.control
+    def _record_progress(self) -> None:
+        args = self._trainer.args
+        progress = self._session.status.progress
         if self._step_loss is not None:
-            session.status.progress.add_loss(self._step_loss, 1)
-            session.status.progress.add_samples(
-                args.train_batch_size * args.gradient_accumulation_steps * args.world_size
-            )
+            progress.add_loss(self._step_loss, 1)
+            progress.add_samples(args.train_batch_size * args.gradient_accumulation_steps * args.world_size)
             self._step_loss = None
         self._update_status()
-        if session.steps.num_steps == 1 and not trainer.is_deepspeed_enabled:
-            self._check_scheduler()
-        flags = session.run_sync_point()
-        if flags.copy or flags.save or flags.stop or control.should_save or control.should_training_stop:
-            session.copy_shard(partial(self._loop.take_snapshot, StepStage.CALLBACKS), self._loop.capture_local)
-            self._copied_step = session.steps.step
-        if control.should_training_stop:  # The result is about to be saved, and completing is better than stopping.
-            return
-        if flags.stop or (flags.save and not (control.should_save and self._can_use_script_checkpoints)):
-            self._save()
-        if flags.stop:
-            session.stop()
 
     def _update_status(self) -> None:
         state = self._trainer.state
@@ -475,7 +517,7 @@ class TrainerCall(SessionClient):
             self._loop.recorder.check_step_count(state.global_step, None if is_stopped else state.max_steps)
             if not self._is_restored_result:
                 self._copy_final_best_model()
-                self._save(is_finished=True)
+                self._session.save(SaveReason.RESULT)
             self._update_status()
             self._session.finish_steps()
             self._has_finished = True
@@ -486,12 +528,12 @@ class TrainerCall(SessionClient):
         best = self._trainer.state.best_model_checkpoint
         is_needed = self._trainer.args.load_best_model_at_end and self._session.group.is_rank_zero
         if is_needed and best and self._is_on_volume(Path(best)):
-            self._session.heartbeat.enter(Phase.SAVING)
+            self._session.status.enter_phase(Phase.SAVING)
             self._open_best_copies().add(Path(best))
 
     def _open_best_copies(self) -> BestModelCopies:
         """Return the copies of this call. Rank zero only."""
-        return BestModelCopies(self._session.saver.job_dir, self._session.checkpoints.find_call_name())
+        return BestModelCopies(self._session.directory.path, self._session.directory.find_call_name())
 
     def _find_best_model(self) -> None:
         """Look up the copy of the best checkpoint, and use it if the original is gone. Collective."""
@@ -502,7 +544,7 @@ class TrainerCall(SessionClient):
         step = getattr(state, "best_global_step", None)
         copy = self._open_best_copies().find(step) if step and group.is_rank_zero else None
         name = group.broadcast_bytes(str(copy or "").encode()).decode()
-        self._best_copy = self._session.saver.share_directory(Path(name)) if name else None
+        self._best_copy = self._session.directory.share(Path(name)) if name else None
         is_received = self._best_copy is not None and self._best_copy != Path(name)
         # In a pod other than that of rank zero, the directory may hold nothing but the state of the generators.
         required = "" if self._is_sharded else "trainer_state.json"
@@ -548,7 +590,7 @@ class TrainerCall(SessionClient):
         return not args.save_only_model and (not self._is_sharded or self._is_on_volume(Path(args.output_dir)))
 
     def _is_on_volume(self, path: Path) -> bool:
-        job_dir = self._session.saver.job_dir
+        job_dir = self._session.directory.path
         return job_dir is not None and path.resolve().is_relative_to(job_dir.resolve())
 
     def _save_for_script(self, original: Method, *args: Any, **kwargs: Any) -> None:
@@ -575,31 +617,37 @@ class TrainerCall(SessionClient):
             if is_best() and not self._is_sharded:
                 record_best_model(trainer.model, source)
 
-        if not self._can_use_script_checkpoints or session.saver.job_dir is None:
-            save()
-        else:
-            if session.group.is_rank_zero:
-                _break_hard_links(source)
-            with session.saver.save(session.steps.step, source=source) as draft:
+        if session.group.is_rank_zero:
+            _break_hard_links(source)
+        # Training cannot resume in the middle of a step, where a callback may save.
+        is_usable = self._can_use_script_checkpoints and not self._is_in_step
+        if is_usable:
+            with patch_attribute(self, "_is_script_saving", True), session.save_with_script(source) as draft:
                 save()
                 if draft is not None:
-                    with session.saver.catch_write_errors():
-                        self._write_omitted_weights(draft)
-                self._write_state(draft, after_script_save=True)
-                rng_file = source / f"rng_state_{session.group.rank}.pth"
-                if draft is not None and rng_file.exists():  # Rank zero may be in a pod that does not have it.
-                    with session.saver.catch_write_errors():
-                        shutil.copyfile(rng_file, draft / rng_file.name)
+                    self._add_to_script_files(draft, source)
             self._share_rotation()
+        else:
+            save()
         self._keep_best_checkpoint(source, is_best=is_best())
-        if self._copied_step != session.steps.step and not session.checks.is_pending:  # As at the end of an epoch.
-            stage = StepStage.EPOCH if self._loop.is_epoch_ending else StepStage.STEP
-            session.copy_shard(partial(self._loop.take_snapshot, stage), self._loop.capture_local)
+        if not is_usable or self._has_code_around_save():
+            session.request_save(is_snapshot_enough=True)
+
+    def _add_to_script_files(self, draft: Draft, source: Path) -> None:
+        """Write what the script's checkpoint lacks for an exact resume. Collective."""
+        rng_file = source / f"rng_state_{self._session.group.rank}.pth"
+        with draft.catch_write_errors():
+            self._write_omitted_weights(draft.path)
+            if rng_file.exists():  # Rank zero may be in a pod that does not have it.
+                shutil.copyfile(rng_file, draft.path / rng_file.name)
+        self._write_state(draft)
 
     def _share_rotation(self) -> None:
         """Delete the shards that other pods have of the checkpoints that rank zero has deleted. Collective."""
         if self._trainer.args.save_total_limit:
-            self._session.saver.share_deletions(Path(self._trainer._get_output_dir(trial=None)), "checkpoint-[0-9]*")
+            self._session.directory.share_deletions(
+                Path(self._trainer._get_output_dir(trial=None)), "checkpoint-[0-9]*"
+            )
 
     def _keep_best_checkpoint(self, source: Path, *, is_best: bool) -> None:
         """Make sure that rank zero has all of the best checkpoint in the job's directory. Collective."""
@@ -608,37 +656,29 @@ class TrainerCall(SessionClient):
             # With FSDP's sharded format, the trainer names the best checkpoint only at the next save.
             state = self._trainer.state
             is_needed = is_best or getattr(state, "best_global_step", None) == state.global_step
-            self._session.saver.collect_directory(source if is_needed and is_on_volume else None)
+            self._session.directory.collect(source if is_needed and is_on_volume else None)
         if is_best and not is_on_volume:
             self._open_best_copies().add(source)
 
-    def _save(self, *, is_finished: bool = False) -> None:
-        """Have the trainer write a checkpoint that only goes to the volume. Collective."""
-        session = self._session
-        with session.saver.save(session.steps.step, is_finished=is_finished) as draft:
-            if draft is None:
-                return
-            with (
-                session.saver.catch_collective_errors(draft) if self._is_sharded else session.saver.catch_write_errors()
-            ):
-                self._write_trainer_files(draft)
-            self._write_state(draft, after_script_save=False)
-            session.group.barrier()
-            if session.saver.owns_job_dir:
-                self._move_trainer_files(draft)
-            if is_finished and session.group.is_rank_zero:
-                self._export.add_joined_weights(draft)
+    def _run_extra_save(self) -> None:
+        """Make a save that an undisturbed run without us would not make. A subclass may draw random numbers in it."""
+        trainer = self._trainer
+        rng = capture_rng()
+        try:
+            type(trainer)._save_checkpoint(trainer, trainer.model_wrapped, None)
+        finally:
+            restore_rng(rng)
 
-    def _write_trainer_files(self, draft: Path) -> None:
+    def _write_trainer_files(self, draft: Draft) -> None:
         trainer = self._trainer
         with ExitStack() as patches:
-            patches.enter_context(patch_attribute(trainer, "_get_output_dir", lambda *_, **__: str(draft)))
+            patches.enter_context(patch_attribute(trainer, "_get_output_dir", lambda *_, **__: str(draft.path)))
             for name, value in _OWN_SAVE_ARGUMENTS.items():
                 patches.enter_context(patch_attribute(trainer.args, name, value))
-            if self._session.saver.has_own_optimizers and not _has_state_dict(trainer.optimizer):
+            if draft.has_own_optimizers and not _has_state_dict(trainer.optimizer):
                 patches.enter_context(patch_attribute(trainer, "_save_optimizer_and_scheduler", self._save_scheduler))
-            type(trainer)._save_checkpoint(trainer, trainer.model_wrapped, None)
-        self._write_omitted_weights(draft)
+            self._run_extra_save()
+        self._write_omitted_weights(draft.path)
 
     def _save_scheduler(self, directory: str) -> None:
         if self._trainer.args.should_save:
@@ -656,42 +696,17 @@ class TrainerCall(SessionClient):
             path.rename(draft / path.name)
         folder.rmdir()
 
-    def _write_state(self, draft: Path | None, *, after_script_save: bool) -> None:
+    def _write_state(self, draft: Draft) -> None:
         """Add the state of the loop to a checkpoint. Collective."""
         session = self._session
         locals_ = session.group.gather_bytes(self._loop.capture_local())
-        stage = (
-            StepStage.EPOCH
-            if self._loop.is_epoch_ending
-            else StepStage.STEP
-            if after_script_save
-            else StepStage.CALLBACKS
-        )
         if self._loop.grad_norm is not None:  # On all ranks, because reading a sharded norm may communicate.
             self._loop.grad_norm = float(self._loop.grad_norm)
-        if draft is not None and session.group.is_rank_zero and self._trainer.state.global_step:
-            with session.saver.catch_write_errors():
-                write_saved_loop(draft, self._loop.describe(stage), locals_, self._layout)
+        if session.group.is_rank_zero and self._trainer.state.global_step:
+            with draft.catch_write_errors():
+                write_saved_loop(draft.path, self._loop.describe(self._stage), locals_, self._layout)
                 if self._trainer.is_fsdp_enabled or self._trainer.is_deepspeed_enabled:
-                    self._export.write_plan(draft)
-
-    @override
-    def write_checkpoint(self, directory: Path, point: SyncPoint) -> None:
-        """Write the checkpoint that the ranks would have written when the snapshot was taken."""
-        trainer = self._trainer
-        snapshot = point.snapshot
-        locals_ = list(point.locals.values())
-        act_as_rank = partial(patch_attribute, trainer.args.distributed_state, "process_index")
-        vars(trainer.state).update(snapshot["state"])
-        self._loop.restore_schedule(snapshot)
-        with act_as_rank(0), patch_attribute(trainer, "store_flos", lambda: None):
-            self._write_trainer_files(directory)
-        self._move_trainer_files(directory)
-        for rank, local in enumerate(locals_):
-            restore_rng(get_rng(local))
-            with act_as_rank(rank):
-                trainer._save_rng_state(str(directory))
-        write_saved_loop(directory, snapshot, locals_, self._layout)
+                    self._export.write_plan(draft.path)
 
 
 def _has_state_dict(optimizer: Any) -> bool:

@@ -97,7 +97,7 @@ def resume_epoch(
         return batches
 
     rng = capture_rng()
-    signal_progress = partial(session.heartbeat.enter, Phase.STARTING)  # Skipping through a stream may take long.
+    signal_progress = partial(session.status.enter_phase, Phase.STARTING)  # Skipping through a stream may take long.
     signal_progress()
     recorder.watch(loader)
     first = recorder.count_skippable_batches(reads_ahead=True)
@@ -115,7 +115,7 @@ def resume_epoch(
     )
     recorder.finish_resume()
     restore_rng(rng)
-    session.heartbeat.enter(Phase.BETWEEN_STEPS)
+    session.status.enter_phase(Phase.BETWEEN_STEPS)
     return resumed.iterator
 
 

@@ -6,11 +6,12 @@ end of training are converted if the number of ranks or the batch size has chang
 
 from __future__ import annotations
 
-import copy
+import json
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from typing_extensions import override
@@ -18,7 +19,7 @@ from typing_extensions import override
 from disttrain_runtime.integrations.transformers import data
 from disttrain_runtime.integrations.transformers.call import Method, TrainerCall
 from disttrain_runtime.integrations.transformers.data import Batching, EpochPosition
-from disttrain_runtime.integrations.transformers.loop_state import StepStage
+from disttrain_runtime.integrations.transformers.loop_state import SavedLoop, StepStage
 from disttrain_runtime.recovery.session import TrainingSession
 from disttrain_runtime.system.patching import patch_attribute
 from disttrain_runtime.torch_compat.ddp import find_ddp, impose_bucket_layout
@@ -66,11 +67,11 @@ class EpochTrainerCall(TrainerCall):
             batches_per_epoch=batches_per_epoch,
         )
         if self._saved is not None:
-            snapshot = self._saved.snapshot
-            self._loop.position = EpochPosition(**snapshot["position"])
-            old = Batching(**snapshot["batching"])
+            common = self._saved.common
+            self._loop.position = EpochPosition(**common["position"])
+            old = Batching(**common["batching"])
             has_changed = replace(old, batches_per_epoch=batches_per_epoch) != self._loop.batching
-            self._loop.is_resized = snapshot["is_resized"] or has_changed
+            self._loop.is_resized = common["is_resized"] or has_changed
             self._has_new_batching = has_changed
             if has_changed:
                 self._loop.position = data.convert_position(self._loop.position, old, self._loop.batching)
@@ -91,7 +92,7 @@ class EpochTrainerCall(TrainerCall):
     def _init_state(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         position = original(*args, **kwargs)
         if self._saved is not None:
-            vars(self._trainer.state).update(copy.deepcopy(self._saved.snapshot.get("state", {})))
+            vars(self._trainer.state).update(json.loads(self._saved.trainer_state))
             position = self._loop.position.epoch, self._loop.position.batches
         return position
 
@@ -114,7 +115,7 @@ class EpochTrainerCall(TrainerCall):
         trainer = self._trainer
         self._loop.loss = trainer._tr_loss
         if self._saved is not None:
-            self._resume_epoch(original, loop)
+            self._resume_epoch(self._saved, original, loop)
         elif 0 < trainer.state.max_steps <= trainer.state.global_step == self._start.step:
             trainer.control.should_training_stop = True  # The script resumes a run that has finished.
         else:
@@ -130,15 +131,12 @@ class EpochTrainerCall(TrainerCall):
         if not self._is_repeating:
             super()._load_rng_state(original, checkpoint)
 
-    def _resume_epoch(self, run_epoch: Method, loop: dict[str, Any]) -> None:
+    def _resume_epoch(self, saved: SavedLoop, run_epoch: Method, loop: dict[str, Any]) -> None:
         """Restore the state, complete the last step and run the rest of its epoch."""
         trainer = self._trainer
-        stage = self._restore()
+        stage = self._restore(saved)
         batches = self._resume_data()
-        if stage < StepStage.CALLBACKS:
-            self._send_event("on_step_end")
-        if stage < StepStage.STEP:
-            self._log_save_evaluate(loop["start_time"])
+        self._complete_step(saved, partial(self._log_save_evaluate, loop["start_time"]))
         position = self._loop.position
         is_over = position.batches >= self._loop.batching.batches_per_epoch
         if is_over or trainer.control.should_epoch_stop or trainer.control.should_training_stop:

@@ -2,17 +2,16 @@
 
 The trainer resumes in its own way, which omits the rest of the last step and loads its next batches with other random
 numbers. This class completes that step at the end of `on_train_begin`, and passes its own, verified iterator to
-`get_batch_samples` for the rest of the epoch. State from memory comes with a directory that has only the counters.
+`get_batch_samples` for the rest of the epoch. A snapshot comes with a directory that has only the counters.
 """
 
 from __future__ import annotations
 
-import json
 import sys
 import tempfile
 import time
 from collections.abc import Iterator, Mapping
-from dataclasses import asdict, replace
+from dataclasses import fields, replace
 from pathlib import Path
 from typing import Any
 
@@ -27,7 +26,7 @@ from disttrain_runtime.integrations.transformers import data, private_api
 from disttrain_runtime.integrations.transformers.call import Method, TrainerCall
 from disttrain_runtime.integrations.transformers.data import Batching, EpochPosition
 from disttrain_runtime.integrations.transformers.loop_state import SavedLoop, StepStage
-from disttrain_runtime.recovery.client import Start, SyncPoint
+from disttrain_runtime.recovery.client import Start
 from disttrain_runtime.recovery.data.recorder import find_length
 from disttrain_runtime.recovery.rank_state import capture_rng, restore_rng
 from disttrain_runtime.recovery.session import TrainingSession
@@ -71,18 +70,17 @@ class EventTrainerCall(TrainerCall):
     @override
     def _enter_loop(self, start: Start) -> Any:
         try:
-            if not self._memory:
+            if self._saved is None or start.checkpoint is not None:
                 return super()._enter_loop(start)
             with tempfile.TemporaryDirectory(prefix="disttrain-") as directory:
-                Path(directory, "trainer_state.json").write_text(self._memory["trainer_state"], encoding="utf-8")
+                Path(directory, "trainer_state.json").write_text(self._saved.trainer_state, encoding="utf-8")
                 return self._train_from(Path(directory))
         except _AlreadyFinished:
             return self._return_earlier_result()
 
     @override
-    def state_dict(self, point: SyncPoint) -> dict[str, Any]:
-        counters = json.dumps(asdict(self._trainer.state) | point.snapshot["state"], default=float)
-        return super().state_dict(point) | {"trainer_state": counters}
+    def _list_state_fields(self) -> list[str]:
+        return [field.name for field in fields(self._trainer.state)]
 
     def _return_earlier_result(self) -> Any:
         trainer = self._trainer
@@ -129,18 +127,15 @@ class EventTrainerCall(TrainerCall):
         """Restore the state and complete the last step, and also its epoch if the trainer will start the next one."""
         trainer = self._trainer
         loop = self._loop
-        loop.position = EpochPosition(**saved.snapshot["position"])
+        loop.position = EpochPosition(**saved.common["position"])
         self._send_event("on_epoch_begin")
-        stage = self._restore()
+        stage = self._restore(saved)
         batches = None
         if not trainer.control.should_training_stop and self._check_position(saved):
             batches = data.resume_epoch(
                 self._session, loop.recorder, loop.loader, loop.position.epoch, skip_first_batches
             )
-        if stage < StepStage.CALLBACKS:
-            self._send_event("on_step_end")
-        if stage < StepStage.STEP:
-            self._repeat_logging()
+        self._complete_step(saved, self._repeat_logging)
         if stage < StepStage.EPOCH and (is_epoch_over or trainer.control.should_training_stop):
             trainer.control = trainer.callback_handler.on_epoch_end(trainer.args, trainer.state, trainer.control)
             self._repeat_logging()
@@ -163,7 +158,7 @@ class EventTrainerCall(TrainerCall):
         position = loop.position
         if position.batches >= loop.batching.batches_per_epoch:
             position = EpochPosition(epoch=position.epoch + 1)
-        old = Batching(**saved.snapshot["batching"])
+        old = Batching(**saved.common["batching"])
         if replace(old, batches_per_epoch=loop.batching.batches_per_epoch) != loop.batching:
             reason = "the number of ranks or the batch size has changed, so the Trainer repeats or skips samples"
         elif not loop.recorder.batches:  # The loop loads its batches by itself.
@@ -245,7 +240,7 @@ class EventTrainerCall(TrainerCall):
         self._skips_evaluation = False
         self._loop.is_epoch_ending = False
         if not self._loop.recorder.batches:
-            self._session.steps.begin_step()
+            self._session.begin_step()
         return super()._on_step_begin(original, *args, **kwargs)
 
     @override

@@ -1,4 +1,4 @@
-"""`LiveState`: this rank's weights, or its FSDP2 shard of them, for a restart from memory."""
+"""`LiveState`: this rank's weights, or its FSDP2 shard of them, for a snapshot."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from typing import Any
 from torch import Tensor
 from typing_extensions import override
 
-from disttrain_runtime.integrations.transformers.weights import has_adapters
 from disttrain_runtime.recovery import dtensors
 from disttrain_runtime.recovery.rank_state import export_weights, load_weights
 from disttrain_runtime.torch_compat.fsdp import list_sharded_parameters, reshard
@@ -69,12 +68,8 @@ class LiveShard(LiveState):
 
     @override
     def _export(self) -> Mapping[str, Tensor]:
-        """Leave out the frozen base of an adapter, which is only compared after a load."""
-        trainer = self._trainer
-        parameters = list_sharded_parameters(trainer.model)
-        weights = export_weights(trainer.model) | parameters
-        if has_adapters(trainer.model):
-            weights = {name: value for name, value in weights.items() if value.requires_grad or name not in parameters}
+        model = self._trainer.model
+        weights = export_weights(model) | list_sharded_parameters(model)
         return {name: dtensors.get_local_tensor(value) for name, value in weights.items()}
 
     @override

@@ -11,7 +11,6 @@ CHECKPOINTS: Requirements = {
     "_save_optimizer_and_scheduler": "output_dir",
     "_load_optimizer_and_scheduler": "checkpoint",
     "_load_rng_state": "checkpoint",
-    "_save_rng_state": "output_dir",
     "_load_best_model": "",
     "_get_learning_rate": "",
     "current_flos": None,

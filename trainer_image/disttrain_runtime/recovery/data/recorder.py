@@ -220,10 +220,6 @@ class DataRecorder:
         header = [self.batches, self._shortest_epoch, self._missing_steps, self._doubtful_steps, rows]
         return join_parts(json.dumps(header).encode(), *parts)
 
-    def has_changed(self) -> bool:
-        """Return whether an attribute has changed since `capture`."""
-        return self._attributes.capture() != self._values
-
     # Resuming
 
     def load(self, record: bytes) -> None:
