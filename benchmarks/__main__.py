@@ -25,12 +25,11 @@ class Benchmark:
 
 BENCHMARKS = {
     "first-run": Benchmark("first_run", "The first `make demo` and `make test`, against an older commit"),
+    "snapshots": Benchmark("snapshots", "Time and memory of snapshots, against torchrun and version 0.3.0"),
     "trainer-recovery": Benchmark("scripts.recovery trainer", "Recovery of a Trainer script, against torchrun"),
     "lightning-recovery": Benchmark("scripts.recovery lightning", "The same for Lightning"),
     "fsdp-recovery": Benchmark("scripts.recovery fsdp", "The same for a Trainer with FSDP2"),
     "own-loop": Benchmark("recovery.own_loop", "Recovery of a resumable loop, against torchrun and torchft"),
-    "restart-recovery": Benchmark("scripts.real_size", "Recovery of DistilGPT2, against an older commit"),
-    "old-version-recovery": Benchmark("scripts.real_size --overlay=transformers-5.6", "The same for transformers 5.6"),
     "loop-recovery": Benchmark("scripts.loop_recovery", "Recovery of an unchanged DDP loop, against torchrun"),
     "pods": Benchmark("recovery.pods", "Recovery from a deleted pod, against JobSet and an Indexed Job"),
     "no-harm": Benchmark("no_harm", "Results, files and growing resources without faults, against torchrun"),
@@ -38,7 +37,6 @@ BENCHMARKS = {
     "fsdp-throughput": Benchmark("scripts.throughput fsdp", "The same with FSDP2"),
     "task-throughput-03": Benchmark("recovery.task throughput", "Speed of a Task, against an older commit"),
     "task-recovery": Benchmark("recovery.task recovery", "Recovery of a Task with 400 MB, against an older commit"),
-    "step-cost": Benchmark("scripts.step_cost", "Traffic and CPU time per step, against an older commit (needs root)"),
     "storm": Benchmark("recovery.storm", "Identical weights after random faults", needs_cluster=True),
     "partition": Benchmark("recovery.partition", "Fencing of a partitioned node", needs_cluster=True),
     "drain-pause": Benchmark("scripts.drain_pause", "The pause while a worker moves", needs_cluster=True),

@@ -15,7 +15,6 @@ from typing import Any
 
 RESULTS = Path(__file__).parent / "results"
 BENCHMARKS = {
-    "buddy_memory": "strategies.shard_memory",
     "device_waits": "scripts.device_waits",
     "edit_to_step": "startup.samples",
     "fsdp_recovery": "scripts.recovery",

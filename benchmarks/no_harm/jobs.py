@@ -63,7 +63,7 @@ def _build_variables(folder: Path, shape: Shape) -> dict[str, str]:
 
 def _run_job(folder: Path, program: str, script: str, shape: Shape, spec: Mapping[str, Any]) -> list[str]:
     """Run the job, and return the signs that it was disturbed or not fully protected."""
-    recovery = {"resumeLoops": program == "loop"}
+    recovery = {"resumeLoops": program == "loop", "snapshotEverySteps": None}
     saved_steps = set()
     variables = _build_variables(folder, shape)
     with redirect_stdout(None), LocalRun(folder, ["python", script], env=variables, recovery=recovery, **spec) as run:

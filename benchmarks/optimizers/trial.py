@@ -13,11 +13,11 @@ import numpy as np
 import torch
 from torch import nn
 
-from disttrain_runtime.checkpoint.memory_file import Label
-from disttrain_runtime.recovery.memory.shard_buffer import PackedShard, ShardBuffer
+from disttrain_runtime.recovery.memory.state_file import StateFile
 from disttrain_runtime.recovery.snapshot.optimizers import OptimizerState
 from disttrain_runtime.recovery.snapshot.tracker import StateRoots
 from disttrain_runtime.serialization.digests import digest_state
+from disttrain_runtime.serialization.packed import PackedState
 
 EXACT, REPORTED, CANNOT_RUN, SILENT = "exact", "reported", "cannot run", "silent"
 DTYPES = {"float32": torch.float32, "bfloat16": torch.bfloat16}
@@ -89,9 +89,9 @@ class Run:
 
 def send_through_buffer(state: dict[str, Any]) -> dict[str, Any]:
     """Return a state as a new process reads it from memory."""
-    packed, buffer = PackedShard(state), ShardBuffer()
-    buffer.write(packed, Label(0, tensor_bytes=packed.tensor_bytes, total_bytes=packed.total_bytes), lambda: None)
-    return buffer.read()
+    file = StateFile()
+    file.write(PackedState(state))
+    return file.read()
 
 
 def run_trial(factory: Factory, dtype: torch.dtype) -> Outcome:
@@ -119,10 +119,9 @@ def _compare(create: Callable[[], Run], expected: dict[str, str]) -> Outcome:
     state = first.track()
     for step in range(STEPS_BEFORE):
         first.train(step, step + 1)
-        state.capture()
         problems = state.find_problems()
     checksums, is_plain = state.compute_checksums(), state.is_plain
-    saved = send_through_buffer(state.state_dict(at_sync_point=True))
+    saved = send_through_buffer(state.state_dict())
     generators = random.getstate(), np.random.get_state(), torch.get_rng_state()
 
     def resume(load: Callable[[Run, OptimizerState], None]) -> tuple[bool, bool]:

@@ -63,7 +63,7 @@ def start_job(name: str, folder: Path) -> AbstractContextManager[Any]:
     """Start the script on two ranks. disttrain has its default settings, except for a failure budget that lasts."""
     folder.mkdir()
     if name == OURS:
-        recovery = {"resumeLoops": True, "budget": {"failures": 1000}}
+        recovery = {"resumeLoops": True, "snapshotEverySteps": None, "budget": {"failures": 1000}}
         checkpoint = {"volume": {"size": "10Gi"}}
         return LocalRun(folder, ["python", SCRIPT, str(folder)], workers=2, checkpoint=checkpoint, recovery=recovery)
     options = ["--standalone", "--nproc-per-node=2", "--max-restarts=1000", "--monitor-interval=0.1"]

@@ -3,7 +3,7 @@
 Each pair starts one job per system. The timed steps follow a warm-up and include the script's own checkpoints.
 
 `fsdp_throughput` shards a larger model, and takes several samples from each job. Pausing two jobs in turn would be no
-substitute, because disttrain schedules its copies by the clock.
+substitute, because disttrain schedules its snapshots by the clock.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ WARM_UP_STEPS = 25
 TIMED_STEPS = 100
 EVERY_STEPS = 50
 MIN_STEP_SECONDS = 0.1
-LIMIT = 0.97
+LIMIT = 0.98
 FSDP_LIMIT = 0.95
 FSDP_SAMPLES_PER_JOB = 5
 POLL_SECONDS = 0.5

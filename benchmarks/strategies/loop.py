@@ -14,9 +14,9 @@ from benchmarks.strategies.stand_in import stand_in_for_agent
 from disttrain_contract.env import RunConfig
 from disttrain_contract.strategy import StrategyConfig
 from disttrain_runtime.config import JobIdentity, RankInfo, WorkerConfig
-from disttrain_runtime.distributed.traffic import GroupSockets
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.rendezvous import form_group, select_device
+from disttrain_runtime.distributed.traffic import GroupSockets
 from disttrain_runtime.errors import TrainingStopped
 from disttrain_runtime.rank.heartbeat import Heartbeat
 from disttrain_runtime.rank.runtime import RankRuntime
@@ -37,11 +37,11 @@ class InstrumentedLoop:
     """One rank's training loop, which runs until the task ends or the callback raises `StopTraining`."""
 
     def __init__(
-        self, build: Callable[[], Task], config: StrategyConfig, seed: int = 1, buddy_every: int | None = None
+        self, build: Callable[[], Task], config: StrategyConfig, seed: int = 1, *, takes_snapshots: bool = True
     ) -> None:
         make_deterministic()
         self.rank_info = RankInfo.from_env(os.environ)
-        run = RunConfig(entrypoint="benchmark", seed=seed, strategy=config, snapshot_every_steps=buddy_every)
+        run = RunConfig(entrypoint="benchmark", seed=seed, strategy=config, recovers_from_memory=takes_snapshots)
         volume = _folder() if config.privacy is not None else None
         self.config = WorkerConfig(
             rank_info=self.rank_info, identity=JobIdentity(), run=run, job_dir=volume, report_fd=stand_in_for_agent()

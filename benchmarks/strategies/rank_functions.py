@@ -19,9 +19,9 @@ from benchmarks.strategies.loop import InstrumentedLoop, StopTraining
 from benchmarks.strategies.rows import BLOCK, Row, get_row
 from benchmarks.strategies.workload import BATCH, MODELS
 from disttrain_runtime.config import RankInfo
-from disttrain_runtime.distributed.traffic import GroupSockets
 from disttrain_runtime.distributed.group import leave_group
 from disttrain_runtime.distributed.rendezvous import form_group
+from disttrain_runtime.distributed.traffic import GroupSockets
 
 COUNTED_STEPS = 2 * BLOCK
 """Steps whose bytes are counted, after one block of warm-up."""
@@ -46,8 +46,8 @@ def count_bytes_and_memory(name: str, use_disttrain: bool) -> dict[str, float]:
 
 
 def _count_disttrain_bytes(row: Row, width: int) -> int:
-    # Buddy copies are triggered by time, so they would distort the bytes per step.
-    loop = InstrumentedLoop(partial(MODELS[row.model], MAX_STEPS, width), row.config, buddy_every=0)
+    # Snapshots are triggered by time, so they would distort the bytes per step.
+    loop = InstrumentedLoop(partial(MODELS[row.model], MAX_STEPS, width), row.config, takes_snapshots=False)
     loop.join()
     sent: list[int] = []
 
@@ -86,8 +86,8 @@ def time_blocks(name: str, blocks: int, batch: int = BATCH) -> dict[str, list[fl
     Both run in the same processes. The first block of each is a warm-up.
     """
     row = get_row(name)
-    # The baseline has no buddy copies.
-    loop = InstrumentedLoop(partial(MODELS[row.model], MAX_STEPS, row.width, batch), row.config, buddy_every=0)
+    # The baseline has no snapshots.
+    loop = InstrumentedLoop(partial(MODELS[row.model], MAX_STEPS, row.width, batch), row.config, takes_snapshots=False)
     loop.join()
     baseline = make_baseline(row, row.width, batch)
     samples: dict[str, list[float]] = {"ours": [], "bare": [], "ours_cpu": [], "bare_cpu": []}

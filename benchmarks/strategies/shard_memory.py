@@ -1,10 +1,7 @@
 """`shard_peak_memory`: the peak memory of a sharded rank, relative to hand-written FSDP2 with meta initialization.
 
 The figure is the highest resident set size of any rank over its whole life, including Python and torch.
-
-`buddy_memory` is what the defaults, which are checkpoints and buddy copies, add to that, relative to an earlier commit.
-An in-memory file counts with all its pages, whether or not the rank has them mapped. The page cache does not count,
-and neither do the 20 MB of the process that writes checkpoints in the earlier commit.
+An in-memory file counts with all its pages, whether or not the rank has them mapped. The page cache does not count.
 """
 
 from __future__ import annotations
@@ -23,7 +20,6 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from benchmarks.checkout import check_out
 from benchmarks.report import Report
 from benchmarks.scripts.results import TargetResult, create_work_directory, publish
 from dev.access import REPOSITORY
@@ -32,19 +28,14 @@ from disttrain_contract import env as contract
 from disttrain_contract.strategy import Parallelism, StrategyConfig
 from disttrain_runtime.agent.launch import MALLOC_ENV
 
-OLD_COMMIT = "8e519496"
 OURS = "ours"
 BASELINE = "FSDP2"
-DEFAULTS = "ours with checkpoints and buddy copies"
-OLD_DEFAULTS = f"{OLD_COMMIT} with checkpoints and buddy copies"
+DEFAULTS = "ours with checkpoints and snapshots"
 RANKS = 4
 BLOCKS = 30
 PAIRS = 2
 BLOCK_MEGABYTES = 2 * 2049 * 2048 * 4 / 1e6
 LIMIT = 1.15
-BUDDY_LIMIT = 0.5
-BUDDY_BLOCKS = 10
-"""With `BLOCKS`, the old commit would need 23 GB. Both additions are proportional to the model's size."""
 TIMEOUT_SECONDS = 600
 _MODULE = "benchmarks.strategies.shard_memory_ranks"
 
@@ -55,20 +46,21 @@ def make_environment(arm: str, blocks: int, directory: Path) -> dict[str, str]:
     """Return the variables of one system. The baseline returns freed memory at once, which is its best setting."""
     if arm == BASELINE:
         return {"MALLOC_MMAP_THRESHOLD_": "65536"}
-    has_defaults = arm in (DEFAULTS, OLD_DEFAULTS)
-    run = {  # A whole `RunConfig` has fields that the old commit rejects.
+    has_defaults = arm == DEFAULTS
+    run = {
         "entrypoint": f"{_MODULE}:build",
         "args": [f"--blocks={blocks}"],
         "strategy": asdict(StrategyConfig(parallelism=Parallelism(shard="full"))),
         "checkpoint": {"every_steps": 2 if has_defaults else None, "keep": 1},
-        "snapshot_every_steps": 1 if has_defaults else 0,
+        "snapshot_every_steps": 1 if has_defaults else None,
+        "recovers_from_memory": has_defaults,
     }
     volume = {contract.JOB_DIR: str(directory / "job")} if has_defaults else {}
     identity = {"DISTTRAIN_JOB": "memory", "DISTTRAIN_JOB_UID": "memory"}
     return {contract.RUN: json.dumps(run), "THP_MEM_ALLOC_ENABLE": "1", **MALLOC_ENV, **identity, **volume}
 
 
-def measure(arm: str, blocks: int, checkout: Path = REPOSITORY) -> Sample:
+def measure(arm: str, blocks: int) -> Sample:
     """Run one system, and return the peak of each rank in megabytes."""
     port = allocate_port()
     command = [sys.executable, "-m", _MODULE, *([str(blocks)] if arm == BASELINE else [])]
@@ -76,8 +68,7 @@ def measure(arm: str, blocks: int, checkout: Path = REPOSITORY) -> Sample:
         environment = {
             **os.environ, **make_environment(arm, blocks, directory), "WORLD_SIZE": str(RANKS), "OMP_NUM_THREADS": "1",
             "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port), "GLOO_SOCKET_IFNAME": "lo",
-            "CUDA_VISIBLE_DEVICES": "", "PYTHONPATH": f"{REPOSITORY}{os.pathsep}{checkout / 'trainer_image'}",
-            "BENCHMARK_NEEDS_AGENT": "1" if checkout == REPOSITORY else "",
+            "CUDA_VISIBLE_DEVICES": "", "PYTHONPATH": f"{REPOSITORY}{os.pathsep}{REPOSITORY / 'trainer_image'}",
         }  # fmt: skip
         logs = [directory / f"rank-{rank}.log" for rank in range(RANKS)]
         processes = []
@@ -91,8 +82,8 @@ def measure(arm: str, blocks: int, checkout: Path = REPOSITORY) -> Sample:
             if process.wait(deadline - time.monotonic()):
                 raise SystemExit(f"{arm} failed:\n{path.read_text()}")
         outputs = [path.read_text() for path in logs]
-        if "copies are off" in outputs[0] or (arm != BASELINE and f"runtime: {checkout}/" not in outputs[0]):
-            raise SystemExit(f"{arm} ran without its copies or with another runtime:\n{outputs[0]}")
+        if "snapshots are off" in outputs[0]:
+            raise SystemExit(f"{arm} ran without its snapshots:\n{outputs[0]}")
         peaks = [int(re.findall(r"peak bytes: (\d+)", output)[-1]) / 1e6 for output in outputs]
     print(f"{arm}, {blocks * BLOCK_MEGABYTES:.0f} MB of weights: {max(peaks):.0f} MB", flush=True)
     return {"arm": arm, "blocks": blocks, "megabytes": peaks}
@@ -102,13 +93,6 @@ def measure_all(blocks: int, pairs: int) -> list[Sample]:
     """Run the pairs in alternating order, and then the defaults once."""
     samples = [measure(arm, blocks) for pair in range(pairs) for arm in (OURS, BASELINE)[:: -1 if pair % 2 else 1]]
     return [*samples, measure(DEFAULTS, blocks)]
-
-
-def measure_additions(blocks: int) -> list[Sample]:
-    """Run both commits with and without the defaults."""
-    samples = [measure(arm, blocks) for arm in (OURS, DEFAULTS)]
-    with check_out(OLD_COMMIT) as checkout:
-        return [*samples, *(measure(arm, blocks, checkout) for arm in (OLD_COMMIT, OLD_DEFAULTS))]
 
 
 def find_peak(samples: Sequence[Sample], arm: str, blocks: int) -> float:
@@ -128,23 +112,7 @@ def summarize(samples: Sequence[Sample], blocks: int) -> TargetResult:
         ours=f"{ours:.0f} MB",
         baseline=f"{baseline:.0f} MB (FSDP2)",
         n=sum(sample["arm"] == BASELINE for sample in samples),
-        note=f"{_describe_model(blocks)} With checkpoints and buddy copies, which are the default: {defaults:.0f} MB.",
-        command="make bench NAME=shard-memory",
-    )
-
-
-def summarize_additions(samples: Sequence[Sample], blocks: int) -> TargetResult:
-    """Compare what the defaults add in the two commits."""
-    ours = find_peak(samples, DEFAULTS, blocks) - find_peak(samples, OURS, blocks)
-    old = find_peak(samples, OLD_DEFAULTS, blocks) - find_peak(samples, OLD_COMMIT, blocks)
-    return TargetResult(
-        value=ours / old,
-        target=f"<= {BUDDY_LIMIT}",
-        met=ours / old <= BUDDY_LIMIT,
-        ours=f"{ours:.0f} MB",
-        baseline=f"{old:.0f} MB ({OLD_COMMIT})",
-        n=1,
-        note=f"{_describe_model(blocks)} A rank's shard has {3 * blocks * BLOCK_MEGABYTES / RANKS:.0f} MB.",
+        note=f"{_describe_model(blocks)} With checkpoints and snapshots, which are the default: {defaults:.0f} MB.",
         command="make bench NAME=shard-memory",
     )
 
@@ -172,18 +140,11 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--blocks", type=int, default=BLOCKS, help=f"of 33.6 MB each; only {BLOCKS} is recorded")
     parser.add_argument("--pairs", type=int, default=PAIRS, help=f"only {PAIRS} is recorded")
-    parser.add_argument("--only", choices=["buddy_memory", "shard_peak_memory"], help="measure one target")
     options = parser.parse_args()
     is_full_run = (options.blocks, options.pairs) == (BLOCKS, PAIRS)
-    if options.only != "shard_peak_memory":
-        blocks = min(options.blocks, BUDDY_BLOCKS)
-        samples = measure_additions(blocks)
-        result = summarize_additions(samples, blocks)
-        publish("buddy_memory", samples, build_report(samples), result, is_full_run=is_full_run)
-    if options.only != "buddy_memory":
-        samples = measure_all(options.blocks, options.pairs)
-        result = summarize(samples, options.blocks)
-        publish("shard_peak_memory", samples, build_report(samples), result, is_full_run=is_full_run)
+    samples = measure_all(options.blocks, options.pairs)
+    result = summarize(samples, options.blocks)
+    publish("shard_peak_memory", samples, build_report(samples), result, is_full_run=is_full_run)
 
 
 if __name__ == "__main__":

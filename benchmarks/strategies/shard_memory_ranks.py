@@ -23,8 +23,6 @@ if TYPE_CHECKING:
 WIDTH = 2048
 STEPS = 4
 SAMPLE_SECONDS = 0.02
-NEEDS_AGENT = "BENCHMARK_NEEDS_AGENT"
-"""Set unless the runtime is the old commit, which makes its copies without an agent."""
 make_optimizer = partial(torch.optim.AdamW, lr=1e-4)
 
 
@@ -69,14 +67,11 @@ def train_baseline(blocks: int) -> int:
 
 def train_task() -> int:
     """Train with the worker, which takes its settings from the environment."""
+    from benchmarks.strategies.stand_in import stand_in_for_agent
+    from disttrain_contract.env import REPORT_FD
     from disttrain_runtime.worker import main
 
-    print(f"runtime: {main.__code__.co_filename}")
-    if os.environ.get(NEEDS_AGENT):
-        from benchmarks.strategies.stand_in import stand_in_for_agent
-        from disttrain_contract.env import REPORT_FD
-
-        os.environ[REPORT_FD] = str(stand_in_for_agent(print))  # The messages say whether copies are given up.
+    os.environ[REPORT_FD] = str(stand_in_for_agent(print))  # The messages say whether snapshots are given up.
     return main([], os.environ)
 
 

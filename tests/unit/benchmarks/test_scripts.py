@@ -7,10 +7,10 @@ import pytest
 from benchmarks.scripts import recovery, throughput
 
 
-@pytest.mark.parametrize(("seconds", "lost", "met"), [(0.5, 0, True), (0.5, 1, False), (1.5, 0, False)])
-def test_recovery_target_requires_no_lost_steps(seconds: float, lost: int, met: bool) -> None:
+@pytest.mark.parametrize(("seconds", "lost", "met"), [(0.5, 0, True), (0.5, 1, True), (1.5, 0, False)])
+def test_recovery_target_compares_time_to_new_step(seconds: float, lost: int, met: bool) -> None:
     samples = [
-        {"arm": "disttrain", "new_at": seconds, "recomputed": lost},
+        {"arm": "disttrain", "new_at": seconds, "recomputed": lost, "facts": {"method": "Memory"}},
         {"arm": "torchrun", "new_at": 10.0, "recomputed": 7},
     ]
     result = recovery.summarize(samples, "trainer")

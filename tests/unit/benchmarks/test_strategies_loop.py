@@ -24,7 +24,7 @@ def test_callback_runs_before_every_step(monkeypatch: pytest.MonkeyPatch) -> Non
     monkeypatch.setattr(loop, "make_deterministic", lambda: None)  # It would affect other tests in this process.
     monkeypatch.setenv(SHARD_FILES, "")  # The loop sets it.
     steps: list[int] = []
-    training = loop.InstrumentedLoop(partial(build_deterministic_task, steps=3), StrategyConfig(), buddy_every=0)
+    training = loop.InstrumentedLoop(partial(build_deterministic_task, steps=3), StrategyConfig())
     with single_rank_group():
         training.group = Group(0, 1, torch.device("cpu"))
         training.run(steps.append)

@@ -21,8 +21,12 @@ class StepLogger(TrainerCallback):
 
 
 def main() -> None:
-    """Train the model that the argument names until the process is killed."""
+    """Train the model that the first argument names until the process is killed."""
     model = AutoModelForCausalLM.from_pretrained(sys.argv[1])
+    if "--lora" in sys.argv:
+        import peft
+
+        model = peft.get_peft_model(model, peft.LoraConfig(task_type="CAUSAL_LM", fan_in_fan_out=True))
     tokens = torch.randint(model.config.vocab_size, (1000, 16), generator=torch.Generator().manual_seed(0))
     arguments = TrainingArguments(
         "out", per_device_train_batch_size=1, use_cpu=not torch.accelerator.is_available(), disable_tqdm=True

@@ -1,0 +1,29 @@
+"""Measures what snapshots cost in time and memory, and how long a restart from one takes."""
+
+from __future__ import annotations
+
+import argparse
+
+from benchmarks.snapshots import restart, step_time
+
+
+def main() -> None:
+    """Run the benchmark."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("part", nargs="?", choices=("lora", "restart", "loop"), help="by default, all")
+    parser.add_argument("--trials", type=int, default=restart.TRIALS, help="kills per commit")
+    parser.add_argument("--pairs", type=int, default=step_time.PAIRS, help="pairs of runs of the loop")
+    parser.add_argument("--steps", type=int, default=step_time.STEPS, help="steps of the loop")
+    parser.epilog = "Only a run with the default sizes is recorded."
+    options = parser.parse_args()
+    is_full_run = (options.trials, options.pairs, options.steps) == (restart.TRIALS, step_time.PAIRS, step_time.STEPS)
+    if options.part in (None, "lora"):
+        restart.measure_lora(is_full_run=is_full_run)
+    if options.part in (None, "restart"):
+        restart.compare_restarts(options.trials, is_full_run=is_full_run)
+    if options.part in (None, "loop"):
+        step_time.compare_steps(options.pairs, options.steps, is_full_run=is_full_run)
+
+
+if __name__ == "__main__":
+    main()
