@@ -9,16 +9,24 @@ from tests.support.harness.local_run import LocalRun, find_condition, reference_
 pytestmark = [pytest.mark.torch, pytest.mark.more]
 
 
-@pytest.mark.parametrize("ranks", [2, 1], ids=["survivor", "checkpoint"])
-def test_killed_rank_ends_with_weights_of_torchrun(tmp_path, ranks):
+@pytest.mark.parametrize(
+    ("ranks", "recovery", "line"),
+    [
+        (2, {"snapshotEverySteps": 11}, "resuming at step 11 from a snapshot"),
+        (1, {"snapshotEverySteps": 11}, "resuming at step 11 from a snapshot"),
+        (2, {"fromMemory": False}, "restored from step 7"),
+    ],
+    ids=["snapshot", "single rank", "checkpoint"],
+)
+def test_killed_rank_ends_with_weights_of_torchrun(tmp_path, ranks, recovery, line):
     command = with_fault("kill", ranks - 1, 13, "toy_integration.py")
-    spec = {"workers": 1, "processesPerWorker": ranks, "checkpoint": {"everySteps": 5}}
+    spec = {"workers": 1, "processesPerWorker": ranks, "checkpoint": {"everySteps": 7}, "recovery": recovery}
     with LocalRun(tmp_path, command, env={"STEP_SECONDS": "0.1"}, **spec) as run:  # Commits run in the background.
         job = run.wait()
 
     assert job["status"]["state"] == "Succeeded"
     assert job["status"]["instrumentation"]["integration"] == "Toy"
-    assert ("with the state of a surviving" in run.log) == (ranks == 2)
+    assert line in run.log
     exact = find_condition(job, "RecoveryExact")
     assert exact["status"] == "Unknown"
     assert "the data position and the other state that the integration restores itself" in exact["message"]
@@ -43,6 +51,6 @@ def test_32_ranks_survive_killed_rank_and_lost_pod(tmp_path):
 
     assert job["status"]["state"] == "Succeeded"
     assert recoveries[0] != recoveries[1]
-    assert [(recovery["method"], recovery["lostSteps"]) for recovery in recoveries] == [("Memory", 0)] * 2
+    assert [(recovery["method"], recovery["lostSteps"] <= 1) for recovery in recoveries] == [("Memory", True)] * 2
     assert len(run.digests) == 32
     assert run.digests == reference.digests

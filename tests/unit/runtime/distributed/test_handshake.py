@@ -39,8 +39,8 @@ def read(connection: socket.socket, size: int = MESSAGE_BYTES) -> bytes:
 
 
 def assert_first_message_is_genuine(ranks: Ranks) -> None:
-    ranks[1].post(b"genuine", 0, CHANNEL)
-    assert ranks[0].listen(1, CHANNEL)() == b"genuine"
+    ranks[1].connect(0, CHANNEL).sendall(b"genuine")
+    assert ranks[0].accept(1, CHANNEL).recv(16) == b"genuine"
 
 
 def test_answer_of_another_listener_admits_no_attacker(ranks: Ranks, caplog: pytest.LogCaptureFixture) -> None:
@@ -69,14 +69,14 @@ def test_proof_covers_role_and_transcript() -> None:
 def test_false_listener_can_neither_relay_nor_reflect(ranks: Ranks) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor() as executor:
         ranks[1].addresses[0] = listener.getsockname()
-        posting = executor.submit(ranks[1].post, b"weights", 0, CHANNEL)
+        connecting = executor.submit(ranks[1].connect, 0, CHANNEL)
         with listener.accept()[0] as client, socket.create_connection(ranks[0].address) as server:
             client.sendall(read(server))
             hello = read(client, _HELLO.size)
             server.sendall(hello)
             client.sendall(hello[-MESSAGE_BYTES:])
             with pytest.raises(UnknownPeerError, match="rank 0 does not have the job's secret"):
-                posting.result()
+                connecting.result()
             ranks[1].close()
             assert (read(server), read(client)) == (ZEROS, b"")
 
@@ -86,7 +86,7 @@ def test_wrong_secret_is_refused_and_logged_once(ranks: Ranks, caplog: pytest.Lo
         attacker.addresses[0] = ranks[0].address
         for _ in range(3):
             with pytest.raises(PeerGoneError):
-                attacker.post(b"forged", 0, CHANNEL)
+                attacker.connect(0, CHANNEL).sendall(b"forged")
     assert caplog.text.count("refused a connection") == 1
     assert_first_message_is_genuine(ranks)
 
@@ -115,5 +115,5 @@ def test_incomplete_handshake_expires(ranks: Ranks, monkeypatch: pytest.MonkeyPa
 def test_displaced_ranks_connect_again(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(handshake, "MAX_PENDING", 1)
     with link_threads(22) as groups:
-        run_ranks(groups[1:], lambda group: group.links.post(bytes([group.rank]), 0, CHANNEL))
-        assert all(groups[0].links.listen(rank, CHANNEL)() == bytes([rank]) for rank in range(1, 22))
+        run_ranks(groups[1:], lambda group: group.links.connect(0, CHANNEL).sendall(bytes([group.rank])))
+        assert all(groups[0].links.accept(rank, CHANNEL).recv(16) == bytes([rank]) for rank in range(1, 22))

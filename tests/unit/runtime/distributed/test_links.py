@@ -13,8 +13,8 @@ import torch
 from disttrain_runtime.distributed import links as module
 from disttrain_runtime.distributed.linked_group import LinkedGroup
 from disttrain_runtime.errors import PeerGoneError
+from disttrain_runtime.recovery.agreement import StepAgreement
 from disttrain_runtime.recovery.comparison import Comparison, start_comparison
-from disttrain_runtime.recovery.memory.exchange import BuddyExchange
 from support.harness.linked_ranks import link_threads, run_ranks
 
 pytestmark = pytest.mark.torch
@@ -109,7 +109,7 @@ def test_result_arrives_although_peers_exit(attempt: int) -> None:
 
 
 def measure_step(size: int, monkeypatch: pytest.MonkeyPatch) -> tuple[int, int]:
-    """Return the most connections that a rank has, and the most bytes that one sends in a step."""
+    """Return the most connections that a rank has, and the most bytes that one sends where the ranks meet."""
     sent: list[tuple[socket.socket, int]] = []
     send_all = module.send_all
 
@@ -117,17 +117,17 @@ def measure_step(size: int, monkeypatch: pytest.MonkeyPatch) -> tuple[int, int]:
         sent.append((connection, len(data)))
         send_all(connection, data)
 
-    def run_step(group: LinkedGroup, step: int) -> None:
-        wait = start_comparison(group, [0] * 9, {"": "0123456789abcdef"})
-        exchanges[group.rank].send(step, bytes([group.rank, step]) + bytes(range(256)) * 40)
-        exchanges[group.rank].receive(step)
-        wait()
+    def meet(group: LinkedGroup) -> None:
+        if group.is_rank_zero:
+            agreements[0].request()
+        group.barrier()
+        assert agreements[group.rank].advance()
+        start_comparison(group, [0] * 9, {"": "0123456789abcdef"})()
 
     with link_threads(size, 2) as groups, monkeypatch.context() as patches:
-        exchanges = [BuddyExchange(group.open_channel()) for group in groups]
-        run_ranks(groups, lambda group: run_step(group, 1))
+        agreements = list(map(StepAgreement, groups))
         patches.setattr(module, "send_all", count)
-        run_ranks(groups, lambda group: run_step(group, 2))
+        run_ranks(groups, meet)
         sockets = [group.links._sockets for group in groups]
         return max(map(len, sockets)), max(sum(n for used, n in sent if used in own) for own in sockets)
 
@@ -136,5 +136,5 @@ def test_cost_per_rank_does_not_grow(monkeypatch: pytest.MonkeyPatch) -> None:
     """Only from 9 ranks on does the tree have a rank with a parent and four children."""
     connections, sent = measure_step(10, monkeypatch)
     assert measure_step(64, monkeypatch) == (connections, sent)
-    assert connections == 9
+    assert connections == 5
     assert sent < 1024

@@ -15,9 +15,6 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from disttrain_runtime.distributed.traffic import GroupSockets
-from disttrain_runtime.distributed.group import Group, abort_group
-from disttrain_runtime.distributed.rendezvous import single_rank_group
 from disttrain_runtime.distributed.state_transfer import (
     CHUNK,
     LARGE_TENSOR_BYTES,
@@ -27,7 +24,7 @@ from disttrain_runtime.distributed.state_transfer import (
     send_chunks,
     send_state,
 )
-from disttrain_runtime.errors import PeerGoneError, TransferError, is_peer_failure
+from disttrain_runtime.errors import TransferError, is_peer_failure
 
 pytestmark = pytest.mark.torch
 
@@ -102,14 +99,6 @@ def test_all_tensor_kinds_arrive_intact() -> None:
     for name, tensor in STATE["model"].items():  # type: ignore[union-attr]
         assert torch.equal(state["model"][name], tensor) and state["model"][name].dtype == tensor.dtype
     assert state["optimizer"]["betas"] == (0.9, 0.999) and state["optimizer"]["state"][0]["step"] == 3.0
-
-
-def test_abort_ends_wait_for_lost_send() -> None:
-    never = threading.Event()
-    with single_rank_group(), pytest.raises(PeerGoneError, match="during a send"):
-        abort_group(GroupSockets())
-        Group(0, 1, torch.device("cpu")).wait_for_send(FakeWork(lambda: never.wait(20)))
-    never.set()
 
 
 def test_each_chunk_triggers_heartbeat_on_both_ends() -> None:

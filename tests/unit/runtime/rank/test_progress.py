@@ -12,6 +12,7 @@ pytest.importorskip("torch")
 
 import torch
 
+from disttrain_contract.messages import Progress
 from disttrain_runtime.distributed.group import SoloGroup
 from disttrain_runtime.rank.heartbeat import Heartbeat
 from disttrain_runtime.rank.progress import ProgressTracker
@@ -32,7 +33,7 @@ def test_paused_time_does_not_lower_throughput() -> None:
         now += 1.0
         with tracker.paused():
             now += pause
-        progress = tracker.collect(step)
+        progress = tracker.start_collecting()(Progress(step=step))
         assert (progress.loss, progress.samples_per_second) == (1.0, 64.0)
 
 

@@ -2,51 +2,45 @@
 
 from __future__ import annotations
 
-import os
+from pathlib import Path
 
 import pytest
 
 pytest.importorskip("torch")
 
-from disttrain_runtime.checkpoint.memory_file import RankFile
+import torch
+
 from disttrain_runtime.recovery.history import StepHistory
-from disttrain_runtime.system.syscalls import memfd_create
 
 pytestmark = pytest.mark.torch
 
 
-def test_next_process_names_what_differs_once() -> None:
-    first = StepHistory({})
-    first.add(3, "the batch", lambda: "a")
-    first.add(3, "the rate", lambda: 0.1)
-    fd = memfd_create("test")
-    RankFile(history=first.export()).write(fd)
-    second = StepHistory(RankFile.read(fd).history)
-    os.close(fd)
-    for expected in (["the rate in step 3"], []):
-        second.add(3, "the batch", lambda: "a")
-        second.add(3, "the rate", lambda: 0.2)
-        second.add(4, "the batch", lambda: "b")
-        assert second.compare() == expected
+def run(folder: Path, batches: str, author: str = "rank 0", snapshot_step: int = 0) -> list[str]:
+    """Make a step for each letter in a new process, and return what differs."""
+    (folder / "history").touch()
+    history = StepHistory(str(folder / "history"), author, torch.device("cpu"))
+    for step, batch in enumerate(batches, 1):
+        history.add("the batch", batch.upper)
+        history.end_step(step)
+        if step == snapshot_step:
+            history.restart()
+    return history.compare()
 
 
-def test_difference_ends_the_comparison_with_that_attempt() -> None:
-    history = StepHistory({3: {"the batch": "a"}, 4: {"the batch": "b"}})
-    history.add(3, "the batch", lambda: "c")
-    history.add(4, "the batch", lambda: "d")
-    assert history.compare() == ["the batch in step 3"]
+def test_first_difference_is_named_once(tmp_path: Path) -> None:
+    assert [run(tmp_path, batches) for batches in ("abc", "abcd", "axyz", "axyz")] == [
+        [],
+        [],
+        ["the batch in step 2"],
+        [],
+    ]
 
 
-def test_value_is_read_only_for_the_comparison() -> None:
-    history = StepHistory({1: {"the batch": "7"}})
-    results: list[int] = []
-    history.add(1, "the batch", results.pop)
-    results.append(7)
-    assert history.compare() == history.compare() == []
+def test_other_rank_is_not_compared(tmp_path: Path) -> None:
+    assert run(tmp_path, "a") == run(tmp_path, "b", "rank 1") == []
 
 
-def test_old_steps_are_dropped() -> None:
-    history = StepHistory({})
-    for step in range(1, 1001):
-        history.add(step, "the batch", int)
-    assert list(history.export()) == list(range(745, 1001))
+@pytest.mark.parametrize(("snapshot_step", "expected"), [(0, []), (95, ["the batch in step 100"])])
+def test_only_steps_after_a_snapshot_are_recorded(tmp_path: Path, snapshot_step: int, expected: list[str]) -> None:
+    run(tmp_path, "a" * 100, snapshot_step=snapshot_step)
+    assert run(tmp_path, "a" * 99 + "b", snapshot_step=snapshot_step) == expected

@@ -246,20 +246,15 @@ def test_wrapped_adamw_with_scheduler_is_plain(request):
     assert state.is_plain and "model.mlp.bias (exp_avg)" in state.compute_checksums()
 
 
-def test_groups_return_to_sync_point():
+def test_added_group_and_tensor_rate_are_loaded():
     rate = torch.tensor(0.5)
     run, other = (Run(lambda model, lr=lr: SGD(model.embed.parameters(), lr=lr)) for lr in (rate, torch.tensor(1.0)))
     state, other_state = run.track(), other.track()
     run.optimizer.add_param_group({"params": [run.model.mlp.weight], "lr": 0.25})
-    state.capture()
-    rate.fill_(9)
-    run.optimizer.param_groups[1]["lr"] = 9
-    run.optimizer.add_param_group({"params": [run.model.mlp.bias]})
     groups = other.optimizer.param_groups
     first, first_rate = groups[0], groups[0]["lr"]
 
-    other_state.load_state_dict(send_through_buffer(state.state_dict(at_sync_point=True)))
-    state.roll_back()
+    other_state.load_state_dict(send_through_buffer(state.state_dict()))
 
     assert state.list_learning_rates() == other_state.list_learning_rates() == [0.5, 0.25]
     assert state.list_learning_rates()[0] is rate and groups[0] is first and first["lr"] is first_rate
@@ -280,7 +275,6 @@ def test_replaced_optimizer_keeps_what_its_first_step_changed():
     state, other_state = run.track(), other.track()
     run.optimizer = Toy(run.model, attributes)
     run.train(0, 1)
-    state.capture()
     other.model.load_state_dict(run.model.state_dict())
     other_state.load_state_dict(send_through_buffer(state.state_dict()))
     assert other_state.compute_checksums() == state.compute_checksums()
@@ -307,5 +301,5 @@ def test_parameter_outside_model_is_left_to_tracker():
 @pytest.mark.parametrize("optimizers", [[], [None], [object()], [object.__new__(AdamW)]])
 def test_odd_optimizer_does_not_raise(optimizers):
     state = OptimizerState(StateRoots(models={}, get_optimizers=lambda: optimizers), torch.device("cpu"))
-    state.load_state_dict(send_through_buffer(state.state_dict(at_sync_point=True)))
-    assert state.find_problems() == state.list_tensors() == state.list_learning_rates() == []
+    state.load_state_dict(send_through_buffer(state.state_dict()))
+    assert state.find_problems() == state.list_learning_rates() == []

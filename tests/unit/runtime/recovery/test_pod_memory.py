@@ -1,167 +1,249 @@
-"""Tests which state in the memory of the pods a group continues from, and what each pod keeps."""
+"""Kills ranks and pods at every point of a snapshot, and checks the state from which the next group continues.
+
+The ranks are threads with the real writer, connections and files. A point is any write to a file of the agents.
+"""
 
 from __future__ import annotations
 
-from collections import Counter
-from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
+import itertools
+import os
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, replace
+from unittest.mock import patch
 
 import pytest
-import torch
 
 pytest.importorskip("torch")
 
-from hypothesis import given
+import torch
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from disttrain_runtime.checkpoint.memory_file import MAX_ATTEMPTS, Label, StateKey
-from disttrain_runtime.distributed.group import SoloGroup
-from disttrain_runtime.recovery.memory.exchange import list_held_ranks
-from disttrain_runtime.recovery.memory.pod import FetchPlan, PodMemory, plan_fetch
-from disttrain_runtime.recovery.memory.shard_buffer import ShardBuffer
-from support.scenarios.pod_memory import Pod, create_pod, keep
+from disttrain_runtime.checkpoint.memory_file import FILES_PER_RANK, Label, read_label
+from disttrain_runtime.distributed.linked_group import LinkedGroup
+from disttrain_runtime.errors import PeerGoneError
+from disttrain_runtime.recovery.memory import placement
+from disttrain_runtime.recovery.memory.pod import PodMemory
+from disttrain_runtime.recovery.memory.snapshots import SavedSnapshot
+from disttrain_runtime.recovery.memory.writer import SnapshotWriter
+from disttrain_runtime.serialization.packed import FlatState
+from disttrain_runtime.system.syscalls import memfd_create
+from support.harness.linked_ranks import link_threads, run_ranks
 
 pytestmark = pytest.mark.torch
 
-FIRST_SHARD = Label(step=7, num_shards=2, world_size=2)
+SMALL, LIMIT, LARGE = 4096, 32 * 1024, 1024 * 1024
+"""Bytes. `LIMIT` takes the place of `SMALL_PART_BYTES`."""
 
 
-@st.composite
-def groups(draw: st.DrawFn) -> tuple[list[list[Label]], int]:
-    """Draw the labels of each rank, and the number of ranks per pod."""
-    processes, num_shards, bit = draw(st.integers(1, 3)), draw(st.integers(1, 3)), st.integers(0, 1)
-    version = st.builds(Label, step=bit, revision=bit, group=bit, owner=bit, num_shards=st.just(num_shards))
-    versions = st.sampled_from(draw(st.lists(version, min_size=1, max_size=3)))
-    label = st.builds(replace, versions, shard=st.integers(0, num_shards - 1), attempts=bit, total_bytes=bit)
-    size = processes * draw(st.integers(1, 5))
-    return draw(st.lists(st.lists(label, max_size=2), min_size=size, max_size=size)), processes
+@dataclass(frozen=True)
+class Layout:
+    pods: int
+    processes: int = 1
+    shards: int = 1
+    shared_bytes: int = SMALL
+    own_bytes: int = SMALL
+
+    def build_state(self, rank: int, step: int) -> dict[str, torch.Tensor]:
+        shared = {name: torch.full((self.shared_bytes // 4,), 100.0 * step + rank % self.shards) for name in "ab"}
+        return shared | {"own": torch.full((self.own_bytes // 4,), 100.0 * step + rank)}
 
 
-@given(groups())
-def test_each_pod_gets_its_missing_shards_once(group: tuple[list[list[Label]], int]) -> None:
-    labels, processes = group
-    held = {(rank, label.version, label.shard) for rank, own in enumerate(labels) for label in own}
-    counts = Counter(version for version, _ in {(version, shard) for _, version, shard in held})
-    complete = [version for version, count in counts.items() if count == version.num_shards]
-    plan = plan_fetch(labels, processes)
-    assert (plan and plan.version) == max(complete, default=None)
-    if plan is None:
-        return
-    num_shards = plan.version.num_shards
-    holders = {(rank, shard) for rank, version, shard in held if version == plan.version}
-    needed = {(rank // processes, rank % num_shards) for rank in range(len(labels))}
-    missing = needed - {(rank // processes, shard) for rank, shard in holders}
-    assert sorted((rank // processes, rank % num_shards) for rank in plan.sources) == sorted(missing)
-    for dst_rank, src_rank in plan.sources.items():
-        assert (src_rank, dst_rank % num_shards) in holders
-        holders.add((dst_rank, dst_rank % num_shards))
+class Job:
+    """The files of some pods, and the groups that run in them one after another."""
+
+    def __init__(self, layout: Layout) -> None:
+        self.layout = layout
+        self.files = [self.create_pod() for _ in range(layout.pods)]
+        self.incarnation = 0
+        self.loss = ""
+
+    def create_pod(self) -> list[int]:
+        return [memfd_create("test") for _ in range(FILES_PER_RANK * self.layout.processes)]
+
+    def replace_pods(self, pods: Collection[int]) -> None:
+        for pod in pods:
+            old, self.files[pod] = self.files[pod], self.create_pod()
+            for fd in old:
+                os.close(fd)
+
+    def open_memory(self, rank: int, **options: bool) -> PodMemory:
+        pod, local_rank = divmod(rank, self.layout.processes)
+        return PodMemory([f"/proc/self/fd/{fd}" for fd in self.files[pod]], local_rank, **options)
+
+    def measure_pods(self) -> list[int]:
+        return [sum(os.fstat(fd).st_blocks * 512 for fd in pod) for pod in self.files]
+
+    def run(self, snapshots: int = 0, kill_at: int | None = None, dead: Collection[int] | None = None) -> int | None:
+        """Check and return the restored step, and take more snapshots.
+
+        From write number `kill_at` on, the `dead` ranks, or all, write no more. The others get as far as they can.
+        """
+        size = len(self.files) * self.layout.processes
+        self.incarnation += 1
+        self.writes = itertools.count()
+        self.restored: set[int] = set()
+        memories = [self.open_memory(rank) for rank in range(size)]
+        owners = {file._fd: rank for rank, memory in enumerate(memories) for file in memory._files}
+        pwrite = os.pwrite
+
+        def write_or_die(fd: int, data: bytes, offset: int) -> int:
+            if kill_at is not None and next(self.writes) >= kill_at and (dead is None or owners[fd] in dead):
+                groups[owners[fd]].links.close()
+                raise PeerGoneError("killed")
+            return pwrite(fd, data, offset)
+
+        def run_rank(group: LinkedGroup) -> None:
+            with suppress(*[PeerGoneError] * (kill_at is not None)):
+                self.train(group, memories[group.rank], snapshots)
+            group.links.close()
+            if (transfer := memories[group.rank]._transfer) is not None:
+                transfer.cancel()
+
+        with link_threads(size, self.layout.processes) as groups, patch.object(os, "pwrite", write_or_die):
+            run_ranks(groups, run_rank)
+        assert len(self.restored) <= 1
+        return next(iter(self.restored), None)
+
+    def train(self, group: LinkedGroup, memory: PodMemory, snapshots: int) -> None:
+        layout = self.layout
+        memory.start_fetch(group, layout.shards)
+        self.loss = memory.loss
+        first = 0
+        if (version := memory.version) is not None:
+            first = version.step
+            memory.finish_fetch(group, lambda: None)
+            state = SavedSnapshot(memory.open_parts(group.rank), {}.__getitem__).read_state()
+            expected = layout.build_state(group.rank % version.world_size, first)
+            assert all(torch.equal(state.pop(name), value) for name, value in expected.items())
+            self.restored.add(first)
+        writer = SnapshotWriter(group, memory, lambda: None)
+        label = Label(incarnation=self.incarnation, world_size=group.world_size, num_shards=layout.shards, can_resize=1)
+        for step in range(first + 1, first + snapshots + 1):
+            state = FlatState({"state": layout.build_state(group.rank, step)})
+            writer.write(writer.plan(replace(label, sequence=step, step=step), state, {}))
+        memory.wait(lambda: None)
+        group.barrier()
 
 
-@given(st.lists(st.booleans(), max_size=40).filter(any), st.integers(0, 300))
-def test_senders_double_in_each_round(has_state: list[bool], new_pods: int) -> None:
-    labels = [[Label(7)] * has for has in has_state + [False] * new_pods]
-    plan = plan_fetch(labels, 1)
-    assert plan is not None
-    busy_until = {rank: 0 for rank, own in enumerate(labels) if own}
-    for dst_rank, src_rank in plan.sources.items():
-        busy_until[dst_rank] = busy_until[src_rank] = busy_until[src_rank] + 1
-    assert sum(has_state) * 2 ** (max(busy_until.values()) - 1) < len(labels)
-
-
-@pytest.mark.parametrize("field", ["step", "revision", "group", "owner", "world_size"])
-def test_shards_of_different_states_are_not_mixed(field: str) -> None:
-    second = replace(FIRST_SHARD, shard=1, attempts=1, tensor_bytes=5, total_bytes=9)
-    assert plan_fetch([[FIRST_SHARD], [second]], 1) == FetchPlan(FIRST_SHARD, {})
-    assert plan_fetch([[FIRST_SHARD], [replace(second, **{field: 9})]], 1) is None
-
-
-def test_later_step_wins_over_later_revision() -> None:
-    labels = [[Label(6, revision=5, group=3)], [Label(7, group=2)], [Label(7, revision=1, group=1)]]
-    assert plan_fetch(labels, 1) == FetchPlan(labels[2][0], {0: 2, 1: 2})
-
-
-def test_step_without_a_rank_state_is_passed_over() -> None:
-    labels = [[Label(8, num_ranks=2)], [Label(7, num_ranks=2)]]
-    states = [{StateKey(0, 7, 0): 1, StateKey(0, 8, 0): 1}, {StateKey(0, 7, 1): 1, StateKey(9, 8, 1): 1}]
-    transfers = ((1, 0, StateKey(0, 7, 1)), (0, 1, StateKey(0, 7, 0)))
-    assert plan_fetch(labels, 1, states) == FetchPlan(labels[1][0], {0: 1}, transfers)
-    assert plan_fetch(labels, 1, [states[0], {}]) is None
-
-
-@given(st.integers(1, 3), st.integers(1, 5), st.integers(1, 12), st.data())
-def test_each_rank_gets_the_states_that_it_holds(processes: int, pods: int, old_size: int, data: st.DataObject) -> None:
-    """The group may have another size than the one that has left the state."""
-    size = processes * pods
-    states: list[dict[StateKey, int]] = [{} for _ in range(size)]
-    for owner in range(min(size, old_size)):
-        for holder in data.draw(st.sets(st.integers(0, size - 1), min_size=1, max_size=3)):
-            states[holder][StateKey(0, 7, owner)] = data.draw(st.integers(1, 2))
-    plan = plan_fetch([[Label(7, num_ranks=old_size)]] + [[]] * (size - 1), processes, states)
-    assert plan is not None
-    for src_rank, _, key in plan.state_transfers:
-        assert states[src_rank][key] == max(own.get(key, 0) for own in states)
-    for rank in range(size):
-        needed = {StateKey(0, 7, held % old_size) for held in list_held_ranks(rank, size, processes)}
-        received = [key for _, dst_rank, key in plan.state_transfers if dst_rank == rank]
-        assert sorted(received) == sorted(needed - states[rank].keys())
-
-
-def list_values(pod: Pod) -> list[float]:
-    return [buffer.read()["model"]["weight"][0].item() for buffer in map(ShardBuffer, pod) if buffer.label]
-
-
-def test_pod_keeps_one_copy_of_simultaneous_ranks() -> None:
-    """Rank 1 arrives while rank 0 is writing."""
-    pod = create_pod(2)
-    first, second = PodMemory(pod, 0), PodMemory(pod, 1)
-    with ThreadPoolExecutor(1) as executor:
-        calls = []
-
-        def let_second_rank_try() -> None:
-            if not calls:
-                calls.append(executor.submit(keep, second, Label(7), 2.0))
-                with pytest.raises(TimeoutError):
-                    calls[0].result(0.2)
-
-        keep(first, Label(7), 1.0, let_second_rank_try)
-        calls[0].result()
-    assert list_values(pod) == [1.0]
+@contextmanager
+def open_job(layout: Layout) -> Iterator[Job]:
+    """Return a job that has a snapshot of step 2."""
+    job = Job(layout)
+    try:
+        with patch.object(placement, "SMALL_PART_BYTES", LIMIT):
+            job.run(2)
+            yield job
+    finally:
+        for fd in itertools.chain(*job.files):
+            os.close(fd)
 
 
 @pytest.mark.parametrize(
-    ("label", "values"),
+    ("layout", "lost"),
     [
-        (Label(7), [1.0]),
-        (Label(6), [1.0, 2.0]),
-        (Label(8), [1.0, 2.0]),
-        (Label(7, revision=1), [2.0]),
-        (Label(6, group=1), [2.0]),
-        (Label(7, shard=1), [1.0, 2.0]),
+        (Layout(1, shared_bytes=LARGE), []),
+        (Layout(1, 2, shards=2, own_bytes=LARGE), []),
+        (Layout(2, shared_bytes=LARGE), []),
+        (Layout(2, shards=2, own_bytes=LARGE), []),
+        (Layout(2, shared_bytes=LARGE, own_bytes=LARGE), []),
+        (Layout(2), [0]),
     ],
+    ids=["one rank", "one pod", "replicated", "sharded", "mixed", "lost pod"],
 )
-def test_newer_copy_replaces_older_one(label: Label, values: list[float]) -> None:
-    pod = create_pod(2)
-    first, second = PodMemory(pod, 0), PodMemory(pod, 1)
-    keep(first, Label(7), 1.0)
-    keep(second, label, 2.0)
-    assert list_values(pod) == values
-    assert sum(ShardBuffer(path).allocated_bytes > 0 for path in pod) == len(values)
+def test_all_ranks_die_at_each_point(layout: Layout, lost: list[int]) -> None:
+    with open_job(layout) as job:
+        steps = [2]
+        for point in itertools.count():
+            job.run(1, point)
+            has_ended = next(job.writes) <= point
+            job.replace_pods(lost)
+            steps.append(job.run())
+            if has_ended:
+                break
+    assert {after - before for before, after in itertools.pairwise(steps)} == {0, 1}
 
 
-def test_copy_is_given_up_after_max_attempts() -> None:
-    pod = create_pod()
-    keep(PodMemory(pod, 0), Label(7), 1.0)
-    group = SoloGroup(0, 1, torch.device("cpu"))
-    has_copy = []
-    for _ in range(MAX_ATTEMPTS + 1):
-        PodMemory(pod, 0).start_fetch(group)  # A program that does not load the copy makes no attempt.
-        memory = PodMemory(pod, 0)
-        has_copy.append(memory.start_fetch(group) is not None and bool(memory.load(group, lambda: None)))
-    assert has_copy == [True] * MAX_ATTEMPTS + [False]
+@st.composite
+def layouts(draw: st.DrawFn) -> Layout:
+    processes = draw(st.integers(1, 3))
+    pods = draw(st.integers(1, 6 // processes))
+    shards = draw(st.sampled_from([n for n in range(1, 7) if pods * processes % n == 0]))
+    sizes = st.sampled_from([SMALL, 2 * LIMIT])
+    return Layout(pods, processes, shards, draw(sizes), draw(sizes))
 
 
-def test_rejected_copy_is_given_up() -> None:
-    pod = create_pod()
-    keep(PodMemory(pod, 0), Label(7), 1.0)
-    PodMemory(pod, 0, is_rejected=True)
-    assert list_values(pod) == []
+@settings(max_examples=settings().max_examples // 2)
+@given(layouts(), st.data())
+def test_any_faults_leave_a_whole_snapshot_or_none(layout: Layout, data: st.DataObject) -> None:
+    """Only a pod that is lost while large parts are written may cost it. A fault may also interrupt a fetch."""
+    size = layout.pods * layout.processes
+    pods = st.sets(st.integers(0, layout.pods - 1), max_size=min(1, layout.pods - 1))
+    with open_job(layout) as job:
+        job.replace_pods(before := data.draw(pods))
+        job.run(2, data.draw(st.integers(0, 30 * size)), data.draw(st.none() | st.sets(st.integers(0, size - 1))))
+        job.replace_pods(during := set() if before else data.draw(pods))
+        step = job.run()
+    may_be_lost = during and max(layout.shared_bytes, layout.own_bytes) > LIMIT
+    assert step in (2, 3, 4) or (may_be_lost and step is None)
+
+
+@pytest.mark.parametrize("layout", [Layout(2, 2, shared_bytes=LARGE), Layout(2, shards=2, own_bytes=LARGE)])
+def test_pods_are_lost_in_turn_without_a_new_snapshot(layout: Layout) -> None:
+    with open_job(layout) as job:
+        for pod in (0, 1, 0):
+            job.replace_pods([pod])
+            assert job.run() == 2
+
+
+@pytest.mark.parametrize(("pods", "generations"), [(1, 2), (2, 1)])
+def test_pod_holds_replicated_state_once(pods: int, generations: int) -> None:
+    with open_job(Layout(pods, 2, shared_bytes=LARGE)) as job:
+        assert [round(size / (2 * LARGE), 0) for size in job.measure_pods()] == [generations] * pods
+        for files in (job.files[0][:FILES_PER_RANK], job.files[0][FILES_PER_RANK:]):
+            assert {x.tensor_bytes for x in map(read_label, files) if x and x.part < 0} == {LARGE}
+
+
+def test_nothing_is_sent_to_pods_that_have_it() -> None:
+    with open_job(Layout(3, 2, shared_bytes=LARGE)) as job:
+        labels = [
+            list(map(read_label, fds[start:][:FILES_PER_RANK])) for fds in job.files for start in (0, FILES_PER_RANK)
+        ]
+        plan = placement.plan_fetch([list(filter(None, own)) for own in labels], 2)
+    assert (plan.needed, plan.backups) == ([], [])
+
+
+def test_group_grows_and_shrinks() -> None:
+    with open_job(Layout(1, shared_bytes=LARGE)) as job:
+        job.files = [job.create_pod(), job.create_pod(), *job.files]
+        assert job.run(1) == 2
+        for fd in job.files.pop(0):
+            os.close(fd)
+        assert (job.run(1), job.run()) == (3, 4)
+        assert max(job.measure_pods()) < 2.2 * LARGE
+
+
+def test_rank_that_is_lost_with_its_buddy_is_named() -> None:
+    with open_job(Layout(3, shards=3, own_bytes=LARGE)) as job:
+        job.replace_pods([1, 2])
+        assert job.run() is None
+        assert job.measure_pods() == [0, 0, 0]
+    assert job.loss == "the snapshot of step 2 was not used, because no remaining pod has the state of rank 1"
+
+
+def test_rejected_snapshot_is_dropped() -> None:
+    with open_job(Layout(1)) as job:
+        job.open_memory(0, is_rejected=True)
+        assert job.run() is None
+
+
+def test_equal_tensors_do_not_share_memory() -> None:
+    with open_job(Layout(1)) as job, link_threads(1) as (group,):
+        memory = job.open_memory(0)
+        memory.start_fetch(group)
+        state = SavedSnapshot(memory.open_parts(0), {}.__getitem__).read_state()
+        state["a"].zero_()
+        memory.settle(group, lambda: None)
+        memory.clear()
+        assert state["b"].eq(200).all(), "a view also outlives its file"

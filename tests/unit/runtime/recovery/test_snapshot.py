@@ -1,4 +1,4 @@
-"""Each kind of reachable state is rolled back on a survivor, and reaches a new process or is named."""
+"""Each kind of reachable state reaches a new process or is named."""
 
 from __future__ import annotations
 
@@ -20,11 +20,10 @@ from torch.optim.swa_utils import AveragedModel
 
 from disttrain_runtime import ignore_state, register_state
 from disttrain_runtime.distributed.group import SoloGroup
-from disttrain_runtime.errors import RecoveryError, StateMismatchError, UsageError
+from disttrain_runtime.errors import StateMismatchError, UsageError
 from disttrain_runtime.rank.checks import RecoveryChecks
-from disttrain_runtime.recovery.rank_state import RankState
 from disttrain_runtime.recovery.snapshot import adapters, kinds
-from disttrain_runtime.recovery.snapshot.records import CheckedState
+from disttrain_runtime.recovery.snapshot.records import MIN_FROZEN_BYTES, CheckedState
 from disttrain_runtime.recovery.snapshot.tracker import StateRoots
 
 pytestmark = pytest.mark.torch
@@ -79,14 +78,9 @@ def train(ranks, steps):
         for rank in ranks:
             rank.optimizer.zero_grad()
             rank.model(torch.full((4,), sum(results[-1]) % 3)).square().sum().backward()
-        rows = [rank.state.carried.check_step(world_size=len(ranks)) for rank in ranks]
-        tables = [rank.state.carried.checksums.items() for rank in ranks]
-        differing = {key for table in tables for key, _ in table ^ tables[0]}
-        for rank, row in zip(ranks, rows, strict=True):
             rank.optimizer.step()
-            rank.state.carried.add_comparison(rank.state.carried.checksums, differing)
-            rank.state.capture()
-            rank.sent = RankState(b"", row, rank.state.carried.pack_constants())
+            if len(results) == 1:  # The first step of a process is always reviewed.
+                rank.state.find_problems(1)
     return results
 
 
@@ -205,22 +199,17 @@ def test_recovery_is_exact(kind, method, tmp_path):
     expected = train(create_ranks(), 12)
     ranks = create_ranks()
     results = train(ranks, 6)
-    for lost in (0, 1):  # The second time, the first replacement is the survivor.
-        survivor = ranks[1 - lost]
-        survivor.advance(survivor.callback)
-        survivor.state.roll_back(0)
-        states = [rank.sent for rank in ranks]
-        ranks = create_ranks()
-        if method == "memory":
-            packed = survivor.state.pack(survivor.sent, 0)
-            for rank, state in zip(ranks, states, strict=True):
-                rank.model.load_state_dict(survivor.model.state_dict())
-                rank.state.load(copy.deepcopy(packed), state, is_resized=False, can_refuse=True)
-        else:
-            survivor.state.write_all_ranks(tmp_path, states, 1 - lost, 0)
-            for index, rank in enumerate(ranks):
-                rank.load_weights(survivor)
-                rank.state.confirm_checkpoint(tmp_path, index, is_resized=False, allows_changes=False)
+    for _ in range(2):
+        earlier, ranks = ranks, create_ranks()
+        for old, new in zip(earlier, ranks, strict=True):
+            assert old.state.find_problems(len(results)) == []
+            if method == "memory":
+                new.model.load_state_dict(old.model.state_dict())
+                new.state.load(copy.deepcopy(old.state.pack()[0]), is_resized=False, can_refuse=True)
+            else:
+                old.state.prepare_save(ALONE)(tmp_path.joinpath)
+                new.load_weights(old)
+                new.state.confirm_checkpoint(tmp_path, 0, is_resized=False, allows_changes=False)
         assert [(rank.publish().not_restored, rank.report.unchecked) for rank in ranks] == [((), ())] * 2
         results += train(ranks, 3)
     assert results == expected
@@ -230,7 +219,7 @@ def restart(create, advance, directory, damage=lambda rank: None):
     """Train three steps, save, and return a new rank that has loaded the checkpoint."""
     old = Rank(create, advance)
     train([old], 3)
-    old.state.prepare_save(ALONE, at_sync_point=False)(directory.joinpath)
+    old.state.prepare_save(ALONE)(directory.joinpath)
     new = Rank(create, advance)
     new.load_weights(old)
     damage(new)
@@ -306,15 +295,6 @@ def test_metrics_that_share_their_state_count_once(tmp_path):
     assert train([rank], 1) == [[8]]
 
 
-def test_hidden_write_to_an_idle_tensor_is_refused():
-    rank = Rank(*KINDS["idle copy"])
-    train([rank], 9)
-    rank.callback.best.data[777] = 5
-    train([rank], 1)
-    with pytest.raises(RecoveryError, match="cannot be undone"):
-        rank.state.roll_back(0)
-
-
 def test_small_constant_is_carried(tmp_path):
     values = iter([1.0, 2.0])
     rank = restart(lambda _: torch.tensor(next(values)), lambda c: 0, tmp_path)
@@ -331,39 +311,25 @@ def test_dropped_optimizer_state_is_named(tmp_path):
     assert "the optimizer state of model.weight" in rank.publish().not_restored[0]
 
 
-def test_first_change_without_a_copy_is_refused():
-    rank = Rank(lambda _: torch.zeros(50_000), lambda c: 0)
-    train([rank], 6)
-    rank.callback.value.data[777] = 1
-    with pytest.raises(RecoveryError, match=r"callback\.value"):
-        rank.state.roll_back(0)
+def track_frozen(value):
+    model = nn.ParameterDict({"base": torch.full((MIN_FROZEN_BYTES // 4,), value), "teacher": torch.zeros(3)})
+    state = CheckedState(CPU, "uid", RecoveryChecks(None, require_exact=False))
+    state.track(StateRoots(models={"model": model.requires_grad_(False)}), 1)
+    state.record_frozen()
+    return model, state
 
 
-def test_large_state_of_a_lost_rank_is_missing(tmp_path):
-    ranks = [Rank(lambda _: torch.zeros(2_000_000), lambda c: c.value.add_(c.rank)[0], rank) for rank in range(2)]
-    train(ranks, 3)
-    assert ranks[1].state.carried.describe_omitted() == "callback.value"
-    ranks[0].state.roll_back(0)
-    with pytest.raises(RecoveryError, match=r"only rank 1 had its value of callback\.value"):
-        ranks[0].state.write_all_ranks(tmp_path, [rank.sent for rank in ranks], 0, 0)
-    with pytest.raises(RecoveryError, match=r"no survivor has this rank's value of callback\.value"):
-        ranks[1].state.load(ranks[0].state.pack(ranks[0].sent, 0), ranks[1].sent, is_resized=False, can_refuse=True)
+def test_only_unchanged_frozen_weights_are_left_out():
+    model, state = track_frozen(1.0)
+    model["teacher"].data[1] = 1
+    (reference,) = state.pack()[1].values()
+    assert state.find_frozen(reference).data_ptr() == model["base"].data_ptr()
 
 
-def test_small_state_that_begins_to_differ_is_carried():
-    def advance(c):
-        c.value += 1 + c.rank * (c.value[0] >= 2)
-        return 0
-
-    ranks = [Rank(lambda _: torch.zeros(1000), advance, rank) for rank in range(2)]
-    for _ in range(4):
-        train(ranks, 1)
-        assert not ranks[1].state.carried.describe_omitted()
-    ranks[0].state.roll_back(0)
-    new = Rank(lambda _: torch.zeros(1000), advance, 1)
-    new.load_weights(ranks[0])
-    new.state.load(ranks[0].state.pack(ranks[0].sent, 0), ranks[1].sent, is_resized=False, can_refuse=True)
-    assert new.callback.value[0] == 6
+def test_other_frozen_weights_are_refused():
+    packed, _ = track_frozen(1.0)[1].pack()
+    with pytest.raises(StateMismatchError, match=r"other values of model\.base this time\. Set a seed"):
+        track_frozen(2.0)[1].load(packed, is_resized=False, can_refuse=False)
 
 
 def test_registered_state_is_carried(tmp_path, monkeypatch):

@@ -81,6 +81,7 @@ class OptimizerState:
         self._modules = frozenset(sys.modules)
         self._problems: dict[str, None] = {}
         self._tested: set[str] = set()
+        self._is_incomplete = False
         self._build(list(roots.get_optimizers()), is_late=False)
         modules = [value for value in roots.excluded.values() if isinstance(value, nn.Module)]
         known = self._weight_ids | {id(parameter) for module in modules for parameter in module.parameters()}
@@ -277,9 +278,11 @@ class OptimizerState:
         encoder = ExactEncoder(self._graph, self._modules)
         rows, tensors = [], {}
         for index, piece in enumerate(pieces):
-            encoded = Encoded()
-            with suppress(EncodingError):
+            try:
                 encoded = self._encode_checked(encoder, str(index), piece)
+            except EncodingError:
+                encoded = Encoded()
+                self._is_incomplete = True
             rows.append([*piece[:3], encoded.text, self._initial.get(piece.name)])
             if encoded.tensors:
                 tensors[index] = encoded.tensors
@@ -416,10 +419,14 @@ class OptimizerState:
         checksums = zip(values, texts, compute_checksums(groups), strict=True)
         return {name: xxhash.xxh3_64_hexdigest(ascii(text + checksum).encode()) for name, text, checksum in checksums}
 
-    def find_problems(self) -> list[str]:
-        """Describe what a recovery would not restore. The smallest piece of each new kind is copied as a test."""
+    def find_problems(self, *, is_full: bool = True) -> list[str]:
+        """Describe what a recovery would not restore. The smallest piece of each new kind is copied as a test.
+
+        Without `is_full`, the test runs only if `state_dict` has had to leave something out.
+        """
         try:
-            self._test_pieces()
+            if is_full or self._is_incomplete:
+                self._test_pieces()
         except Exception as error:  # An optimizer can run any code when it is read, and training must go on.
             self._problems[f"the optimizer state (reading it raised {error!r})"] = None
         return list(self._problems)

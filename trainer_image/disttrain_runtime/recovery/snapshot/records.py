@@ -126,6 +126,7 @@ class CheckedState:
         self.optimizers: OptimizerState | None = None
         self._roots = StateRoots(models={})
         self._placement = device.type
+        self._first_test_step = self._next_test_step = 0
         self._omits_frozen = omits_frozen
         self._frozen: dict[str, str] = {}
         self._weights: dict[str, Tensor] = {}
@@ -162,15 +163,21 @@ class CheckedState:
             "Keep it in an object with state_dict() and load_state_dict() and pass that to "
             "disttrain_runtime.register_state(), or to ignore_state() if it cannot affect the result"
         )
-        in_optimizers = self.optimizers.find_problems() if self.is_testable else []
+        is_full = step >= self._next_test_step  # The test takes as long as the rest of a small snapshot.
+        if is_full:
+            self._first_test_step = self._first_test_step or step
+            self._next_test_step = 2 * step - self._first_test_step + 1
+        in_optimizers = self.optimizers.find_problems(is_full=is_full) if self.is_testable else []
         return [(lost, for_optimizer) for lost in in_optimizers] + [
             (x, for_others) for x in self.carried.find_problems(step)
         ]
 
-    def _take_record(self, *, with_client: bool = True) -> StateRecord:
+    def _take_record(self, *, with_client: bool = True, is_full: bool = True) -> StateRecord:
         export = self.carried.export()
         if self.optimizers is not None and self.is_testable:
-            export = replace(export, not_restored=[*export.not_restored, *self.optimizers.find_problems()])
+            export = replace(
+                export, not_restored=[*export.not_restored, *self.optimizers.find_problems(is_full=is_full)]
+            )
         tracker = self.carried.tracker
         carried = {id(tracker.get_value(key)) for key in export.entries} if tracker is not None else set()
         weights = {name: tensor for name, tensor in self._roots.list_weights().items() if id(tensor) not in carried}
@@ -210,7 +217,8 @@ class CheckedState:
     def pack(self) -> tuple[dict[str, Any], dict[Hashable, str]]:
         """Return this rank's record and optimizers, and a reference for the view of each frozen weight to leave out."""
         assert self.optimizers is not None
-        record = self._take_record()
+        optimizers = self.optimizers.state_dict()
+        record = self._take_record(is_full=False)
         weights = self._roots.list_weights() if record.frozen else {}
         references = {
             view: f"{name}#{index}"
@@ -218,7 +226,7 @@ class CheckedState:
             for index, part in enumerate(list_dense_parts(weights[name]))
             if (view := identify_view(part)) is not None
         }
-        return {"record": record.state_dict(), "optimizers": self.optimizers.state_dict()}, references
+        return {"record": record.state_dict(), "optimizers": optimizers}, references
 
     def load(self, packed: Mapping[str, Any], *, is_resized: bool, can_refuse: bool) -> None:
         """Load the result of `pack`, and compare it and the client's weights with what was live.

@@ -1,0 +1,49 @@
+"""Tests the memory that holds one part of a snapshot."""
+
+from __future__ import annotations
+
+import pytest
+
+pytest.importorskip("torch")
+
+import torch
+
+from disttrain_runtime.checkpoint.memory_file import Label
+from disttrain_runtime.recovery.memory.state_file import StateFile
+from disttrain_runtime.serialization.packed import PackedState
+
+pytestmark = pytest.mark.torch
+
+
+def write_shard(file: StateFile, value: float, on_tensor=lambda: None) -> dict:
+    tensors = {"w": torch.full((2, 3), value).t(), "empty": torch.ones(0, 3), "step": torch.tensor(value).bfloat16()}
+    shard = {"model": tensors, "groups": [{"lr": value}]}
+    packed = PackedState(shard)
+    file.write(packed, Label(step=1), on_tensor)
+    return shard
+
+
+def test_file_is_reused_and_released() -> None:
+    file = StateFile()
+    write_shard(file, 1.0)
+    allocated = file.allocated_bytes
+    shard = write_shard(file, 2.0)
+    torch.testing.assert_close(file.read(), shard)
+    assert file.allocated_bytes == allocated
+    file.release()
+    assert (file.label, file.allocated_bytes) == (None, 0)
+
+
+def test_writing_to_a_view_does_not_change_the_file() -> None:
+    file = StateFile()
+    shard = write_shard(file, 1.0)
+    file.read()["model"]["w"].add_(1)
+    torch.testing.assert_close(file.read(), shard)
+
+
+def test_interrupted_copy_is_no_copy() -> None:
+    file = StateFile()
+    write_shard(file, 1.0)
+    with pytest.raises(ZeroDivisionError):
+        write_shard(file, 2.0, lambda: 1 / 0)
+    assert file.label is None
