@@ -33,16 +33,17 @@ def expect_plain_digests() -> dict[int, str]:
 
 def list_restores(run: LocalRun) -> list[str]:
     """Return each resume that rank zero has logged, as in "memory 25" or "checkpoint 20"."""
-    found = re.findall(r"resuming at step (\d+) with the state of a surviving|restored from step (\d+)", run.log)
+    found = re.findall(r"resuming at step (\d+) from a snapshot in memory|restored from step (\d+)", run.log)
     return [f"memory {memory}" if memory else f"checkpoint {stored}" for memory, stored in found]
 
 
 def run_variant(
-    folder: Path, variant: str, faults: str, *arguments: str, workers: int = 2, exact: str = "True", **spec
+    folder: Path, variant: str, faults: str, *arguments: str, workers: int = 2, interval: int | None = 1, **spec
 ):
     """Run a variant with faults, check its result against plain torchrun, and return the run and the job's status."""
     command = ["python", SCRIPTS / VARIANTS, "--output-dir", OUT, "--variant", variant, *arguments]
-    spec.setdefault("recovery", {"budget": {"failures": 20}, "spares": False, "rules": [FAIL_ON_HANG]})
+    recovery = {"budget": {"failures": 20}, "spares": False, "rules": [FAIL_ON_HANG], "snapshotEverySteps": interval}
+    spec["recovery"] = recovery | spec.get("recovery", {})
     with LocalRun(folder, command, env={"FAULTS": faults}, workers=workers, **spec) as run:
         status = run.wait()["status"]
     assert status["state"] == "Succeeded"
@@ -50,12 +51,26 @@ def run_variant(
     assert set(re.findall(r"fault: (\S+)", run.log)) == set(faults.split())
     assert run.digests == reference_digests(VARIANTS, "--variant", variant, ranks=workers)
     condition = run.condition("RecoveryExact")
-    assert condition["status"] == exact, condition["message"]
+    assert condition["status"] == "True", condition["message"]
     return run, status
 
 
+def test_steps_since_the_snapshot_are_repeated(tmp_path):
+    """The second failure comes after the script has saved step 30 and deleted an older file, which it does again."""
+    run, status = run_variant(tmp_path, "epochs", "1:forward:18 0:forward:30", interval=4)
+    assert list_restores(run) == ["memory 16", "memory 28"]
+    recovery = status["recovery"]["last"]
+    assert (recovery["source"], recovery["restoredStep"], recovery["lostSteps"]) == ("memory", 28, 2)
+
+
+def test_default_snapshot_follows_the_scripts_checkpoint(tmp_path):
+    run, status = run_variant(tmp_path, "epochs", "0:forward:12", workers=1, interval=None)
+    assert list_restores(run) in (["memory 11"], ["memory 12"])
+    assert status["recovery"]["last"]["source"] == "memory"
+
+
 @pytest.mark.more
-def test_killed_rank_loses_no_step(tmp_path):
+def test_status_after_a_killed_rank(tmp_path):
     """The row `kill 1 25`, Lightning, `--resume`."""
     with LocalRun(tmp_path, with_fault("kill", 1, 25, "lightning_fit.py", *TWO_NODES, "--resume"), workers=2) as run:
         status = run.wait()["status"]
@@ -63,7 +78,8 @@ def test_killed_rank_loses_no_step(tmp_path):
     assert status["state"] == "Succeeded"
     assert run.digests == expect_plain_digests()
     recovery, progress = status["recovery"]["last"], status["progress"]
-    assert (recovery["source"], recovery["restoredStep"], recovery["lostSteps"]) == ("survivor", 25, 0)
+    assert (recovery["source"], recovery["restoredStep"]) == ("memory", 24)
+    assert recovery["lostSteps"] <= 1
     assert recovery["method"] == "Memory" and recovery["recoverSeconds"] > 0
     assert (progress["step"], progress["totalSteps"], progress["epoch"]) == (40, 40, 3)
     assert progress["loss"] > 0
@@ -91,16 +107,17 @@ def test_version_restarts_from_memory(tmp_path, version):
 
     assert status["state"] == "Succeeded"
     assert run.digests == reference_digests(VARIANTS, "--variant", "epochs", env=packages)
-    assert list_restores(run) == ["memory 4", "memory 17"]
-    assert (status["recovery"]["last"]["method"], status["recovery"]["last"]["lostSteps"]) == ("Memory", 0)
+    assert list_restores(run) == ["memory 4", "memory 16"]
+    assert status["recovery"]["last"]["method"] == "Memory"
     assert run.condition("RecoveryExact")["status"] == "True", run.condition("RecoveryExact")
 
 
 @pytest.mark.more
-@pytest.mark.parametrize(("workers", "restore"), [(1, "checkpoint 20"), (2, "memory 25")])
-def test_generated_run_name_resumes_and_is_named(tmp_path, workers, restore):
+@pytest.mark.parametrize(("from_memory", "restore"), [(False, "checkpoint 20"), (True, "memory 25")])
+def test_generated_run_name_resumes_and_is_named(tmp_path, from_memory, restore):
     command = ["python", SCRIPTS / "lightning_run_name.py"]
-    with LocalRun(tmp_path, command, workers=workers, checkpoint={"everySteps": 10}) as run:
+    spec = {"checkpoint": {"everySteps": 10}, "recovery": {"fromMemory": from_memory}}
+    with LocalRun(tmp_path, command, workers=1, **spec) as run:
         status = run.wait()["status"]
     assert status["state"] == "Succeeded"
     assert list_restores(run) == [restore]
@@ -115,10 +132,10 @@ def test_generated_run_name_resumes_without_a_volume(tmp_path):
 
 
 @pytest.mark.more
-def test_three_ranks_survive_failures_anywhere_in_an_epoch(tmp_path):
+def test_three_ranks_recover_anywhere_in_an_epoch(tmp_path):
     faults = "0:forward:4 1:update:10 0:validation:20 2:forward:20 1:epoch-end:30 0:save:10 all:forward:43"
     run, status = run_variant(tmp_path, "epochs", faults, workers=3, checkpoint={"everySteps": 7})
-    assert list_restores(run) == [*(f"memory {step}" for step in (4, 10, 10, 20, 20, 30)), "checkpoint 42"]
+    assert list_restores(run) == [f"memory {step}" for step in (4, 9, 10, 20, 20, 30, 43)]
     assert {"val_loss", "train_accuracy"} <= status["progress"]["metrics"].keys()
 
 
@@ -127,42 +144,54 @@ def test_accumulation_with_workers_and_max_steps(tmp_path):
     """Lightning's own resume would run an epoch of one batch here, and repeat the order of epoch 0."""
     faults = "1:update:2 0:forward:6 all:forward:8 1:update:14"
     run, _ = run_variant(tmp_path, "steps", faults, "--package", "pytorch_lightning", checkpoint={"everySteps": 4})
-    assert list_restores(run) == ["memory 2", "memory 6", "checkpoint 8", "memory 14"]
+    assert list_restores(run) == ["memory 1", "memory 6", "memory 8", "memory 13"]
 
 
 @pytest.mark.more
 def test_stateful_loader_keeps_each_ranks_position(tmp_path):
-    run, _ = run_variant(tmp_path, "stream", "1:update:4 0:update:10 all:forward:17", checkpoint={"everySteps": 5})
-    assert list_restores(run) == ["memory 4", "memory 10", "checkpoint 15"]
+    run, _ = run_variant(tmp_path, "stream", "1:update:4 0:forward:10 all:forward:17", checkpoint={"everySteps": 5})
+    assert list_restores(run) == ["memory 3", "memory 10", "memory 17"]
 
 
 @pytest.mark.more
 def test_state_in_a_callback_is_restored(tmp_path):
     faults = "1:update:5 0:forward:13 all:forward:22 1:forward:26 all:finished:30"
     run, _ = run_variant(tmp_path, "callback", faults)
-    assert list_restores(run) == ["memory 5", "memory 13", "checkpoint 20", "memory 26", "checkpoint 30"]
+    assert list_restores(run) == ["memory 4", "memory 13", "memory 22", "memory 26", "checkpoint 30"]
 
 
 @pytest.mark.more
 @pytest.mark.parametrize(
     ("variant", "faults", "restores"),
     [
-        ("manual", "0:forward:18 1:between:31", ["memory 18", "checkpoint 28"]),
-        ("averaged", "0:forward:18 1:update:25", ["memory 18", "memory 25"]),
-        ("swa", "1:forward:10 0:forward:20 1:forward:26", ["checkpoint 7", "memory 20", "memory 26"]),
+        ("manual", "0:forward:18 1:between:31", ["memory 18", "memory 30"]),
+        ("averaged", "0:forward:18 1:update:25", ["memory 18", "memory 24"]),
+        ("swa", "1:forward:10 0:forward:20 1:forward:26", ["memory 10", "memory 20", "memory 26"]),
+        ("hooked", "0:forward:18", ["memory 18"]),
+        ("lbfgs", "0:forward:13", ["memory 13"]),
     ],
-    ids=["manual", "averaged", "swa"],
+    ids=["manual", "averaged", "swa", "hooked", "lbfgs"],
 )
-def test_survivor_leaves_its_step_if_it_is_intact(tmp_path, variant, faults, restores):
+def test_variant_resumes_from_memory(tmp_path, variant, faults, restores):
     run, _ = run_variant(tmp_path, variant, faults, checkpoint={"everySteps": 7})
     assert list_restores(run) == restores
 
 
 @pytest.mark.more
-def test_survivors_state_that_does_not_load_is_skipped(tmp_path):
-    run, _ = run_variant(tmp_path, "hooked", "0:forward:18", checkpoint={"everySteps": 7})
-    assert "KeyError: 'note'" in run.log
-    assert list_restores(run)[-1] == "checkpoint 14"
+@pytest.mark.parametrize(
+    ("variant", "fault", "step"), [("manual", 18, 16), ("steps", 8, 8), ("stream", 17, 16), ("callback", 19, 16)]
+)
+def test_variant_resumes_from_a_checkpoint(tmp_path, variant, fault, step):
+    spec = {"checkpoint": {"everySteps": 4}, "recovery": {"fromMemory": False}}
+    run, _ = run_variant(tmp_path, variant, f"all:forward:{fault}", **spec)
+    assert list_restores(run) == [f"checkpoint {step}"]
+
+
+@pytest.mark.more
+def test_snapshot_leaves_out_frozen_weights(tmp_path):
+    run, status = run_variant(tmp_path, "frozen", "0:forward:5", workers=1)
+    assert list_restores(run) == ["memory 5"]
+    assert status["recovery"]["snapshot"]["bytes"] < 1_000_000
 
 
 @pytest.mark.more
@@ -181,9 +210,9 @@ def test_finished_folds_are_restored(tmp_path):
 
 
 @pytest.mark.more
-def test_single_rank_resumes_from_the_scripts_checkpoint(tmp_path):
-    run, _ = run_variant(tmp_path, "epochs", "0:forward:9 0:forward:19", workers=1)
-    assert list_restores(run) == ["checkpoint 10"]
+def test_checkpoint_follows_that_of_the_script(tmp_path):
+    run, _ = run_variant(tmp_path, "epochs", "0:forward:9 0:forward:19", workers=1, recovery={"fromMemory": False})
+    assert list_restores(run) == ["checkpoint 11"]
 
 
 @pytest.mark.more
@@ -191,7 +220,7 @@ def test_recovers_without_a_volume(tmp_path):
     command = with_fault("kill", 0, 25, "lightning_fit.py", *TWO_NODES)
     with LocalRun(tmp_path, [word.replace(OUT, "out") for word in command], workers=2, checkpoint=None) as run:
         run.wait()
-    assert list_restores(run) == ["memory 25"]
+    assert list_restores(run) == ["memory 24"]
     assert run.digests == expect_plain_digests()
 
 
@@ -225,17 +254,17 @@ def test_sigterm_saves_and_a_damaged_checkpoint_is_skipped(tmp_path, workers):
 
 
 @pytest.mark.more
-def test_stop_during_restart_loses_no_step(tmp_path):
-    """The replacement of rank zero never joins, so only rank one has step 25."""
-    wait = 'until [ "$RANK$TORCHELASTIC_RESTART_COUNT" != 01 ]; do sleep 1; done; exec "$@"'
+def test_stop_during_restart_stores_the_snapshot(tmp_path):
+    """The replacement of rank zero never joins, so step 24 is only in memory."""
+    wait = 'until [ "$RANK$TORCHELASTIC_RESTART_COUNT" != 01 ]; do echo "still $RANK"; sleep 1; done; exec "$@"'
     command = ["bash", "-c", wait, "bash", *with_fault("kill", 0, 25, "lightning_fit.py", *TWO_NODES)]
     with LocalRun(tmp_path, command, workers=2, launch="PerRank") as run:
-        run.wait_for_log("keeping the state of step 25")
+        run.wait_for_log("still 0")
         run.terminate()
         run.wait()
     with LocalRun(tmp_path, command, workers=2, launch="PerRank") as rerun:
         rerun.wait()
-    assert list_restores(rerun) == ["checkpoint 25"]
+    assert list_restores(rerun) == ["checkpoint 24"]
     assert not list(rerun.job_dir.glob("checkpoints/*/memory-*"))
     assert rerun.digests == expect_plain_digests()
 
@@ -252,7 +281,7 @@ def test_starts_from_a_named_checkpoint_and_continues_with_more_epochs(tmp_path)
     with LocalRun(tmp_path / "second", named, workers=2) as second:
         second.wait()
     assert "step 5 loss" not in second.log
-    assert list_restores(second)[-1] == "memory 23"
+    assert list_restores(second)[-1] == "memory 22"
     assert second.digests == expect_plain_digests()
 
     longer = with_fault("none", 0, 0, "lightning_fit.py", *TWO_NODES)

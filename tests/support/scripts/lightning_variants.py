@@ -228,8 +228,31 @@ class Average(pl.Callback):
         module.load_state_dict(self.shadow, strict=False)
 
 
+class SecondOrder(pl.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.net = nn.Linear(16, 4)
+
+    def training_step(self, batch, _):
+        inject("forward", self.global_step)
+        return nn.functional.cross_entropy(self.net(batch[0]), batch[1])
+
+    def configure_optimizers(self):
+        return torch.optim.LBFGS(self.parameters(), lr=0.05, max_iter=2, history_size=3)
+
+
+class ScaleDuringBatch(pl.Callback):
+    def on_train_batch_start(self, trainer, module, *_):
+        self.handle = module.net[4].register_forward_hook(lambda _, __, output: output * 0.9)
+
+    def on_train_batch_end(self, *_):
+        self.handle.remove()
+        del self.handle
+
+
 class SavedByRankZero(pl.Callback):
     def on_save_checkpoint(self, trainer, module, checkpoint):
+        torch.rand(1)
         if trainer.is_global_zero:
             checkpoint["note"] = "saved"
 
@@ -307,7 +330,19 @@ def train_swa():
 
 
 def train_hooked():
-    return fit(Classifier(), make_loader(80, shuffle=True), max_epochs=2, callbacks=[SavedByRankZero()]), []
+    callbacks = [SavedByRankZero(), ScaleDuringBatch()]
+    return fit(Classifier(), make_loader(80, shuffle=True), max_epochs=2, callbacks=callbacks), []
+
+
+def train_lbfgs():
+    return fit(SecondOrder(), make_loader(80, shuffle=True), max_epochs=2), []
+
+
+def train_frozen():
+    """Has enough frozen weights for a snapshot to leave them out."""
+    model = Classifier()
+    model.table = nn.Embedding(5000, 1000).requires_grad_(False)
+    return fit(model, make_loader(80, shuffle=True), max_epochs=1), []
 
 
 def train_callback():

@@ -11,13 +11,11 @@ import pytest
 import torch
 from torch import nn
 
-from disttrain_runtime.checkpoint.memory_file import Label
 from disttrain_runtime.distributed.rendezvous import single_rank_group
-from disttrain_runtime.errors import RecoveryError
 from disttrain_runtime.integrations.lightning import files, support
-from disttrain_runtime.integrations.lightning.gradients import LeftoverGradients
 from disttrain_runtime.integrations.lightning.resume import convert_batch_index, pack_objects, unpack_objects
-from disttrain_runtime.recovery.memory.shard_buffer import PackedShard, ShardBuffer
+from disttrain_runtime.recovery.memory.state_file import StateFile
+from disttrain_runtime.serialization.packed import PackedState
 from disttrain_runtime.torch_compat.ddp import has_hook_state
 
 pytestmark = pytest.mark.torch
@@ -50,9 +48,9 @@ def test_recognizes_a_torn_last_checkpoint(tmp_path, name, size, is_torn):
 
 def test_plain_tensors_are_packed_without_copies():
     weight = torch.ones(100_000)
-    packed = pack_objects(checkpoint={"weights": [weight]})
+    packed = pack_objects({"weights": [weight]}, {})
     assert packed["pickle"].nbytes < 1000
-    assert unpack_objects(packed)["checkpoint"]["weights"][0] is weight
+    assert unpack_objects(packed, {})["weights"][0] is weight
 
 
 def test_packed_objects_pass_through_memory():
@@ -66,34 +64,23 @@ def test_packed_objects_pass_through_memory():
         "leaf": torch.ones(1, requires_grad=True),
     }
     options = SimpleNamespace(path=Path("a"), sizes={(1, 2): {3}})
-    packed = PackedShard({"state": pack_objects(tensors=tensors, weights=model.state_dict(), options=options)})
-    buffer = ShardBuffer()
-    buffer.write(packed, Label(1, tensor_bytes=packed.tensor_bytes, total_bytes=packed.total_bytes), lambda: None)
-    objects = unpack_objects(buffer.read()["state"])
+    packed = pack_objects({"tensors": tensors, "weights": model.state_dict(), "options": options}, {})
+    file = StateFile()
+    file.write(PackedState({"state": packed}))
+    objects = unpack_objects(file.read()["state"], {})
     torch.testing.assert_close(objects["tensors"], tensors)
     assert type(objects["tensors"]["parameter"]) is nn.Parameter and objects["tensors"]["leaf"].requires_grad
     assert objects["weights"]._metadata == model.state_dict()._metadata
     assert objects["options"] == options
 
 
-def test_keeps_gradients_that_the_next_batch_adds_to():
-    model = nn.Linear(2, 1)
-    gradients = LeftoverGradients(model)
-
-    def run_backward():
-        model.bias.grad = None
-        model(torch.ones(2)).backward()
-
-    run_backward()
-    gradients.capture()
-    run_backward()
-    with pytest.raises(RecoveryError, match="gradients of weight$"):
-        gradients.read()
-
-    gradients.before_update()
-    gradients.capture()
-    run_backward()
-    assert {name: value.tolist() for name, value in gradients.read().items()} == {"weight": [[2, 2]]}
+def test_weights_are_packed_by_name():
+    model = nn.Linear(100, 100, bias=False)
+    packed = pack_objects(model.state_dict(), {"weight": model.weight.data})
+    assert packed["tensors"] == []
+    saved = torch.ones(100, 100)
+    assert unpack_objects(packed, {"weight": saved})["weight"] is saved
+    assert unpack_objects(packed, {"weight": torch.ones(0)})["weight"].shape == (100, 100)
 
 
 @pytest.mark.parametrize(
@@ -144,14 +131,6 @@ def test_pruning_and_dataloader_iter_are_only_observed():
     assert "ModelPruning" in support.find_unsupported_feature(package, trainer, model)
     model.training_step = lambda dataloader_iter: None
     assert "dataloader_iter" in support.find_unsupported_feature(package, trainer, model)
-
-
-def test_lbfgs_needs_a_checkpoint():
-    package, trainer, model = create_trainer()
-    trainer.optimizers = [torch.optim.Adam(model.parameters())]
-    assert support.find_snapshot_obstacle(package, trainer) == ""
-    trainer.optimizers = [torch.optim.LBFGS(model.parameters())]
-    assert "LBFGS" in support.find_snapshot_obstacle(package, trainer)
 
 
 def test_communication_hook_with_state_is_found():

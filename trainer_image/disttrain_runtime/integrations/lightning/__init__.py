@@ -5,8 +5,8 @@ or None, a script can call `install` itself. Outside a job it changes nothing.
 
 - `fit`: drives a `TrainingSession` from Lightning's loops, and resumes them after a restart.
 - `roots`: the module and the callbacks, whose state the session tracks.
-- `snapshot`, `data`, `gradients`: the state of the loops, the data loader and the gradients after an optimizer step.
-- `resume`: that state in a checkpoint, and in memory.
+- `snapshot`, `data`: the state of the loops and of the data loader after an optimizer step.
+- `resume`: that state in a checkpoint, and in a snapshot.
 - `files`: the checkpoints that the script itself saves.
 - `support`, `private_api`: what identifies a call, and what rules out a recovery from memory.
 """

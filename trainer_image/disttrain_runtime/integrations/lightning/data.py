@@ -63,7 +63,7 @@ class DataTracker:
         self._fetcher_type = sys.modules[f"{package.__name__}.loops.fetchers"]._DataFetcher
         self._start_fetcher = self._fetcher_type.__iter__
         self._fetch = self._fetcher_type.__next__
-        self._recorder = DataRecorder(session.checks, on_load=session.steps.record_batch)
+        self._recorder = DataRecorder(session.checks, on_load=session.record_batch)
         self._loaded_states = LoadedStates()
         self._start = EpochStart()
         self._states: dict[int, list[Any]] = {}
@@ -157,7 +157,7 @@ class DataTracker:
             methods = order_methods(from_state, methods[0], self._loaders)
         elif position.index and self._can_skip_indices():
             methods.insert(0, ResumeMethod(0, partial(self._open, position, skips_indices=True)))
-        on_batch = partial(self._session.heartbeat.enter, Phase.STARTING)
+        on_batch = partial(self._session.status.enter_phase, Phase.STARTING)
         resumed = recorder.resume(self._session.group, self._loaders, methods, on_batch=on_batch)
         self._reloaded = resumed.batches[position.index - recorder.batches :]
         self._is_resuming = False

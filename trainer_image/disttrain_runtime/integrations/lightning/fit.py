@@ -7,6 +7,10 @@ batch without an update, and then put the saved state in place. Lightning's loop
 
 The repeated batch also recreates what exists only after a step: logged metrics, and DDP's final gradient buckets, on
 which the order of summation depends. The session undoes what the batch does to the module and the callbacks.
+
+The sync point comes before `on_train_batch_end`, so that this hook, the validation and the script's saves run again on
+the restored state. With a later one, the repeated batch would have to leave out that hook, which may undo what
+`on_train_batch_start` has done, or run it on a state that no step had, which it may save.
 """
 
 from __future__ import annotations
@@ -15,8 +19,7 @@ import io
 import math
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, redirect_stdout, suppress
-from dataclasses import replace
+from contextlib import ExitStack, contextmanager, nullcontext, redirect_stdout, suppress
 from functools import partial
 from pathlib import Path
 from types import ModuleType
@@ -26,28 +29,26 @@ import torch
 from torch import Tensor
 from typing_extensions import override
 
-from disttrain_runtime.errors import PeerGoneError, RecoveryError, StateMismatchError
+from disttrain_runtime.errors import RecoveryError
 from disttrain_runtime.integrations.lightning import files, resume, snapshot, support
 from disttrain_runtime.integrations.lightning.data import DataTracker
-from disttrain_runtime.integrations.lightning.gradients import LeftoverGradients, read_gradients, sum_gradients
 from disttrain_runtime.integrations.lightning.resume import ResumePoint
 from disttrain_runtime.integrations.lightning.roots import InitialObjects, find_state_roots
-from disttrain_runtime.integrations.lightning.snapshot import SharedSnapshot
 from disttrain_runtime.rank.features import guard, switch_off
-from disttrain_runtime.recovery.client import SessionClient, Start, SyncPoint, TrainingCall
+from disttrain_runtime.recovery.client import Capture, SaveReason, SessionClient, Start, TrainingCall
 from disttrain_runtime.recovery.load import convert_to_recovery_error
 from disttrain_runtime.recovery.rank_state import capture_rng, export_weights, load_weights, restore_rng
+from disttrain_runtime.recovery.save import Draft
 from disttrain_runtime.recovery.session import TrainingSession, connect_for_training
 from disttrain_runtime.system.patching import patch_attribute
 from disttrain_runtime.torch_compat.data import LOADER_ITERATOR
 from disttrain_runtime.torch_compat.optimizers import HAS_STEPPED
-from disttrain_runtime.torch_compat.pytree import tree_leaves
+from disttrain_runtime.torch_compat.pytree import tree_leaves, tree_map_only
 
 FEATURE = "the Lightning integration"
-_MAX_RANK_BYTES = 8 * 1024 * 1024
-"""The most that a rank sends to its buddies in every step. The usual size is 30 KB."""
 _MEMORY_PATH = "<memory of this pod>"
 """Lightning calls the hooks of a resume only if it has a path, which it also prints."""
+_LOAD_PROBLEM = "the state in memory cannot be loaded"
 _LOSS_NAMES = ("loss", "train_loss", "train/loss")
 """Where the loss is looked for if `training_step` returns none."""
 
@@ -88,6 +89,8 @@ def run_fit(
 class FitCall(SessionClient):
     """The client of the session. Each of its hooks takes the method that it replaces as its first argument."""
 
+    _start: Start
+
     def __init__(
         self,
         package: ModuleType,
@@ -111,32 +114,23 @@ class FitCall(SessionClient):
         self._point: ResumePoint | None = None
         """Where to resume, until that is done."""
         self._has_started = False
-        self._adopts_saves = False
-        """Whether a file that the script saves after a step can become the checkpoint of that step."""
+        self._packed: Mapping[str, Any] = {}
+        self._saved_weights: Mapping[str, Tensor] = {}
+        """Lightning's checkpoint and the weights of a snapshot, until they are restored."""
         self._has_gradients = not self._model.automatic_optimization and support.is_replicated(
             package, trainer.strategy
         )
-        self._gradients = LeftoverGradients(self._model)
-        self._schedulers: list[Any] = []
         self._outputs: Mapping[str, Any] = {}
-        self._last_step: tuple[SharedSnapshot, bytes] | None = None
-        self._rank_bytes: bytes | None = None
-        self._rng = b""
-        self._capture_error = ""
-        self._is_updating = False
         self._files: frozenset[str] = frozenset()
-        self._saved_step = 0
         self._total_steps: int | None = None
-        self._is_training = self._is_first_step_of_epoch = self._is_after_step = self._is_save_due = False
-
-    # The interface of a `SessionClient`
+        self._is_training = False
 
     def train(self, start: Start) -> Any:
         """Run `fit` from `start`."""
         trainer = self._trainer
         checkpoint = start.checkpoint
         ckpt_path = self._ckpt_path
-        self._saved_step = start.step
+        self._start = start
         self._is_finished = checkpoint is not None and checkpoint.is_finished
         if checkpoint is None:
             ckpt_path = _MEMORY_PATH
@@ -160,10 +154,12 @@ class FitCall(SessionClient):
                 _load_on_cpu(patches, trainer.strategy.checkpoint_io)
                 _hook(patches, trainer._checkpoint_connector, "_restore_modules_and_callbacks", self._restore_modules)
                 _hook(patches, trainer._checkpoint_connector, "restore_loops", _skip)
-                if self._session.restorer.loads_optimizers:
+                if start.loads_optimizers:
                     _hook(patches, trainer.strategy, "load_optimizer_state_dict", _skip)
                 _hook(patches, trainer._checkpoint_connector, "restore_datamodule", self._restore_datamodule)
             return self._run(ckpt_path and str(ckpt_path), **self._options)
+
+    # The interface of a `SessionClient`
 
     @override
     def list_weights(self) -> Sequence[Tensor]:
@@ -171,51 +167,61 @@ class FitCall(SessionClient):
         return list(self._model.parameters())
 
     @override
-    def count_shards(self, world_size: int) -> int:
-        """Return 1, because only a replicated model is kept in memory."""
-        return 1
+    def list_wrappers(self) -> Sequence[torch.nn.Module]:
+        """Return the module as the strategy has wrapped it."""
+        return [self._trainer.strategy.model]
 
     @override
-    def state_dict(self, point: SyncPoint) -> Mapping[str, Any]:
-        """Return what `write_checkpoint` would write without the optimizers, and all weights of the module."""
-        with patch_attribute(self._trainer.strategy, "optimizer_state", lambda _: {"state": {}, "param_groups": []}):
-            checkpoint, shared, gradients = self._dump_last_step(point)
-        return resume.pack_objects(
-            checkpoint=checkpoint, shared=shared, gradients=gradients, weights=export_weights(self._model)
-        )
-
-    @override
-    def write_checkpoint(self, directory: Path, point: SyncPoint) -> None:
-        """Write the files of all ranks."""
-        checkpoint, shared, gradients = self._dump_last_step(point)
-        with (directory / resume.CHECKPOINT_FILE).open("wb") as file:
-            torch.save(checkpoint, file)
-        for rank, own in point.locals.items():
-            resume.write_snapshots(
-                directory, rank, resume.CHECKPOINT_FILE, replace(shared, callbacks={}), own, gradients
-            )
-
-    def _dump_last_step(self, point: SyncPoint) -> tuple[dict[str, Any], SharedSnapshot, dict[str, Tensor]]:
-        """Return Lightning's checkpoint, the snapshot and the leftover gradients of the last step, without copies."""
+    def capture(self) -> Capture:
+        """Return the weights, and all else as the position, because Lightning loads a checkpoint before its set-up."""
         trainer = self._trainer
-        shared, _ = self._get_last_step()
-        if missing := [rank for rank, own in point.locals.items() if not own]:
-            raise RecoveryError(f"the state of rank {missing[0]} could not be copied")
-        ranks = [snapshot.decode_rank_snapshot(own) for own in point.locals.values()]
-        if len({own.gradient_sum for own in ranks}) > 1:
-            raise RecoveryError("each rank had gradients of its own that no optimizer had used yet")
-        is_leaving = self._session.steps.keeps_snapshots
-        for logger in trainer.loggers if is_leaving else ():  # This process will end without their `finalize`.
+        for logger in trainer.loggers:  # A failure ends the process without their `finalize`.
             with suppress(Exception):
                 logger.save()
-        shared = replace(shared, callbacks=snapshot.read_callbacks(trainer, large=True), is_from_survivor=True)
-        snapshot.write_counters(trainer, shared.counters)
-        snapshot.restore_param_groups(trainer, shared)
-        checkpoint = trainer._checkpoint_connector.dump_checkpoint(False)
-        checkpoint.update(lr_schedulers=shared.schedulers, callbacks=shared.callbacks | ranks[0].callbacks)
-        if is_leaving:
-            return checkpoint, shared, self._gradients.read()
-        return checkpoint, shared, read_gradients(self._model) if self._has_gradients else {}
+        with patch_attribute(trainer.strategy, "optimizer_state", lambda _: {"state": {}, "param_groups": []}):
+            checkpoint = self._dump_checkpoint()
+        weights = export_weights(self._model)
+        point = {
+            "shared": snapshot.capture_shared(trainer, self._files),
+            "own": snapshot.capture_rank(self._package, trainer, self._outputs, self._data.capture()),
+            "gradients": self._read_gradients(),
+        }
+        position = {"point": resume.pack_objects(point, {}), "checkpoint": resume.pack_objects(checkpoint, weights)}
+        return Capture(position=position, state=weights)
+
+    @override
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Load the weights."""
+        self._saved_weights = state
+        load_weights(self._model, state)
+
+    @override
+    def save_files(self, draft: Draft) -> None:
+        """Write Lightning's checkpoint, and what it lacks for an exact resume."""
+        trainer = self._trainer
+        path = draft.path / resume.CHECKPOINT_FILE
+        if support.is_replicated(self._package, trainer.strategy):
+            checkpoint = self._dump_checkpoint()
+            if trainer.is_global_zero:  # The script's CheckpointIO may write elsewhere, or in the background.
+                with path.open("wb") as file:
+                    torch.save(checkpoint, file)
+        else:
+            with draft.catch_collective_errors(), _preserve_rng():
+                type(trainer).save_checkpoint(trainer, path, False)
+        shared = snapshot.capture_shared(trainer, self._files)
+        data = None if draft.is_result else self._data.capture()
+        own = snapshot.capture_rank(self._package, trainer, self._outputs, data)
+        resume.write_resume_point(draft.path, trainer.global_rank, shared, own, self._read_gradients())
+
+    def _dump_checkpoint(self) -> dict[str, Any]:
+        with _preserve_rng():  # This runs hooks of the script at steps at which they would not run otherwise.
+            checkpoint: dict[str, Any] = self._trainer._checkpoint_connector.dump_checkpoint(False)
+        return checkpoint
+
+    def _read_gradients(self) -> dict[str, Tensor]:
+        """Return the gradients that a batch with manual optimization leaves to the next one."""
+        parameters = self._model.named_parameters() if self._has_gradients else ()
+        return {name: parameter.grad for name, parameter in parameters if parameter.grad is not None}
 
     # The loops
 
@@ -224,8 +230,6 @@ class FitCall(SessionClient):
         trainer = self._trainer
         loop = self._trainer.fit_loop.epoch_loop
         point = self._point
-        if obstacle := support.find_snapshot_obstacle(self._package, trainer):
-            self._session.disable_snapshots(obstacle)
         if point is not None and not point.is_end:
             snapshot.write_counters(trainer, point.shared.counters)
             snapshot.rewind_counters(trainer)
@@ -233,19 +237,13 @@ class FitCall(SessionClient):
         with ExitStack() as patches:
             _hook(patches, trainer.fit_loop, "run", self._run_fit_loop)
             _hook(patches, trainer.fit_loop, "on_run_start", partial(self._start_training, point))
-            _hook(patches, loop.automatic_optimization, "_training_step", self._record_outputs)
             _hook(patches, loop, "on_run_start", self._start_epoch)
             _hook(patches, loop, "advance", self._advance)
             _hook(patches, loop.automatic_optimization, "run", self._run_batch)
             _hook(patches, loop.manual_optimization, "run", self._run_batch)
-            _hook(patches, trainer.precision_plugin, "_after_closure", self._after_closure)
-            _hook(patches, trainer.strategy, "validation_step", self._validate_batch)
             _hook(patches, trainer, "save_checkpoint", self._save_script_checkpoint)
             if hasattr(loop, "_broadcast_sigterm_tensor"):
                 _hook(patches, loop, "_broadcast_sigterm_tensor", _skip)
-            for optimizer in trainer.optimizers if self._has_gradients else ():  # The script may bypass Lightning.
-                with suppress(AttributeError):  # Some wrappers do not initialize their base class.
-                    patches.enter_context(optimizer.register_step_post_hook(lambda *_: self._begin_update()))
             if self._is_finished:
                 _hook(patches, trainer, "_run_sanity_check", _skip)
             for callback in snapshot.list_model_checkpoints(self._package, trainer) if point is not None else ():
@@ -273,15 +271,15 @@ class FitCall(SessionClient):
             trainer.fit_loop.on_run_start()
         if not self._has_started:
             self._start_training(point, _skip)
-        session.steps.step = trainer.global_step
+        if session.step != trainer.global_step:  # A hook has stepped, or only Lightning could read the checkpoint.
+            session.end_step(trainer.global_step)
         self._is_training = False
-        self._is_after_step = False
         self._update_status()
         if not self._is_finished:
             self._data.check_step_count()
         session.finish_steps()
         if not self._is_finished:
-            self._save(is_finished=True)
+            session.save(SaveReason.RESULT)
 
     def _start_training(self, point: ResumePoint | None, on_run_start: Callable[[], None]) -> None:
         """Run the last of the set-up hooks, and let the session track the objects that they have created."""
@@ -290,17 +288,12 @@ class FitCall(SessionClient):
         session = self._session
         on_run_start()
         self._has_started = True
-        is_plain = support.is_replicated(package, trainer.strategy) and not support.find_checkpoint_dependency(
-            package, trainer
-        )
-        self._adopts_saves = session.checkpoints.is_enabled and is_plain
         numbers = {"the numbers from the set-up hooks": self._initial.find_assigned_numbers()}
-        session.track_state(find_state_roots(package, trainer, **numbers), captures_each_step=self._adopts_saves)
+        session.track_state(find_state_roots(package, trainer, **numbers))
         if point is None:
-            session.restorer.confirm_restore()
-        elif point.memory is not None:
-            with convert_to_recovery_error("the state in memory cannot be loaded"):
-                load_weights(self._model, resume.unpack_objects(point.memory)["weights"])
+            session.restore()
+        elif point.file is None:
+            session.preview(b"")
         elif point.is_end:
             if support.has_script_hook(package, trainer, "on_fit_start", "on_train_start"):
                 self._load_tensors(point)
@@ -312,7 +305,7 @@ class FitCall(SessionClient):
 
     def _start_epoch(self, on_run_start: Callable[[Any], None], fetcher: Any) -> None:
         trainer = self._trainer
-        self._is_first_step_of_epoch = self._is_training = True
+        self._is_training = True
         if self._model.automatic_optimization or trainer.max_steps > 0:  # Otherwise a batch may have any number.
             total = trainer.estimated_stepping_batches if self._model.automatic_optimization else trainer.max_steps
             self._total_steps = int(total) if 0 < total < math.inf else None
@@ -333,7 +326,7 @@ class FitCall(SessionClient):
 
     def _adapt_to_epoch(self, point: ResumePoint) -> ResumePoint:
         trainer = self._trainer
-        if point.world_size == trainer.world_size and point.memory is not None:
+        if point.world_size == trainer.world_size and not self._start.is_from_volume:
             raise RecoveryError("the data loader has another length than before the failure")
         self._session.checks.add_not_restored(
             "the data position and the random state (the number of ranks or the length of an epoch has changed)"
@@ -344,9 +337,7 @@ class FitCall(SessionClient):
         return resume.move_to_batch(point, index)
 
     def _advance(self, advance: Callable[[Any], None], fetcher: Any) -> None:
-        self._is_after_step = False
-        self._outputs = {}
-        self._session.steps.begin_step()
+        self._session.begin_step()
         try:
             advance(fetcher)
         except StopIteration:
@@ -363,113 +354,15 @@ class FitCall(SessionClient):
         trainer = self._trainer
         session = self._session
         previous_step = trainer.global_step
-        self._rank_bytes = None
-        self._is_updating = False
         outputs = run(*args)
-        self._outputs = outputs
         self._record_batch(outputs, args[-1].get("batch"))
-        if trainer.global_step == previous_step:
-            return outputs
-        if self._rank_bytes is None:
-            session.steps.step = trainer.global_step - 1  # With manual optimization a batch can have several steps.
-            self._exchange()
-        self._keep_snapshot()
-        session.check_comm_hooks(trainer.strategy.model)
-        session.steps.end_step(trainer.global_step, {})
-        self._is_after_step = True
-        self._update_status()
-        flags = session.run_sync_point()
-        if flags.copy or flags.save or flags.stop or self._is_save_due:
-            session.copy_shard(dict, self._capture_step)
-        if flags.save or flags.stop or self._is_save_due:
-            self._save()
-        if flags.stop:
-            session.stop()
+        if trainer.global_step != previous_step:  # With manual optimization, a batch can have several steps.
+            session.end_step(trainer.global_step)
+            self._update_status()
+            self._outputs = outputs
+            session.sync()
+            self._outputs = {}
         return outputs
-
-    def _capture_step(self) -> bytes:
-        """Make the present moment the last step, and return this rank's part of it."""
-        rank_bytes = self._capture_rank()
-        self._set_last_step(snapshot.capture_shared(self._trainer, self._files), rank_bytes)
-        return rank_bytes
-
-    def _validate_batch(self, validation_step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        self._session.steps.raise_if_superseded()  # A validation may run for long without a collective.
-        return validation_step(*args, **kwargs)
-
-    def _record_outputs(self, training_step: Callable[..., Any], *args: Any) -> Any:
-        result = training_step(*args)
-        self._outputs = result.asdict() if result.loss is not None else {}
-        return result
-
-    def _after_closure(self, after_closure: Callable[..., None], *args: Any) -> None:
-        after_closure(*args)
-        self._begin_update()
-
-    def _begin_update(self) -> None:
-        if self._is_updating or self._point is not None:
-            return
-        self._is_updating = True
-        if self._session.steps.keeps_snapshots and self._model.automatic_optimization:
-            self._exchange()
-            return
-        # With manual optimization, the rest of the batch changes the rank's state.
-        self._session.steps.begin_early_update()
-        if self._has_gradients and self._session.steps.keeps_snapshots:
-            self._gradients.before_update()
-
-    @property
-    def _takes_snapshots(self) -> bool:
-        return self._session.steps.keeps_snapshots or self._adopts_saves
-
-    def _capture_rank(self) -> bytes:
-        return self._start_rank_capture()()
-
-    def _start_rank_capture(self) -> Callable[[], bytes]:
-        total = sum_gradients(self._model) if self._has_gradients and self._session.steps.keeps_snapshots else 0.0
-        encode = snapshot.start_rank_capture(self._package, self._trainer, self._outputs, total)
-        return lambda: encode(self._data.capture())
-
-    def _exchange(self) -> None:
-        """Give the other ranks this rank's state. Collective."""
-        read = self._try_capture(self._start_rank_capture) if self._takes_snapshots else None
-        self._rank_bytes = self._session.steps.before_update(partial(self._finish_rank_capture, read or bytes))
-
-    def _finish_rank_capture(self, read: Callable[[], bytes]) -> bytes:
-        session = self._session
-        rank_bytes: bytes = self._try_capture(read) or b""
-        is_due = session.steps.keeps_snapshots and self._is_first_step_of_epoch
-        if is_due and session.group.all_reduce_max([not 0 < len(rank_bytes) <= _MAX_RANK_BYTES])[0]:
-            cause = self._capture_error or "it is too large, or fails on another rank"
-            session.disable_snapshots(f"the state of a rank cannot be copied in each step ({cause})")
-        self._rng = capture_rng()
-        self._is_first_step_of_epoch = False
-        return rank_bytes
-
-    def _keep_snapshot(self) -> None:
-        self._last_step = None
-        if not self._takes_snapshots:
-            return
-        if capture_rng() != self._rng:  # The optimizer has drawn random numbers.
-            self._rank_bytes = self._try_capture(self._capture_rank)
-        shared = self._try_capture(lambda: snapshot.capture_shared(self._trainer, self._files))
-        if shared is not None and self._rank_bytes:
-            self._set_last_step(shared, self._rank_bytes)
-
-    def _set_last_step(self, shared: SharedSnapshot, rank_bytes: bytes) -> None:
-        self._last_step = (shared, rank_bytes)
-        self._schedulers = snapshot.list_schedulers(self._trainer)
-        if self._has_gradients and self._session.steps.keeps_snapshots:
-            self._gradients.capture()
-
-    def _try_capture(self, capture: Callable[[], Any]) -> Any:
-        try:
-            return capture()
-        except PeerGoneError:
-            raise
-        except Exception as error:
-            self._capture_error = f"{type(error).__name__}: {error}"
-            return None
 
     def _record_batch(self, outputs: Mapping[str, Any], batch: Any) -> None:
         trainer = self._trainer
@@ -499,36 +392,42 @@ class FitCall(SessionClient):
             metrics = {name: value for name, value in scalars if name != "loss"}
             session.status.progress.read_later(metrics, session.status.update_metrics)
 
-    def _get_last_step(self) -> tuple[SharedSnapshot, bytes]:
-        """Return the snapshots of the last step. Raises RecoveryError if they do not describe the trainer."""
-        if self._last_step is None:
-            raise RecoveryError(f"the state of the last step could not be copied ({self._capture_error[:300]})")
-        if self._schedulers != snapshot.list_schedulers(self._trainer):
-            raise RecoveryError("a learning rate scheduler has been replaced since the last optimizer step")
-        return self._last_step
-
     # Resuming
 
     def _restore_modules(self, restore: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         """Load the checkpoint and the callbacks when Lightning would, because later hooks may depend on them."""
         if self._point is None:  # The state has been arriving while the `setup` hooks ran.
-            self._point = resume.unpack_resume_point(self._session.restorer.load_state())
+            self._point = self._read_snapshot()
         point = self._point
         snapshot.restore_checkpoint_fields(self._trainer, point.own)
-        with ExitStack() as patches:
-            if point.shared.is_from_survivor:
-                patches.enter_context(_reject_on_error())
-            if point.memory is not None:
-                checkpoint = resume.unpack_objects(point.memory)["checkpoint"]
-                _hook(patches, self._trainer.strategy, "load_checkpoint", lambda *_, **__: checkpoint)
-                # The other set-up hooks must see the initial weights, as they did the first time.
-                _hook(patches, self._trainer.strategy, "load_model_state_dict", _skip)
+        if point.file is not None:
             restore(*args, **kwargs)
-        if point.memory is not None:
+        else:
+            # The set-up hooks must see the initial weights, as they did the first time.
+            with (
+                self._provide_checkpoint(export_weights(self._model)),
+                patch_attribute(self._trainer.strategy, "load_model_state_dict", _skip),
+            ):
+                restore(*args, **kwargs)
             self._trainer._checkpoint_connector._ckpt_path = self._ckpt_path
-        snapshot.restore_callbacks(self._trainer, point.shared, point.own)
+        snapshot.restore_callbacks(self._trainer, point.own)
         if point.own.data is not None:
             self._data.load_datamodule(point.own.data)
+
+    def _read_snapshot(self) -> ResumePoint:
+        position = tree_map_only(Tensor, Tensor.cpu, self._session.read_position())  # The GPU may have no room later.
+        self._packed = position["checkpoint"]
+        with convert_to_recovery_error(_LOAD_PROBLEM):
+            return resume.unpack_resume_point(position["point"], self._start.world_size or self._trainer.world_size)
+
+    @contextmanager
+    def _provide_checkpoint(self, weights: Mapping[str, Tensor]) -> Iterator[None]:
+        """Let Lightning load the snapshot's checkpoint with these weights inside the block. Collective."""
+        with convert_to_recovery_error(_LOAD_PROBLEM):
+            checkpoint = resume.unpack_objects(self._packed, weights)
+            resume.add_rank_zero_entries(checkpoint, self._session.group)
+            with patch_attribute(self._trainer.strategy, "load_checkpoint", lambda *_, **__: checkpoint):
+                yield
 
     def _restore_datamodule(self, restore: Callable[[], None]) -> None:
         if self._point is not None and self._point.is_end:  # Within an epoch, `DataTracker` does this.
@@ -549,10 +448,9 @@ class FitCall(SessionClient):
                 parameter.grad = point.gradients[name].to(parameter.device) if name in point.gradients else None
         snapshot.restore(trainer, point.shared, point.own, self._session.checks)
         self._point = None
-        self._set_last_step(replace(point.shared, callbacks={}, is_from_survivor=False), point.rank_bytes)
         self._finish_resume()
         snapshot.check_schedule(trainer, point.shared, self._session.checks)
-        point.shared.callbacks.clear()  # They may be as large as the model, and `point` lives as long as `fit`.
+        point.gradients.clear()  # They may be as large as the model, and `point` lives as long as `fit`.
         trainer.fit_loop.epoch_loop.batch_progress.is_last_batch = is_last_batch
         self._data.finish_resume()
         self._start_validation_workers()
@@ -566,96 +464,47 @@ class FitCall(SessionClient):
     def _load_tensors(self, point: ResumePoint) -> None:
         """Load the weights and the optimizers, which hooks and the repeated batch may have changed."""
         trainer = self._trainer
-        if point.memory is None:
-            trainer._checkpoint_connector.restore(str(point.file), **self._options)
-            return
-        with convert_to_recovery_error("the state in memory cannot be loaded"), ExitStack() as patches:
-            objects = resume.unpack_objects(point.memory)
-            checkpoint = objects["checkpoint"]
-            _hook(patches, trainer.strategy, "load_checkpoint", lambda *_, **__: checkpoint)
-            trainer._checkpoint_connector.restore(_MEMORY_PATH, **self._options)
-            load_weights(self._model, objects["weights"])
+        with self._provide_checkpoint(self._saved_weights) if point.file is None else nullcontext():
+            trainer._checkpoint_connector.restore(str(point.file or _MEMORY_PATH), **self._options)
 
     def _finish_resume(self) -> None:
-        self._session.restorer.confirm_restore()
+        self._session.restore()
+        self._packed = self._saved_weights = {}
         self._trainer._checkpoint_connector._ckpt_path = self._ckpt_path  # This is what `trainer.ckpt_path` returns.
 
     def _start_validation_workers(self) -> None:
         """Start the persistent workers that an earlier validation had started, which draws a random number."""
         loop = self._trainer.fit_loop.epoch_loop.val_loop
         if loop._has_run and loop._combined_loader is not None:
-            rng = capture_rng()
             for loader in loop._combined_loader.flattened:
                 if getattr(loader, "persistent_workers", False) and getattr(loader, LOADER_ITERATOR, None) is None:
-                    iter(loader)
-            restore_rng(rng)
+                    with _preserve_rng():
+                        iter(loader)
+
+    # The script's checkpoints
 
     def _is_name_taken(self, callback: Any, file_exists: Callable[[str, Any], bool], path: str, trainer: Any) -> bool:
         """Ignore the files of saves that are being repeated, which would otherwise get names such as last-v1.ckpt."""
         is_listed = files.to_local_path(path) is not None and Path(path).parent == Path(callback.dirpath)
         return file_exists(path, trainer) and (path in self._files or not is_listed)
 
-    # Checkpoints
-
-    def _save(self, *, is_finished: bool = False) -> None:
-        """Save the step that has just ended, or the result. Collective."""
-        trainer = self._trainer
-        self._is_save_due = False
-        self._saved_step = self._session.steps.step
-        with self._session.saver.save(self._session.steps.step, is_finished=is_finished) as directory:
-            if directory is None:
-                return
-            path = directory / resume.CHECKPOINT_FILE
-            if support.is_replicated(self._package, trainer.strategy):
-                checkpoint = trainer._checkpoint_connector.dump_checkpoint(False)
-                if trainer.is_global_zero:  # The script's CheckpointIO may write elsewhere, or in the background.
-                    with path.open("wb") as file:
-                        torch.save(checkpoint, file)
-            else:
-                with self._session.saver.catch_collective_errors(directory):
-                    type(trainer).save_checkpoint(trainer, path, False)
-            shared = snapshot.capture_shared(trainer, self._files)
-            own = snapshot.start_rank_capture(self._package, trainer, {})(None) if is_finished else self._capture_rank()
-            self._write_snapshots(directory, path.name, shared, own)
-
     def _save_script_checkpoint(
         self, save: Callable[..., None], filepath: Any, weights_only: bool | None = None, *args: Any, **kwargs: Any
     ) -> None:
-        """Save for the script, and let its file become a verified checkpoint of the last step. Collective."""
-        session = self._session
-        path = files.to_local_path(filepath)
-        is_new = session.checkpoints.is_enabled and not weights_only and session.steps.step != self._saved_step
-        is_plain = type(self._trainer.strategy.checkpoint_io) is self._package.plugins.io.TorchCheckpointIO
-        # Beside buddy copies, a checkpoint is saved together with a copy, so that it is never the newer one.
-        is_at_step = self._adopts_saves and self._is_after_step and not session.copies_shards
-        can_adopt = is_new and is_at_step and not session.find_lost_state()
-        last_step = self._try_capture(self._get_last_step) if can_adopt else None
-        if is_new and is_plain and path is not None and not session.group.all_reduce_max([last_step is None])[0]:
-            self._saved_step = session.steps.step
-            with session.saver.save(session.steps.step, source=path, at_sync_point=True) as directory:
-                save(filepath, weights_only, *args, **kwargs)
-                if directory is not None:
-                    with session.saver.catch_write_errors():
-                        assert last_step is not None
-                        self._write_snapshots(directory, path.name, *last_step)
-        else:
-            self._is_save_due |= is_new  # The file does not fit a snapshot, so the next step gets a checkpoint.
-            save(filepath, weights_only, *args, **kwargs)
+        """Save for the script, and let a checkpoint follow. Training could not resume exactly inside a hook."""
+        save(filepath, weights_only, *args, **kwargs)
         self._files |= {os.fspath(filepath)}
-
-    def _write_snapshots(self, directory: Path, name: str, shared: SharedSnapshot, own: bytes) -> None:
-        gradients = read_gradients(self._model) if self._has_gradients else {}
-        resume.write_snapshots(directory, self._trainer.global_rank, name, shared, own, gradients)
+        # A script cannot resume from weights alone, but the callback may now delete a file that the snapshot names.
+        self._session.request_save(is_snapshot_enough=bool(weights_only))
 
 
 @contextmanager
-def _reject_on_error() -> Iterator[None]:
-    """Reject a survivor's state that does not load, as when a hook adds its state only on rank zero."""
+def _preserve_rng() -> Iterator[None]:
+    rng = capture_rng()
     try:
-        with convert_to_recovery_error("the state that a survivor has saved cannot be loaded"):
-            yield
-    except RecoveryError as error:
-        raise StateMismatchError(str(error)) from error
+        yield
+    finally:
+        restore_rng(rng)
 
 
 def _hook(patches: ExitStack, owner: Any, name: str, hook: Callable[..., Any]) -> None:

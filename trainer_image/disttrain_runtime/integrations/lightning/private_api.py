@@ -37,14 +37,12 @@ _TRAINER: Requirements = {
     "fit_loop.epoch_loop._batches_that_stepped": None,
     "fit_loop.epoch_loop._results": None,
     "fit_loop.epoch_loop.automatic_optimization.run": "optimizer batch_idx kwargs",
-    "fit_loop.epoch_loop.automatic_optimization._training_step": "kwargs",
     "fit_loop.epoch_loop.automatic_optimization.optim_progress": None,
     "fit_loop.epoch_loop.manual_optimization.run": "kwargs",
     "fit_loop.epoch_loop.manual_optimization.optim_step_progress": None,
     "fit_loop.epoch_loop.val_loop._combined_loader": None,
     "fit_loop.epoch_loop.val_loop._has_run": None,
     "fit_loop.epoch_loop.val_loop._last_val_dl_reload_epoch": None,
-    "precision_plugin._after_closure": "model optimizer",
     "strategy._lightning_optimizers": None,
 }
 _PACKAGE = ("loops.fetchers._DataFetcher", "loops.fit_loop._set_sampler_epoch")

@@ -1,12 +1,13 @@
-"""The state from which a call of `fit` continues, as it is left in memory and stored in a checkpoint."""
+"""The state from which a call of `fit` continues, as it is stored in a snapshot and in a checkpoint."""
 
 from __future__ import annotations
 
 import io
+import json
 import math
 import pickle
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -14,16 +15,19 @@ import torch
 from torch import Tensor
 from typing_extensions import override
 
+from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.integrations.lightning.data import BatchPosition, EpochStart
 from disttrain_runtime.integrations.lightning.snapshot import RankSnapshot, SharedSnapshot, decode_rank_snapshot
-from disttrain_runtime.recovery.client import MemoryState
 from disttrain_runtime.recovery.rank_state import from_bytes, to_bytes
+from disttrain_runtime.serialization.frozen import identify_view
 from disttrain_runtime.serialization.tensor_file import DTYPE_NAMES
 
 CHECKPOINT_FILE = "model.ckpt"
-"""The name of Lightning's file in a checkpoint, unless the script saved it under a name of its own."""
+"""The name of Lightning's file in a checkpoint. Those of version 0.3.0 may have the name that the script chose."""
 _SHARED_FILE = "disttrain-shared.pt"
 _RANK_FILE = "disttrain-rank-{}.pt"
+_MAX_INLINE_BYTES = 256
+"""A weight this small is packed with its value. It may be a counter by which `on_load_checkpoint` builds the model."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -31,20 +35,16 @@ class ResumePoint:
     """The end of an optimizer step, or the end of training.
 
     Attributes:
-        rank_bytes: The encoded form of `own`.
-        file: Lightning's checkpoint with the weights and the optimizers, or None if it is in `memory`.
-        memory: The result of `pack_objects`, with the entries "checkpoint" and "weights".
+        file: Lightning's checkpoint with the weights and the optimizers, or None for a snapshot.
         gradients: With manual optimization, the gradients that the step has left behind.
         world_size: The size of the group that made the step.
     """
 
     shared: SharedSnapshot
     own: RankSnapshot
-    rank_bytes: bytes
     world_size: int
     file: Path | None = None
-    memory: Mapping[str, Any] | None = None
-    gradients: Mapping[str, Tensor] = field(default_factory=dict)
+    gradients: dict[str, Tensor]
 
     @property
     def is_end(self) -> bool:
@@ -52,63 +52,77 @@ class ResumePoint:
         return self.own.data is None
 
 
-def pack_objects(**objects: Any) -> dict[str, Any]:
-    """Pickle objects as `torch.save` would, but return their tensors separately and without copying them."""
+def pack_objects(objects: Mapping[str, Any], weights: Mapping[str, Tensor]) -> dict[str, Any]:
+    """Pickle objects as `torch.save` would, but return their tensors without copies, and only name the `weights`."""
     file = io.BytesIO()
-    pickler = _Pickler(file)
+    pickler = _Pickler(file, weights)
     pickler.dump(objects)
     return {"pickle": from_bytes(file.getvalue()), "tensors": pickler.tensors}
 
 
-def unpack_objects(packed: Mapping[str, Any]) -> dict[str, Any]:
-    """Invert `pack_objects`. The result shares its tensors with `packed`."""
-    objects: dict[str, Any] = _Unpickler(packed).load()
+def unpack_objects(packed: Mapping[str, Any], weights: Mapping[str, Tensor]) -> dict[str, Any]:
+    """Invert `pack_objects` without copies. Zeros stand for a weight that the model does not have in that shape yet."""
+    objects: dict[str, Any] = _Unpickler(packed, weights).load()
     return objects
 
 
-def unpack_resume_point(loaded: MemoryState) -> ResumePoint:
-    """Return the point of the state that a survivor has left."""
-    objects = unpack_objects(loaded.state)
-    return ResumePoint(
-        shared=objects["shared"],
-        own=decode_rank_snapshot(loaded.local),
-        rank_bytes=loaded.local,
-        world_size=loaded.world_size,
-        memory=loaded.state,
-        gradients=objects["gradients"],
-    )
+def unpack_resume_point(packed: Mapping[str, Any], world_size: int) -> ResumePoint:
+    """Return the point of a snapshot that `world_size` ranks took."""
+    objects = unpack_objects(packed, {})
+    own = decode_rank_snapshot(objects["own"])
+    return ResumePoint(shared=objects["shared"], own=own, world_size=world_size, gradients=objects["gradients"])
+
+
+def add_rank_zero_entries(checkpoint: dict[str, Any], group: Group) -> None:
+    """Add what a hook has saved only on rank zero, whose file Lightning would give to all ranks. Collective."""
+    rows = [json.loads(row) for row in group.gather_bytes(json.dumps(list(map(str, checkpoint))).encode())]
+    file = io.BytesIO()
+    torch.save({key: value for key, value in checkpoint.items() if any(str(key) not in row for row in rows)}, file)
+    for key, value in torch.load(io.BytesIO(group.broadcast_bytes(file.getvalue())), "cpu", weights_only=False).items():
+        checkpoint.setdefault(key, value)
 
 
 class _Pickler(pickle.Pickler):
-    def __init__(self, file: io.BytesIO) -> None:
+    def __init__(self, file: io.BytesIO, weights: Mapping[str, Tensor]) -> None:
         super().__init__(file, pickle.HIGHEST_PROTOCOL)
         self.tensors: list[Tensor] = []
+        self._names = {identify_view(weight): name for name, weight in weights.items() if type(weight) is Tensor}
+        self._names.pop(None, None)
 
     @override
-    def persistent_id(self, obj: Any) -> int | None:
+    def persistent_id(self, obj: Any) -> Any:
         if type(obj) is not Tensor or obj.layout != torch.strided or obj.dtype not in DTYPE_NAMES or obj.requires_grad:
             return None
+        if obj.nbytes > _MAX_INLINE_BYTES and (name := self._names.get(identify_view(obj))):
+            return name, tuple(obj.shape), obj.dtype
         self.tensors.append(obj)
         return len(self.tensors) - 1
 
 
 class _Unpickler(pickle.Unpickler):
-    def __init__(self, packed: Mapping[str, Any]) -> None:
+    def __init__(self, packed: Mapping[str, Any], weights: Mapping[str, Tensor]) -> None:
         super().__init__(io.BytesIO(to_bytes(packed["pickle"])))
         self._tensors = packed["tensors"]
+        self._weights = weights
 
     @override
     def persistent_load(self, pid: Any) -> Any:
-        return self._tensors[pid]
+        if isinstance(pid, int):
+            return self._tensors[pid]
+        name, shape, dtype = pid
+        weight = self._weights.get(name)
+        if weight is None or weight.is_meta or (weight.shape, weight.dtype) != (shape, dtype):
+            return torch.zeros(shape, dtype=dtype, device="cpu")
+        return weight
 
 
-def write_snapshots(
-    directory: Path, rank: int, name: str, shared: SharedSnapshot, own: bytes, gradients: Mapping[str, Tensor]
+def write_resume_point(
+    directory: Path, rank: int, shared: SharedSnapshot, own: bytes, gradients: Mapping[str, Tensor]
 ) -> None:
-    """Write this rank's files next to Lightning's checkpoint, which has the name `name`."""
+    """Write this rank's files next to Lightning's checkpoint."""
     files: dict[str, Any] = {_RANK_FILE.format(rank): {"snapshot": from_bytes(own), "gradients": gradients}}
     if rank == 0:
-        files[_SHARED_FILE] = {"checkpoint": name, "snapshot": shared}
+        files[_SHARED_FILE] = {"checkpoint": CHECKPOINT_FILE, "snapshot": shared}
     for file_name, contents in files.items():
         with (directory / file_name).open("wb") as file:
             torch.save(contents, file)
@@ -118,11 +132,9 @@ def read_resume_point(directory: Path, rank: int, world_size: int) -> ResumePoin
     """Read a verified checkpoint that `world_size` ranks wrote. An additional rank gets the files of rank zero."""
     shared = torch.load(directory / _SHARED_FILE, map_location="cpu", weights_only=False)
     own = torch.load(directory / _RANK_FILE.format(rank if rank < world_size else 0), "cpu", weights_only=True)
-    rank_bytes = to_bytes(own["snapshot"])
     return ResumePoint(
         shared=shared["snapshot"],
-        own=decode_rank_snapshot(rank_bytes),
-        rank_bytes=rank_bytes,
+        own=decode_rank_snapshot(to_bytes(own["snapshot"])),
         world_size=world_size,
         file=directory / shared["checkpoint"],
         gradients=own["gradients"],

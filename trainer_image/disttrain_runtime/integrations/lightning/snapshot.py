@@ -10,8 +10,8 @@ from __future__ import annotations
 import copy
 import io
 import pickle
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Mapping
+from dataclasses import dataclass
 from types import ModuleType
 from typing import Any
 
@@ -25,9 +25,7 @@ from disttrain_runtime.recovery.rank_state import capture_rng, from_bytes, resto
 from disttrain_runtime.recovery.snapshot.kinds import SCALAR_TYPES
 from disttrain_runtime.recovery.snapshot.watchers import SMALL_BYTES
 from disttrain_runtime.serialization.digests import digest_state, find_differences, summarize_names
-from disttrain_runtime.serialization.host_copy import HostCopy
-from disttrain_runtime.torch_compat.pytree import tree_leaves
-from disttrain_runtime.torch_compat.scaler import convert_for_loading, read_state_on_device
+from disttrain_runtime.torch_compat.pytree import tree_leaves, tree_map_only
 
 _UNSAVED_CHECKPOINT_FIELDS = (
     "dirpath", "current_score", "_last_global_step_saved", "_last_checkpoint_saved", "_defer_save_until_validation",
@@ -48,9 +46,7 @@ class SharedSnapshot:
         batch_index: The index of the step's last batch in its epoch.
         num_batches: The length of the epoch on one rank, which may be infinite.
         param_groups: The hyperparameters of each optimizer.
-        callbacks: After a failure, the state of the callbacks that hold large tensors.
         files: The files in the directories of the `ModelCheckpoint` callbacks.
-        is_from_survivor: Whether one rank has written the checkpoint alone.
     """
 
     step: int
@@ -62,8 +58,6 @@ class SharedSnapshot:
     schedulers: list[dict[str, Any]]
     precision: dict[str, Any]
     files: frozenset[str]
-    callbacks: dict[str, Any] = field(default_factory=dict)
-    is_from_survivor: bool = False
 
 
 @dataclass(kw_only=True)
@@ -77,7 +71,6 @@ class RankSnapshot:
         results: The running values of what has been logged during training.
         running_means: The keys of those that are reduced at the end of the epoch.
         outputs: The small values that `training_step` has returned.
-        gradient_sum: With manual optimization, the result of `sum_gradients`.
     """
 
     rng: bytes
@@ -88,7 +81,6 @@ class RankSnapshot:
     running_means: list[str]
     callback_metrics: dict[str, Any]
     outputs: dict[str, Any]
-    gradient_sum: float
 
 
 def capture_shared(trainer: Any, files: frozenset[str]) -> SharedSnapshot:
@@ -102,20 +94,19 @@ def capture_shared(trainer: Any, files: frozenset[str]) -> SharedSnapshot:
         num_batches=trainer.num_training_batches,
         param_groups=copy.deepcopy(groups),
         schedulers=[copy.deepcopy(scheduler.state_dict()) for scheduler in list_schedulers(trainer)],
-        precision=copy.deepcopy(read_state_on_device(trainer.precision_plugin, _get_scaler(trainer))),
+        precision=copy.deepcopy(trainer.precision_plugin.state_dict()),
         files=files,
     )
 
 
-def start_rank_capture(
-    package: ModuleType, trainer: Any, outputs: Mapping[str, Any], gradient_sum: float = 0.0
-) -> Callable[[BatchPosition | None], bytes]:
-    """Return a function that adds the data position to this rank's own state, for `decode_rank_snapshot`."""
+def capture_rank(package: ModuleType, trainer: Any, outputs: Mapping[str, Any], data: BatchPosition | None) -> bytes:
+    """Return this rank's own state, for `decode_rank_snapshot`."""
+    callbacks = {callback.state_key: callback.state_dict() for callback in trainer.callbacks}
     results = {key: result for key, result in trainer.fit_loop.epoch_loop._results.items() if result.is_tensor}
     snapshot = RankSnapshot(
         rng=capture_rng(),
-        data=None,
-        callbacks=read_callbacks(trainer, large=False),
+        data=data,
+        callbacks={key: state for key, state in callbacks.items() if state and not _is_large(state)},
         checkpoint_fields={
             callback.state_key: _read_fields(callback, _UNSAVED_CHECKPOINT_FIELDS)
             for callback in list_model_checkpoints(package, trainer)
@@ -124,23 +115,14 @@ def start_rank_capture(
         running_means=[key for key, result in results.items() if result.meta.on_epoch and not result.has_reset],
         callback_metrics=trainer._logger_connector._callback_metrics,
         outputs={name: value for name, value in outputs.items() if _is_plain(value) and not _is_large(value)},
-        gradient_sum=gradient_sum,
     )
-    leaves = tree_leaves(vars(snapshot)) if trainer.strategy.root_device.type == "cuda" else []
-    tensors = [leaf for leaf in leaves if type(leaf) is Tensor and leaf.layout == torch.strided]
-    copies = HostCopy(tensors)
-
-    def encode(data: BatchPosition | None) -> bytes:
-        snapshot.data = data
-        file = io.BytesIO()
-        _TensorPickler(file, dict(zip(map(id, tensors), copies.read(), strict=True))).dump(snapshot)
-        return file.getvalue()
-
-    return encode
+    file = io.BytesIO()
+    _TensorPickler(file, pickle.HIGHEST_PROTOCOL).dump(snapshot)
+    return file.getvalue()
 
 
 def restore(trainer: Any, shared: SharedSnapshot, own: RankSnapshot, checks: RecoveryChecks) -> None:
-    """Put both parts in place. The optimizers must already be loaded."""
+    """Put both parts in place."""
     write_counters(trainer, shared.counters)
     for (owner, name), value in zip(_list_flags(trainer), shared.flags, strict=True):
         setattr(owner, name, value)
@@ -148,10 +130,11 @@ def restore(trainer: Any, shared: SharedSnapshot, own: RankSnapshot, checks: Rec
     for scheduler, state in zip(list_schedulers(trainer), shared.schedulers, strict=False):
         scheduler.load_state_dict(copy.deepcopy(state))
     if shared.precision:
-        trainer.precision_plugin.load_state_dict(
-            convert_for_loading(copy.deepcopy(shared.precision), _get_scaler(trainer))
-        )
-    restore_callbacks(trainer, shared, own)
+        precision = copy.deepcopy(shared.precision)
+        if isinstance(getattr(trainer.precision_plugin, "scaler", None), torch.GradScaler):
+            precision = tree_map_only(Tensor, Tensor.item, precision)  # Version 0.3.0 has saved them as tensors.
+        trainer.precision_plugin.load_state_dict(precision)
+    restore_callbacks(trainer, own)
     results = trainer.fit_loop.epoch_loop._results
     for key, result in results.items():
         vars(result).update(own.results.get(key, {}))
@@ -173,19 +156,13 @@ def check_schedule(trainer: Any, shared: SharedSnapshot, checks: RecoveryChecks)
         checks.add_not_restored(f"the learning rate schedule ({summarize_names(names)})")
 
 
-def read_callbacks(trainer: Any, *, large: bool) -> dict[str, Any]:
-    """Return the live state of either the callbacks that hold large tensors or the others."""
-    states = ((callback, callback.state_dict()) for callback in trainer.callbacks)
-    return {callback.state_key: state for callback, state in states if state and _is_large(state) == large}
-
-
 def list_schedulers(trainer: Any) -> list[Any]:
     """Return the learning rate schedulers."""
     return [config.scheduler for config in trainer.lr_scheduler_configs]
 
 
 def decode_rank_snapshot(data: bytes) -> RankSnapshot:
-    """Invert `start_rank_capture`."""
+    """Invert `capture_rank`."""
     snapshot: RankSnapshot = pickle.loads(data)  # noqa: S301 - from a rank of this job, like Lightning's broadcasts
     return snapshot
 
@@ -201,11 +178,11 @@ def restore_checkpoint_fields(trainer: Any, own: RankSnapshot) -> None:
         vars(callback).update(own.checkpoint_fields.get(callback.state_key, {}))
 
 
-def restore_callbacks(trainer: Any, shared: SharedSnapshot, own: RankSnapshot) -> None:
+def restore_callbacks(trainer: Any, own: RankSnapshot) -> None:
     """Load the state of each callback."""
     restore_checkpoint_fields(trainer, own)
     for callback in trainer.callbacks:
-        if state := own.callbacks.get(callback.state_key) or shared.callbacks.get(callback.state_key):
+        if state := own.callbacks.get(callback.state_key):
             callback.load_state_dict(copy.deepcopy(state))
 
 
@@ -236,10 +213,6 @@ def rewind_counters(trainer: Any) -> None:
         counter.started = counter.started - 1
     for counter in (step.total, manual_step.total):
         counter.ready = counter.completed = max(counter.completed - 1, 0)
-
-
-def _get_scaler(trainer: Any) -> Any:
-    return getattr(trainer.precision_plugin, "scaler", None)
 
 
 def _list_flags(trainer: Any) -> list[tuple[Any, str]]:
@@ -281,16 +254,11 @@ def _is_large(state: Any) -> bool:
 class _TensorPickler(pickle.Pickler):
     """Pickles small tensors as plain bytes, which is ten times as fast and names no particular GPU."""
 
-    def __init__(self, file: io.BytesIO, host_copies: Mapping[int, Tensor]) -> None:
-        super().__init__(file, pickle.HIGHEST_PROTOCOL)
-        self._host_copies = host_copies
-
     @override
     def reducer_override(self, obj: Any) -> Any:
         if type(obj) is not Tensor or obj.layout != torch.strided:
             return NotImplemented
-        data = to_bytes(self._host_copies.get(id(obj), obj))
-        return _rebuild_tensor, (data, obj.dtype, tuple(obj.shape), obj.device.type)
+        return _rebuild_tensor, (to_bytes(obj), obj.dtype, tuple(obj.shape), obj.device.type)
 
 
 def _rebuild_tensor(data: bytes, dtype: torch.dtype, shape: tuple[int, ...], device: str) -> Tensor:

@@ -52,25 +52,10 @@ def has_script_hook(package: ModuleType, trainer: Any, *names: str) -> bool:
     return not all(str(getattr(hook, "__module__", "")).startswith(f"{package.__name__}.") for hook in hooks)
 
 
-def find_checkpoint_dependency(package: ModuleType, trainer: Any) -> str:
-    """Return why only a checkpoint of the very end of a step can restore the call, or an empty string."""
-    model = trainer.lightning_module
-    for owner, base in ((model, package.LightningModule), *((c, package.Callback) for c in trainer.callbacks)):
-        if type(owner).on_save_checkpoint is not base.on_save_checkpoint:
-            return f"{type(owner).__name__} keeps state through on_save_checkpoint"
-        if isinstance(owner, package.callbacks.StochasticWeightAveraging):
-            return "StochasticWeightAveraging replaces the scheduler during training"
-    return ""
-
-
 def find_snapshot_obstacle(package: ModuleType, trainer: Any) -> str:
-    """Return why a survivor does not have the state of the last step, or an empty string."""
-    if not is_replicated(package, trainer.strategy):
-        return f"{type(trainer.strategy).__name__} does not support it"
-    for optimizer in trainer.optimizers:
-        if isinstance(optimizer, torch.optim.LBFGS):
-            return "LBFGS communicates while it changes the weights"
-    return ""
+    """Return why only checkpoints can restore the call, or an empty string."""
+    strategy = trainer.strategy
+    return "" if is_replicated(package, strategy) else f"{type(strategy).__name__} does not support them"
 
 
 def identify_call(trainer: Any, model: Any) -> CallIdentity:
