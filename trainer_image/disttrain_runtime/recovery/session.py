@@ -375,7 +375,7 @@ class TrainingSession:
 
     def request_save(self, *, is_snapshot_enough: bool = False) -> None:
         """Ask for a checkpoint at one of the next sync points, after one of the script's. A single rank may do so."""
-        self._points.request(Request.SNAPSHOT if is_snapshot_enough else Request.SAVE)
+        self._points.request(Request.SNAPSHOT if is_snapshot_enough and self._snapshots.is_enabled else Request.SAVE)
 
     def save(self, reason: SaveReason, *, is_exhausted: bool = False) -> None:
         """Write a checkpoint now. Collective.

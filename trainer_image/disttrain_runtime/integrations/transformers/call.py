@@ -620,8 +620,7 @@ class TrainerCall(SessionClient):
         if session.group.is_rank_zero:
             _break_hard_links(source)
         # Training cannot resume in the middle of a step, where a callback may save.
-        is_usable = self._can_use_script_checkpoints and not self._is_in_step
-        if is_usable:
+        if self._can_use_script_checkpoints and not self._is_in_step:
             with patch_attribute(self, "_is_script_saving", True), session.save_with_script(source) as draft:
                 save()
                 if draft is not None:
@@ -629,9 +628,8 @@ class TrainerCall(SessionClient):
             self._share_rotation()
         else:
             save()
-        self._keep_best_checkpoint(source, is_best=is_best())
-        if not is_usable or self._has_code_around_save():
             session.request_save(is_snapshot_enough=True)
+        self._keep_best_checkpoint(source, is_best=is_best())
 
     def _add_to_script_files(self, draft: Draft, source: Path) -> None:
         """Write what the script's checkpoint lacks for an exact resume. Collective."""
@@ -661,7 +659,7 @@ class TrainerCall(SessionClient):
             self._open_best_copies().add(source)
 
     def _run_extra_save(self) -> None:
-        """Make a save that an undisturbed run without us would not make. A subclass may draw random numbers in it."""
+        """Make a save that would not happen under torchrun. A subclass may draw random numbers in it."""
         trainer = self._trainer
         rng = capture_rng()
         try:
