@@ -18,8 +18,8 @@ LIBRARIES = ("webdataset", "datasets", "litdata")
 IMPORTS = {name: f"import {name}" for name in ("lightning", *LIBRARIES)} | {
     "trainer": "from transformers import Trainer"
 }
-FAULTS = "1:6 0:16 1:22 0:25 all:38"
-"""In the first epoch, at its end, twice in a later epoch, and on all ranks."""
+FAULTS = "1:6 0:16 1:22 0:25 pod:38"
+"""In the first epoch, at its end, twice in a later epoch, and with the loss of the snapshots."""
 
 
 def build_overlay_environment(arguments: str) -> dict[str, str]:
@@ -64,7 +64,8 @@ def test_failures_do_not_change_the_batches(tmp_path, arguments):
     run = run_with_faults(tmp_path, arguments, FAULTS)
     assert run.digests == reference_digests(SCRIPT, *arguments.split(), env=build_overlay_environment(arguments))
     assert run.status["progress"]["step"] == 48
-    assert re.findall(r"resuming at step (\d+) with the state of a surviving", run.log) == ["6", "16", "22", "25"]
+    assert re.findall(r"resuming at step (\d+) from a snapshot", run.log) == ["6", "16", "22", "25"]
+    assert re.findall(r"restored from step (\d+)", run.log) == ["35"]
     condition = run.condition("RecoveryExact")
     assert condition["status"] == "True"
     assert "data position" in condition["message"]

@@ -1,4 +1,4 @@
-"""State that a forward pass changes survives the loss of either rank and of both, under each kind of loop."""
+"""State that a forward pass changes survives the loss of either rank and of their pod, under each kind of loop."""
 
 from __future__ import annotations
 
@@ -10,14 +10,20 @@ from tests.support.gpu.jobs import build_gpu_environment
 from tests.support.harness.local_run import SCRIPTS, LocalRun, find_condition, run_reference
 
 pytestmark = pytest.mark.torch
+RESTORES = ["resuming at step 3", "resuming at step 6", "restored from step 9"]
 
 
 def run_job(folder, loop, env):
     program = {"command": ["python", SCRIPTS / "forward_state.py", loop], "recovery": {"resumeLoops": loop == "loop"}}
     if loop == "task":
         program = {"entrypoint": "support.scripts.forward_state:build"}
-    with LocalRun(folder, env=env, workers=1, processesPerWorker=2, checkpoint={"everySteps": 3}, **program) as run:
+    checkpoint = {"everySteps": 3, "async": False}
+    with LocalRun(folder, env=env, workers=1, processesPerWorker=2, checkpoint=checkpoint, **program) as run:
         return run.wait(), run.log
+
+
+def list_restores(log):
+    return re.findall(r"(?:resuming at|restored from) step \d+", log)
 
 
 def read_last_steps(log):
@@ -33,8 +39,7 @@ def test_every_kind_of_state_is_restored(tmp_path, loop, device):
     job, log = run_job(tmp_path / "faults", loop, {"FAULTS": str(tmp_path)} | env | memory)
 
     assert job["status"]["state"] == "Succeeded"
-    assert len(list(tmp_path.glob("fault-*"))) == 4
-    assert re.findall(r"resuming at step (\d+) with the state of a surviving", log)[:2] == ["3", "6"]
+    assert list_restores(log) == RESTORES
     assert [line.partition(" loss")[0] for line in read_last_steps(log).values()] == ["[12, 12, 12, 12]"] * 2
     is_unchanged_script = loop != "task"
     reference = (
@@ -51,7 +56,7 @@ def test_state_of_an_fsdp_model_is_restored(tmp_path):
     job, log = run_job(tmp_path / "faults", "fsdp", {"FAULTS": str(tmp_path)})
 
     assert job["status"]["state"] == "Succeeded"
-    assert len(list(tmp_path.glob("fault-*"))) == 4
+    assert list_restores(log) == RESTORES
     # FSDP drops what a forward pass writes to a gathered parameter.
     assert [line.partition(" loss")[0] for line in read_last_steps(log).values()] == ["[12, 12, 1, 12]"] * 2
     assert read_last_steps(log) == read_last_steps(run_reference("forward_state.py", "fsdp"))

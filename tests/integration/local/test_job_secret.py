@@ -28,5 +28,5 @@ def test_replacement_with_wrong_secret_is_refused(
 
     assert "does not have the job's secret" in run.log
     assert (status["state"], status["incarnation"]) == ("Succeeded", 3)
-    assert re.findall(r"(resuming at|restored from) step (\d+)", run.log) == [("resuming at", "25")]
+    assert re.findall(r"(resuming at|restored from) step (\d+)", run.log) == [("resuming at", "24")]
     assert run.digests == reference_digests(script, *reference_options)

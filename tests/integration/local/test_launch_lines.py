@@ -169,7 +169,7 @@ def test_trainer_in_shell_restarts_from_memory(tmp_path: Path, launcher: str) ->
         status = run.wait()["status"]
     assert run.digests == reference_digests("hf_trainer.py", ranks=2)
     assert (status["state"], status["incarnation"], run.log.count("] setup\n")) == ("Succeeded", 2, 2)
-    assert (status["recovery"]["last"]["method"], status["recovery"]["last"]["lostSteps"]) == ("Memory", 0)
+    assert (status["recovery"]["last"]["method"], status["recovery"]["last"]["restoredStep"]) == ("Memory", 24)
 
 
 @pytest.mark.more
@@ -181,14 +181,14 @@ def test_earlier_program_leaves_state_of_later_one_alone(tmp_path: Path) -> None
         run.wait()
     assert re.findall(r"(restored from step|resuming at step) (\d+)", run.log) == [
         ("restored from step", "40"),
-        ("resuming at step", "25"),
+        ("resuming at step", "24"),
     ]
     assert run.digests == reference_digests("hf_trainer.py", ranks=2)
 
 
 @pytest.mark.more
 @pytest.mark.torch
-def test_replacement_pod_skips_to_survivors(tmp_path: Path) -> None:
+def test_replacement_pod_skips_finished_program(tmp_path: Path) -> None:
     arguments = shlex.join(with_fault("none", 0, 0, "hf_trainer.py")[1:])
     line = f"{RANK} 'echo RESULT first' && torchrun {arguments}"
     with LocalRun(tmp_path, shell(line), workers=2, env={"STEP_SECONDS": "0.2"}) as run:
@@ -198,7 +198,7 @@ def test_replacement_pod_skips_to_survivors(tmp_path: Path) -> None:
     assert run.digests == reference_digests("hf_trainer.py", ranks=2)
     assert (status["state"], status["incarnation"]) == ("Succeeded", 2)
     assert len(re.findall(r"\] RESULT first", run.log)) == 2
-    assert (status["recovery"]["last"]["method"], status["recovery"]["last"]["lostSteps"]) == ("Memory", 0)
+    assert status["recovery"]["last"]["method"] == "Memory" and status["recovery"]["last"]["lostSteps"] <= 1
 
 
 @pytest.mark.more

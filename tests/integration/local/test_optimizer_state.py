@@ -18,9 +18,9 @@ from tests.support.harness.local_run import (
 
 pytestmark = pytest.mark.torch
 TRAINER, LIGHTNING, TOY = "hf_optimizers.py", "lightning_optimizers.py", "toy_states.py"
-REPLICATED = ("1@7 0,1@18", ["survivor", "volume"])
-SHARDED = ("1@7 pod@18", ["buddy", "volume"])
-"""The faults, and the source of each recovery. Buddy copies outlive all ranks, so only the pod's loss removes them."""
+FAULTS = "1@7 pod@18"
+SOURCES = ["memory", "volume"]
+"""The source of each recovery. Snapshots outlive all ranks, so only the pod's loss removes them."""
 
 
 def run_job(folder, script, case, faults="", *, ranks=2, env=None, **spec):
@@ -52,19 +52,18 @@ def list_recoveries(job, field="source"):
 
 @pytest.mark.more
 @pytest.mark.parametrize(
-    ("script", "case", "plan"),
+    ("script", "case"),
     [
-        pytest.param(TRAINER, "galore", REPLICATED, id="trainer-galore"),
-        pytest.param(TRAINER, "galore_attention", REPLICATED, id="trainer-galore-attention"),
-        pytest.param(TRAINER, "muon", SHARDED, id="trainer-muon"),
-        pytest.param(TRAINER, "8bit", REPLICATED, id="trainer-8bit"),
-        pytest.param(LIGHTNING, "8bit", REPLICATED, id="lightning-8bit"),
-        pytest.param(LIGHTNING, "came_bf16", REPLICATED, id="lightning-came"),
+        pytest.param(TRAINER, "galore", id="trainer-galore"),
+        pytest.param(TRAINER, "galore_attention", id="trainer-galore-attention"),
+        pytest.param(TRAINER, "muon", id="trainer-muon"),
+        pytest.param(TRAINER, "8bit", id="trainer-8bit"),
+        pytest.param(LIGHTNING, "8bit", id="lightning-8bit"),
+        pytest.param(LIGHTNING, "came_bf16", id="lightning-came"),
     ],
 )
-def test_optimizer_of_a_library_is_exact(tmp_path, overlay, script, case, plan):
-    faults, sources = plan
-    assert list_recoveries(run_exactly(tmp_path, script, case, faults, env=overlay, checkpoint={})) == sources
+def test_optimizer_of_a_library_is_exact(tmp_path, overlay, script, case):
+    assert list_recoveries(run_exactly(tmp_path, script, case, FAULTS, env=overlay, checkpoint={})) == SOURCES
 
 
 @pytest.fixture
@@ -76,17 +75,15 @@ def overlay():
 @pytest.mark.more
 @pytest.mark.parametrize("script", [TRAINER, LIGHTNING], ids=["trainer", "lightning"])
 def test_schedule_free_is_exact_around_evaluations(tmp_path, overlay, script):
-    job = run_exactly(tmp_path, script, "schedule_free", "1@7 1@eval12 0,1@19", env=overlay, checkpoint={})
-    first, _, last = list_recoveries(job)
-    assert (first, last) == ("survivor", "volume")
+    job = run_exactly(tmp_path, script, "schedule_free", "1@7 1@eval12 pod@19", env=overlay, checkpoint={})
+    assert list_recoveries(job) == ["memory", "memory", "volume"]
 
 
 @pytest.mark.matrix
 @pytest.mark.parametrize("script", [LIGHTNING, TRAINER], ids=["lightning", "trainer"])
 def test_zero_redundancy_is_exact(tmp_path, script):
-    faults, sources = SHARDED
     checkpoint = {"everySteps": 5} if script == TRAINER else {}
-    assert list_recoveries(run_exactly(tmp_path, script, "zero", faults, checkpoint=checkpoint)) == sources
+    assert list_recoveries(run_exactly(tmp_path, script, "zero", FAULTS, checkpoint=checkpoint)) == SOURCES
 
 
 def test_lost_state_is_named_before_any_fault(tmp_path):
@@ -110,14 +107,13 @@ def test_lost_state_fails_at_once_with_require_exact(tmp_path):
 @pytest.mark.more
 @pytest.mark.parametrize("case", ["random_update", "large_local", "own_weights"])
 def test_own_state_of_each_rank_is_exact(tmp_path, case):
-    faults, sources = SHARDED
-    assert list_recoveries(run_exactly(tmp_path, TOY, case, faults)) == sources
+    assert list_recoveries(run_exactly(tmp_path, TOY, case, FAULTS)) == SOURCES
 
 
 @pytest.mark.more
 def test_diverged_replicas_recover_as_shards(tmp_path):
     job = run_exactly(tmp_path, TOY, "drift", "1@17 pod@19")
-    assert list_recoveries(job) == ["buddy", "volume"]
+    assert list_recoveries(job) == SOURCES
 
 
 @pytest.mark.more
@@ -127,7 +123,7 @@ def test_diverged_replicas_recover_as_shards(tmp_path):
     ids=["batch", "learning-rate"],
 )
 def test_step_that_is_repeated_differently_is_named(tmp_path, case, ranks, faults, name):
-    job, digests = run_job(tmp_path, TOY, case, faults, ranks=ranks)
+    job, digests = run_job(tmp_path, TOY, case, faults, ranks=ranks, recovery={"snapshotEverySteps": 5})
     assert job["status"]["state"] == "Succeeded"
     assert digests != reference_digests(TOY, case, ranks=ranks)
     condition = find_condition(job, "RecoveryExact")
@@ -136,15 +132,13 @@ def test_step_that_is_repeated_differently_is_named(tmp_path, case, ranks, fault
 
 
 @pytest.mark.more
-def test_rank_lost_with_its_buddies_returns_to_a_checkpoint(tmp_path):
+def test_most_ranks_lost_recover_from_memory(tmp_path):
     job = run_exactly(tmp_path, TOY, "plain", "1,2,3@13", ranks=4)
-    assert list_recoveries(job, "method") == ["Checkpoint"]
-    assert "rank 1 was lost with its buddies" in job["status"]["instrumentation"]["message"]
+    assert (list_recoveries(job), list_recoveries(job, "restoredStep")) == (["memory"], [13])
 
 
 @pytest.mark.more
-def test_survivors_save_together_when_none_holds_all_ranks(tmp_path):
-    """Each of four ranks holds the generators of three."""
-    job = run_exactly(tmp_path, TOY, "no_memory", "1@13", ranks=4)
-    assert list_recoveries(job, "method") == ["SurvivorCheckpoint"]
-    assert list_recoveries(job, "restoredStep") == [13]
+def test_state_that_cannot_be_copied_returns_to_a_checkpoint(tmp_path):
+    job = run_exactly(tmp_path, TOY, "no_memory", "1@13")
+    assert (list_recoveries(job), list_recoveries(job, "restoredStep")) == (["volume"], [10])
+    assert "the state cannot be copied" in job["status"]["instrumentation"]["message"]

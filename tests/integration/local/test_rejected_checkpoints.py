@@ -12,7 +12,7 @@ pytestmark = pytest.mark.torch
 @pytest.mark.more
 def test_job_tries_each_checkpoint_and_then_fails(tmp_path):
     command = ["python", SCRIPTS / "hf_lossy_load.py"]
-    recovery = {"budget": {"failures": 1}}  # Only the kill may count.
+    recovery = {"budget": {"failures": 1}, "fromMemory": False}  # Only the kill may count.
     with LocalRun(tmp_path, command, workers=1, checkpoint={"everySteps": 2}, recovery=recovery) as run:
         status = run.wait()["status"]
 

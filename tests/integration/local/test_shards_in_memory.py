@@ -12,7 +12,7 @@ from support.harness.local_run import SCRIPTS, LocalRun, reference_digests
 pytestmark = pytest.mark.torch
 
 SCRIPT = SCRIPTS / "fsdp_faults.py"
-COPIES = {"snapshotEverySteps": 4}
+SNAPSHOTS = {"snapshotEverySteps": 4}
 
 
 def recover(folder: Path, faults: str, *arguments: str, **spec: Any) -> list[tuple[str, str, int, int]]:
@@ -26,25 +26,25 @@ def recover(folder: Path, faults: str, *arguments: str, **spec: Any) -> list[tup
     return [(each["method"], each["source"], each["restoredStep"], each["lostSteps"]) for each in recoveries]
 
 
-def test_full_sharding_restarts_from_buddy_copies(tmp_path: Path) -> None:
-    recoveries = recover(tmp_path, "1:1:7:rank 2:0:14:pod", recovery=COPIES)
-    assert recoveries == [("Memory", "buddy", 4, 3), ("Memory", "buddy", 12, 2)]
+def test_full_sharding_restarts_from_snapshots(tmp_path: Path) -> None:
+    recoveries = recover(tmp_path, "1:1:7:rank 2:0:14:pod", recovery=SNAPSHOTS)
+    assert recoveries == [("Memory", "memory", 4, 3), ("Memory", "memory", 12, 2)]
 
 
 @pytest.mark.more
-def test_blocked_survivor_does_not_use_grace_period(tmp_path: Path) -> None:
+def test_blocked_rank_does_not_use_grace_period(tmp_path: Path) -> None:
     template = {"spec": {"terminationGracePeriodSeconds": 3600}}
-    assert recover(tmp_path, "1:0:7:block 1:1:7:rank", recovery=COPIES, template=template) == [
-        ("Memory", "buddy", 4, 3)
+    assert recover(tmp_path, "1:0:7:block 1:1:7:rank", recovery=SNAPSHOTS, template=template) == [
+        ("Memory", "memory", 4, 3)
     ]
 
 
 @pytest.mark.more
-def test_hybrid_sharding_loses_no_step(tmp_path: Path) -> None:
+def test_hybrid_sharding_restarts_from_snapshots(tmp_path: Path) -> None:
     recoveries = recover(tmp_path, "1:3:7:rank 2:0:14:pod", "--hybrid", processesPerWorker=2)
-    assert recoveries == [("Memory", "survivor", 7, 0), ("Memory", "survivor", 14, 0)]
+    assert recoveries == [("Memory", "memory", 7, 0), ("Memory", "memory", 14, 0)]
 
 
 @pytest.mark.more
-def test_damaged_copy_falls_back_to_checkpoint(tmp_path: Path) -> None:
-    assert recover(tmp_path, "1:1:18:damage", recovery=COPIES) == [("Checkpoint", "volume", 10, 8)]
+def test_damaged_snapshot_falls_back_to_checkpoint(tmp_path: Path) -> None:
+    assert recover(tmp_path, "1:1:18:damage", recovery=SNAPSHOTS) == [("Checkpoint", "volume", 10, 8)]

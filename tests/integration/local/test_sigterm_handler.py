@@ -37,7 +37,7 @@ def evict_worker(folder, command: list[str], action: str, step_seconds: float = 
         run.kill_worker(1, number=signal.SIGTERM)
         assert run.wait()["status"]["state"] == "Succeeded"
     assert re.findall(r"rank (\d) handles signal 15", run.log) == ["1"]
-    assert run.condition("RestoreSourceValid")["reason"] == "FromSurvivor"
+    assert (run.status["recovery"]["last"]["source"], run.status["recovery"]["last"]["lostSteps"]) == ("memory", 0)
     return run
 
 

@@ -14,14 +14,17 @@ pytestmark = [pytest.mark.torch, pytest.mark.more]
 
 ALL_RANKS = -1
 CLI = "lightning_cli.py"
+NO_SNAPSHOTS = {"recovery": {"fromMemory": False}}
 SLOW_STEPS = {"STEP_SECONDS": "0.1"}
 """Gives a checkpoint the time to be committed before the ranks are killed."""
 
 
 def run_exactly(folder: Path, rank: int, step: int, script: str, *arguments: str, overlay: str = "") -> LocalRun:
-    """Kill one rank or all after a step, and check that the job ends with the weights of plain torchrun."""
+    """Kill one rank, or all ranks of a job without snapshots, and check for the weights of plain torchrun."""
     env = {"PYTHONPATH": f"{ensure_overlay(overlay)}{os.pathsep}{build_environment()['PYTHONPATH']}"} if overlay else {}
-    layout = ONE_POD if rank == ALL_RANKS or overlay else {"workers": 2}
+    layout = ONE_POD if overlay else {"workers": 2}
+    if rank == ALL_RANKS:
+        layout = ONE_POD | NO_SNAPSHOTS
     with LocalRun(folder, with_fault("kill", rank, step, script, *arguments), env=env | SLOW_STEPS, **layout) as run:
         status = run.wait()["status"]
     assert status["state"] == "Succeeded"
@@ -32,7 +35,8 @@ def run_exactly(folder: Path, rank: int, step: int, script: str, *arguments: str
     if rank == ALL_RANKS:
         assert last["method"] == "Checkpoint"
     else:
-        assert (last["method"], last["lostSteps"]) == ("Memory", 0)
+        assert last["method"] == "Memory"
+        assert last["lostSteps"] <= 1, "the other rank may have completed the interrupted step"
     return run
 
 
@@ -52,7 +56,7 @@ def test_lightning_cli_schedule(tmp_path, schedule):
 
 def test_wrong_schedule_is_not_exact(tmp_path):
     command = with_fault("kill", ALL_RANKS, 17, CLI, "--schedule", "lossy")
-    with LocalRun(tmp_path, command, env=SLOW_STEPS, **ONE_POD) as run:
+    with LocalRun(tmp_path, command, env=SLOW_STEPS, **ONE_POD, **NO_SNAPSHOTS) as run:
         run.wait()
     condition = run.condition("RecoveryExact")
     assert condition["status"] == "False"

@@ -70,7 +70,7 @@ def test_hung_trainer_rank_is_replaced_on_request(tmp_path: Path) -> None:
     command = with_fault("hang", 1, 25, "hf_trainer.py")
     with LocalRun(tmp_path, command, workers=2, recovery={"hangTimeoutSeconds": 5}) as run:
         last = run.wait()["status"]["recovery"]["last"]
-    assert (last["class"], last["rank"], last["source"], last["lostSteps"]) == ("Hang", 1, "survivor", 0)
+    assert (last["class"], last["rank"], last["source"], last["restoredStep"]) == ("Hang", 1, "memory", 24)
     assert run.digests == reference_digests("hf_trainer.py", ranks=2)
 
 
@@ -86,6 +86,6 @@ def test_restart_that_times_out_is_repeated_from_memory(tmp_path: Path) -> None:
         status = run.wait()["status"]
     last = status["recovery"]["last"]
     assert (status["state"], status["incarnation"], status["recovery"]["count"]) == ("Succeeded", 3, 1)
-    assert (last["method"], last["lostSteps"]) == ("Memory", 0) and "within 2 s" in last["fallback"]
+    assert last["method"] == "Memory" and last["lostSteps"] <= 1 and "within 2 s" in last["fallback"]
     assert "RecoveryFailed" in list_warnings(run)
     assert run.digests == reference_digests("hf_trainer.py", ranks=2)

@@ -13,7 +13,7 @@ from tests.support.harness.local_run import SCRIPTS, LocalRun, build_environment
 pytestmark = [pytest.mark.torch, pytest.mark.more]
 
 FAULTS = ("0:2:1:SIGKILL", "0:5:0:SIGKILL", "1:3:0:SIGTERM")
-"""Rank zero survives, is replaced, and is stopped together with the other rank."""
+"""Rank zero loses its peer, is killed, and is stopped together with the other rank."""
 
 
 @pytest.mark.parametrize(("framework", "workers"), [("loop", 1), ("trainer", 2), ("lightning", 2)])

@@ -30,11 +30,12 @@ pytestmark = pytest.mark.torch
 RECIPES = "hf_recipes.py"
 SMALL = "hf_memory.py"
 MANY_FAILURES = {"budget": {"failures": 20}}
+EVERY_FIVE = {"snapshotEverySteps": 5}
 
 
 def list_restores(run: LocalRun) -> list[str]:
     """Return each resume that rank zero has logged, as in "memory 25" or "checkpoint 20"."""
-    found = re.findall(r"resuming at step (\d+) with the state of a surviving|restored from step (\d+)", run.log)
+    found = re.findall(r"resuming at step (\d+) from a snapshot|restored from step (\d+)", run.log)
     return [f"memory {memory}" if memory else f"checkpoint {stored}" for memory, stored in found]
 
 
@@ -49,22 +50,73 @@ def run_recipe(
 ):
     """Run a recipe with faults, check its result against plain torchrun, and return the run and the job's status."""
     command = ["python", SCRIPTS / RECIPES, "--output-dir", out, recipe]
-    spec.setdefault("recovery", MANY_FAILURES)
+    spec["recovery"] = MANY_FAILURES | spec.get("recovery", {})
     packages = {}
     if overlay:
         packages["PYTHONPATH"] = f"{ensure_overlay(overlay)}{os.pathsep}{build_environment()['PYTHONPATH']}"
     with LocalRun(folder, command, env={"FAULTS": faults, **packages, **(env or {})}, workers=workers, **spec) as run:
         status = run.wait()["status"]
     assert status["state"] == "Succeeded"
-    assert set(re.findall(r"fault: (\S+)", run.log)) == set(faults.split())
-    assert run.digests == reference_digests(RECIPES, recipe, ranks=workers, env=packages)
+    assert {path.name.removeprefix("killed-") for path in run.job_dir.glob("killed-*")} == set(faults.split())
+    assert run.digests == reference_digests(
+        RECIPES, recipe, ranks=workers * spec.get("processesPerWorker", 1), env=packages
+    )
     assert run.condition("RecoveryExact")["status"] == "True", run.condition("RecoveryExact")
     return run, status
 
 
+@pytest.mark.matrix
+@pytest.mark.parametrize("env", [{}, {"OWN_LOOP": "1"}], ids=["epochs", "events"])
+def test_repeated_steps_are_logged_evaluated_and_saved_once(tmp_path, env):
+    """The digest covers `log_history`, the best model and what a callback does in `on_save`."""
+    faults = "1:on_step_begin:7 0:on_prediction_step:12 1:on_save:16 pods:on_step_begin:23"
+    run, _ = run_recipe(
+        tmp_path, "evaluation", faults, env=env, recovery=EVERY_FIVE, checkpoint={"async": False}, **ONE_POD
+    )
+    assert list_restores(run) == ["memory 5", "memory 10", "memory 16", "checkpoint 20"]
+    assert {path.name for path in (run.job_dir / "out").iterdir()} == {"checkpoint-4", "checkpoint-24"}
+    assert [step for step, _ in run.curves.logged["loss"]] == list(range(3, 25, 3))
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("env", [{}, {"OWN_LOOP": "1"}], ids=["epochs", "events"])
+def test_save_at_end_of_epoch_takes_snapshot(tmp_path, env):
+    faults = "1:on_step_begin:9 0:on_prediction_step:14 0:on_save:21 1:on_save:42"
+    run, _ = run_recipe(tmp_path, "epochs", faults, env=env, recovery=EVERY_FIVE, **ONE_POD)
+    assert list_restores(run) == ["memory 7", "memory 10", "memory 21", "memory 42"]
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("source", ["memory", "checkpoint"])
+def test_state_is_kept_after_save_only_model(tmp_path, source):
+    """The ranks agree on that step in the background. The second fault repeats a save and its rotation."""
+    spec = {"recovery": {"snapshotEverySteps": 100, "fromMemory": source == "memory"}, "checkpoint": {"async": False}}
+    run, _ = run_recipe(tmp_path, "model-only", "1:on_step_begin:11 0:on_save:16", **spec, **ONE_POD)
+    first, second = list_restores(run)
+    assert first in {f"{source} {step}" for step in (9, 10, 11)}
+    assert second in {f"{source} {step}" for step in (13, 14, 15)}
+    assert {path.name for path in (run.job_dir / "out").iterdir()} == {"checkpoint-4", "checkpoint-24"}
+
+
+def test_kill_while_weights_are_perturbed(tmp_path):
+    _, status = run_recipe(tmp_path, "adversarial", "1:perturbed:12", recovery=EVERY_FIVE)
+    assert list_recoveries(status) == [("Memory", 10, 2)]
+
+
+def test_single_rank_recovers_with_default_interval(tmp_path):
+    command = with_fault("kill", 0, 25, "hf_trainer.py", "--save-steps", "1000")
+    with LocalRun(tmp_path, command, workers=1, recovery={"snapshotEverySteps": None}) as run:
+        recovery = run.wait()["status"]["recovery"]
+    assert recovery["last"]["source"] == "memory"
+    assert 1 <= recovery["last"]["restoredStep"] <= 24
+    assert run.digests == reference_digests("hf_trainer.py", ranks=1)
+    assert run.condition("RecoveryExact")["status"] == "True"
+    assert recovery["snapshot"]["everySeconds"] > 0
+
+
 @pytest.mark.more
 @pytest.mark.parametrize(("step", "arguments"), [(25, ["--resume"]), (35, [])])
-def test_killed_rank_loses_no_step(tmp_path, step, arguments):
+def test_killed_rank_resumes_from_snapshot(tmp_path, step, arguments):
     """The rows `kill 1 25`, Trainer, `--resume`, and `kill 1 35 hf_trainer.py`."""
     with LocalRun(tmp_path, with_fault("kill", 1, step, "hf_trainer.py", *arguments), workers=2) as run:
         status = run.wait()["status"]
@@ -72,7 +124,7 @@ def test_killed_rank_loses_no_step(tmp_path, step, arguments):
     assert status["state"] == "Succeeded"
     assert run.digests == reference_digests("hf_trainer.py")
     recovery, progress = status["recovery"]["last"], status["progress"]
-    assert (recovery["source"], recovery["restoredStep"], recovery["lostSteps"]) == ("survivor", step, 0)
+    assert (recovery["source"], recovery["restoredStep"]) == ("memory", step - 1)
     assert recovery["method"] == "Memory" and recovery["recoverSeconds"] > 0
     assert (progress["step"], progress["totalSteps"], progress["epoch"]) == (40, 40, 2)
     assert progress["loss"] > 0
@@ -107,24 +159,23 @@ def test_kill_during_a_save(tmp_path, from_memory):
 def test_three_ranks_survive_failures_anywhere_in_the_loop(tmp_path):
     faults = (
         "1:on_optimizer_step:1 0:on_substep_end:3 2:on_prediction_step:8 0:on_epoch_end:10 0:on_save:12 "
-        "1+2:on_step_begin:15 0+1+2:on_step_begin:18 1:on_log:21"
+        "1+2:on_step_begin:15 0+1+2:on_step_begin:17 pods:on_step_begin:19 1:on_log:21"
     )
     run, status = run_recipe(tmp_path, "evaluation", faults, workers=3, env={"STEP_SECONDS": "0.2"})
     restores = list_restores(run)
-    assert restores[:6] == [f"memory {step}" for step in (2, 3, 8, 10, 12, 15)]
-    assert restores[-2].startswith("checkpoint")
-    assert restores[-1] == "memory 21"
+    assert restores[:7] == [f"memory {step}" for step in (1, 3, 8, 10, 12, 15, 17)]
+    assert restores[7:] == ["checkpoint 16", "memory 21"]
     assert status["progress"]["step"] < status["progress"]["totalSteps"], "early stopping ended the run"
     assert "eval_loss" in status["progress"]["metrics"]
 
 
 @pytest.mark.more
 def test_random_workers_and_checkpoints_from_the_spec(tmp_path):
-    faults = "0:on_optimizer_step:3 0+1:on_step_begin:11 1:on_optimizer_step:17"
+    faults = "0:on_optimizer_step:3 pods:on_step_begin:11 1:on_optimizer_step:17"
     run, _ = run_recipe(
         tmp_path, "workers", faults, checkpoint={"everySteps": 3, "keep": 2}, env={"STEP_SECONDS": "0.2"}
     )
-    assert list_restores(run) == ["memory 4", "checkpoint 9", "memory 18"]
+    assert list_restores(run) == ["memory 3", "checkpoint 9", "memory 17"]
     assert not list((run.job_dir / "out").iterdir())
     assert [path.name for path in sorted(run.job_dir.glob("checkpoints/*/step-*"))] == [
         "step-00000015",
@@ -134,9 +185,9 @@ def test_random_workers_and_checkpoints_from_the_spec(tmp_path):
 
 @pytest.mark.more
 def test_adapter_on_a_stream_with_output_outside_the_volume(tmp_path):
-    faults = "0:on_step_begin:3 1:on_optimizer_step:6 0+1:on_step_begin:14"
+    faults = "0:on_step_begin:3 1:on_optimizer_step:6 pods:on_step_begin:14"
     run, _ = run_recipe(tmp_path, "adapter", faults, out=str(tmp_path / "disk"), env={"STEP_SECONDS": "0.2"})
-    assert list_restores(run) == ["memory 3", "memory 7", "checkpoint 10"]
+    assert list_restores(run) == ["memory 3", "memory 6", "checkpoint 10"]
 
 
 @pytest.mark.more
@@ -159,10 +210,10 @@ def test_version_restarts_from_memory(tmp_path, version):
 
 
 @pytest.mark.more
-def test_old_version_loses_no_step(tmp_path):
+def test_old_version_recovers_anywhere_in_the_loop(tmp_path):
     faults = "0:on_substep_end:3 2:on_prediction_step:8 1:on_epoch_end:10 0:on_optimizer_step:13 1:on_log:20"
     run, status = run_recipe(tmp_path, "evaluation", faults, workers=3, overlay="transformers-4.57")
-    assert list_restores(run) == [f"memory {step}" for step in (3, 8, 10, 14, 20)]
+    assert list_restores(run) == [f"memory {step}" for step in (3, 8, 10, 13, 20)]
     assert "message" not in status["instrumentation"]
 
 
@@ -170,12 +221,12 @@ def test_old_version_loses_no_step(tmp_path):
 def test_old_version_resumes_a_stream_and_its_result(tmp_path):
     faults = "0:on_step_begin:9 1:on_optimizer_step:17 1:on_train_end:18"
     run, _ = run_recipe(tmp_path, "adapter", faults, overlay="transformers-4.57")
-    assert list_restores(run) == ["memory 9", "memory 18", "memory 18"]
+    assert list_restores(run) == ["memory 9", "memory 17", "memory 18"]
 
 
 @pytest.mark.more
 @pytest.mark.parametrize(
-    ("recipe", "faults"), [("experts", "1:on_step_begin:2 0+1:on_step_begin:5"), ("vision", "1:on_train_end:8")]
+    ("recipe", "faults"), [("experts", "1:on_step_begin:2 pods:on_step_begin:5"), ("vision", "pods:on_train_end:8")]
 )
 def test_converted_weights_are_restored(tmp_path, recipe, faults):
     run, _ = run_recipe(tmp_path, recipe, faults, env={"STEP_SECONDS": "0.2"})
@@ -208,7 +259,7 @@ def test_hook_state_fails_require_exact_before_any_fault(tmp_path):
 
 @pytest.mark.more
 def test_loss_keeps_its_ddp_wrapper(tmp_path):
-    faults = "1:on_step_begin:3 0+1:on_step_begin:7"
+    faults = "1:on_step_begin:3 pods:on_step_begin:7"
     run, _ = run_recipe(tmp_path, "embeddings", faults, overlay="libraries", env={"STEP_SECONDS": "0.2"})
     assert list_restores(run) == ["memory 3", "checkpoint 4"]
 
@@ -223,7 +274,7 @@ def test_script_that_skips_a_finished_fold_resumes_the_next_one(tmp_path):
     run, _ = run_recipe(
         tmp_path,
         "skipped-folds",
-        "1:on_step_begin:2 0:on_step_begin:3 0+1:on_step_begin:7",
+        "1:on_step_begin:2 0:on_step_begin:3 pods:on_step_begin:7",
         env={"STEP_SECONDS": "0.2"},
     )
     assert list_restores(run) == ["memory 2", "memory 3", "checkpoint 4"]
@@ -236,7 +287,7 @@ def test_sigterm_saves_checkpoint(tmp_path, reruns_finished_job):
     with LocalRun(tmp_path, command, workers=2, env={"STEP_SECONDS": "0.3"}) as run:
         run.wait_for_step(2)
         run.kill_worker(0, number=signal.SIGTERM)
-        evicted_at = int(run.wait_for_log(r"resuming at step (\d+) with the state")[1])
+        evicted_at = int(run.wait_for_log(r"resuming at step (\d+) from a snapshot")[1])
         run.wait_for_step(evicted_at + 1)
         run.terminate()
         stopped_at = run.wait()["status"]["checkpoint"]["lastCommitted"]["step"]
@@ -278,24 +329,14 @@ def test_set_up_may_broadcast_another_value(tmp_path):
 
 
 @pytest.mark.more
-def test_survivor_saves_alone_and_another_job_starts_there(tmp_path):
-    command = with_fault("none", 0, 0, "hf_trainer.py", "--resume", "--save-steps", "30")
-    with LocalRun(tmp_path / "a", command, workers=2, env={"STEP_SECONDS": "0.3"}) as run:
-        run.wait_for_step(2)
-        run.kill_worker(0)
-        step = int(run.wait_for_log(r"keeping the state of step (\d+)")[1])
-        run.terminate()
+def test_job_starts_at_checkpoint_that_script_names(tmp_path):
+    with LocalRun(tmp_path / "a", with_fault("none", 0, 0, "hf_trainer.py"), **ONE_POD) as run:
         run.wait()
-    assert f"saved step {step} without the other ranks" in run.log
-    with LocalRun(tmp_path / "a", command, workers=2) as run:
-        run.wait()
-    assert list_restores(run) == [f"checkpoint {step}"]
-    assert run.digests == reference_digests("hf_trainer.py")
 
     shutil.copytree(run.job_dir / "out/checkpoint-30", tmp_path / "b/job/out/checkpoint-30")
     with LocalRun(tmp_path / "b", with_fault("kill", 0, 3, "hf_trainer.py", "--resume"), workers=2) as run:
         run.wait()
-    assert list_restores(run) == ["memory 33"]
+    assert list_restores(run) == ["memory 32"]
     assert run.digests == reference_digests("hf_trainer.py")
 
 
@@ -318,15 +359,13 @@ def finish_small(run: LocalRun, faults: str, *arguments: str) -> dict:
 @pytest.mark.parametrize(
     ("faults", "layout"),
     [
-        ("1:1:5 1:0:waiting 2:1:5", ONE_POD),
+        ("1:1:5 2:0:set-up 3:1:5", ONE_POD),
         ("1:1:5 2:0:set-up", {}),
         ("1:0:5 2:1:5", {}),
-        ("1:1:5 1:0:waiting", {}),
-        ("1:0:5 1:1:waiting 2:0:set-up", {}),
     ],
-    ids=["one-pod", "set-up", "first-step", "survivor", "survivor-and-set-up"],
+    ids=["one-pod", "set-up", "first-step"],
 )
-def test_second_failure_loses_no_step(tmp_path, faults, layout):
+def test_second_failure_keeps_snapshot(tmp_path, faults, layout):
     with start_small(tmp_path, faults, **layout) as run:
         status = finish_small(run, faults)
     assert set(list_restores(run)) == {"memory 5"}
@@ -344,7 +383,8 @@ def test_replaced_pod_needs_no_checkpoint(tmp_path, number):
         status = run.wait()["status"]
 
     ((method, step, lost_steps),) = list_recoveries(status)
-    assert (status["state"], method, lost_steps) == ("Succeeded", "Memory", 0)
+    assert (status["state"], method) == ("Succeeded", "Memory")
+    assert lost_steps <= (1 if number == signal.SIGKILL else 0)
     assert list_restores(run) == [f"memory {step}"]
     assert run.digests == reference_digests("hf_trainer.py")
 
@@ -360,7 +400,8 @@ def test_smaller_group_continues_from_memory(tmp_path, workers):
         status = run.wait()["status"]
 
     method, step, lost_steps = list_recoveries(status)[0]
-    assert (status["state"], method, lost_steps) == ("Succeeded", "Memory", 0)
+    assert (status["state"], method) == ("Succeeded", "Memory")
+    assert lost_steps <= 1
     assert f"a step had {4 * workers} samples and has {4 * (workers - 1)} after step {step}" in run.log
     for epoch in range(2):
         batches = re.findall(rf"samples of epoch {epoch}: \[(.*)\]", run.log)
@@ -369,16 +410,16 @@ def test_smaller_group_continues_from_memory(tmp_path, workers):
 
 @pytest.mark.more
 def test_state_that_does_not_fit_goes_through_the_volume(tmp_path):
-    """The limit holds both pods while DDP broadcasts their models, but not with another copy in each."""
-    size = "--frozen-megabytes=512"
+    """The limit holds both pods while they train and save, but not with a snapshot in each."""
+    size = "--buffer-megabytes=512"
     with temporary_cgroup() as cgroup:
         cgroup.limit_memory(4 * 2**30)
-        with start_small(tmp_path, "1:1:5", size) as run:
+        with start_small(tmp_path, "1:1:5", size, checkpoint={"everySteps": 4, "async": False}) as run:
             cgroup.enter(run.process.pid)
             status = finish_small(run, "1:1:5", size)
         assert cgroup.count_oom_kills() == 0
-    assert "a recovery goes through the volume: the copies take" in status["instrumentation"]["message"]
-    assert list_recoveries(status) == [("SurvivorCheckpoint", 5, 0)]
+    assert "snapshots are off, so a failure returns to the last checkpoint" in status["instrumentation"]["message"]
+    assert list_recoveries(status) == [("Checkpoint", 4, 1)]
 
 
 @pytest.mark.more
@@ -407,14 +448,3 @@ def test_trainer_without_ddp_fails_once(tmp_path):
     failed = find_condition(job, "Failed")
     assert (failed["reason"], job["status"]["incarnation"]) == ("LaunchError", 1)
     assert "eval_on_start" in failed["message"]
-
-
-@pytest.mark.more
-def test_survivor_skips_backward_pass_of_failed_group(tmp_path):
-    with LocalRun(tmp_path, ["python", SCRIPTS / "hf_kill_in_forward.py", "--output-dir", OUT], workers=2) as run:
-        run.wait()
-
-    assert "backward pass in a failed group" not in run.log
-    assert list_restores(run) == ["memory 5"]
-    assert run.digests == reference_digests("hf_trainer.py")
-    assert run.condition("RecoveryExact")["status"] == "True"

@@ -1,6 +1,6 @@
 """Trains on a source of data with one of three loops. The weights add up at which steps each sample was trained on.
 
-FAULTS in the environment lists `RANK:STEP` or `all:STEP`. Each kills those ranks once, when STEP steps are complete.
+FAULTS in the environment lists `RANK:STEP` or `pod:STEP`. Each kills a rank or the pod once, when STEP steps are complete.
 With two ranks, an epoch has 16 steps.
 """
 
@@ -123,11 +123,13 @@ def open_loader():
 
 
 def inject_fault(step):
-    for fault in {f"{RANK}:{step}", f"all:{step}"} & set(os.environ.get("FAULTS", "").split()):
+    for fault in {f"{RANK}:{step}", f"pod:{step}"} & set(os.environ.get("FAULTS", "").split()):
         if not (marker := args.output_dir / f"fault-{RANK}-{step}").exists():
             marker.touch()
             print(f"fault: {fault}", flush=True)
-            time.sleep(0.5)  # The other ranks of `all` must not be stopped before they have written their markers.
+            time.sleep(0.5)  # The other ranks of `pod` must not be stopped before they have written their markers.
+            if fault.startswith("pod"):
+                os.kill(int(os.environ["DISTTRAIN_HEARTBEAT_FILE"].split("/")[2]), signal.SIGKILL)
             os.kill(os.getpid(), signal.SIGKILL)
 
 

@@ -1,6 +1,6 @@
 """A model that counts its forward passes in every kind of state, under each kind of loop.
 
-With FAULTS set to a folder, rank 1 is killed in step 4, rank 0 in step 7, and both in step 11.
+With FAULTS set to a folder, rank 1 is killed in step 4, rank 0 in step 7, and their pod in step 11.
 """
 
 import argparse
@@ -50,8 +50,8 @@ class Net(nn.Module):
         self.extra += 1
         self.own = 0.5 * self.own + x.mean()
         step = int(self.small[0])
-        if "FAULTS" in os.environ and os.environ["RANK"] in {4: "1", 7: "0", 11: "01"}.get(step, ""):
-            kill_once(Path(os.environ["FAULTS"], f"fault-{step}-{os.environ['RANK']}"))
+        if "FAULTS" in os.environ and os.environ["RANK"] in {4: "1", 7: "0", 11: "0"}.get(step, ""):
+            kill_once(Path(os.environ["FAULTS"], f"fault-{step}"), with_pod=step == 11)
         loss = nn.functional.mse_loss(self.layer(x) + self.own + sum(self.count().values()) / 50, labels)
         if step > 1:  # A spare process may warm up at any time.
             print(
@@ -62,9 +62,11 @@ class Net(nn.Module):
         return {"loss": loss}
 
 
-def kill_once(marker):
+def kill_once(marker, with_pod):
     if not marker.exists():
         marker.touch()
+        if with_pod:
+            os.kill(int(os.environ["DISTTRAIN_HEARTBEAT_FILE"].split("/")[2]), signal.SIGKILL)
         os.kill(os.getpid(), signal.SIGKILL)
 
 

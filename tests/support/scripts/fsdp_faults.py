@@ -1,7 +1,7 @@
 """A Trainer with FSDP2, dropout, accumulation, evaluation and a model that counts its forward passes.
 
 FAULTS lists INCARNATION:RANK:STEP:KIND. The fault happens in the forward pass after STEP steps, and its kind is `rank`
-or `pod`. With the kind `damage`, the buddy copies of the rank are changed before it is killed. With `block`, the
+or `pod`. With the kind `damage`, the snapshots that the rank holds are changed before it is killed. With `block`, the
 rank waits forever, as for a collective that gloo has lost.
 """
 

@@ -1,7 +1,7 @@
 """A small Trainer script for the limits of a restart from memory. Deterministic on a CPU.
 
 FAULTS in the environment lists kills as INCARNATION:RANK:PLACE. The places are `set-up` (after the process group has
-formed), `waiting` (a survivor that has left its state) and a number (in the step after that many).
+formed) and a number (in the step after that many).
 """
 
 import argparse
@@ -15,7 +15,7 @@ from transformers import Trainer, TrainerCallback, TrainingArguments, set_seed
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--output-dir", default="out")
-parser.add_argument("--frozen-megabytes", type=int, default=0)
+parser.add_argument("--buffer-megabytes", type=int, default=0)
 parser.add_argument("--object-in-optimizer", action="store_true")
 options = parser.parse_args()
 
@@ -36,7 +36,7 @@ class Regression(nn.Module):
     def __init__(self):
         super().__init__()
         self.net = nn.Sequential(nn.Linear(8, 32), nn.Dropout(0.2), nn.Linear(32, 1))
-        self.frozen = nn.Parameter(torch.ones(1 + options.frozen_megabytes * 2**18), requires_grad=False)
+        self.register_buffer("table", torch.ones(1 + options.buffer_megabytes * 2**18))
 
     def forward(self, inputs, labels):
         return {"loss": nn.functional.mse_loss(self.net(inputs)[:, 0], labels)}
@@ -57,18 +57,12 @@ class DecayingSGD(torch.optim.Optimizer):
                 parameter.data -= group["lr"] * decay.factor * parameter.grad
 
 
-if ":waiting" in os.environ.get("FAULTS", ""):  # No code of the script runs at that moment.
-    from disttrain_runtime.rank.runtime import RankRuntime
-
-    wait_for_restart = RankRuntime.wait_for_restart
-    RankRuntime.wait_for_restart = lambda runtime: inject("waiting") or wait_for_restart(runtime)
-
 torch.serialization.add_safe_globals([Decay])
 torch.set_num_threads(1)
 set_seed(0)
 arguments = TrainingArguments(
     options.output_dir, max_steps=12, per_device_train_batch_size=4, learning_rate=0.01, save_strategy="no",
-    use_cpu=True, ddp_find_unused_parameters=False, disable_tqdm=True, report_to=[],
+    use_cpu=True, ddp_broadcast_buffers=False, ddp_find_unused_parameters=False, disable_tqdm=True, report_to=[],
 )  # fmt: skip
 inject("set-up")
 model = Regression()

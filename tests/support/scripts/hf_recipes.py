@@ -4,7 +4,8 @@
 
 Every rank ends with `final rank=R world=W step=N digest=…`, which covers the weights and whatever else the recipe
 computes. FAULTS in the environment is a list such as `1:on_log:6 0+1:on_save:9:fold-1`. The ranks of each entry kill
-themselves once: at that callback event and step, and in the call with that output directory.
+themselves once: at that callback event and step, and in the call with that output directory. With `pods` in place of
+the ranks, all pods are lost with their snapshots.
 """
 
 import argparse
@@ -13,6 +14,8 @@ import os
 import random
 import signal
 import time
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -41,9 +44,16 @@ class Faults(TrainerCallback):
             ranks, at_event, step, directory = f"{fault}:".split(":")[:4]
             marker = Path(os.environ["DISTTRAIN_JOB_DIR"], f"fault-{fault}-{args.process_index}")
             is_due = (at_event, int(step)) == (event, state.global_step) and args.output_dir.endswith(directory)
-            if is_due and str(args.process_index) in ranks.split("+") and not marker.exists():
-                marker.touch()
-                print(f"fault: {fault}\n", end="", flush=True)
+            if not is_due or marker.exists():
+                continue
+            marker.touch()
+            if not ranks.isdigit():  # The first failure would end the slower ranks before their own.
+                with suppress(RuntimeError):
+                    dist.barrier()
+            if ranks == "pods" or str(args.process_index) in ranks.split("+"):
+                marker.with_name(f"killed-{fault}").touch()
+                if ranks == "pods":
+                    os.kill(int(os.environ["DISTTRAIN_HEARTBEAT_FILE"].split("/")[2]), signal.SIGKILL)
                 os.kill(os.getpid(), signal.SIGKILL)
 
     def on_step_begin(self, args, state, control, **_):
@@ -74,6 +84,9 @@ class Average(TrainerCallback):
         self.updates += 1
         for name, parameter in model.named_parameters():
             self.weights[name].lerp_(parameter.detach(), 1 / self.updates)
+
+    def on_save(self, args, state, control, **_):
+        self.updates += random.randint(1, 9)
 
 
 class Classifier(nn.Module):
@@ -129,12 +142,12 @@ def make_arguments(output_dir, kind=TrainingArguments, **settings):
     return kind(output_dir=output_dir, **quiet | defaults | settings)
 
 
-def train_with_evaluation(output_dir):
+def train_with_evaluation(output_dir, strategy="steps", **settings):
     """BatchNorm, a random collator, accumulation with a remainder, a subclass, callbacks and the best model."""
     arguments = make_arguments(
-        output_dir, num_train_epochs=8, gradient_accumulation_steps=2, eval_strategy="steps", eval_steps=4,
-        save_steps=4, save_total_limit=2, load_best_model_at_end=True, greater_is_better=True,
-        metric_for_best_model="loss", eval_on_start=True,
+        output_dir, num_train_epochs=8, gradient_accumulation_steps=2, eval_strategy=strategy, eval_steps=4,
+        save_strategy=strategy, save_steps=4, save_total_limit=2, load_best_model_at_end=True, greater_is_better=True,
+        metric_for_best_model="loss", eval_on_start=True, **settings,
     )  # fmt: skip
     with arguments.main_process_first(local=False):
         points = make_points(108, 1)  # With three ranks, an epoch has 9 batches and 5 steps.
@@ -169,6 +182,27 @@ def train_adapter(output_dir):
     lora = peft.LoraConfig(target_modules=["c_attn"], lora_dropout=0.1, fan_in_fan_out=True, task_type="CAUSAL_LM")
     model = peft.get_peft_model(make_gpt(), lora)
     trainer = Seq2SeqTrainer(model, arguments, train_dataset=Stream(), callbacks=[Faults()])
+    trainer.train()
+    return trainer, []
+
+
+def train_adversarially(output_dir):
+    """Perturbs the embeddings through `.data` for a second pass, in which the event `perturbed` happens."""
+
+    class AdversarialTrainer(Trainer):
+        def training_step(self, model, inputs, *args):
+            loss = super().training_step(model, inputs, *args)
+            table = self.model.get_input_embeddings().weight
+            original = table.data.clone()
+            table.data.add_(table.grad / table.grad.norm())
+            Faults().on_event("perturbed", self.args, self.state)
+            super().training_step(model, inputs, *args)
+            table.data = original
+            return loss
+
+    model = transformers.BertForSequenceClassification(transformers.BertConfig(**SIZES))
+    rows = [{"input_ids": ids, "labels": int(ids[0] % 2)} for ids in torch.randint(1, 30000, (200, 8))]
+    trainer = AdversarialTrainer(model, make_arguments(output_dir, max_steps=16, save_strategy="no"), None, rows)
     trainer.train()
     return trainer, []
 
@@ -318,6 +352,9 @@ RECIPES = {
     "power-sgd": train_with_power_sgd,
     "timestamp": train_after_naming_the_run,
     "evaluation": train_with_evaluation,
+    "epochs": partial(train_with_evaluation, strategy="epoch"),
+    "model-only": partial(train_with_evaluation, save_only_model=True),
+    "adversarial": train_adversarially,
     "workers": train_with_workers,
     "adapter": train_adapter,
     "folds": train_folds,

@@ -25,8 +25,8 @@ def reach(point):
         print("fault: waiting for the loss of the pod", flush=True)
         time.sleep(3600)
     try:
-        if "," in ranks:  # Otherwise the slower ones would be survivors.
+        if "," in ranks:  # The first failure would end the slower ones before their own.
             dist.barrier()
     finally:
-        if str(dist.get_rank()) in ranks.split(","):
+        if os.environ["RANK"] in ranks.split(","):
             os.kill(os.getpid(), signal.SIGKILL)

@@ -14,16 +14,16 @@ class Client(toy.ToyClient):
     def train(self, start):
         def get_batch(step):
             inputs, targets = toy.get_batch(step + 100 * count_restarts() * (case == "other_batch"))
-            self.session.steps.record_batch("the batch", inputs.sum().item)
+            self.session.record_batch("the batch", inputs.sum().item)
             return inputs, targets
 
         self.trainer.get_batch = get_batch
         super().train(start)
 
-    def state_dict(self, point):
+    def capture(self):
         if case == "no_memory":
             raise MemoryError
-        return super().state_dict(point)
+        return super().capture()
 
 
 class Trainer(toy.ToyTrainer):
