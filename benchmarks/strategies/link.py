@@ -29,10 +29,10 @@ from dev.ports import allocate_port
 from disttrain_contract.strategy import StrategyConfig
 from disttrain_runtime.config import RankInfo
 from disttrain_runtime.distributed.rendezvous import form_group
-from disttrain_runtime.recovery.rng import RngStream, reseed
 from disttrain_runtime.strategies.strategy import DataParallelInfo
 from disttrain_runtime.task import Task
 from disttrain_runtime.task.data import training_batches
+from disttrain_runtime.task.rng import RngStream, reseed
 from disttrain_runtime.task.sampler import SampleOrder
 from disttrain_runtime.trainer.evaluate import evaluate
 

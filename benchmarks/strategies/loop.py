@@ -20,9 +20,9 @@ from disttrain_runtime.distributed.traffic import GroupSockets
 from disttrain_runtime.errors import TrainingStopped
 from disttrain_runtime.rank.heartbeat import Heartbeat
 from disttrain_runtime.rank.runtime import RankRuntime
-from disttrain_runtime.recovery.rng import RngStream, reseed
 from disttrain_runtime.task import Task
 from disttrain_runtime.task.data import Batch
+from disttrain_runtime.task.rng import RngStream, reseed
 from disttrain_runtime.trainer.loop import TaskTrainer
 from disttrain_runtime.worker import make_deterministic
 

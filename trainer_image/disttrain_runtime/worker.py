@@ -27,8 +27,8 @@ from disttrain_runtime.rank.heartbeat import Heartbeat
 from disttrain_runtime.rank.reporting import configure_logging
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.rank.spare import SharedMemoryRefused, refuse_shared_memory
-from disttrain_runtime.recovery.rng import RngStream, reseed
 from disttrain_runtime.system.process import process_name, set_process_name
+from disttrain_runtime.task.rng import RngStream, reseed
 from disttrain_runtime.trainer.entrypoint import build_task
 from disttrain_runtime.trainer.loop import TaskTrainer
 

@@ -16,7 +16,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
@@ -30,7 +30,6 @@ from disttrain_contract.messages import (
     Checkpoint,
     Failure,
     FailureClass,
-    GroupAborted,
     LoggedMetrics,
     Progress,
     RankEvent,
@@ -112,13 +111,18 @@ class Ranks:
         supervised: bool = False,
         env: dict[str, str] | None = None,
         network: FaultyNetwork | None = None,
+        has_default_snapshots: bool = False,
     ):
         """Start the ranks.
 
         With `supervised`, each is alone in a pod whose memory outlives it, and `restart` recovers from there. If
         `env` has LOCAL_WORLD_SIZE, a pod has that many ranks, and `kill` takes only the victim's part of its memory.
         With `network`, each runs in its own namespace of that network instead of on loopback.
+        Supervised ranks take a snapshot in every step, so that the restored step is known, unless `run` has another
+        interval or `has_default_snapshots` is set.
         """
+        if supervised and run.snapshot_every_steps is None and not has_default_snapshots:
+            run = replace(run, snapshot_every_steps=1)
         self.reports, self.world = RankMessages(), world
         self._events: queue.Queue[tuple[int, Any]] = queue.Queue()
         self._logs, self._closed, self._supervised = logs, 0, supervised
@@ -153,11 +157,15 @@ class Ranks:
             if body is not None and predicate(rank, body):
                 return body
 
-    def wait_for_abort(self, *ranks: int) -> None:
-        """Wait until these ranks have reported that their group failed."""
-        waiting = set(ranks)
-        while waiting - {rank for rank, event, _ in self.reports.messages if event is RankEvent.GROUP_ABORTED}:
-            self.wait_for(lambda rank, body: isinstance(body, GroupAborted))
+    def wait_for_failure(self, *ranks: int) -> None:
+        """Wait until these ranks have reported a failure, in any incarnation."""
+        while not all(self.reports.of(Failure, rank) for rank in ranks):
+            self.wait_for(lambda _, body: isinstance(body, Failure))
+
+    def request_stop(self) -> None:
+        """Send SIGTERM to all ranks, as the agents do before a planned restart."""
+        for number in range(len(self.processes)):
+            self.kill(number, signal.SIGTERM)
 
     def kill(self, rank: int, number: int = signal.SIGKILL) -> None:
         """Send a signal to one rank. SIGKILL also takes the memory of its pod, and waits for the exit."""
@@ -170,20 +178,18 @@ class Ranks:
             self._memory[rank].clear()
 
     def restart(self, incarnation: int, world: int | None = None, members: Sequence[int] = ()) -> None:
-        """Start a new incarnation as the agents would: let the survivors leave their state, and start all ranks again.
+        """Start a new incarnation as the agents would: end the ranks, keep their memory, and start them again.
 
         If `members` is given, only those pods take part, in rank order.
         """
-        self.announce_incarnation(incarnation, *members)
         self._env |= {contract.INCARNATION: str(incarnation), "MASTER_PORT": str(allocate_port())}
         self.world = world or len(members) or self.world
         numbers = members or range(self.world)
-        survivors = [number for number in numbers if number < len(self.processes)]
-        for number in survivors:
-            self._send(number, Reconfigure(incarnation=incarnation, must_restart=True, restores_memory=True))
-        for number in survivors:
-            self.processes[number].join(DEADLINE)
-            assert not self.processes[number].is_alive(), f"process {number} has not left\n{self.stacks()}"
+        ending = [process for number, process in enumerate(self.processes) if not members or number in members]
+        for process in ending:
+            process.kill()
+        for process in ending:
+            process.join()
         for rank, number in enumerate(numbers):
             environment = self._environment(rank, number, leader=numbers[0])
             self.processes[number : number + 1] = [self._start(number, environment)]
@@ -192,12 +198,6 @@ class Ranks:
         """Give a process that was started as a spare its rank, and further variables."""
         environment = self._environment(number, number, leader=0) | dict(variables)
         self._send(number, Reconfigure(incarnation=1, environment=environment))
-
-    def announce_incarnation(self, incarnation: int, *recipients: int) -> None:
-        """Announce a new incarnation to all living processes, or to those in `recipients`."""
-        for number, process in enumerate(self.processes):
-            if process.is_alive() and number in (recipients or range(len(self.processes))):
-                self._send(number, Reconfigure(incarnation=incarnation))
 
     def _environment(self, rank: int, number: int, leader: int) -> dict[str, str]:
         """Return the environment of process `number` as `rank`."""

@@ -79,7 +79,7 @@ def run_jobs(jobs: Mapping[K, Job], folder: Path) -> dict[K, Outcome]:
 
 
 def _run_job(job: Job, folder: Path) -> Outcome:
-    from disttrain_runtime.recovery.rng import RngStream, reseed
+    from disttrain_runtime.task.rng import RngStream, reseed
     from support.scenarios.jobs import load_checkpoint
     from support.scenarios.reference import find_differences, train_reference
 

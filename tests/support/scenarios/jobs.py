@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -12,7 +11,6 @@ import torch
 from torch import Tensor
 
 from disttrain_contract.env import CheckpointConfig, EvaluationConfig, RunConfig
-from disttrain_contract.messages import Failure, GroupAborted
 from disttrain_contract.strategy import Parallelism, StrategyConfig
 from disttrain_runtime.checkpoint.task.restore import assemble
 from disttrain_runtime.serialization.structure import flatten_state
@@ -29,7 +27,7 @@ JOB = RunConfig(
 BUDDY_JOB = replace(
     JOB, args=(*JOB.args, "--dropout=0.2", "--planned=true"), snapshot_every_steps=3, evaluation=EvaluationConfig()
 )
-"""A job with dropout that makes buddy copies after steps 1, 3, 5 (with the checkpoint) and 6."""
+"""A job with dropout that takes snapshots after steps 3, 5 (with the checkpoint) and 6."""
 TRANSFORMER_JOB = replace(JOB, entrypoint="support.tasks.parallel:build_sequences")
 TWO_PER_WORKER = {"LOCAL_WORLD_SIZE": "2"}
 
@@ -73,7 +71,7 @@ def assert_succeeds(ranks: Ranks) -> None:
 def start_paused(
     folder: Path, config: RunConfig, world: int, *calls: int, rank: int | None = None, **options: Any
 ) -> tuple[Ranks, StepGate]:
-    """Start the job `folder / "job"`, and return when it waits at the first of `calls` and buddy copies have arrived.
+    """Start the job `folder / "job"`, and return when it waits at the first of `calls`.
 
     By default, the rank that waits is the last one that computes the loss. With zeroBubble that is rank 0.
     """
@@ -83,8 +81,6 @@ def start_paused(
     config = with_gates(config, folder, calls, rank)
     ranks = Ranks(folder / "logs", config, world, job_dir=folder / "job", supervised=True, **options)
     gate.wait_for_rank()
-    if not config.strategy.is_replicated:
-        time.sleep(1)
     return ranks, gate
 
 
@@ -94,27 +90,19 @@ def open_for_good(gate: StepGate) -> None:
     gate.open()
 
 
-def interrupt(ranks: Ranks, paused_rank: int, incarnation: int) -> None:
-    """Announce a new group while one rank is paused, and wait until the others have given up their step."""
-    seen = len(ranks.reports.messages)
-    ranks.announce_incarnation(incarnation)
-    _wait_until_given_up(ranks, set(range(ranks.world)) - {paused_rank}, seen)
-
-
-def _wait_until_given_up(ranks: Ranks, waiting: set[int], seen: int) -> None:
-    """Wait for a report of each rank after the first `seen` messages. A rank that has nothing to leave just fails."""
-    kinds = (GroupAborted, Failure)
-    while waiting - {rank for rank, _, body in ranks.reports.messages[seen:] if isinstance(body, kinds)}:
-        ranks.wait_for(lambda _, body: isinstance(body, kinds))
+def stop_ranks(ranks: Ranks, gate: StepGate) -> int:
+    """Stop a paused job as before a resize, open the gate for good, and return the step at which it has stopped."""
+    ranks.request_stop()
+    open_for_good(gate)
+    assert ranks.wait_for_exit()[: ranks.world] == [143] * ranks.world, ranks.output(0)
+    return ranks.reports.progress.step
 
 
 def kill_ranks(ranks: Ranks, gate: StepGate, *victims: int) -> None:
-    """Kill ranks of a paused job, open the gate for good, and wait until the survivors have noticed."""
-    seen = len(ranks.reports.messages)
+    """Kill ranks of a paused job together with their memory, and open the gate for good."""
     for victim in victims:
         ranks.kill(victim)
     open_for_good(gate)
-    _wait_until_given_up(ranks, set(range(ranks.world)) - set(victims), seen)
 
 
 def kill_and_recover(ranks: Ranks, gate: StepGate, *victims: int) -> None:

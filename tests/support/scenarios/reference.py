@@ -9,8 +9,8 @@ import torch
 from torch import Tensor
 from torch.utils.data import default_collate
 
-from disttrain_runtime.recovery.rng import RngStream, reseed
 from disttrain_runtime.task import Task
+from disttrain_runtime.task.rng import RngStream, reseed
 from disttrain_runtime.task.sampler import SampleOrder, split_range
 
 Weights = Mapping[str, Tensor]

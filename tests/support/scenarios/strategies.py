@@ -5,13 +5,11 @@ from __future__ import annotations
 import ctypes
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from copy import deepcopy
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
 
 import torch
 from torch import Tensor, nn
@@ -19,11 +17,11 @@ from torch.distributed.tensor.debug import _clear_sharding_prop_cache
 from torch.utils.data import TensorDataset
 
 from disttrain_contract.strategy import StrategyConfig
-from disttrain_runtime.distributed.traffic import GroupSockets
 from disttrain_runtime.distributed.buckets import WeightedSum
 from disttrain_runtime.distributed.buffer_pool import Message
 from disttrain_runtime.distributed.group import Group, leave_group
 from disttrain_runtime.distributed.rendezvous import single_rank_group
+from disttrain_runtime.distributed.traffic import GroupSockets
 from disttrain_runtime.strategies import StrategyHooks, make_strategy
 from disttrain_runtime.strategies.sync.parameter_server.push_pull import SyncInterval
 from disttrain_runtime.task import Task
@@ -72,7 +70,7 @@ class RankTrainer:
         hooks: StrategyHooks | None = None,
         state: tuple[Mapping[str, Any], Mapping[str, Any]] | None = None,
     ) -> None:
-        """Start from the initial weights, or from a `state` that `leave_state` has returned."""
+        """Start from the initial weights, or from a `state` that `copy_state` has returned."""
         leave_group()  # A previous scenario may have left one.
         _clear_sharding_prop_cache()  # It refers to the meshes of that group.
         task = add_transformers_weight(task, config)
@@ -101,9 +99,8 @@ class RankTrainer:
         self.group.barrier()
         return self
 
-    def leave_state(self) -> tuple[Mapping[str, Any], Mapping[str, Any]]:
-        """Roll back, and return a copy of the shared and the rank-local state, as a survivor leaves them."""
-        self.strategy.rollback()
+    def copy_state(self) -> tuple[Mapping[str, Any], Mapping[str, Any]]:
+        """Return a copy of the shared and the rank-local state, as a snapshot has them."""
         return deepcopy((self.done().strategy.state_dict(), self.strategy.rank_local_state()))
 
     @property
@@ -167,15 +164,13 @@ def _read_megabytes(field: str) -> float:
     return int(line.split()[1]) / 1000
 
 
-def train_with_aborted_step(
+def train_with_restart(
     join_group: JoinGroup, config: StrategyConfig, fault_step: int, steps: int
 ) -> tuple[list[float], list[float]]:
-    """Return the weights of an undisturbed run, and of one that restarts after the exchange of `fault_step`."""
+    """Return the weights of an undisturbed run, and of one that restarts before `fault_step`."""
     expected = train_and_get_weights(join_group, config, {}, steps)
     trainer = RankTrainer(join_group, config, build_deterministic_task()).train(range(fault_step))
-    with patch.object(trainer.strategy, "update", side_effect=InjectedAbort), suppress(InjectedAbort):
-        trainer.train(range(fault_step, fault_step + 1))
-    trainer = RankTrainer(join_group, config, build_deterministic_task(), state=trainer.leave_state())
+    trainer = RankTrainer(join_group, config, build_deterministic_task(), state=trainer.copy_state())
     return expected, trainer.train(range(fault_step, steps)).done().weights.tolist()
 
 
@@ -241,7 +236,3 @@ def build_digits_task(seed: int, epochs: int) -> tuple[Task, Tensor, Tensor]:
         epochs=epochs,
     )
     return task, inputs[1200:], targets[1200:]
-
-
-class InjectedAbort(Exception):
-    """Stands in for the error that a rank gets when its group is aborted."""

@@ -10,8 +10,8 @@ import torch
 import transformers
 from torch.utils.data import IterableDataset
 
-from disttrain_runtime.recovery.rng import permutation
 from disttrain_runtime.task import Task
+from disttrain_runtime.task.rng import permutation
 from support.tasks.hub_models import IGNORED, make_model, make_samples, make_task
 
 

@@ -13,8 +13,8 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from disttrain_runtime.recovery.rng import RngStream, reseed
 from disttrain_runtime.task import Loss, Task
+from disttrain_runtime.task.rng import RngStream, reseed
 from disttrain_runtime.task.sampler import SampleOrder
 from support.tasks.basic import Points, StepHook, wait_at_gate
 

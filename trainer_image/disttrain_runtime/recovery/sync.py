@@ -124,7 +124,7 @@ class SyncPoints:
             self.request_meeting()
         must_meet = self._meetings.advance()
         must_report = self._reports.advance()
-        fixed = Request.REVIEW if self.count in FIRST_REVIEWS else _NOTHING
+        fixed = Request.REVIEW if self.count in FIRST_REVIEWS or is_last else _NOTHING
         if self._has_passed(self._snapshot_steps) or (is_last and self._snapshots.latest is not None):
             fixed |= Request.SNAPSHOT
         if must_meet or fixed or self._has_passed(self._save_steps):
@@ -242,6 +242,8 @@ class SyncPoints:
 
     def _lend_snapshot(self) -> Mapping[str, Any] | None:
         if (latest := self._snapshots.latest) is None or latest.step != self.step or not self.count:
+            return None
+        if self._snapshots.obstacle:  # The state may have changed since then, as in an evaluation of the same step.
             return None
         self._is_snapshot_lent = True
         return self._snapshots.open_latest().read_state()

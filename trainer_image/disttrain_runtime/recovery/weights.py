@@ -28,16 +28,10 @@ class WeightChanges:
 
     def __init__(self) -> None:
         self.have_changed = False
-        self._digest: int | None = None
         self._changed_step = self._checked_step = 0
 
-    def is_new(self, digest: int) -> bool:
-        """Return whether this rank's weights differ from those of the last call."""
-        is_new, self._digest = digest != self._digest, digest
-        return is_new
-
     def add(self, step: int, *, is_new: bool) -> None:
-        """Record the result of `is_new` on any rank."""
+        """Record whether the weights of any rank differ from those of the previous comparison."""
         self.have_changed |= is_new and self._checked_step > 0
         self._changed_step = step if is_new else self._changed_step
         self._checked_step = step

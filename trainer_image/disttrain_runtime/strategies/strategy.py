@@ -5,8 +5,8 @@ and adds noise. This class runs the step, and does the state handling that all c
 training loop uses only this class.
 
 A *sync point* is the end of a step at which all ranks have a consistent state. Only there is training saved, evaluated,
-reported or stopped, and recovery always resumes from one. With all-reduce every step ends in a sync point, and an
-aborted step has changed nothing but buffers. Other methods have sync points less often and keep a snapshot of the last.
+reported or stopped, and recovery always resumes from one. With all-reduce every step ends in a sync point. Other
+methods have them less often, and have no message in flight and no thread running there.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from disttrain_runtime.strategies.parallel.shard import ModelShard, unwrap_compi
 from disttrain_runtime.strategies.parallel.task_guards import explain_missing_values
 from disttrain_runtime.strategies.precision import SCALER_KEY
 from disttrain_runtime.strategies.privacy.mechanism import PrivacyMechanism, StepLimit
-from disttrain_runtime.strategies.snapshot import StateSnapshot
+from disttrain_runtime.strategies.sync.local_sgd import LOCAL_PARAMS
 from disttrain_runtime.strategies.sync.synchronizer import LossScope, StepInfo, SyncContext, Synchronizer
 from disttrain_runtime.strategies.train_state import MODEL, OPTIMIZER, TrainState
 from disttrain_runtime.task.data import Batch
@@ -56,7 +56,7 @@ RANK_KEY_PREFIX = "rank_"
 """Prefix of the checkpoint keys, one per rank, that hold rank-local state."""
 _STEPS = "steps"
 """An optional key of the shared state, with the number of finished steps."""
-_MOMENTS, _SHARD, _LAYOUT, _ORIGIN, _SYNC_STATE = "moments", "shard", "layout", "origin", "shared"
+_MOMENTS, _SHARD, _LAYOUT, _SYNC_STATE = "moments", "shard", "layout", "shared"
 """Keys that `Strategy` adds to the synchronizer's rank-local state."""
 _CLIP_EPSILON = 1e-6
 """The value that `torch.nn.utils.clip_grad_norm_` uses."""
@@ -94,8 +94,6 @@ class Strategy:
         self._finished = 0
         self._overflowed = False
         self._state_names = list(unwrap_compiled(plan.model).state_dict())
-        self._snapshot = StateSnapshot()
-        self._rank_local_snapshot = StateSnapshot()
         self._stashed_params: list[Tensor] = []
         """This replica's parameters while the model holds the global ones for an evaluation."""
         self._activate(self._make_synchronizer(plan.shard))
@@ -108,9 +106,9 @@ class Strategy:
         """Reject the parts of a task that the synchronization method cannot keep equal on all replicas."""
         if self.sync.owns_update and isinstance(self.optimizer, CombinedOptimizer):
             feature = "several optimizers"
-        elif self.sync.uses_snapshot and self.extra_state:
+        elif self.sync.has_local_steps and self.extra_state:
             feature = "extra_state, such as an average of the weights"
-        elif self.sync.uses_snapshot and self.state.metric_schedules:
+        elif self.sync.has_local_steps and self.state.metric_schedules:
             feature = "a schedule that is driven by a metric"
         else:
             return
@@ -162,7 +160,7 @@ class Strategy:
         """Whether `rank_local_state` returns anything. It is equal on all ranks."""
         return self.sync.has_rank_local_state or not self.sync.shares_optimizer_state
 
-    def describe_rank_local_state(self) -> str:
+    def _describe_rank_local_state(self) -> str:
         """Return a noun phrase for `rank_local_state`, or an empty string if there is none."""
         if not self.sync.shares_optimizer_state:
             return "a replica's own optimizer state and unsynchronized progress"
@@ -176,8 +174,9 @@ class Strategy:
 
     def warm_up(self, batch: Batch) -> None:
         """Do the one-time work of the first step without training. Call it once, inside `single_rank_group()`."""
-        (self.privacy or self.plan).warm_up(batch)
-        self.rollback()
+        with self.plan.preserve_buffers():
+            (self.privacy or self.plan).warm_up(batch)
+        self.sync.discard()
         self.optimizer.zero_grad(set_to_none=True)
 
     def join(self, group: Group) -> None:
@@ -205,7 +204,6 @@ class Strategy:
         self.extra_state.reset(self.group)
         with torch.no_grad():
             self.sync.reset()
-        self._take_snapshot()
 
     def begin(self, config: WorkerConfig, step: int) -> StepLimit | None:
         """Prepare to train, once the state of this step is loaded. Collective.
@@ -226,7 +224,6 @@ class Strategy:
                 "The task's arguments differ from those of the run that wrote the checkpoint. "
                 "The learning rate follows the current arguments."
             )
-            self._take_snapshot()
 
     def _make_synchronizer(self, shard: ModelShard) -> Synchronizer:
         is_reduced = self.plan.reduces_gradients
@@ -306,12 +303,13 @@ class Strategy:
             loss = privacy.forward_backward(batch)
         else:
             step, total = self._count_loss_terms(batch)
-            with explain_missing_values() if self.is_sharded else nullcontext():
+            # A part of a stream that has ended repeats one sample, which would take over the running statistics.
+            is_padding = not batch.share.num_samples and self.task.is_streaming
+            with (
+                self.plan.preserve_buffers() if is_padding else nullcontext(),
+                explain_missing_values() if self.is_sharded else nullcontext(),
+            ):
                 loss = self.plan.forward_backward(batch, total)
-            if not batch.share.num_samples and self.task.is_streaming:
-                # A part of a stream that has ended repeats one sample, which would take over the running statistics.
-                with torch.no_grad():
-                    self.plan.restore_buffers()
         self.sync.reduce_gradients(step)
         self.plan.finish_reduction()
         self.hooks.after_backward(batch, loss)
@@ -323,35 +321,18 @@ class Strategy:
         """Apply the gradients and, at a sync point, synchronize and commit. Collective."""
         self._prepare_gradients()
         self.sync.before_optimizer_step(step, overflowed=self._overflowed)
-        if self.sync.uses_snapshot:
-            self._finished = step.finished
-            self._step_optimizer()
-            self.sync.after_update(step)
-            if not self.sync.is_sync_step(step.finished):
-                return
-            self.hooks.enter(Phase.EXCHANGING)
-            self.sync.synchronize(step)
-            self.group.wait_for_device()
         self._finished = step.finished
-        self.hooks.before_update()
-        if self.sync.uses_snapshot:
-            self.sync.commit()
-            self._take_snapshot()
-            return
         self._step_optimizer()
-        if self._overflowed:
-            self.sync.rollback()
+        if self.sync.has_local_steps:
+            self.sync.after_update(step)
+            if self.sync.is_sync_step(step.finished):
+                self.hooks.enter(Phase.EXCHANGING)
+                self.sync.synchronize(step)
+                self.sync.commit()
+        elif self._overflowed:
+            self.sync.discard()
         else:
             self.sync.commit()
-
-    @torch.no_grad()
-    def rollback(self) -> None:
-        """Undo what an interrupted step has done to `state_dict` and `rank_local_state`. This does not communicate.
-
-        Training cannot continue afterward, because replicas that have a snapshot are not set back to it.
-        """
-        self.sync.rollback()
-        self.plan.restore_buffers()
 
     def _count_loss_terms(self, batch: Batch) -> tuple[StepInfo, float]:
         """Describe the step, and return what the summed loss is divided by under the synchronizer's `LossScope`."""
@@ -415,7 +396,6 @@ class Strategy:
             for schedule in self.state.step_schedules:
                 schedule.step()
             self.hooks.after_update(self._finished)
-        self.plan.finish_step()
 
     # ----- Evaluation and monitoring -----
 
@@ -462,17 +442,31 @@ class Strategy:
         return self.state.shard.layout
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the state that the replicas of this shard share, as of the last sync point.
+        """Return the state that the replicas of this shard share. Call it at a sync point.
 
         The tensors are not copies. Without sharding, each top-level key becomes a file in a checkpoint.
         """
-        state = self._snapshot.view() if self._snapshot else self._capture_shared_state()
+        state = self.state.state_dict(self.sync.global_params) | self.extra_state.state_dict()
+        if not self.sync.shares_optimizer_state:
+            state.pop(SCALER_KEY, None)
+            state |= {OPTIMIZER: {**state[OPTIMIZER], "state": {}}, _STEPS: self._finished}
+        state |= {**self.sync.per_param_state(), **self.sync.state_dict()}
         state |= {_LAYOUT: self.layout()} if self.is_sharded else {}
         return state if self.privacy is None else {**state, **self.privacy.state_dict()}
 
     def rank_local_state(self) -> Mapping[str, Any]:
-        """Return the state that only this rank has, as of the last sync point. The tensors are not copies."""
-        return self._rank_local_snapshot.view() if self._snapshot else self._capture_rank_local_state()
+        """Return the state that only this rank has. Call it at a sync point. The tensors are not copies."""
+        shard = self.state.shard
+        if not self.has_rank_local_state or shard.is_placeholder:
+            return {}
+        state = dict(self.sync.rank_local_state_dict())
+        if self._stashed_params and LOCAL_PARAMS in state:
+            state[LOCAL_PARAMS] = dict(zip(shard.params, self._stashed_params, strict=True))
+        if not self.sync.shares_optimizer_state:
+            state |= {_MOMENTS: self.state.optimizer_state_dict()["state"], **self.precision.state_dict()}
+        if self.is_sharded:
+            state[_SHARD] = shard.identity
+        return state
 
     def comparable_state(self) -> dict[str, Any]:
         """Return `state_dict` with only the parameters under "model", because buffers may differ between ranks."""
@@ -486,13 +480,19 @@ class Strategy:
         return {**state, MODEL: {name: value for name, value in entries if name in parameters}, "buffers": buffers}
 
     @torch.no_grad()
-    def load_state_dict(self, state: Mapping[str, Any], rank_local: Mapping[str, Any]) -> None:
+    def load_state_dict(
+        self, state: Mapping[str, Any], rank_local: Mapping[str, Any], *, is_added: bool = False
+    ) -> None:
         """Load what another process has had, and copy its tensors. Call this before the first step. Collective.
 
         Args:
             state: The `state_dict` of this shard. Without its optimizer, that of this rank stays as it is.
-            rank_local: The `rank_local_state` of the replica that this rank continues, or nothing to start afresh.
+            rank_local: The `rank_local_state` of the same process.
+            is_added: Whether the group has grown, and another rank continues that process. This one then takes only
+                its optimizer state, because unsynchronized progress and residuals would count twice.
         """
+        if is_added:
+            rank_local = {key: value for key, value in rank_local.items() if key in (_MOMENTS, SCALER_KEY, _SHARD)}
         copied = (MODEL, OPTIMIZER, _MOMENTS) if self.is_sharded else (MODEL,)
         state, rank_local = (
             {k: v if k in copied else tree_map_only(Tensor, torch.clone, restore_layouts(v)) for k, v in part.items()}
@@ -502,22 +502,15 @@ class Strategy:
             self.plan.adopt_layout(state[_LAYOUT])
             self._partition_for_load()
         usable = self._select_for_shard([rank_local], self.state.shard) if rank_local else []
-        if self.is_sharded and self.sync.uses_snapshot and self.has_rank_local_state:
-            # The ranks of a replica hold some tensors in common, so they must continue the same replica, or else all
-            # start afresh.
-            replica = usable[0][_ORIGIN] if usable else -1
-            if self.state.shard.max_in_replica([replica, -replica]) != [replica, -replica]:
-                usable = []
         self._load_shared_state(state)
         self._load_rank_local_state(usable, 0, 1)
-        self._finish_load(state, has_rank_local=bool(usable))
+        self._finish_load(state, has_rank_local=bool(usable) and not is_added)
 
     def _finish_load(self, state: Mapping[str, Any], *, has_rank_local: bool) -> None:
-        if not has_rank_local and (lost := self.describe_rank_local_state()):
+        if not has_rank_local and (lost := self._describe_rank_local_state()):
             self.not_restored.append(lost)
         if self.privacy is not None:
             self.privacy.load_state_dict(state)
-        self._take_snapshot()
 
     # ----- Checkpoints -----
 
@@ -540,7 +533,7 @@ class Strategy:
     def checkpoint_state(
         self, shared: Mapping[str, Any] | None = None, rank_local: Mapping[str, Any] | None = None
     ) -> Mapping[str, Any]:
-        """Return this rank's contribution to a checkpoint of the last sync point. No two ranks use the same key.
+        """Return this rank's contribution to a checkpoint of this sync point. No two ranks use the same key.
 
         Args:
             shared: A copy of `state_dict`, to refer to instead of the live tensors.
@@ -594,14 +587,7 @@ class Strategy:
             state.pop(EXTRA_STATE, None)
         return self.state.to_checkpoint(state, self.sync.per_param_state())
 
-    # ----- Capturing and loading state -----
-
-    def _capture_shared_state(self) -> dict[str, Any]:
-        state = self.state.state_dict(self.sync.global_params) | self.extra_state.state_dict()
-        if not self.sync.shares_optimizer_state:
-            state.pop(SCALER_KEY, None)
-            state |= {OPTIMIZER: {**state[OPTIMIZER], "state": {}}, _STEPS: self._finished}
-        return {**state, **self.sync.per_param_state(), **self.sync.state_dict()}
+    # ----- Loading -----
 
     @torch.no_grad()
     def _load_shared_state(self, state: Mapping[str, Any], *, copy: bool = True) -> None:
@@ -618,17 +604,6 @@ class Strategy:
         self.sync.load_state_dict(state)
         self.sync.reset()
 
-    def _capture_rank_local_state(self) -> dict[str, Any]:
-        if not self.has_rank_local_state or self.state.shard.is_placeholder:
-            return {}
-        state = dict(self.sync.rank_local_state_dict())
-        if not self.sync.shares_optimizer_state:
-            state |= {_MOMENTS: self.state.optimizer_state_dict()["state"], **self.precision.state_dict()}
-        if self.is_sharded:
-            shard = self.state.shard
-            state |= {_SHARD: shard.identity, _ORIGIN: shard.replica_index}
-        return state
-
     @torch.no_grad()
     def _load_rank_local_state(self, states: Sequence[Mapping[str, Any]], replica: int, num_replicas: int) -> None:
         if states and not self.sync.shares_optimizer_state:
@@ -643,12 +618,6 @@ class Strategy:
     def _select_for_shard(states: Sequence[Mapping[str, Any]], shard: ModelShard) -> list[Mapping[str, Any]]:
         """Return the rank-local states that were saved for the same shard under the same layout."""
         return [state for state in states if state.get(_SHARD) == shard.identity]
-
-    def _take_snapshot(self) -> None:
-        if self.sync.uses_snapshot:
-            copies = self.sync.frozen_copies()
-            self._snapshot.save(self._capture_shared_state(), copies)
-            self._rank_local_snapshot.save(self._capture_rank_local_state(), copies)
 
 
 def _privacy_unit(config: StrategyConfig) -> str | None:

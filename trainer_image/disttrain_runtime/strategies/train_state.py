@@ -1,9 +1,8 @@
 """`TrainState`: one rank's model shard, optimizer, schedule and loss scale, and their state dicts.
 
-The state exists in two forms. The *local* form holds plain tensors with this rank's values; it is used for snapshots
-and for the copies in memory that outlive a rank. In the *checkpoint* form, each slice of a sharded tensor
-carries its position in the full tensor, so that the checkpoint can be loaded under any layout. For an unsharded model
-the two are the same.
+The state exists in two forms. The *local* form holds plain tensors with this rank's values; it is used for snapshots.
+In the *checkpoint* form, each slice of a sharded tensor carries its position in the full tensor, so that the
+checkpoint can be loaded under any layout. For an unsharded model the two are the same.
 """
 
 from __future__ import annotations

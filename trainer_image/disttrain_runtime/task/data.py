@@ -19,11 +19,11 @@ from torch.utils.data import DataLoader, Dataset, TensorDataset, default_collate
 from typing_extensions import override
 
 from disttrain_runtime.errors import LoaderGoneError, SharedMemoryError, TaskError
-from disttrain_runtime.recovery.rng import RngStream, reseed
 from disttrain_runtime.system.wording import choose_wording
 from disttrain_runtime.task import Task
 from disttrain_runtime.task.batch_format import BatchFormat
 from disttrain_runtime.task.loss import TokenCount
+from disttrain_runtime.task.rng import RngStream, reseed
 from disttrain_runtime.task.sampler import BatchSlice, SampleOrder
 from disttrain_runtime.torch_compat.data import pin_memory
 

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import lru_cache
 
-from disttrain_runtime.recovery.rng import permutation, permutation_slice
+from disttrain_runtime.task.rng import permutation, permutation_slice
 
 MAX_SORTED_SAMPLES = 1 << 26
 """The largest epoch whose permutation is sorted in memory. That takes 0.5 GB, briefly 2 GB, and a few seconds."""

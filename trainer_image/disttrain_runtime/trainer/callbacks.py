@@ -1,7 +1,7 @@
 """Calls the callbacks of a `Task`, and steps the schedules that are driven by a metric.
 
 Both may change state that recovery restores, so each step and each evaluation must affect that state exactly once.
-`on_step` is therefore part of the optimizer's update. An evaluation comes after the checkpoint of its step, so the
+`on_step` is therefore part of the optimizer's update. An evaluation comes after the snapshot of its step, so the
 state records which evaluation it has seen last, and a restored job repeats one that it has not.
 """
 
@@ -60,7 +60,7 @@ class TaskCallbacks:
                 "strategy.privacy does not release. Add eval_data, or choose another schedule"
             )
         # The replicas of the other methods do not wait for each other in every step.
-        has_loss = strategy.reports_loss and not strategy.sync.uses_snapshot
+        has_loss = strategy.reports_loss and not strategy.sync.has_local_steps
         self._needs_loss = self._follows_training_loss or (task.on_step is not None and has_loss)
         self._step_loss = [0.0, 0.0]
         """The weighted sum of the losses of the current step, and the sum of the weights."""

@@ -1,4 +1,4 @@
-"""Evaluates a `Task` over all ranks, for `TaskHooks`.
+"""Evaluates a `Task` over all ranks, for `TaskMonitor`.
 
 The result is exact for any number of ranks: every sample counts once, and sums and counts are reduced before they are
 divided.
@@ -22,11 +22,11 @@ from disttrain_contract.stall import Phase
 from disttrain_runtime.config import WorkerConfig
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import TaskError
-from disttrain_runtime.recovery.rng import RngStream, reseed
 from disttrain_runtime.strategies.strategy import DataParallelInfo, Strategy
 from disttrain_runtime.task import LOSS, Counted, Task, call_model, dataclass_to_dict
 from disttrain_runtime.task.data import Batch, evaluation_batches
 from disttrain_runtime.task.loss import check_evaluation_loss, compute_loss
+from disttrain_runtime.task.rng import RngStream, reseed
 from disttrain_runtime.task.sampler import BatchSlice, evaluation_slices
 from disttrain_runtime.torch_compat.pytree import tree_map
 

@@ -1,8 +1,8 @@
 """`Evaluations`: the results from which a `Task` derives its best checkpoint and early stopping.
 
 They are training state, and are saved with the model. The job's history cannot serve this purpose, because it rounds
-values, is downsampled, and loses records when the volume fails. A step is evaluated after its checkpoint is taken, so a
-job that restores the checkpoint repeats that evaluation.
+values, is downsampled, and loses records when the volume fails. A step is evaluated after its snapshot and checkpoint
+are taken, so a job that restores one of those repeats that evaluation.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ when to wait for a checkpoint, and `TaskMonitor` adds evaluation and metrics.
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 
@@ -19,27 +19,23 @@ from torch import nn
 from disttrain_contract.stall import Phase
 from disttrain_contract.strategy import StrategyConfig
 from disttrain_runtime.checkpoint.framework import CallIdentity
-from disttrain_runtime.config import RankInfo
 from disttrain_runtime.distributed.group import Group
-from disttrain_runtime.distributed.linked_group import link_ranks
-from disttrain_runtime.distributed.rendezvous import form_group, single_rank_group
-from disttrain_runtime.errors import TaskError, TrainingStopped
+from disttrain_runtime.distributed.rendezvous import single_rank_group
+from disttrain_runtime.errors import StateMismatchError, TaskError, TrainingStopped, is_peer_failure
 from disttrain_runtime.rank.checks import Check
 from disttrain_runtime.rank.connection import TaskConnection
 from disttrain_runtime.rank.heartbeat import track_compilation
 from disttrain_runtime.rank.runtime import RankRuntime
-from disttrain_runtime.recovery.client import Start, TrainingCall
+from disttrain_runtime.recovery.client import PlainResume, SaveReason, Start, TrainingCall
 from disttrain_runtime.recovery.data.attributes import LoaderAttributes
-from disttrain_runtime.recovery.load import convert_to_recovery_error
-from disttrain_runtime.recovery.rng import RngStream, reseed
 from disttrain_runtime.recovery.session import TrainingSession
 from disttrain_runtime.strategies import StrategyHooks, make_strategy
 from disttrain_runtime.task import Task
 from disttrain_runtime.task.data import Batch, load_example_batch, training_batches
 from disttrain_runtime.task.loss import get_transformers_weight
+from disttrain_runtime.task.rng import RngStream, reseed
 from disttrain_runtime.task.sampler import SampleOrder, slice_batch
 from disttrain_runtime.trainer.callbacks import TaskCallbacks
-from disttrain_runtime.trainer.checkpointing import TaskSaver
 from disttrain_runtime.trainer.evaluate import check_metric, dry_run_evaluation
 from disttrain_runtime.trainer.evaluations import Evaluations
 from disttrain_runtime.trainer.export_plan import make_export_files
@@ -56,17 +52,16 @@ class TaskTrainer:
     """Trains a task on one rank."""
 
     _session: TrainingSession
-    _saver: TaskSaver
     monitor: TaskMonitor
 
     def __init__(self, task: Task, runtime: RankRuntime, device: torch.device) -> None:
         """Build the strategy and warm it up. This needs no other rank, so a spare can do it ahead of time."""
         run = runtime.config.run
         self._runtime = runtime
-        self._is_warm = False
+        self._is_warm = self._has_synced = False
         self._order: SampleOrder | Stream
         if task.is_streaming:
-            self._order = Stream(task, run, self._enter_phase, runtime.is_aborted)
+            self._order = Stream(task, run, self._enter_phase)
             examples = replace(task, train_data=self._order.read_examples(min(task.batch_size, _EXAMPLE_SAMPLES)))
             task = replace(task, weight=add_transformers_weight(examples, run.strategy).weight)
         else:
@@ -75,8 +70,6 @@ class TaskTrainer:
         self._task = task
         hooks = StrategyHooks(
             enter=self._enter_phase,
-            before_update=self._before_update,
-            is_aborted=runtime.is_aborted,
             after_backward=lambda batch, loss: self._callbacks.after_backward(batch, loss),
             after_update=lambda step: self._callbacks.after_update(step),
         )
@@ -94,7 +87,7 @@ class TaskTrainer:
         if dist.is_initialized():
             raise TaskError("the entrypoint has created a process group, but disttrain creates it. Remove that call")
         track_compilation(self._runtime.heartbeat)
-        self.run_in_group(self._runtime.form_group(_form_linked_group))
+        self.run_in_group(self._runtime.form_group())
         self._runtime.finish()
 
     def run_in_group(self, group: Group) -> None:
@@ -102,7 +95,11 @@ class TaskTrainer:
         self._join(group)
         is_done = False
         try:
-            with self.strategy.extra_state.refuse_unsaved_averages(), self._session.protect(self._state) as start:
+            with (
+                self.strategy.extra_state.refuse_unsaved_averages(),
+                self._session.protect(self._state) as start,
+                self._report_failure(),
+            ):
                 self._restore(start)
                 self.train()
                 self._finish()
@@ -110,6 +107,18 @@ class TaskTrainer:
         except TrainingStopped:
             if not is_done:  # A stop that comes after the last step changes nothing.
                 raise
+
+    @contextmanager
+    def _report_failure(self) -> Iterator[None]:
+        """Report an error before the session waits for a save, which may have only begun or may hang."""
+        try:
+            yield
+        except (TrainingStopped, KeyboardInterrupt, StateMismatchError):  # The session first rejects the checkpoint.
+            raise
+        except BaseException as error:
+            if not (self._runtime.stop_requested and is_peer_failure(error)):
+                self._runtime.report_failure(error, self._session.step or None)
+            raise
 
     def _join(self, group: Group) -> None:
         strategy = self.strategy
@@ -122,42 +131,32 @@ class TaskTrainer:
             device=strategy.device,
             is_sharded=strategy.is_sharded,
             checks_data_position=True,
-            is_task=True,
             num_shards=strategy.num_shards,
-            has_rank_state=strategy.has_rank_local_state,
+            plain_resume=PlainResume.NOBODY,
         )
         session = self._session = TrainingSession(call, TaskConnection(runtime), state.checkpoints)
-        saver = self._saver = TaskSaver(session, state, strategy, runtime)
         self.monitor = TaskMonitor(
-            self._task, strategy, self._order, runtime, self._callbacks, self._evaluations, session, state, saver
+            self._task, strategy, self._order, runtime, self._callbacks, self._evaluations, session, state
         )
         session.status.extend = self.monitor.extend_progress
+        state.before_review = self.monitor.flush_history
 
     def _restore(self, start: Start) -> None:
         session = self._session
         strategy = self.strategy
-        checkpoint = start.checkpoint
-        world_size = None
-        if checkpoint is None:
-            loaded = session.restorer.load_state()
-            world_size = loaded.world_size
-            with convert_to_recovery_error("the state in memory cannot be loaded"):
-                self._state.load_memory(loaded)
-        elif checkpoint.path is not None:
-            world_size = checkpoint.world_size
-            has_exact_copy = self._state.is_tracked and session.restorer.loads_optimizers
-            self._state.load_checkpoint(checkpoint.path, with_optimizer=not has_exact_copy)
-        else:
+        is_new = start.checkpoint is not None and start.checkpoint.path is None
+        if is_new:
             strategy.broadcast_initial_state()
+        self._state.session_loads_optimizers = start.loads_optimizers
         session.track_state(self._state.build_roots())
-        session.restorer.confirm_restore()
-        if session.restorer.is_from_volume:
+        session.restore()
+        if start.is_from_volume and not is_new:
             strategy.reapply_hyperparameters(start.step)
-        self._report_limits(world_size if start.step < self._task.total_steps else None)
+        self._report_limits(start.world_size if 0 < start.step < self._task.total_steps else None)
         self.monitor.begin()
 
     def _report_limits(self, earlier_world_size: int | None) -> None:
-        """Say what this recovery has not restored, and what the next one would not."""
+        """Say what this recovery has not restored."""
         session = self._session
         strategy = self.strategy
         world_size = session.group.world_size
@@ -167,70 +166,51 @@ class TaskTrainer:
             session.checks.add_not_restored(f"the number of ranks, which was {earlier_world_size} and is {world_size}")
         if earlier_world_size is not None and strategy.sync.is_asynchronous:
             session.checks.add_unchecked("the timing of asynchronous updates, which differs in every run")
-        if (lost := strategy.describe_rank_local_state()) and strategy.num_shards < world_size:
-            session.protection.add_problem(lost, "Use allReduce or modelAveraging without compression to avoid that")
 
     def train(self) -> None:
         """Take the remaining steps."""
         session = self._session
-        steps = session.steps
         strategy = self.strategy
         monitor = self.monitor
         info = strategy.dp_info
         seed = strategy.rng_seed(self._order.seed)
         session.status.progress.restart()  # The recovery does not count as training.
-        session.heartbeat.enter(Phase.LOADING, steps.step)
-        for batch in self.iterate_batches(steps.step, monitor.total_steps):
-            step = steps.step + 1
+        self._runtime.heartbeat.enter(Phase.LOADING, session.step)
+        for batch in self.iterate_batches(session.step, monitor.total_steps):
+            step = session.step + 1
             if session.checks.is_pending:
                 self._report_data_position()
-            has_sync_point = strategy.is_sync_step(step)
-            steps.prepare_step(has_sync_point=has_sync_point)
             reseed(seed, RngStream.MODEL, step - 1, info.rng_rank)
             loss = strategy.step(batch)
+            session.end_step(step)
             monitor.record_step(step, loss, batch.loss_weight if info.owns_loss else 0)
             session.status.progress.add_samples(batch.share.global_batch_size)
-            if has_sync_point:
-                steps.end_step(step, {})
+            if strategy.is_sync_step(step):
                 self._run_sync_point()
-            else:
-                steps.end_local_step(step)
             if monitor.is_complete:  # Early stopping may have lowered the number of steps.
                 break
-            session.heartbeat.enter(Phase.LOADING, step)
+            self._runtime.heartbeat.enter(Phase.LOADING, step)
 
     def _run_sync_point(self) -> None:
-        session = self._session
         monitor = self.monitor
-        if session.steps.num_steps == 1 and session.checkpoints.is_enabled:
+        if not self._has_synced and self._state.checkpoints.is_enabled:
             self._state.check_checkpoint()
-        if session.checks.is_pending:
-            self._state.report_lost_buffers(session.checks)
-        monitor.record_sync_point()
-        flags = session.run_sync_point()
-        if monitor.is_complete:
-            return  # `_finish` saves this step, and completing is better than stopping.
-        if flags.stop:
-            self._saver.save_before_stop()
-            session.stop()
-        if flags.save:
-            self._saver.save()
-        monitor.evaluate_if_due()
-        if flags.copy and not (flags.save or session.saver.is_saving(session.steps.step)):
-            self._saver.copy_shard()
+        self._has_synced = True
+        if not monitor.is_complete:
+            self._session.sync()
+            monitor.evaluate_if_due()
+        if monitor.is_complete:  # The evaluation may have ended training.
+            self._session.sync(is_last=True)
 
     def _finish(self) -> None:
-        """Save the result before anything else can fail. Until the session ends, a failure loses no step."""
+        """Save the result before anything else can fail. Until the session ends, the last snapshot stays."""
         session = self._session
         session.checks.add_passed(Check.STEP_COUNT)
         with session.status.progress.paused():  # Otherwise the time for the disk would look like slow steps.
-            self._saver.save_result()
-            session.heartbeat.enter(Phase.REPORTING)  # The agent must see that the others only wait for rank zero.
+            session.save(SaveReason.RESULT)
+            session.status.enter_phase(Phase.REPORTING)  # The agent must see that the others only wait for rank zero.
             session.group.barrier()
         self.monitor.finish()
-        session.finish_steps()
-        session.heartbeat.enter(Phase.REPORTING)
-        session.group.barrier()
 
     def _report_data_position(self) -> None:
         """Record that the position is right: `Stream` has compared its digests, and indices follow from the step."""
@@ -268,17 +248,6 @@ class TaskTrainer:
     def _enter_phase(self, phase: Phase) -> None:
         if self._is_warm:  # The warm-up counts as startup, for which the agent allows much more time than for a step.
             self._runtime.heartbeat.enter(phase)
-
-    def _before_update(self) -> None:
-        if self._is_warm:
-            self._session.steps.before_update()
-
-
-def _form_linked_group(rank_info: RankInfo, is_cancelled: Callable[[], bool]) -> Group:
-    """Form the group with the session's own connections, so that an abort closes those too. Collective."""
-    group = form_group(rank_info, is_cancelled)
-    link_ranks(group.device)
-    return group
 
 
 @contextmanager

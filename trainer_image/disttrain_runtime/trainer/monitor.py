@@ -10,19 +10,18 @@ from dataclasses import replace
 
 from torch import Tensor
 
-from disttrain_contract.history import LOSS
 from disttrain_contract.messages import EarlyTermination, Progress
 from disttrain_contract.stall import Phase
-from disttrain_runtime.errors import PeerGoneError
 from disttrain_runtime.rank.runtime import RankRuntime
+from disttrain_runtime.recovery.client import SaveReason
 from disttrain_runtime.recovery.session import TrainingSession
 from disttrain_runtime.strategies.strategy import Strategy
 from disttrain_runtime.task import Task
 from disttrain_runtime.task.sampler import SampleOrder
 from disttrain_runtime.trainer.callbacks import TaskCallbacks
-from disttrain_runtime.trainer.checkpointing import TaskSaver
 from disttrain_runtime.trainer.early_stop import check_early_stop, find_best, rank_evaluations
 from disttrain_runtime.trainer.evaluate import evaluate
+from disttrain_runtime.trainer.evaluation_stop import EvaluationStop, EvaluationStoppedError
 from disttrain_runtime.trainer.evaluations import Evaluations
 from disttrain_runtime.trainer.state import TaskState
 from disttrain_runtime.trainer.step_metrics import StepMetrics
@@ -30,10 +29,6 @@ from disttrain_runtime.trainer.stream import Stream
 
 HISTORY_POINTS = 50
 """The number of training steps that a run records. This is enough for a curve and costs no measurable time."""
-
-
-class _StopRequestedError(Exception):
-    """Ends the evaluation of a single rank, which needs no agreement to stop."""
 
 
 class TaskMonitor:
@@ -54,12 +49,11 @@ class TaskMonitor:
         evaluations: Evaluations,
         session: TrainingSession,
         state: TaskState,
-        saver: TaskSaver,
     ) -> None:
         config = runtime.config
         self._session = session
         self._state = state
-        self._saver = saver
+        self._checkpoints = state.checkpoints
         self._task = task
         self.total_steps = task.total_steps
         self._strategy = strategy
@@ -70,7 +64,7 @@ class TaskMonitor:
         self._record_every = max(1, task.total_steps // HISTORY_POINTS) if config.job_dir is not None else 0
         self._config = config.run.evaluation
         self._evaluations = evaluations
-        self._step_metrics = StepMetrics(strategy)
+        self._step_metrics = StepMetrics(strategy, session.status, session.group.open_channel())
         self.eval_metrics: dict[str, float] = {}
         self._last_evaluated_step: int | None = None
         self._early_termination: EarlyTermination | None = None
@@ -78,18 +72,22 @@ class TaskMonitor:
     @property
     def is_complete(self) -> bool:
         """Whether `total_steps` has been reached."""
-        return self._session.steps.step >= self.total_steps
+        return self._session.step >= self.total_steps
 
     def record_step(self, step: int, loss: Tensor, weight: float) -> None:
-        """Record this rank's mean loss of `step`. `weight` is 0 if another rank counts that loss."""
+        """Record this rank's mean loss of `step`. `weight` is 0 if another rank counts that loss. Collective."""
         if weight and self._strategy.reports_loss:
             self._session.status.progress.add_loss(loss, weight)
-        self._step_metrics.set_loss(step, loss, weight)
+        if not self._strategy.is_sync_step(step):
+            return
+        self._evaluations.due_step = step if self.is_complete or self._is_evaluation_due(step) else None
+        if self._record_every and self._strategy.is_interval_due(self._record_every, step):
+            self._step_metrics.log(step, loss, weight)
 
     def begin(self) -> None:
         """Find out where training ends, and finish the evaluation of the restored step. Collective."""
         evaluations = self._evaluations
-        step = self._session.steps.step
+        step = self._session.step
         if limit := self._strategy.begin(self._runtime.config, step):
             self.total_steps, self._early_termination = limit.step, limit.ending
         self._runtime.heartbeat.enter(Phase.STATE_TRANSFER)
@@ -102,41 +100,28 @@ class TaskMonitor:
         is_missing, should_stop = map(bool, group.all_reduce_max([is_missing, should_stop]))
         if should_stop:
             self._stop_early()
-        if is_missing:  # The checkpoint of a step precedes its evaluation.
+        if is_missing:  # The snapshot and the checkpoint of a step precede its evaluation.
             self._evaluate(is_final=self.is_complete)
         elif is_due and self._task.eval_data is not None:  # The failure may have prevented the save of the best step.
             self._conclude_evaluation()
 
-    def record_sync_point(self) -> None:
-        """Add the step to the history if that is due, and prepare for its checkpoint. Collective."""
-        step = self._session.steps.step
-        self._evaluations.due_step = step if self.is_complete or self._is_evaluation_due(step) else None
-        if self._record_every and self._strategy.is_interval_due(self._record_every, step):
-            self._runtime.heartbeat.enter(Phase.COORDINATING)
-            loss, metrics = self._step_metrics.collect(step)
-            self._session.status.log_metrics(step, metrics if loss is None else {LOSS: loss, **metrics})
+    def flush_history(self) -> None:
+        """Wait until the recorded steps have been reported. Collective."""
+        self._step_metrics.flush()
 
     def evaluate_if_due(self) -> None:
         """Evaluate and report the result, after any checkpoint of this step. Collective."""
-        step = self._session.steps.step
+        step = self._session.step
         if not self._is_evaluation_due(step):
             return
-        try:
-            self._evaluate(is_final=False)
-        except _StopRequestedError:
-            self._saver.save_before_stop()
-            self._session.stop()
+        self._evaluate(is_final=False)
         self._session.status.report(step, is_final=False)
 
     def finish(self) -> None:
         """Evaluate the result, and call `Task.on_end`. Collective."""
         self._evaluate(is_final=True)
-        self._runtime.heartbeat.enter(Phase.COORDINATING)
-        self._session.protection.compare_replicas(is_final=True)
-        if self._task.on_end is not None:
-            self._state.record_result()
-        with self._session.status.progress.paused():
-            self._callbacks.finish(self._session.steps.step, self.eval_metrics)
+        self._session.finish_steps()
+        self._callbacks.finish(self._session.step, self.eval_metrics)
 
     def extend_progress(self, progress: Progress, is_final: bool) -> Progress:
         """Return the progress report with the task's own fields. Collective."""
@@ -147,10 +132,10 @@ class TaskMonitor:
             progress,
             total_steps=self.total_steps,
             epoch=self._order.epoch(max(0, step - 1)),
-            unchanged_since=session.protection.changes.unchanged_since,
-            parameters_changed=session.protection.changes.have_changed,
+            unchanged_since=self._state.weight_check.changes.unchanged_since,
+            parameters_changed=self._state.weight_check.changes.have_changed,
             metrics=metrics | session.status.progress.measure_traffic(self._runtime.sockets, step),
-            best=find_best(self._evaluations.results, self._config, session.checkpoints.has_checkpoint),
+            best=find_best(self._evaluations.results, self._config, self._checkpoints.has_checkpoint),
             evaluated=bool(self.eval_metrics),
             ended=self._early_termination if is_final and step == self.total_steps else None,
         )
@@ -163,72 +148,62 @@ class TaskMonitor:
 
     def _protect_best(self) -> None:
         ranked = rank_evaluations(self._evaluations.results, self._config)
-        self._session.checkpoints.protect_best([evaluation.step for evaluation in ranked], self._session.steps.step)
+        self._checkpoints.protect_best([evaluation.step for evaluation in ranked], self._session.step)
 
     def _evaluate(self, *, is_final: bool) -> None:
         session = self._session
-        steps = session.steps
-        step = steps.step
-        strategy = self._strategy
+        step = session.step
         if self._task.eval_data is None or self._last_evaluated_step == step:
             return
         self._last_evaluated_step = step
         self._runtime.heartbeat.enter(Phase.REPORTING)
+        self.flush_history()
         with session.status.progress.paused():
-            self.eval_metrics = evaluate(
-                strategy.task,
-                strategy.evaluation_model(),
-                strategy.group,
-                strategy.dp_info,
-                self._enter_evaluation_phase,
-                strategy.microbatches,
-                strategy.autocast,
-            )
+            self.eval_metrics = self._compute_metrics()
             # The final evaluation of a job that has since been extended only counts for the ranking.
             if (is_periodic := self._is_evaluation_due(step)) or is_final:
                 self._callbacks.after_evaluation(step, self.eval_metrics, is_periodic=is_periodic)
-                steps.keep_hyperparameters()
         self._evaluations.results[step] = self.eval_metrics
         if session.group.is_rank_zero:
             self._runtime.reporter.report_evaluation(step, self.eval_metrics)
-        if self._state.is_tracked and steps.sync_point is not None:  # It is repeated unless its changes are kept.
-            self._state.open_evaluation = step
-            steps.advance_sync_point(bytes)
-            self._state.open_evaluation = None
         self._conclude_evaluation()
+
+    def _compute_metrics(self) -> dict[str, float]:
+        strategy = self._strategy
+        model = strategy.evaluation_model()
+        stop = EvaluationStop(self._runtime, self._session, strategy.model, is_allowed=not self.is_complete)
+        try:
+            return evaluate(
+                strategy.task,
+                model,
+                strategy.group,
+                strategy.dp_info,
+                stop.enter,
+                strategy.microbatches,
+                strategy.autocast,
+            )
+        except EvaluationStoppedError:
+            self._session.stop()
 
     def _conclude_evaluation(self) -> None:
         """Save the current step if its evaluation is the best, and stop early if those have stopped improving."""
         session = self._session
-        step = session.steps.step
+        step = session.step
         decisions = [False, False]
         if session.group.is_rank_zero:
-            has_checkpoint = session.checkpoints.has_checkpoint
+            has_checkpoint = self._checkpoints.has_checkpoint
             best = find_best(self._evaluations.results, self._config, lambda each: each == step or has_checkpoint(each))
             is_best = best is not None and best.step == step
-            decisions = [is_best and not session.checkpoints.is_saving(step), self._check_early_stop() is not None]
+            decisions = [is_best and not self._checkpoints.is_saving(step), self._check_early_stop() is not None]
         should_save, should_stop = session.group.all_reduce_max(decisions)
         self._runtime.heartbeat.enter(Phase.REPORTING)  # Until now, a rank may have waited for another's callback.
         self._protect_best()
-        if should_save:
-            self._saver.save_best()
+        if should_save and self._checkpoints.is_enabled:
+            session.save(SaveReason.BEST)
         if should_stop:
             self._stop_early()
 
-    def _enter_evaluation_phase(self, phase: Phase) -> None:
-        """Send a heartbeat per batch, and cancel an evaluation that could outlast the group or the grace period."""
-        runtime = self._runtime
-        strategy = self._strategy
-        is_whole = not (strategy.is_sharded or strategy.has_rank_local_state)
-        can_save_alone = is_whole and self._session.steps.sync_point is not None
-        if runtime.is_superseded() or (runtime.stop_requested and can_save_alone and not self.is_complete):
-            raise PeerGoneError("the process group ended during an evaluation")
-        steps = self._session.steps
-        if runtime.stop_requested and strategy.group.world_size == 1 and steps.num_steps and not self.is_complete:
-            raise _StopRequestedError
-        runtime.heartbeat.enter(phase)
-
     def _stop_early(self) -> None:
         if not self.is_complete:
-            self.total_steps = self._session.steps.step
+            self.total_steps = self._session.step
             self._early_termination = self._check_early_stop() if self._session.group.is_rank_zero else None

@@ -7,7 +7,7 @@ its position. `Evaluations` are saved as well.
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -17,29 +17,28 @@ from torch import Tensor
 from typing_extensions import override
 
 from disttrain_runtime.checkpoint.manifest import ExpectedCheckpoint, Sampling
-from disttrain_runtime.checkpoint.sharing import FileWriter, SnapshotFile
+from disttrain_runtime.checkpoint.sharing import SnapshotFile
 from disttrain_runtime.checkpoint.task.checkpoints import TaskCheckpoints
 from disttrain_runtime.checkpoint.task.lazy import read_tensors
 from disttrain_runtime.checkpoint.task.snapshot import SnapshotBuffers, make_static_files
-from disttrain_runtime.errors import RecoveryError
-from disttrain_runtime.rank.checks import RecoveryChecks
 from disttrain_runtime.rank.runtime import RankRuntime
-from disttrain_runtime.recovery.client import MemoryState, SessionClient, SyncPoint
-from disttrain_runtime.recovery.dtensors import is_dtensor
-from disttrain_runtime.recovery.rng import RNG_SCHEME
+from disttrain_runtime.recovery.client import Capture, SaveReason, SaveRequest, SessionClient, WeightReview
+from disttrain_runtime.recovery.save import CheckpointSaver
 from disttrain_runtime.recovery.snapshot.tracker import StateRoots
-from disttrain_runtime.serialization.digests import digest_state, find_differences, summarize_names
 from disttrain_runtime.serialization.frozen import digest_each
 from disttrain_runtime.strategies.combined_optimizer import list_optimizers
-from disttrain_runtime.strategies.parallel.shard import persistent_buffers
 from disttrain_runtime.strategies.strategy import Strategy
 from disttrain_runtime.strategies.train_state import MODEL, OPTIMIZER
+from disttrain_runtime.task.rng import RNG_SCHEME
 from disttrain_runtime.task.sampler import SampleOrder
 from disttrain_runtime.torch_compat.pytree import tree_map_only
+from disttrain_runtime.trainer.checkpointing import TaskSaver
 from disttrain_runtime.trainer.evaluations import Evaluations
 from disttrain_runtime.trainer.stream import Stream
+from disttrain_runtime.trainer.weight_check import WeightCheck
 
 _STRATEGY, _STREAM, _RESULTS, _DUE_STEP, _RANK = "strategy", "stream", "results", "due_step", "rank"
+_RANK_LOCAL = "rank_local"
 
 
 class TaskState(SessionClient):
@@ -53,11 +52,14 @@ class TaskState(SessionClient):
 
     Attributes:
         is_tracked: Whether the session keeps the optimizers, and what training changes outside the state dicts.
-            Otherwise the strategy rolls back and loads all that it has.
-        open_evaluation: The step whose evaluation may have changed tracked state that a rollback would undo.
+            Otherwise the strategy loads all that it has.
+        session_loads_optimizers: The value of `Start.loads_optimizers`.
+        weight_check: Acts on the reviews of the weights.
+        before_review: Called on all ranks before each review, and therefore before each snapshot and checkpoint.
     """
 
     checkpoints: TaskCheckpoints
+    _saver: TaskSaver
 
     def __init__(
         self,
@@ -74,10 +76,10 @@ class TaskState(SessionClient):
         self._fingerprint = strategy.fingerprint()
         sync = strategy.sync
         # With privacy, an attribute may hold activations, which must not leave this rank without noise.
-        self.is_tracked = not (strategy.is_sharded or sync.uses_snapshot or sync.owns_update or strategy.privacy)
-        self.open_evaluation: int | None = None
-        self._has_peer_buffers = False
-        self._result: dict[str, str] | None = None
+        self.is_tracked = not (strategy.is_sharded or sync.has_local_steps or sync.owns_update or strategy.privacy)
+        self.session_loads_optimizers = False
+        self.weight_check = WeightCheck(strategy)
+        self.before_review: Callable[[], None] = lambda: None
         self._built = {} if strategy.is_sharded else digest_each(strategy.frozen_tensors()[MODEL])
         """The digests of the frozen parameters that every process has without loading them."""
 
@@ -97,6 +99,7 @@ class TaskState(SessionClient):
             runtime.clock,
             runtime.is_cancelled,
         )
+        self._saver = TaskSaver(self.checkpoints, self._strategy, runtime, self._capture_files)
 
     def build_roots(self) -> StateRoots:
         """Return what the session tracks and compares."""
@@ -117,6 +120,7 @@ class TaskState(SessionClient):
             get_optimizers=lambda: list_optimizers(strategy.optimizer),
             excluded=data | {f"extra_state[{name!r}]": value for name, value in task.extra_state.items()},
             has_modes=False,
+            omits_frozen=False,  # `capture` leaves them out, also if the model is not tracked.
             read_state=lambda: _omit(strategy.state_dict(), MODEL, OPTIMIZER),
         )
 
@@ -127,42 +131,55 @@ class TaskState(SessionClient):
         return self._strategy.replicated_tensors()
 
     @override
-    def count_shards(self, world_size: int) -> int:
-        return self._strategy.num_shards
-
-    @override
-    def roll_back(self) -> None:
-        self._strategy.rollback()
-        if self._result is not None and self._result != digest_state(self._strategy.state_dict()):
-            raise RecoveryError("Task.on_end has changed the state of the last step")
-
-    def record_result(self) -> None:
-        """Keep what changes from now on out of a recovery, which would save it as the result of training."""
-        self._result = digest_state(self._strategy.state_dict())
-
-    @override
-    def state_dict(self, point: SyncPoint) -> Mapping[str, Any]:
+    def capture(self) -> Capture:
         state = dict(self._strategy.state_dict())
         if self.is_tracked:
             del state[OPTIMIZER]
         if self._built:
             frozen = digest_each(self._strategy.frozen_tensors()[MODEL])
             state[MODEL] = _omit(state[MODEL], *(name for name in frozen if frozen[name] == self._built.get(name)))
-        results = _omit(self._evaluations.results, self.open_evaluation)
-        loop = {_RESULTS: results, _DUE_STEP: self._evaluations.due_step, **self._get_stream_state()}
-        return {_STRATEGY: _to_plain(state), _RANK: self._strategy.group.rank, **loop}
+        tensors = _to_plain({_STRATEGY: state, _RANK_LOCAL: self._strategy.rank_local_state()})
+        loop = {_RESULTS: self._evaluations.results, _DUE_STEP: self._evaluations.due_step, **self._get_stream_state()}
+        return Capture(position={}, state={**tensors, **loop, _RANK: self._strategy.group.rank})
 
     @override
-    def rank_state_dict(self, point: SyncPoint) -> Mapping[str, Any]:
-        return _to_plain(self._strategy.rank_local_state())
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        strategy = self._strategy
+        shared = state[_STRATEGY]
+        self._evaluations.results = dict(state[_RESULTS])
+        self._evaluations.due_step = state[_DUE_STEP]
+        if isinstance(self._order, Stream):
+            self._order.load_state_dict(state[_STREAM])
+        if not strategy.is_sharded:
+            shared = {**shared, MODEL: {**strategy.frozen_tensors()[MODEL], **shared[MODEL]}}
+        strategy.load_state_dict(shared, state[_RANK_LOCAL], is_added=state[_RANK] != strategy.group.rank)
 
     @override
-    def write_checkpoint(self, directory: Path, point: SyncPoint) -> None:
-        state = {**self._strategy.state_dict(), **self._get_stream_state(), **self._evaluations.state_dict()}
-        files = SnapshotBuffers().capture(state, self._strategy.frozen_tensors())
-        writer = FileWriter()
-        for name, file in (files | self._static_files).items():
-            writer.write(directory, name, file)
+    def load_files(self, directory: Path) -> None:
+        strategy = self._strategy
+        frozen = {} if strategy.is_sharded else strategy.frozen_tensors()
+        state = self._evaluations.load_from(self.checkpoints.read(directory, strategy.group, frozen))
+        if isinstance(self._order, Stream):
+            self._order.load_state_dict(read_tensors(state.pop(_STREAM)))
+        if self.is_tracked and self.session_loads_optimizers:
+            state = _omit(state, OPTIMIZER)
+        strategy.load_checkpoint_state(state)
+
+    @override
+    def prepare_review(self) -> None:
+        self.before_review()
+
+    @override
+    def check_weights(self, review: WeightReview) -> None:
+        self.weight_check.run(review)
+
+    @override
+    def prepare_save(self, saver: CheckpointSaver, reason: SaveReason) -> bool:
+        return self._saver.prepare(saver, reason)
+
+    @override
+    def save_checkpoint(self, saver: CheckpointSaver, request: SaveRequest) -> None:
+        self._saver.save(saver, request)
 
     @override
     def repair_checkpoints(self) -> None:
@@ -177,12 +194,12 @@ class TaskState(SessionClient):
         """Raise `TaskError` now if the state could not be saved later. Call this when the optimizer has its state."""
         self._buffers.record_frozen(self._strategy.checkpoint_state(), self._strategy.frozen_tensors())
 
-    def capture_files(self, copy: MemoryState | None) -> dict[str, SnapshotFile]:
-        """Return this rank's files of a checkpoint. They refer to the `copy` of this step if there is one."""
+    def _capture_files(self, request: SaveRequest) -> dict[str, SnapshotFile]:
+        """Return this rank's files of a checkpoint. Those of a shard refer to this step's snapshot if there is one."""
         strategy = self._strategy
         group = strategy.group
-        copy = copy if strategy.is_sharded else None
-        state = strategy.checkpoint_state(*((copy.state[_STRATEGY], copy.rank_state) if copy is not None else ()))
+        copy = request.borrow_snapshot() if strategy.num_shards > 1 else None
+        state = strategy.checkpoint_state(*((copy[_STRATEGY], copy[_RANK_LOCAL]) if copy is not None else ()))
         if group.is_rank_zero:
             state = {**state, **self._get_stream_state(), **self._evaluations.state_dict()}
         if not state:
@@ -193,45 +210,6 @@ class TaskState(SessionClient):
 
     def _get_stream_state(self) -> dict[str, Any]:
         return {_STREAM: self._order.state_dict()} if isinstance(self._order, Stream) else {}
-
-    # Loading
-
-    def load_checkpoint(self, path: Path, *, with_optimizer: bool) -> None:
-        """Load a checkpoint that any layout has written. Collective."""
-        strategy = self._strategy
-        state = self.checkpoints.read(path, strategy.group, {} if strategy.is_sharded else strategy.frozen_tensors())
-        state = self._evaluations.load_from(state)
-        if isinstance(self._order, Stream):
-            self._order.load_state_dict(read_tensors(state.pop(_STREAM)))
-        strategy.load_checkpoint_state(state if with_optimizer else _omit(state, OPTIMIZER))
-
-    def load_memory(self, loaded: MemoryState) -> None:
-        """Load the results of `state_dict` and `rank_state_dict`. Collective."""
-        strategy = self._strategy
-        state = loaded.state[_STRATEGY]
-        self._evaluations.results = dict(loaded.state[_RESULTS])
-        self._evaluations.due_step = loaded.state[_DUE_STEP]
-        if isinstance(self._order, Stream):
-            self._order.load_state_dict(loaded.state[_STREAM])
-        if not strategy.is_sharded:
-            state = {**state, MODEL: {**strategy.frozen_tensors()[MODEL], **state[MODEL]}}
-        strategy.load_state_dict(state, loaded.rank_state)
-        self._has_peer_buffers = loaded.state[_RANK] != strategy.group.rank
-
-    def report_lost_buffers(self, checks: RecoveryChecks) -> None:
-        """Report it if rank zero, whose buffers the result has, has got those of another rank. Collective.
-
-        Call this after the first new step, which shows the buffers that differ between the ranks.
-        """
-        if self.is_tracked:
-            return
-        model = self._strategy.model
-        group = self._strategy.group
-        kept = {id(buffer) for buffer in persistent_buffers(model) if not (is_dtensor(buffer) or buffer.is_meta)}
-        own = digest_state({name: buffer for name, buffer in model.named_buffers() if id(buffer) in kept})
-        first = json.loads(group.broadcast_bytes(json.dumps(own if self._has_peer_buffers else {}).encode()))
-        if names := [name for name in find_differences(first, own) if name in own]:
-            checks.add_not_restored(f"rank 0's own values of {summarize_names(names)}")
 
 
 def _omit(state: Mapping[Any, Any], *keys: object) -> dict[Any, Any]:

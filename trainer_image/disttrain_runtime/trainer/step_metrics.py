@@ -2,26 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import struct
 
 from torch import Tensor
 
+from disttrain_contract.history import LOSS
+from disttrain_runtime.distributed.background import BackgroundTransfer
+from disttrain_runtime.distributed.group import Group
+from disttrain_runtime.recovery.status import CallStatus
 from disttrain_runtime.strategies.strategy import Strategy
 
 LEARNING_RATE = "lr"
+_ROW = struct.Struct("=2d")
+"""A rank's weighted loss, and its weight."""
 
 
 class StepMetrics:
-    """One rank's contribution to the metrics of a step."""
+    """One rank's contribution to the metrics of a step. No other messages may use `channel`."""
 
-    def __init__(self, strategy: Strategy) -> None:
+    def __init__(self, strategy: Strategy, status: CallStatus, channel: Group) -> None:
         self._strategy = strategy
-        self._last_loss: tuple[int, Tensor | float, float] = (0, 0.0, 0)
+        self._status = status
+        self._channel = channel
         self._strategy_metrics: dict[str, float] = {}
-
-    def set_loss(self, step: int, loss: Tensor, weight: float) -> None:
-        """Store this rank's mean loss of `step` and the number of samples or tokens that it averages over."""
-        self._last_loss = step, loss, weight
+        self._logging = BackgroundTransfer([])
 
     def collect_strategy_metrics(self) -> dict[str, float]:
         """Return the strategy's metrics. Collective.
@@ -31,15 +35,36 @@ class StepMetrics:
         self._strategy_metrics |= self._strategy.metrics()
         return self._strategy_metrics
 
-    def collect(self, step: int) -> tuple[float | None, Mapping[str, float]]:
-        """Return the mean loss of `step` over all ranks, if it may be published, and the other metrics. Collective."""
-        rate = self._strategy.learning_rate
-        loss = self._reduce_loss(step) if self._strategy.reports_loss else None
-        return loss, ({LEARNING_RATE: rate} if rate is not None else {}) | self.collect_strategy_metrics()
+    def log(self, step: int, loss: Tensor, weight: float) -> None:
+        """Add a step to the history once the losses of all ranks have arrived. Collective, without a wait for those.
 
-    def _reduce_loss(self, step: int) -> float | None:
-        loss_step, loss, weight = self._last_loss
-        # A rank that received this step from a peer has no loss for it.
-        contribution = [float(loss) * weight, weight] if loss_step == step else [0.0, 0.0]
-        loss_sum, total_weight = self._strategy.group.sum_floats(contribution)
-        return loss_sum / total_weight if total_weight else None
+        Args:
+            step: The number of completed steps.
+            loss: This rank's mean loss in that step.
+            weight: The number of samples or tokens that it averages over.
+        """
+        rate = self._strategy.learning_rate
+        metrics = ({LEARNING_RATE: rate} if rate is not None else {}) | self.collect_strategy_metrics()
+        if self._strategy.reports_loss:
+            self._status.progress.read_later({LOSS: loss}, lambda read: self._send(step, read[LOSS], weight, metrics))
+        else:
+            self._status.log_metrics(step, metrics)
+
+    def _send(self, step: int, loss: float, weight: float, metrics: dict[str, float]) -> None:
+        wait = self._channel.gather_bytes_async(_ROW.pack(loss * weight, weight))
+        previous = self._logging
+
+        def log_mean() -> None:
+            previous.finish()
+            rows = list(map(_ROW.unpack, wait()))
+            total = sum(row[1] for row in rows)
+            mean = {LOSS: sum(row[0] for row in rows) / total} if total else {}
+            self._status.log_metrics(step, mean | metrics)
+
+        self._logging = BackgroundTransfer([log_mean])
+
+    def flush(self) -> None:
+        """Wait until the history has all steps so far, which a recovery from here would not repeat. Collective."""
+        self._channel.wait_for_device()
+        self._status.progress.read_later({}, lambda _: None)  # This also passes on the earlier values.
+        self._logging.finish()

@@ -5,7 +5,7 @@ of ranks. Alternatively the task splits the stream into one *part* per replica, 
 
 The samples of a step follow from the step number, because the stream can be read again. A `StreamPosition` only
 shortens that: it holds the stream's own state, from which a few steps are skipped. All ranks have the same position,
-and any position before the current step will do, so nothing has to be rolled back.
+and any position before the current step will do.
 Each position also has a digest of the samples that follow it, which reveals a state that is not exact and a stream that
 has changed or that differs between ranks.
 """
@@ -25,7 +25,7 @@ from typing_extensions import override
 from disttrain_contract.env import RunConfig
 from disttrain_contract.stall import Phase
 from disttrain_contract.strategy import ALL_REDUCE
-from disttrain_runtime.errors import PeerGoneError, TaskError
+from disttrain_runtime.errors import TaskError
 from disttrain_runtime.strategies.strategy import Strategy
 from disttrain_runtime.task import Task
 from disttrain_runtime.task.data import Batch, BatchDataset, LoadedBatch, load_items, make_batch
@@ -78,7 +78,6 @@ class Stream:
         task: A task whose stream has not been read yet.
         run: The job's configuration.
         enter: Receives the heartbeat phases.
-        is_aborted: Returns whether the process group has ended.
 
     Raises:
         TaskError: The job's settings do not allow this stream.
@@ -87,13 +86,10 @@ class Stream:
     samples = 0
     """Stands for the unknown length in a checkpoint's manifest."""
 
-    def __init__(
-        self, task: Task, run: RunConfig, enter: Callable[[Phase], None], is_aborted: Callable[[], bool]
-    ) -> None:
+    def __init__(self, task: Task, run: RunConfig, enter: Callable[[Phase], None]) -> None:
         self.seed = run.seed
         self.batch_size = task.batch_size
         self._enter = enter
-        self._is_aborted = is_aborted
         self._source = StreamSource(task.train_data, run.seed)
         self._latest: StreamPosition | None = None
         self._epoch = self._epoch_start = 0
@@ -215,8 +211,6 @@ class Stream:
             readings = load_items(dataset, remaining, min(1, task.num_loader_workers), strategy.device)
             for step, reading in zip(remaining, readings, strict=True):
                 if step < steps.start:
-                    if self._is_aborted():
-                        raise PeerGoneError("the group was aborted while the stream was being skipped")
                     self._enter(Phase.STARTING)  # A rank that makes progress is not hung, however far it has to go.
                 if is_split and step > steps.start:
                     self._enter(Phase.SYNCHRONIZING)

@@ -18,9 +18,9 @@ import torch
 
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.recovery.data.digests import digest_contents
-from disttrain_runtime.recovery.rng import RngStream, derive_key, reseed
 from disttrain_runtime.serialization.structure import flatten_state, unflatten_state
 from disttrain_runtime.task import is_split_stream
+from disttrain_runtime.task.rng import RngStream, derive_key, reseed
 
 logger = logging.getLogger(__name__)
 

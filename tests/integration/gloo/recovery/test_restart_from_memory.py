@@ -1,4 +1,4 @@
-"""Tests that a group recovers from the memory of its survivors and ends with the bits of an undisturbed run."""
+"""Tests that a group recovers from a snapshot and ends with the bits of an undisturbed run."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ from safetensors.numpy import load_file
 from dev.overlays import ensure_overlay
 from disttrain_contract.env import SPARE, CheckpointConfig, RunConfig
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import GroupAborted, RecoveryReport, Restore
+from disttrain_contract.messages import Failure, RecoveryReport, Restore
 from disttrain_contract.strategy import StrategyConfig
 from support.cases import more
 from support.harness.gloo_ranks import Ranks, StepGate, checkpoint_digests
 from support.scenarios.basic import expected_ledger
-from support.scenarios.jobs import list_restores, run_job, with_gates
+from support.scenarios.jobs import list_restores, run_job, stop_ranks, with_gates
 from support.scenarios.recovery import STEPS, TASK, WORLD, run_undisturbed
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
 PLAIN = ("--norm=false",)
-"""Disables BatchNorm, whose statistics differ between ranks and therefore change when rank 0 is replaced."""
+"""Disables BatchNorm, whose statistics differ between ranks and depend on their number."""
 
 
 def start_paused(folder: Path, pause_step: int, rank: int = 1, config: RunConfig = TASK) -> tuple[Ranks, StepGate]:
@@ -50,35 +50,51 @@ def lose_rank_1(ranks: Ranks) -> None:
     """Kill and replace rank 1, and train to the end."""
     with ranks:
         ranks.kill(1)
-        ranks.wait_for_abort(0, 2)
         ranks.restart(incarnation=2)
         assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(0)
 
 
 @pytest.mark.quick
-@pytest.mark.parametrize(("victim", "extra"), [(1, ()), (0, PLAIN), *more((2, ()), (0, ("--width=20000",)))])
-def test_killed_rank_loses_no_step_and_changes_no_bit(tmp_path: Path, victim: int, extra: tuple[str, ...]) -> None:
+@pytest.mark.parametrize(
+    ("victim", "every", "step", "extra"),
+    [(1, 1, 13, ()), (0, 5, 10, ()), *more((2, 4, 12, ()), (0, 5, 10, ("--width=20000",)))],
+)
+def test_killed_rank_changes_no_bit(tmp_path: Path, victim: int, every: int, step: int, extra: tuple[str, ...]) -> None:
     """This includes rank 0, which hosts the store, reports progress and saves checkpoints, and large buffers."""
-    config = replace(TASK, args=(*TASK.args, *extra))
-    ranks, _ = start_paused(tmp_path, pause_step=13, rank=victim, config=config)
+    config = replace(TASK, args=(*TASK.args, *extra), snapshot_every_steps=every)
+    ranks, gate = start_paused(tmp_path, pause_step=13, rank=victim, config=config)
     with ranks:
         ranks.kill(victim)
-        ranks.wait_for_abort(*({0, 1, 2} - {victim}))
+        gate.remove()
+        ranks.wait_for_failure(*({0, 1, 2} - {victim}))
         ranks.restart(incarnation=2)
         assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(0)
-    failures = {(body.failure.failure_class, body.failure.step) for body in ranks.reports.of(GroupAborted)}
-    assert failures == {(FailureClass.NETWORK, 13)}
-    assert ranks.reports.restores[-1] == Restore(step=13, source="survivor")
+    assert {(body.failure_class, body.step) for body in ranks.reports.of(Failure)} == {(FailureClass.NETWORK, 13)}
+    assert ranks.reports.restores[-1] == Restore(step=step, source="memory")
+    assert not ranks.reports.of(RecoveryReport)[-1].not_restored
     assert checkpoint_digests(tmp_path / "job", STEPS) == run_undisturbed(tmp_path, config)
 
 
+def test_default_interval_changes_no_bit(tmp_path: Path) -> None:
+    gate, config = StepGate(tmp_path, 13), with_gates(TASK, tmp_path, [13], rank=1)
+    ranks = Ranks(
+        tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", supervised=True, has_default_snapshots=True
+    )
+    gate.wait_for_rank()
+    gate.remove()
+    lose_rank_1(ranks)
+    step, source = list_restores(ranks)[-1]
+    assert 1 <= step <= 13 and source == "memory"
+    assert checkpoint_digests(tmp_path / "job", STEPS) == run_undisturbed(tmp_path)
+
+
 @pytest.mark.more
-def test_resized_cache_buffer_does_not_break_rollback(tmp_path: Path) -> None:
+def test_resized_cache_buffer_changes_no_bit(tmp_path: Path) -> None:
     """The previous step was the last of its epoch and had a smaller batch, so the cached mask has another size."""
     config = replace(TASK, args=(*TASK.args, "--cached=true"))
     ranks, _ = start_paused(tmp_path, pause_step=16, config=config)
     lose_rank_1(ranks)
-    assert ranks.reports.restores[-1] == Restore(step=16, source="survivor")
+    assert ranks.reports.restores[-1] == Restore(step=16, source="memory")
     assert checkpoint_digests(tmp_path / "job", STEPS) == run_undisturbed(tmp_path, config)
 
 
@@ -88,7 +104,7 @@ def test_kill_between_microbatches_changes_no_bit(tmp_path: Path) -> None:
     config = replace(TASK, strategy=StrategyConfig(accumulate=2))
     ranks, _ = start_paused(tmp_path, pause_step=2 * 13 + 1, config=config)
     lose_rank_1(ranks)
-    assert ranks.reports.restores[-1] == Restore(step=13, source="survivor")
+    assert ranks.reports.restores[-1] == Restore(step=13, source="memory")
     assert checkpoint_digests(tmp_path / "job", STEPS) == run_undisturbed(tmp_path, config)
 
 
@@ -107,7 +123,7 @@ def test_quantized_moments_survive_kill_and_checkpoint(tmp_path: Path) -> None:
     shutil.rmtree(tmp_path / "job" / "checkpoints" / f"step-{STEPS:08d}")
     again = run_job(tmp_path, "job", config, WORLD, incarnation=3)
     assert checkpoint_digests(tmp_path / "job", STEPS) == expected
-    assert list_restores(ranks) + list_restores(again) == [(0, "none"), (13, "survivor"), (20, "volume")]
+    assert list_restores(ranks) + list_restores(again) == [(0, "none"), (13, "memory"), (20, "volume")]
     for each in (ranks, again):
         report = each.reports.of(RecoveryReport)[-1]
         assert "optimizer state" in report.checked and not report.not_restored
@@ -115,22 +131,8 @@ def test_quantized_moments_survive_kill_and_checkpoint(tmp_path: Path) -> None:
 
 
 @pytest.mark.more
-def test_new_incarnation_ends_wait_for_stopped_rank(tmp_path: Path) -> None:
-    """A stopped process keeps its connections, so the others would wait for the 30-minute timeout."""
-    ranks, _ = start_paused(tmp_path, pause_step=14)
-    with ranks:
-        ranks.kill(1, signal.SIGSTOP)
-        ranks.announce_incarnation(incarnation=2)
-        ranks.wait_for_abort(0, 2)
-        ranks.kill(1)
-        ranks.restart(incarnation=2)
-        assert ranks.wait_for_exit() == [0] * WORLD
-    assert checkpoint_digests(tmp_path / "job", STEPS) == run_undisturbed(tmp_path)
-
-
-@pytest.mark.more
 def test_three_deaths_in_a_row(tmp_path: Path) -> None:
-    """One rank dies during the rendezvous, so the third incarnation supersedes the second."""
+    """One rank dies during the rendezvous, so the third incarnation replaces the second."""
     early, dying = StepGate(tmp_path, 3), StepGate(tmp_path, 14)
     config = replace(TASK, args=(*TASK.args, f"--gate_dir={tmp_path}", "--trigger_steps=[3,14]", "--rank=1"))
     with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", supervised=True) as ranks:
@@ -138,17 +140,16 @@ def test_three_deaths_in_a_row(tmp_path: Path) -> None:
             pass
         dying.wait_for_rank()
         ranks.kill(1)
-        ranks.wait_for_abort(0, 2)
         ranks.restart(incarnation=2)
         ranks.kill(1)
         ranks.restart(incarnation=3)
-        ranks.wait_for(lambda _, body: isinstance(body, Restore) and body.source == "survivor")
+        ranks.wait_for(lambda _, body: isinstance(body, Restore) and body.source == "memory")
         with early:
             ranks.kill(2)
         early.remove()
         ranks.restart(incarnation=4)
         assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(0)
-    assert list_restores(ranks)[1:] == [(14, "survivor"), (17, "survivor")]
+    assert list_restores(ranks)[1:] == [(14, "memory"), (17, "memory")]
     assert checkpoint_digests(tmp_path / "job", STEPS) == run_undisturbed(tmp_path)
 
 
@@ -158,39 +159,10 @@ def test_all_but_one_die(tmp_path: Path) -> None:
     with ranks:
         for rank in (1, 2):
             ranks.kill(rank)
-        ranks.wait_for_abort(0)
         ranks.restart(incarnation=2)
         assert ranks.wait_for_exit() == [0] * WORLD
+    assert list_restores(ranks)[-1] == (16, "memory")
     assert checkpoint_digests(tmp_path / "job", STEPS) == run_undisturbed(tmp_path)
-
-
-def test_sigterm_between_groups_saves_checkpoint(tmp_path: Path) -> None:
-    ranks, _ = start_paused(tmp_path, pause_step=11)
-    with ranks:
-        ranks.kill(1)
-        ranks.wait_for_abort(0, 2)
-        ranks.kill(0, signal.SIGTERM)
-        ranks.kill(2, signal.SIGTERM)
-        assert ranks.wait_for_exit()[::2] == [143, 143]
-    assert ranks.reports.checkpoints[-1].step == 11
-
-
-@pytest.mark.more
-def test_sigterm_after_death_of_rank_zero_saves_checkpoint(tmp_path: Path) -> None:
-    """None of the survivors has saved a checkpoint before."""
-    config = replace(TASK, args=(*TASK.args, *PLAIN))
-    ranks, _ = start_paused(tmp_path, pause_step=11, rank=0, config=config)
-    with ranks:
-        ranks.kill(0)
-        ranks.wait_for_abort(1, 2)
-        ranks.kill(1, signal.SIGTERM)
-        ranks.kill(2, signal.SIGTERM)
-        assert ranks.wait_for_exit()[1:] == [143, 143], ranks.output(1)
-    assert [c.step for c in ranks.reports.checkpoints] == [11], "only one of them saves"
-    with Ranks(tmp_path / "again", config, WORLD, job_dir=tmp_path / "job", incarnation=2) as ranks:
-        assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(0)
-    assert ranks.reports.restores[0].step == 11
-    assert checkpoint_digests(tmp_path / "job", STEPS) == run_undisturbed(tmp_path, config)
 
 
 @pytest.mark.more
@@ -208,14 +180,17 @@ def test_sigterm_after_recovery_saves_checkpoint(tmp_path: Path) -> None:
 
 
 @pytest.mark.more
-def test_peer_death_after_sigterm_saves_checkpoint(tmp_path: Path) -> None:
-    ranks, _ = start_paused(tmp_path, pause_step=11)
+def test_peer_death_after_sigterm_keeps_snapshot(tmp_path: Path) -> None:
+    ranks, gate = start_paused(tmp_path, pause_step=11)
     with ranks:
         for rank in (0, 2):
             ranks.kill(rank, signal.SIGTERM)
         ranks.kill(1)
         assert ranks.wait_for_exit()[::2] == [143, 143], ranks.output(0)
-    assert ranks.reports.checkpoints[-1].step == 11
+        gate.remove()
+        ranks.restart(incarnation=2)
+        assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(0)
+    assert list_restores(ranks)[-1] == (11, "memory")
 
 
 def test_shrinking_and_growing_uses_each_sample_once(tmp_path: Path) -> None:
@@ -227,13 +202,12 @@ def test_shrinking_and_growing_uses_each_sample_once(tmp_path: Path) -> None:
     with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", supervised=True) as ranks:
         with gate:
             ranks.kill(2)
-        ranks.wait_for_abort(0, 1)
         ranks.restart(incarnation=2, world=2)
-        with gate:
-            ranks.announce_incarnation(incarnation=3)
+        gate.wait_for_rank()
+        step = stop_ranks(ranks, gate)
         ranks.restart(incarnation=3, world=3)
         assert ranks.wait_for_exit() == [0] * 3, ranks.output(0)
-    assert list_restores(ranks)[1:] in ([(7, "survivor"), (step, "survivor")] for step in (14, 15, 16))
+    assert list_restores(ranks)[1:] == [(7, "memory"), (step, "memory")] and step > 14
     seen = load_file(tmp_path / "job" / "checkpoints" / "step-00000018" / "model.safetensors")["seen"]
     assert abs(seen - expected_ledger(44, 8, 18).numpy()).max() < 1e-5
 
@@ -243,11 +217,11 @@ def test_single_rank_grows_without_volume(tmp_path: Path) -> None:
     config = RunConfig(entrypoint=TASK.entrypoint, args=(*TASK.args, *PLAIN, "--noise=0", "--dropout=0"), elastic=True)
     gate = StepGate(tmp_path, 13)
     with Ranks(tmp_path / "logs", with_gates(config, tmp_path, [13], rank=0), 1, supervised=True) as ranks:
-        with gate:
-            ranks.announce_incarnation(incarnation=2)
+        gate.wait_for_rank()
+        step = stop_ranks(ranks, gate)
         ranks.restart(incarnation=2, world=2)
         assert ranks.wait_for_exit() == [0, 0], ranks.output(0)
-    assert list_restores(ranks)[-1] in ((step, "survivor") for step in (13, 14, 15))
+    assert list_restores(ranks)[-1] == (step, "memory") and step > 13
     expected = run_job(tmp_path, "undisturbed", config, 1).reports.progress.metrics["evalLoss"]
     assert ranks.reports.progress.metrics["evalLoss"] == pytest.approx(expected, rel=1e-4)
 

@@ -21,12 +21,12 @@ from disttrain_contract.checkpoint_files import RECORD_PREFIX
 from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.messages import Failure, Progress
 from disttrain_contract.strategy import Parallelism, Privacy, StrategyConfig, Synchronization
-from disttrain_runtime.recovery.rng import RngStream, reseed
 from disttrain_runtime.serialization.structure import flatten_state
 from disttrain_runtime.strategies.privacy.accountant import Span
 from disttrain_runtime.strategies.privacy.keys import derive_noise_key
 from disttrain_runtime.strategies.privacy.noise import add_noise
 from disttrain_runtime.strategies.privacy.sampling import select_from_partition
+from disttrain_runtime.task.rng import RngStream, reseed
 from disttrain_runtime.task.sampler import SampleOrder
 from support.cases import more
 from support.scenarios.jobs import assert_bitwise_equal, load_checkpoint, with_args, with_strategy

@@ -93,7 +93,7 @@ class Codec(ABC):
     def commit(self) -> None:  # noqa: B027 - most codecs have no state
         """Keep the state changes of the current step."""
 
-    def rollback(self) -> None:  # noqa: B027
+    def discard(self) -> None:  # noqa: B027
         """Discard the state changes of the current step."""
 
     def state_dict(self) -> dict[str, Any]:

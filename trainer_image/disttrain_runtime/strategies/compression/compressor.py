@@ -7,7 +7,7 @@ A `Compressor` compresses values that belong to the parameters of one model shar
 - point-to-point payloads, which a rank encodes without waiting for anyone (`encode`, `decode_add`).
 
 Sending only stages changes to the error-feedback residual and the codec's state. The synchronizer then calls `commit`
-if the step took effect, or `rollback` if it was aborted or skipped.
+if the step took effect, or `discard` if it was skipped.
 """
 
 from __future__ import annotations
@@ -192,11 +192,11 @@ class Compressor:
         if self._feedback is not None:
             self._feedback.commit()
 
-    def rollback(self) -> None:
+    def discard(self) -> None:
         """Discard the effects of everything sent since the last commit."""
-        self.codec.rollback()
+        self.codec.discard()
         if self._feedback is not None:
-            self._feedback.rollback()
+            self._feedback.discard()
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state that is identical on all ranks of the group."""

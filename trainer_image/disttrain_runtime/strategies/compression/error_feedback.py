@@ -9,7 +9,7 @@ Compression Schemes"). This helps even more for parameter deltas, where small ch
 (Sarfi et al. 2025, "Communication Efficient LLM Pre-training with SparseLoCo").
 
 The residual is rank-local. A new residual is first staged and replaces the old one only on `commit`, so a step that is
-aborted or skipped leaves it unchanged. Residuals are stored by parameter name and do not depend on the bucket layout.
+skipped leaves it unchanged. Residuals are stored by parameter name and do not depend on the bucket layout.
 """
 
 from __future__ import annotations
@@ -84,9 +84,9 @@ class ErrorFeedback:
             if key in self._committed_buffers:
                 self._spare_buffers[key] = self._committed_buffers[key]
             self._committed_buffers[key] = buffer
-        self.rollback()
+        self.discard()
 
-    def rollback(self) -> None:
+    def discard(self) -> None:
         """Discard the staged residuals."""
         self._staged = {}
         self._staged_buffers = {}

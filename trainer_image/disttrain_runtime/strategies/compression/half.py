@@ -73,7 +73,7 @@ class HalfCodec(Codec):
         return work.get_future().then(lambda future: flat.copy_(future.value()[0]))
 
     @override
-    def rollback(self) -> None:
+    def discard(self) -> None:
         # The buckets of DDP's warm-up are not used again.
         self._send_buffers = {}
 

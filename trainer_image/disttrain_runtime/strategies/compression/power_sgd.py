@@ -164,7 +164,7 @@ class PowerSGDCodec(Codec):
         self._staged_q = {}
 
     @override
-    def rollback(self) -> None:
+    def discard(self) -> None:
         self._staged_q = {}
 
     @override

@@ -58,8 +58,8 @@ class TopKCodec(Codec):
         # Copy, because the offsets in the payload may not be aligned for these dtypes.
         values = encoded[:boundary].clone().view(vector.dtype)
         indices = encoded[boundary:].clone().view(_get_index_dtype(vector.numel()))
-        # An aborted collective on a GPU leaves garbage in the payload. The result is discarded, but an index out of
-        # range would trigger a device assertion and end the process.
+        # A failed collective on a GPU leaves garbage in the payload. An index out of range would trigger a device
+        # assertion, which would blame this rank for the failure of a peer.
         vector.index_add_(0, indices.long().clamp_(0, vector.numel() - 1), values, alpha=alpha)
 
     def _count_selected(self, numel: int) -> int:

@@ -10,8 +10,8 @@ from __future__ import annotations
 import gc
 import logging
 from abc import ABCMeta, abstractmethod
-from collections.abc import Callable, Collection, Iterable, Mapping
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from typing import Any
 
@@ -106,7 +106,6 @@ class ParallelPlan(metaclass=ABCMeta):
     Attributes:
         shard: This rank's piece of the model.
         precision: Autocast and loss scaling.
-        saved_buffers: The model's buffers as they were before the current step.
     """
 
     shard: ModelShard
@@ -119,7 +118,6 @@ class ParallelPlan(metaclass=ABCMeta):
         self.hooks = ctx.hooks
         self.precision = Precision(ctx.config.precision, ctx.device)
         self.group = Group(0, 1, ctx.device)
-        self.saved_buffers: dict[str, Tensor] = {}
         self._is_autotuning = False
         for function in (ctx.task.loss, *ctx.task.metrics.values()):
             if isinstance(function, nn.Module):  # It may hold tensors, such as class weights.
@@ -160,7 +158,7 @@ class ParallelPlan(metaclass=ABCMeta):
         return 2
 
     def warm_up(self, batch: Batch) -> None:  # noqa: B027 - Most sharded plans need a group for everything.
-        """Do the one-time work that needs no peers. Called inside `single_rank_group()`; must not change any state."""
+        """Do the one-time work that needs no peers. Called inside `single_rank_group()`; may change only buffers."""
 
     def join(self, group: Group) -> None:
         """Attach to the process group. Collective.
@@ -211,7 +209,6 @@ class ParallelPlan(metaclass=ABCMeta):
         """
         scale = batch.loss_weight * self.num_averaged_ranks / total if total else 0.0
         losses: list[Tensor] = []
-        self.save_buffers()
         for microbatch in self.split_batch(batch):
             with nullcontext() if microbatch.is_last else self.no_sync():
                 loss = self.backward_microbatch(microbatch, microbatch.loss_fraction * scale, batch.share.step)
@@ -263,22 +260,19 @@ class ParallelPlan(metaclass=ABCMeta):
     def finish_reduction(self) -> None:  # noqa: B027 - Optional.
         """Complete the gradients after the synchronizer has reduced them. Collective within the replica."""
 
-    def finish_step(self) -> None:
-        """Release what was kept to roll back the step. Called after the optimizer step."""
-        self.saved_buffers = {}
+    def copy_buffers(self) -> dict[str, Tensor]:
+        """Return a copy of each of the model's buffers."""
+        return {name: value.detach().clone() for name, value in self.model.named_buffers()}
 
-    def save_buffers(self) -> None:
-        """Copy the model's buffers, which a forward pass may change before the step is certain to finish."""
-        self.saved_buffers = {name: value.clone() for name, value in self.model.named_buffers()}
-
-    def restore_buffers(self) -> None:
-        """Undo the changes that the forward passes of an unfinished step made to the buffers."""
+    @contextmanager
+    def preserve_buffers(self) -> Iterator[None]:
+        """Undo the changes to the model's buffers by forward passes in the block, which do not count as training."""
+        copies = self.copy_buffers()
+        yield
         for name, value in self.model.named_buffers():
-            saved = self.saved_buffers.get(name)
             # A buffer with another shape is a cache that was rebuilt, for example for a longer sequence.
-            if saved is not None and saved.shape == value.shape:
-                value.copy_(saved)
-        self.saved_buffers = {}
+            if name in copies and copies[name].shape == value.shape:
+                value.detach().copy_(copies[name])
 
     def evaluation_model(self) -> nn.Module:
         """Return the module to evaluate, with rank zero's buffers on all ranks. Collective."""
@@ -335,9 +329,8 @@ class ShardedPlan(ParallelPlan):
     @override
     def verify(self) -> None:
         if self.tensor_sharder is not None and self._trial_batch is not None:
-            self.save_buffers()
-            self.tensor_sharder.verify(self.shard, self.precision, self._trial_batch)
-            self.restore_buffers()
+            with self.preserve_buffers():
+                self.tensor_sharder.verify(self.shard, self.precision, self._trial_batch)
 
     def adopt_layout(self, layout: Mapping[str, Any]) -> None:
         """Make the next `apply` reproduce the layout of an earlier group, if the plan has a choice."""

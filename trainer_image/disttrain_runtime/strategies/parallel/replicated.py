@@ -21,7 +21,6 @@ from typing_extensions import override
 
 from disttrain_contract.stall import Phase
 from disttrain_runtime.distributed.group import Group
-from disttrain_runtime.errors import PeerGoneError
 from disttrain_runtime.strategies.blocks import apply_activation_checkpointing, find_blocks
 from disttrain_runtime.strategies.microbatch import Microbatch
 from disttrain_runtime.strategies.parallel.plan import DataParallelInfo, GradHook, ParallelPlan, PlanContext
@@ -35,8 +34,6 @@ from disttrain_runtime.torch_compat.pytree import tree_leaves
 _MEGABYTE = 1024 * 1024
 _MAX_BUCKET_MEGABYTES = 4096
 """topK encodes positions within a bucket in 32 bits."""
-_MIN_NUMEL_FOR_ABORT_CHECK = 1 << 18
-"""The gradient of a parameter of this size takes about a hundred times as long on a CPU as a Python hook."""
 _MAX_AUTOTUNED_SHAPES = 8
 """With per-batch padding nearly every step has a new input shape, and such steps must still be watched for hangs."""
 
@@ -105,7 +102,6 @@ class Replicated(ParallelPlan):
         """
         if self.reduces_gradients:
             self._wrap_in_ddp()
-            self._register_abort_checks()
         self._run_trial_pass(batch)
         if self.config.synchronization.static_graph:
             # With a static graph DDP records the model's order first, and the true order only in its next group.
@@ -164,7 +160,6 @@ class Replicated(ParallelPlan):
             self._ddp.register_comm_hook(None, lambda _, bucket: average(bucket))
 
     def _run_trial_pass(self, batch: Batch) -> None:
-        self.save_buffers()
         torch.autograd.backward(self.compute_loss(batch))
         if self.reduces_gradients:
             self.ddp.parameters_to_ignore.update(_find_non_persistent_buffers(self.ddp.module))  # A pass may add some.
@@ -175,7 +170,6 @@ class Replicated(ParallelPlan):
                 if self._completer is not None:
                     self._completer.complete()
                 rebuild_buckets(self.ddp)  # The next forward pass would begin with this.
-        self.restore_buffers()
         self.model.zero_grad(set_to_none=True)
 
     def _enable_find_unused_parameters(self) -> None:
@@ -183,17 +177,6 @@ class Replicated(ParallelPlan):
         self._ddp = None
         gc.collect()  # This removes the old wrapper's hooks from the parameters.
         self._wrap_in_ddp()
-
-    def _register_abort_checks(self) -> None:
-        """Make a long backward pass end early if the group is aborted. DDP itself notices only after the pass."""
-
-        def check(_: Tensor) -> None:
-            if self.hooks.is_aborted():
-                raise PeerGoneError("the group was aborted during a backward pass")
-
-        for param in self.model.parameters() if self.device.type == "cpu" else ():
-            if param.requires_grad and param.numel() >= _MIN_NUMEL_FOR_ABORT_CHECK:
-                param.register_post_accumulate_grad_hook(check)  # type: ignore[no-untyped-call]
 
     def _report_forward_phase(self, _: nn.Module, *inputs: Any) -> None:
         """Report that the model itself starts to run, which is after DDP has broadcast its buffers."""

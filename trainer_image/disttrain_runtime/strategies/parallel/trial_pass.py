@@ -14,12 +14,12 @@ from torch.distributed.fsdp import FSDPModule
 
 from disttrain_contract.failures import FailureClass
 from disttrain_runtime.errors import WorkerError, classify_failure
-from disttrain_runtime.recovery.rng import RngStream, reseed
 from disttrain_runtime.strategies.parallel.dtensor import to_local
 from disttrain_runtime.strategies.parallel.shard import ModelShard
 from disttrain_runtime.strategies.precision import Precision
 from disttrain_runtime.task import call_model, dataclass_to_dict
 from disttrain_runtime.task.data import Batch
+from disttrain_runtime.task.rng import RngStream, reseed
 from disttrain_runtime.torch_compat.pytree import tree_leaves, tree_map_only
 
 _SKETCH_SIZE = 251

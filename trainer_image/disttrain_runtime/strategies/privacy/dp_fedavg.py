@@ -56,7 +56,6 @@ class DPFedAvg(GaussianMechanism):
         if self.sync.shard.is_sharded:
             self.plan.warm_up(batch)
             return
-        self.plan.save_buffers()
         torch.autograd.backward(self.plan.compute_loss(batch))
         check_buffers_unchanged(self.plan.model, self._initial_buffers)  # Fail now, and not at the first sync point.
 

@@ -86,7 +86,7 @@ class PrivacyMechanism(metaclass=ABCMeta):
 
     @abstractmethod
     def state_dict(self) -> Mapping[str, Any]:
-        """Return the entries that every saved or transferred model state must carry. They are not rolled back."""
+        """Return the entries that every saved or transferred model state must carry."""
 
     @abstractmethod
     def load_state_dict(self, state: Mapping[str, Any]) -> None:

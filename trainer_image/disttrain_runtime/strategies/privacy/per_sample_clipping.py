@@ -68,7 +68,7 @@ class PerSampleClipper:
             TaskError: The per-sample gradients are incomplete, or a buffer changes.
         """
         model = self._plan.model
-        self._plan.save_buffers()
+        buffers = self._plan.copy_buffers()
         _reset_hooks(model)
         try:
             torch.autograd.backward(self._plan.compute_loss(batch))
@@ -81,7 +81,7 @@ class PerSampleClipper:
             ) from error
         _complete_sample_gradients(model, len(batch.share.indices))
         _check_sample_gradients_add_up(model)
-        check_buffers_unchanged(model, self._plan.saved_buffers)
+        check_buffers_unchanged(model, buffers)
         self._opacus.zero_grad(set_to_none=True)
 
     def sum_clipped_gradients(self, batch: Batch) -> tuple[Tensor, list[Tensor]]:
@@ -97,7 +97,7 @@ class PerSampleClipper:
         params = self._opacus.params
         self._opacus.zero_grad(set_to_none=True)
         mean_loss = torch.zeros((), device=plan.device)
-        plan.save_buffers()
+        buffers = plan.copy_buffers()
         for microbatch in plan.split_batch(batch) if batch.share.num_samples else ():
             _reset_hooks(plan.model)
             loss = plan.compute_loss(microbatch)
@@ -111,7 +111,7 @@ class PerSampleClipper:
             for param in params:
                 param.grad_sample = None
             mean_loss += loss.detach() * microbatch.loss_fraction
-        check_buffers_unchanged(plan.model, plan.saved_buffers)
+        check_buffers_unchanged(plan.model, buffers)
         return mean_loss, [torch.zeros_like(p) if p.summed_grad is None else p.summed_grad for p in params]
 
 

@@ -64,9 +64,9 @@ class AllReduce(Synchronizer):
             self.compressor.commit()
 
     @override
-    def rollback(self) -> None:
+    def discard(self) -> None:
         if self.compressor is not None:
-            self.compressor.rollback()
+            self.compressor.discard()
 
     @override
     def state_dict(self) -> Mapping[str, Any]:

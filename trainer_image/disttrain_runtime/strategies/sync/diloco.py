@@ -11,7 +11,7 @@ SparseLoCo").
 
 With P fragments, each fragment of the model is exchanged every H steps, at offsets of H / P. This sends the same bytes
 in smaller messages (Douillard et al. 2025, "Streaming DiLoCo with overlapping communication", here without the
-overlap). There is still only one sync point in H steps, because a snapshot takes longer than exchanging a fragment.
+overlap). There is still only one sync point in H steps.
 """
 
 from __future__ import annotations
@@ -30,7 +30,6 @@ from disttrain_contract.strategy import MODEL_AVERAGING, Synchronization
 from disttrain_runtime.distributed.buckets import copy_all, weighted_sum
 from disttrain_runtime.strategies.compression import make_compressor
 from disttrain_runtime.strategies.parallel.shard import unwrap_compiled
-from disttrain_runtime.strategies.snapshot import StorageKey, storage_key
 from disttrain_runtime.strategies.sync.local_sgd import (
     LocalSynchronizer,
     SampleCount,
@@ -61,12 +60,11 @@ class OuterOptimizer:
         momentum = config.outer_momentum
         return cls(OUTER_LEARNING_RATE if rate is None else rate, OUTER_MOMENTUM if momentum is None else momentum)
 
-    def step(self, param: Tensor, velocity: Tensor, delta: Tensor, out: tuple[Tensor, Tensor]) -> None:
-        """Write the new parameter and velocity to `out`. Without momentum, the velocity is not written."""
-        new_param, new_velocity = out
+    def step(self, param: Tensor, velocity: Tensor, delta: Tensor) -> None:
+        """Update a parameter and its velocity in place. Without momentum, the velocity is not written."""
         if self.momentum:
-            delta = delta.add(torch.add(delta, velocity, alpha=self.momentum, out=new_velocity), alpha=self.momentum)
-        torch.sub(param, delta, alpha=self.learning_rate, out=new_param)
+            delta = delta.add(torch.add(delta, velocity, alpha=self.momentum, out=velocity), alpha=self.momentum)
+        param.sub_(delta, alpha=self.learning_rate)
 
 
 class DiLoCo(LocalSynchronizer):
@@ -91,8 +89,6 @@ class DiLoCo(LocalSynchronizer):
         self._outer = OuterOptimizer.from_config(options)
         self.global_params = {name: param.detach().clone() for name, param in params.items()}
         self.velocity = {name: torch.zeros_like(param) for name, param in params.items()}
-        # The outer step writes here and then swaps, so the snapshot can refer to the old values instead of copying.
-        self._spare = {name: (torch.empty_like(param), torch.zeros_like(param)) for name, param in params.items()}
         # Fragments divide the whole model, so that all ranks agree on them whatever shard they hold.
         sizes = {n: p.numel() for n, p in unwrap_compiled(self.shard.model).named_parameters() if p.requires_grad}
         names = list(sizes)
@@ -115,8 +111,8 @@ class DiLoCo(LocalSynchronizer):
 
     @override
     def is_sync_step(self, finished: int) -> bool:
-        # No fragment may be exchanged twice between snapshots, because the second exchange would overwrite the values
-        # that the snapshot refers to. The last step exchanges all fragments, so the turns just before it need one each.
+        # No fragment may be exchanged twice between sync points, because only those commit the compressor's residuals.
+        # The last step exchanges all fragments, so the turns just before it need one each.
         is_near_end = self.task.total_steps - finished < self.every
         is_synchronous = finished <= (self.config.synchronization.synchronous_steps or 0)
         return bool(self.get_due_fragments(finished)) and (finished % self.every == 0 or is_synchronous or is_near_end)
@@ -132,17 +128,13 @@ class DiLoCo(LocalSynchronizer):
         if self.replicas_drift and self.get_due_fragments(step.finished) and not self.is_sync_step(step.finished):
             self.hooks.enter(Phase.EXCHANGING)
             self.synchronize(step)
-            self.group.wait_for_device()
 
     @override
     @torch.no_grad()
     def merge_replicas(self, step: StepInfo) -> None:
         for fragment in self.get_due_fragments(step.finished):
             for name, delta in zip(self.fragments[fragment], self._average_deltas(fragment, step), strict=True):
-                old = self.global_params[name], self.velocity[name]
-                self._outer.step(*old, delta, out=self._spare[name])
-                (self.global_params[name], self.velocity[name]) = self._spare[name]
-                self._spare[name] = old
+                self._outer.step(self.global_params[name], self.velocity[name], delta)
                 self.shard.params[name].copy_(self.global_params[name])
             self.unsynced[fragment] = SampleCount()
         if self.ctx.average_deltas is not None:
@@ -168,10 +160,6 @@ class DiLoCo(LocalSynchronizer):
     @override
     def reset(self) -> None:
         copy_all(self.params, list(self.global_params.values()))
-
-    @override
-    def frozen_copies(self) -> Mapping[StorageKey, Tensor]:
-        return {storage_key(tensor): tensor for tensor in (*self.global_params.values(), *self.velocity.values())}
 
     @override
     def per_param_state(self) -> Mapping[str, Mapping[str, Tensor]]:

@@ -33,10 +33,10 @@ from typing_extensions import override
 
 from disttrain_contract.strategy import DEFAULT_GLOBAL_SYNC_STEPS
 from disttrain_runtime.distributed.buckets import BufferPool, allocate_buckets, copy_all, pack, unpack, weighted_sum
-from disttrain_runtime.recovery.rng import permutation
 from disttrain_runtime.strategies.compression import Compressor
 from disttrain_runtime.strategies.sync.local_sgd import LocalSynchronizer
 from disttrain_runtime.strategies.sync.synchronizer import StepInfo, SyncContext
+from disttrain_runtime.task.rng import permutation
 from disttrain_runtime.torch_compat.tensors import foreach_add_, foreach_mul_
 
 _PAIRING_SEED = 0x60551

@@ -4,8 +4,7 @@ Between sync points, each replica takes ordinary optimizer steps on its slice of
 samples steps with a zero gradient. When replicas are averaged, each is weighted by the samples that it trained on, so
 uneven slices count correctly.
 
-By default every replica has its own optimizer state. A replica that loses a rank continues with a new optimizer at the
-current learning rate.
+By default every replica has its own optimizer state. One that a resize adds starts with a copy of that of another.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from disttrain_runtime.strategies.compression import Compressor, make_compressor
 from disttrain_runtime.strategies.parallel.shard import ModelShard
 from disttrain_runtime.strategies.sync.synchronizer import LossScope, StepInfo, SyncContext, Synchronizer
 
-_LOCAL_PARAMS = "replica"
+LOCAL_PARAMS = "replica"
 _UNSYNCED_SAMPLES = "unsynced"
 
 
@@ -58,7 +57,7 @@ class LocalSynchronizer(Synchronizer):
     """
 
     loss_scope = LossScope.REPLICA
-    uses_snapshot = True
+    has_local_steps = True
     shares_optimizer_state = False
     default_every: ClassVar[int] = 1
 
@@ -130,7 +129,7 @@ def save_local_progress(shard: ModelShard, unsynced: Sequence[SampleCount]) -> d
         shard: This rank's shard.
         unsynced: For each fragment of the model, the samples whose effect is not in the global parameters yet.
     """
-    return {_LOCAL_PARAMS: dict(shard.params), _UNSYNCED_SAMPLES: [[count.local, count.total] for count in unsynced]}
+    return {LOCAL_PARAMS: dict(shard.params), _UNSYNCED_SAMPLES: [[count.local, count.total] for count in unsynced]}
 
 
 def load_local_progress(
@@ -141,7 +140,7 @@ def load_local_progress(
     Returns:
         The unsynced samples of each fragment.
     """
-    fits = _LOCAL_PARAMS in state and len(state[_UNSYNCED_SAMPLES]) == num_fragments
-    source = state[_LOCAL_PARAMS] if fits else global_params
+    fits = LOCAL_PARAMS in state and len(state[_UNSYNCED_SAMPLES]) == num_fragments
+    source = state[LOCAL_PARAMS] if fits else global_params
     copy_all([source[name] for name in shard.params], list(shard.params.values()))
     return [SampleCount(*counts) for counts in (state[_UNSYNCED_SAMPLES] if fits else [()] * num_fragments)]

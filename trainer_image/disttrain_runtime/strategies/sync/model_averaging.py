@@ -7,7 +7,7 @@ See McMahan et al. 2017, "Communication-Efficient Learning of Deep Networks from
 "Don't Use Large Mini-Batches, Use Local SGD").
 
 The optimizer state is averaged too (Yu, Jin and Yang 2019, "On the Linear Speedup Analysis of Communication Efficient
-Momentum SGD"). All state is then identical at a sync point, so recovery is bit-exact, and momentum SGD with H = 1
+Momentum SGD"). All state is then identical at a sync point, so a resize loses nothing, and momentum SGD with H = 1
 equals all-reduce. The price is traffic: AdamW has two moments, so three times the model is sent every H steps.
 
 With compression or worker-level privacy only deltas may be sent, and `DiLoCo` implements this method instead.
@@ -16,13 +16,10 @@ With compression or worker-level privacy only deltas may be sent, and `DiLoCo` i
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
 
-from torch import Tensor
 from typing_extensions import override
 
-from disttrain_runtime.distributed.buckets import BufferPool, average_
-from disttrain_runtime.strategies.snapshot import StorageKey, storage_key
+from disttrain_runtime.distributed.buckets import average_
 from disttrain_runtime.strategies.sync.local_sgd import LocalSynchronizer
 from disttrain_runtime.strategies.sync.moments import MomentCollector
 from disttrain_runtime.strategies.sync.synchronizer import NoisePlacement, StepInfo, SyncContext
@@ -39,8 +36,6 @@ class ModelAveraging(LocalSynchronizer):
     def __init__(self, ctx: SyncContext) -> None:
         super().__init__(ctx)
         self._synchronous_steps = self.config.synchronization.synchronous_steps or 0
-        self._averages: dict[StorageKey, Tensor] = {}
-        self._snapshot_pool = BufferPool()
         self._moments = MomentCollector(self.shard.replica_group, self.shard.device if self.shard.is_sharded else None)
 
     @override
@@ -54,16 +49,6 @@ class ModelAveraging(LocalSynchronizer):
         if self.config.precision == "fp16" and self.shard.sum_over_replicas([not optimizer.state])[0]:
             optimizer.state.clear()  # Every step of some replica has overflowed so far, so it has no moments.
         tensors = [*self.params, *self._moments.collect(self.state.optimizer_state_dict()["state"])]
-        averages = average_(tensors, self.samples.weight, self.pool, self.shard.replica_group)
-        self._averages = {storage_key(t): mean for t, mean in zip(tensors, averages, strict=True) if t.numel()}
+        average_(tensors, self.samples.weight, self.pool, self.shard.replica_group)
         if loss_scale := precision.state_dict():
             precision.load_state_dict(json.loads(self.group.broadcast_bytes(json.dumps(loss_scale).encode())))
-
-    @override
-    def commit(self) -> None:
-        # The averages become the snapshot, and the next ones are computed in the memory of the previous snapshot.
-        self.pool, self._snapshot_pool = self._snapshot_pool, self.pool
-
-    @override
-    def frozen_copies(self) -> Mapping[StorageKey, Tensor]:
-        return self._averages

@@ -13,7 +13,7 @@ steps in place of one gradient.
 With a compressor C, all replicas receive C(u). What C drops stays in the replica and is sent in its next turn:
 x_r ← x_r + C(u) - C(u) / w_r. The final exchange is not compressed.
 
-Every replica stores c, so a replica that dies loses only its steps since its last turn.
+Every replica stores c, so a replica that a resize removes loses only its steps since its last turn.
 """
 
 from __future__ import annotations
@@ -28,7 +28,6 @@ from typing_extensions import override
 
 from disttrain_runtime.distributed.buckets import BufferPool, allocate_buckets, copy_all, pack, unpack, weighted_sum
 from disttrain_runtime.strategies.compression import Compressor
-from disttrain_runtime.strategies.snapshot import StorageKey, storage_key
 from disttrain_runtime.strategies.sync.local_sgd import (
     LocalSynchronizer,
     SampleCount,
@@ -53,8 +52,6 @@ class RoundRobin(LocalSynchronizer):
     def __init__(self, ctx: SyncContext) -> None:
         super().__init__(ctx)
         self.global_params = {name: param.detach().clone() for name, param in self.shard.params.items()}
-        # A turn writes here and then swaps, so the snapshot can refer to the old values instead of copying them.
-        self._spare = {name: torch.empty_like(value) for name, value in self.global_params.items()}
         self.unsynced = SampleCount()
         self._compressor, self._compressed_names, self._plain_names = self.make_payload_compressor()
         self._keeps_error = self._compressor is not None and self.config.compression.error_feedback
@@ -74,21 +71,20 @@ class RoundRobin(LocalSynchronizer):
     def merge_replicas(self, step: StepInfo) -> None:
         is_last_step = step.finished == self.task.total_steps
         weight = self.unsynced.weight
-        old_globals = list(self.global_params.values())
+        global_params = list(self.global_params.values())
         has_turn = is_last_step or self.get_sender(step.finished) == self.shard.replica_index
         if is_last_step:
-            updates = weighted_sum(self.params, weight, self.pool, old_globals, group=self.shard.replica_group)
+            updates = weighted_sum(self.params, weight, self.pool, global_params, group=self.shard.replica_group)
         else:
             updates = self._broadcast_update(self.get_sender(step.finished))
-        for old, new, update in zip(old_globals, self._spare.values(), updates, strict=True):
-            torch.add(old, update, out=new)
-        self.global_params, self._spare = self._spare, self.global_params
+        for value, update in zip(global_params, updates, strict=True):
+            value.add_(update)
         if not has_turn:
             for param, update in zip(self.params, updates, strict=True):
                 param.add_(update)
             return
         if is_last_step or not self._keeps_error:
-            copy_all(list(self.global_params.values()), self.params)
+            copy_all(global_params, self.params)
         elif weight:
             for param, update in zip(self.params, updates, strict=True):
                 param.add_(update).sub_(update, alpha=1 / weight)
@@ -96,11 +92,8 @@ class RoundRobin(LocalSynchronizer):
 
     def _broadcast_update(self, sender: int) -> list[Tensor]:
         """Return the sender's update u on every replica, in the order of `params`. Collective."""
-        # A broadcast alone would let a rank finish the sync point before all ranks have finished the step.
-        wait_for_all = self.group.all_reduce_max_async([0])
         updates = self._broadcast(sender, self._compressed_names, self._compressed_pool, self._compressor)
         updates |= self._broadcast(sender, self._plain_names, self.pool, None)
-        wait_for_all()
         return [updates[name] for name in self.global_params]
 
     def _broadcast(
@@ -128,10 +121,6 @@ class RoundRobin(LocalSynchronizer):
     @override
     def reset(self) -> None:
         copy_all(self.params, list(self.global_params.values()))
-
-    @override
-    def frozen_copies(self) -> Mapping[StorageKey, Tensor]:
-        return {storage_key(value): value for value in self.global_params.values()}
 
     @override
     def rank_local_state_dict(self) -> Mapping[str, Any]:

@@ -6,15 +6,15 @@ runs under every parallel plan. `Strategy` calls its hooks in this order in ever
     before_forward -> (forward, backward) -> reduce_gradients -> before_optimizer_step -> (optimizer) -> commit
 
 That is all a method needs if it keeps the replicas identical in every step, as all-reduce does. A method that lets
-them differ sets `uses_snapshot`, and its steps end differently:
+them differ sets `has_local_steps`, and its steps end differently:
 
-    (optimizer) -> after_update -> at sync points only: synchronize -> commit -> (snapshot)
+    (optimizer) -> after_update -> at sync points only: synchronize -> commit
 
-Such a method needs no recovery code. After a failure, new processes load the snapshot of the last sync point, so the
+Such a method needs no recovery code. Snapshots and checkpoints are taken at sync points only, so between those the
 hooks may change the model and the optimizer freely. `LocalSynchronizer` is the usual base class for these methods.
 
 The hooks that may change parameters run under `torch.no_grad()`, so they can write to `shard.params` in place. These
-are all of the above except `reduce_gradients`, and also `rollback`, `reset` and the `load_` hooks.
+are all of the above except `reduce_gradients`, and also `reset` and the `load_` hooks.
 
 To add a method, subclass one of the two and add a line to `disttrain_contract.strategy.METHODS`.
 """
@@ -33,7 +33,6 @@ from disttrain_contract.strategy import StrategyConfig
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.strategies.hooks import StrategyHooks
 from disttrain_runtime.strategies.parallel.plan import GradHook
-from disttrain_runtime.strategies.snapshot import StorageKey
 from disttrain_runtime.strategies.train_state import TrainState
 from disttrain_runtime.task import Task
 
@@ -111,7 +110,7 @@ class Synchronizer:
         loss_scope: How the gradients are scaled.
         overlaps_with_backward: Whether the method is a plain sum of gradients, which DDP or FSDP may compute during
             the backward pass.
-        uses_snapshot: Whether replicas may differ between sync points, so that recovery needs a copy of the last one.
+        has_local_steps: Whether replicas may differ between sync points.
         owns_update: Whether the method updates the parameters itself. `Strategy` then neither clips nor applies the
             gradients, but still advances the schedule and the loss scale.
         exchanges_between_steps: Whether parameters from other replicas arrive between sync points.
@@ -129,7 +128,7 @@ class Synchronizer:
 
     loss_scope: ClassVar[LossScope] = LossScope.GLOBAL_SUM
     overlaps_with_backward: ClassVar[bool] = False
-    uses_snapshot: ClassVar[bool] = False
+    has_local_steps: ClassVar[bool] = False
     owns_update: ClassVar[bool] = False
     exchanges_between_steps: ClassVar[bool] = False
     uses_channel: ClassVar[bool] = False
@@ -166,7 +165,7 @@ class Synchronizer:
         """Return whether there is a sync point after this many steps.
 
         The answer must be the same on all ranks, and true after the last step. It may be false only with
-        `uses_snapshot`.
+        `has_local_steps`.
         """
         return True
 
@@ -186,22 +185,19 @@ class Synchronizer:
         """
 
     def after_update(self, step: StepInfo) -> None:
-        """Exchange data after the optimizer step. Called in every step, with `uses_snapshot` only."""
+        """Exchange data after the optimizer step. Called in every step, with `has_local_steps` only."""
 
     def synchronize(self, step: StepInfo) -> None:
-        """Make the shared state identical on all replicas. Collective. Called at sync points, with `uses_snapshot`.
+        """Make the shared state identical on all replicas. Collective. Called at sync points, with `has_local_steps`.
 
-        No rank may return before all ranks have entered.
+        When it returns, no thread and no pending message may change the state, because it may be copied next.
         """
 
     def commit(self) -> None:
         """Make everything since the previous sync point final. Must not communicate."""
 
-    def rollback(self) -> None:
-        """Discard what `commit` would have made final, because the step was aborted or overflowed.
-
-        A method with `uses_snapshot` does not need this, because no step follows an aborted one.
-        """
+    def discard(self) -> None:
+        """Discard what `commit` would have made final, after the warm-up or, without `has_local_steps`, an overflow."""
 
     def reset(self) -> None:
         """Start from the model and optimizer as they are now, which is the same on all replicas.
@@ -241,13 +237,6 @@ class Synchronizer:
             replica_index: The entry that belongs to this rank if the lengths are equal.
             num_replicas: The current number of replicas.
         """
-
-    def frozen_copies(self) -> Mapping[StorageKey, Tensor]:
-        """Return existing copies of state tensors that the snapshot may keep instead of making its own.
-
-        The method must not write to them until the next snapshot has been taken.
-        """
-        return {}
 
     def metrics(self) -> Mapping[str, float]:
         """Return the method's own metrics, which must be equal on all ranks. Collective. Called at sync points."""

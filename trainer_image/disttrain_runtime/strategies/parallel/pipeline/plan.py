@@ -307,7 +307,6 @@ class Pipeline(ShardedPlan):
 
     @override
     def forward_backward(self, batch: Batch, total: float) -> Tensor:
-        self.save_buffers()
         self.hooks.enter(Phase.SYNCHRONIZING)  # Most stages now wait for the first microbatch.
         total /= self.num_averaged_ranks
         microbatches = self.split_batch(batch)

@@ -19,7 +19,6 @@ import torch
 from torch import Tensor, nn
 
 from disttrain_runtime.errors import TaskError
-from disttrain_runtime.recovery.rng import RngStream, extend_key, reseed, reseed_torch
 from disttrain_runtime.strategies.parallel.pipeline.layers import Layers
 from disttrain_runtime.strategies.parallel.pipeline.partition import LayerRange
 from disttrain_runtime.strategies.parallel.pipeline.trace import (
@@ -31,6 +30,7 @@ from disttrain_runtime.strategies.parallel.pipeline.trace import (
     make_order_error,
 )
 from disttrain_runtime.task import call_model, dataclass_to_dict
+from disttrain_runtime.task.rng import RngStream, extend_key, reseed, reseed_torch
 from disttrain_runtime.torch_compat.modules import TENSOR_TABLES
 from disttrain_runtime.torch_compat.pytree import tree_leaves, tree_unflatten
 

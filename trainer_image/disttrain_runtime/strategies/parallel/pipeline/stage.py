@@ -19,10 +19,10 @@ from typing_extensions import override
 
 from disttrain_contract.stall import Phase
 from disttrain_runtime.errors import TaskError
-from disttrain_runtime.recovery.rng import derive_key
 from disttrain_runtime.strategies.parallel.pipeline.prefetch import Messages, RecvPrefetcher, get_tag, set_tag
 from disttrain_runtime.strategies.parallel.pipeline.segment import SegmentRunner, TraceSegment
 from disttrain_runtime.strategies.precision import Precision
+from disttrain_runtime.task.rng import derive_key
 from disttrain_runtime.torch_compat.tensors import is_view
 
 Values = tuple[Any, ...]

@@ -20,12 +20,12 @@ from torch.utils.weak import WeakIdKeyDictionary
 from typing_extensions import override
 
 from disttrain_runtime.errors import TaskError
-from disttrain_runtime.recovery.rng import capture_rng_state, reseed_torch
 from disttrain_runtime.strategies.parallel.pipeline.layers import Layers
 from disttrain_runtime.strategies.parallel.pipeline.stand_in import copy_structure, make_stand_in
 from disttrain_runtime.strategies.precision import Precision
 from disttrain_runtime.task import dataclass_to_dict
 from disttrain_runtime.task.data import replace_items
+from disttrain_runtime.task.rng import capture_rng_state, reseed_torch
 from disttrain_runtime.torch_compat.dispatch import TorchDispatchMode, disable_current_modes
 from disttrain_runtime.torch_compat.pytree import TreeSpec, tree_flatten, tree_leaves, tree_map_only, tree_unflatten
 

@@ -2,7 +2,7 @@
 
 The training thread pushes and pulls. One thread per remote server receives its parameters. On a server rank, another
 thread receives the gradients, updates the parameters and sends them out. Each thread knows the number of steps until
-the next sync point and ends there. If the group is aborted, the threads fail on their closed connections, and the
+the next sync point and ends there. If a peer dies, the threads fail on their closed connections, and the
 training thread raises that error the next time it waits. It never waits for a send itself, because gloo can lose one
 whose receiver has died (docs/design/0018).
 """

@@ -29,7 +29,6 @@ from copy import deepcopy
 from typing import Any
 
 import torch
-from torch import Tensor
 from typing_extensions import override
 
 from disttrain_contract.stall import Phase
@@ -38,11 +37,9 @@ from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.mesh import TENSOR
 from disttrain_runtime.distributed.state_transfer import broadcast_state, recv_state, send_state
 from disttrain_runtime.errors import TaskError
-from disttrain_runtime.serialization.structure import collect_tensors
 from disttrain_runtime.strategies.compression import Compressor, is_stateful, make_compressor
 from disttrain_runtime.strategies.parallel.dtensor import is_sharded
 from disttrain_runtime.strategies.parallel.shard import unwrap_compiled
-from disttrain_runtime.strategies.snapshot import StorageKey, storage_key
 from disttrain_runtime.strategies.sync.parameter_server.push_pull import ServerTopology, SyncInterval
 from disttrain_runtime.strategies.sync.parameter_server.server import Server, partition_parameters
 from disttrain_runtime.strategies.sync.synchronizer import (
@@ -55,7 +52,7 @@ from disttrain_runtime.strategies.sync.synchronizer import (
 from disttrain_runtime.strategies.train_state import OPTIMIZER
 
 SYNC_EVERY_STEPS = 16
-"""Steps between sync points. A failure loses fewer steps than this, and the optimizer state is sent this often."""
+"""Steps between sync points. The optimizer state is sent this often."""
 _FULL_MATRIX_OPTIMIZERS = (torch.optim.Adafactor, torch.optim.Muon)
 """PyTorch optimizers whose update of a slice of a matrix depends on the rest of the matrix."""
 
@@ -71,7 +68,7 @@ class ParameterServer(Synchronizer):
     """
 
     loss_scope = LossScope.GLOBAL_MEAN
-    uses_snapshot = True
+    has_local_steps = True
     owns_update = True
     uses_channel = True
     noise_placement = NoisePlacement.ONCE
@@ -91,7 +88,6 @@ class ParameterServer(Synchronizer):
         self._compressor: Compressor | None = None
         self._server: Server | None = None
         self._interval: SyncInterval | None = None
-        self._received_tensors: dict[StorageKey, Tensor] = {}
         self._staleness_per_step: list[int] = []
 
     @override
@@ -147,7 +143,7 @@ class ParameterServer(Synchronizer):
         gradients = self.shard.materialize_gradients()
         self._interval.push([gradients[name] for name in self._names])
         if self._compressor is not None:
-            self._compressor.rollback() if overflowed else self._compressor.commit()
+            self._compressor.discard() if overflowed else self._compressor.commit()
 
     @override
     def synchronize(self, step: StepInfo) -> None:
@@ -156,17 +152,8 @@ class ParameterServer(Synchronizer):
         self._interval = None
         self.state.precision.synchronize_scale(self.group.all_gather_floats)
         self.shard.broadcast_from_first_replica(self.shard.buffers)
-        self._received_tensors = {}
         for src in self._topology.replica_ranks[: len(self._topology.partitions)]:
-            state = self._share_server_state(src)
-            self._adopt_server_state(state[OPTIMIZER])
-            if src != self.group.rank:
-                self._received_tensors |= {storage_key(tensor): tensor for tensor in collect_tensors(state)}
-
-    @override
-    def frozen_copies(self) -> Mapping[StorageKey, Tensor]:
-        # Nothing ever writes to the state that came from other servers, so the snapshot need not copy it.
-        return self._received_tensors
+            self._adopt_server_state(self._share_server_state(src)[OPTIMIZER])
 
     @override
     def rank_local_state_dict(self) -> Mapping[str, Any]:

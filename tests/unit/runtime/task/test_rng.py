@@ -6,7 +6,7 @@ import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
-from disttrain_runtime.recovery.rng import RngStream, derive_key, extend_key, permutation
+from disttrain_runtime.task.rng import RngStream, derive_key, extend_key, permutation
 
 
 def test_keys_are_stable() -> None:

@@ -11,7 +11,7 @@ pytest.importorskip("torch")
 
 import torch
 
-from disttrain_runtime.recovery.rng import RngStream, reseed
+from disttrain_runtime.task.rng import RngStream, reseed
 
 pytestmark = pytest.mark.torch
 
