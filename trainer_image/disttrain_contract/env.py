@@ -197,13 +197,13 @@ class RunConfig:
     hang_timeout_seconds: float | None = None
     """Time without progress after which a rank counts as hung. None derives it from the rank's step times."""
     snapshot_every_steps: int | None = None
-    """Steps between in-memory copies of a model shard to its buddy. None adapts to their cost; 0 disables them."""
+    """Steps between snapshots. None adapts to their cost and to the job's failure rate."""
     elastic: bool = False
     """Whether the number of workers may change during training."""
     grace_seconds: float = 30.0
     """The pod's termination grace period. Ranks get slightly less time to save a checkpoint and exit."""
     recovers_from_memory: bool = True
-    """Whether surviving ranks may leave their state in memory. Each rank reports whether it is able to."""
+    """Whether the ranks may take snapshots. Each rank reports whether it is able to."""
     require_exact: bool = False
     """Whether the job fails if a recovery leaves state unrestored."""
     resume_loops: bool = False

@@ -4,7 +4,7 @@ An agent sends `Report`s to the operator and receives `Assignment`s, one JSON ob
 level-based: a report is the agent's complete current state, and an assignment is the complete desired state of its pod.
 Lost, duplicated, late or reordered messages are therefore harmless.
 
-A rank sends `RankEvent`s to its agent and receives `Reconfigure` messages, one JSON object per line on a socket.
+A rank sends `RankEvent`s to its agent and a spare receives a `Reconfigure`, one JSON object per line on a socket.
 
 Receivers ignore unknown keys, so that the operator and the trainer image can have different versions.
 """
@@ -46,6 +46,8 @@ MAX_LOSS = 500
 """Length limit for such an entry, which ends with a fix."""
 MAX_STALLS = 4
 """Limit on the stalls of an `Activity`, which keeps the newest."""
+_OLD_SOURCES = {"survivor": "memory", "buddy": "memory"}
+"""The values of `Restore.source` that pods of version 0.3.0 still send after an upgrade of the operator."""
 
 HEARTBEAT_SECONDS = 2.0
 LEASE_SECONDS = 6.0
@@ -245,9 +247,9 @@ class Restore:
     source: str
     """Where the state came from.
 
-    One of `survivor` (the memory of another rank), `buddy` (in-memory copies of model shards), `volume`, `remote`
-    (remote storage), `script` (the program's own resume code) or `none` (a fresh start). With `unknown`, the program
-    has loaded something whose step cannot be told. `step` is then 0, and `Progress.step` counts from this start.
+    One of `memory` (a snapshot), `volume`, `remote` (remote storage), `script` (the program's own resume code) or
+    `none` (a fresh start). With `unknown`, the program has loaded something whose step cannot be told. `step` is then
+    0, and `Progress.step` counts from this start.
     """
     digest: str = ""
     skipped: tuple[str, ...] = ()
@@ -262,8 +264,6 @@ class Restore:
     """The number of the script's `train()` or `fit()` call, each of which counts steps from 0. 0 if it is unknown."""
     is_earlier_call: bool = False
     """Whether the call had finished, and the state of a later one is in memory."""
-    survivor_incarnation: int = 0
-    """If a survivor of this job wrote the checkpoint without its group, the incarnation of that group. Otherwise 0."""
     training: Training | None = None
     """None for a task."""
 
@@ -291,12 +291,10 @@ def merge_findings(*lists: tuple[str, ...]) -> tuple[str, ...]:
 
 
 class RecoveryMode(StrEnum):
-    """What happens to the surviving ranks when another rank fails. A recovery tries these methods in this order."""
+    """From where the ranks continue after a failure. A recovery tries these methods in this order."""
 
     MEMORY = "Memory"
-    """All restart, and load their state from the memory of the surviving pods."""
-    SURVIVOR_CHECKPOINT = "SurvivorCheckpoint"
-    """One of them writes a checkpoint of the last completed step, and all restart from it."""
+    """They restart, and load the newest snapshot from the memory of the pods."""
     CHECKPOINT = "Checkpoint"
     """They restart, and the runtime restores the newest verified checkpoint."""
     RESTART = "Restart"
@@ -304,7 +302,7 @@ class RecoveryMode(StrEnum):
 
     @classmethod
     def _missing_(cls, value: object) -> RecoveryMode | None:  # type: ignore[explicit-override]  # standard library only
-        """Map the mode of another version to CHECKPOINT, which asks nothing of the survivors."""
+        """Map the mode of another version to CHECKPOINT, which relies on no snapshot."""
         return cls.CHECKPOINT if isinstance(value, str) else None
 
 
@@ -318,16 +316,11 @@ class Instrumentation:
     message: str = ""
     """Which features are off and why, such as an old torch version or FSDP. Empty if there is nothing to say."""
     can_resize: bool = True
-    """Whether the state of a survivor can also continue in a group of another size."""
+    """Whether a snapshot can also continue in a group of another size."""
     fixed_workers: int | None = None
     """The number of workers, if no other number can load the program's checkpoints, as with DeepSpeed ZeRO."""
     not_recoverable: tuple[str, ...] | None = None
     """What a recovery would not restore, each with its fix, or None until the ranks have tested their state."""
-
-    @property
-    def outlives_group(self) -> bool:
-        """Whether a survivor can leave its state at any moment, and waits until the next group is ready to start."""
-        return self.recovery is RecoveryMode.MEMORY and self.can_resize
 
 
 def merge_not_recoverable(reported: Iterable[Instrumentation]) -> tuple[str, ...] | None:
@@ -369,16 +362,6 @@ class Failure:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class GroupAborted:
-    """A rank's notice that its process group failed, and that it is alive and waiting for the restart."""
-
-    incarnation: int
-    """The incarnation of the failed group. It is no failure if the agent has already announced a newer one."""
-    failure: Failure
-    """The error that the rank observed."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
 class LaunchState:
     """How far the command of a pod has come, counted in the launchers (such as torchrun) that it calls in turn."""
 
@@ -389,7 +372,7 @@ class LaunchState:
     is_waiting: bool = False
     """The last completed launcher returns once `Assignment.finished_launches` has reached `completed`."""
     must_rerun: bool = False
-    """If no rank survives a failure, the command has to start again from the top, and not only its ranks."""
+    """Without a snapshot, the command has to start again from the top, and not only its ranks."""
     processes: int = 1
     """The number of ranks in the pod, which a launcher may have chosen."""
     is_joining: bool = False
@@ -479,10 +462,8 @@ class Report:
     """The fork server is starting, so a group would have to wait for this pod."""
     instrumentation: Instrumentation | None = None
     """The latest message of the lowest local rank that has sent one."""
-    surviving_ranks: int = 0
-    """The number of ranks that would wait for the next group with their state if the group failed now."""
-    ranks_with_state: int = 0
-    """The number of ranks that may write a checkpoint before they restart. New ranks must wait for them."""
+    has_snapshot: bool = False
+    """Whether the agent's memory holds a part of a snapshot. Only the next ranks can tell whether that is complete."""
     non_finite: NonFinite | None = None
     launch: LaunchState | None = None
     """None for a task, and for a command without instrumentation."""
@@ -510,16 +491,16 @@ class Membership:
     master_port: int
     image_digest: str = ""
     """Digest of the image in rank zero's pod, for the run record. Empty if it is unknown or not needed."""
-    joins_survivors: bool = False
-    """The value of `Assignment.joins_survivors`."""
+    expects_snapshot: bool = False
+    """The ranks should find a snapshot, so a script's spare may be used, and the command need not start again."""
     completed_launches: int = 0
     """The number of launchers in the command that precede the one whose ranks form this group."""
     rejects_snapshots_since: int = 0
-    """If not 0, the checkpoints that survivors wrote in this incarnation or a later one must not be used."""
+    """If not 0, the ranks drop the snapshot in memory, and skip stored ones of this incarnation or a later one."""
     uses_plain_resume: bool = False
     """Whether the ranks hand their checkpoint to the framework's own resume, and restore nothing else."""
     was_oom_killed: bool = False
-    """Whether the job's recorded failures include an OOM kill. Its ranks then keep no copies of model shards."""
+    """Whether the job's recorded failures include an OOM kill. Its ranks then take no snapshots."""
     secret: str = field(default="", repr=False)
     """The job's secret, which a rank must prove before it is sent any state. The planner leaves it empty."""
 
@@ -539,13 +520,6 @@ class Assignment:
     """The pod's position in the group. None if it equals the worker index, or if the pod is not a member."""
     planned: bool = False
     """The previous incarnation ended in an orderly way (a resize, an eviction): its ranks get the grace period."""
-    joins_survivors: bool = False
-    """The group continues with the state of waiting ranks. See `Instrumentation.outlives_group`.
-
-    They leave it in memory, and exit when the group is complete. Otherwise all ranks are stopped at once.
-    """
-    replaces_failed_rank: bool = False
-    """The rank whose failure this pod has reported is killed, even if it waits for the next group with its state."""
     stop_ranks: bool = False
     """Another pod is terminating: stop the ranks with the full grace period, then wait for the next incarnation."""
     handover_seconds: int = 0
@@ -561,15 +535,11 @@ class Assignment:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Reconfigure:
-    """An agent's message that ends a rank's group of an older incarnation, or that turns a spare into a rank."""
+    """An agent's message that turns a spare into a rank."""
 
     incarnation: int
-    environment: Mapping[str, str] | None = None
-    """Only for a spare: its environment variables in the new group."""
-    must_restart: bool = False
-    """The new group consists of new processes, so the rank saves its state and exits."""
-    restores_memory: bool = False
-    """With `must_restart`: a rank that has left its state in memory need not write a checkpoint."""
+    environment: Mapping[str, str]
+    """Its environment variables in the new group."""
 
 
 class RankEvent(StrEnum):
@@ -586,8 +556,6 @@ class RankEvent(StrEnum):
     NON_FINITE = "nonFinite"
     FAILURE = "failure"
     """The rank cannot continue and is about to exit."""
-    GROUP_ABORTED = "groupAborted"
-    """The rank's process group failed. The rank keeps its state and waits for a `Reconfigure` message."""
 
 
 RankBody = (
@@ -601,7 +569,6 @@ RankBody = (
     | Instrumentation
     | NonFinite
     | Failure
-    | GroupAborted
 )
 
 BODY_TYPES: dict[RankEvent, type[RankBody]] = {
@@ -615,7 +582,6 @@ BODY_TYPES: dict[RankEvent, type[RankBody]] = {
     RankEvent.INSTRUMENTATION: Instrumentation,
     RankEvent.NON_FINITE: NonFinite,
     RankEvent.FAILURE: Failure,
-    RankEvent.GROUP_ABORTED: GroupAborted,
 }
 
 
@@ -696,6 +662,7 @@ def truncate_report(report: Report) -> Report:
             name: getattr(restore, name)[:MAX_TEXT]
             for name in ("source", "digest", "kept", "inherited_path", "archive_path")
         }
+        texts["source"] = _OLD_SOURCES.get(restore.source, texts["source"])
         training = restore.training
         training = training and replace(training, script=training.script[:MAX_DIGEST], key=training.key[:MAX_DIGEST])
         restore = replace(restore, skipped=skipped, training=training, **texts)

@@ -30,17 +30,15 @@ class Phase(IntEnum):
     """Includes the gradient reduction that overlaps with the backward pass."""
     UPDATING = 9
     RECONFIGURING = 10
-    """Waiting for the operator to assign a new group. This phase has no time limit."""
+    """Waiting as a spare until the agent assigns a rank. This phase has no time limit."""
     RENDEZVOUS = 11
     """Waiting for the other ranks of the group, which may still be starting or may never arrive."""
     STATE_TRANSFER = 12
-    """Transferring state from the ranks that have it to those that do not."""
+    """Taking a snapshot, or fetching one from other pods."""
     EXCHANGING = 13
     """At a sync point of a local-update method. Other ranks may be many steps behind, and full models are sent."""
     BETWEEN_STEPS = 14
     """In a script's own code between two steps, such as an evaluation, which may wait for other ranks."""
-    ABORTING = 15
-    """Leaving a failed group and undoing the interrupted step."""
 
     @classmethod
     def _missing_(cls, value: object) -> Phase | None:  # type: ignore[explicit-override]  # standard library only
@@ -94,8 +92,6 @@ class Stall:
     """A collective that a rank of the pod has entered and not completed, according to torch's flight recorder."""
     is_absent: bool = False
     """Whether the flight recorder shows that this rank is in no collective."""
-    ignores_abort: bool = False
-    """Whether the rank has not left its group in time after that was aborted."""
     message: str = ""
     """One line that describes the stall of an observed script."""
 

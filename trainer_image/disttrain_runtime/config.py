@@ -56,7 +56,7 @@ class JobIdentity:
     job_uid: str = LOCAL_JOB
     incarnation: int = 1
     rejects_snapshots_since: int = 0
-    """If not 0, the checkpoints that survivors wrote in this incarnation or a later one must not be used."""
+    """See `Membership.rejects_snapshots_since`."""
     uses_plain_resume: bool = False
     """Whether a framework's checkpoint is handed to its own resume, and nothing else is restored."""
     record: RunRecord | None = field(default=None, compare=False)

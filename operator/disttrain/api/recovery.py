@@ -83,19 +83,28 @@ class Budget(ApiModel):
 class Recovery(ApiModel):
     """How the job responds to worker failures."""
 
+    model_config = ConfigDict(
+        json_schema_extra=rules(
+            Rule(
+                "!has(self.snapshotEverySteps) || !has(self.fromMemory) || self.fromMemory",
+                "spec.recovery.snapshotEverySteps has no effect, because spec.recovery.fromMemory is false, which "
+                "turns snapshots off. Remove one of the fields.",
+            )
+        )
+    )
     from_memory: bool | None = Field(
         None,
-        description="Whether training continues from the memory of the survivors when a rank fails. The default is "
-        "true, with which a Task, Hugging Face Trainer, Lightning and resumable loops restart from memory. "
-        "If false, all ranks restart from the newest verified checkpoint, and no survivor writes "
-        "one. See status.instrumentation for what applies to the job.",
+        description="Whether the ranks take snapshots of their state in the memory of their pods, and continue from "
+        "the newest one after a failure. The default is true, which applies to a Task, Hugging Face Trainer, Lightning "
+        "and resumable loops. If false, all ranks restart from the newest verified checkpoint. See "
+        "status.instrumentation for what applies to the job.",
         json_schema_extra=immutable(),
     )
     timeout_seconds: int | None = Field(
         None,
         ge=1,
         le=MAX_SECONDS,
-        description="Seconds in which the ranks must make a new step from a survivor's state. "
+        description="Seconds in which the ranks must complete a step from a snapshot. "
         "After that, the next method of recovery is tried. Any other start without a step sets the Stuck condition. "
         "Ranks that have the state "
         "and still compute get more time. The default is 120 s plus twice the time that the "
@@ -154,11 +163,10 @@ class Recovery(ApiModel):
     )
     snapshot_every_steps: int | None = Field(
         None,
-        ge=0,
-        description="Steps between in-memory copies of each model shard (strategy.parallelism) to another worker, its "
-        "buddy. Shards that replicas already hold are not copied. By default, copies are made as often as "
-        "possible while costing less than 3 % of the training time. 0 disables them, so that all ranks "
-        "restore from the volume after a failure. Copies take twice the size of a rank's shard, and are turned off if "
-        "they do not fit into memory (see status.instrumentation.message). Existing "
-        "pods keep their value.",
+        ge=1,
+        description="Steps between snapshots, where 1 means every step. A failure repeats the steps since the last "
+        "one. A checkpoint, a stop, a drain and a resize also take one. By default, they are taken as often as 1 % of "
+        "the training time allows, and more often if the job fails often. They are turned off if they do not fit into "
+        "memory (see status.instrumentation.message). status.recovery.snapshot shows their cost. Existing pods keep "
+        "their value.",
     )

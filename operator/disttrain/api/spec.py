@@ -612,7 +612,7 @@ class DistTrainJobSpec(ApiModel):
     checkpoint: CheckpointSpec | None = Field(
         None,
         description="Saves checkpoints to a volume or a bucket. Without it, training restarts from step 0 after a "
-        "failure that no rank survives.",
+        "failure that leaves no snapshot.",
         json_schema_extra=immutable(),
     )
     recovery: Recovery = Field(

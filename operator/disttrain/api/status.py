@@ -130,15 +130,14 @@ class InstrumentationStatus(ApiModel):
         "only observed."
     )
     recovery: Annotated[str, Field(max_length=64)] = Field(
-        description="What surviving ranks do after a failure during training. "
-        "Memory: all restart, and load their state from the memory of the surviving pods. "
-        "SurvivorCheckpoint: one of them saves the last completed step, and all restart from it. "
+        description="What the ranks do after a failure during training. "
+        "Memory: they restart from the newest snapshot in the memory of the pods. "
         "Checkpoint: they restart from the newest verified checkpoint. Restart: they restart, and the program "
         "resumes with its own code, if it has any."
     )
     message: Text | None = Field(None, description="Which features are off, and why.")
     can_resize: bool | None = Field(
-        None, description="False if the state in the ranks' memory cannot continue with another number of workers."
+        None, description="False if a snapshot cannot continue with another number of workers."
     )
     fixed_workers: int | None = Field(
         None,
@@ -214,8 +213,8 @@ class RecoveryEvent(ApiModel):
     restored_step: int | None = Field(None, description="The step from which training continued.")
     source: str | None = Field(
         None,
-        description="Where the state was restored from: survivor (the memory of a surviving pod), buddy (in-memory "
-        "copies of model shards), volume, remote (spec.checkpoint.remote), script (the program's own resume code) or "
+        description="Where the state was restored from: memory (a snapshot), "
+        "volume, remote (spec.checkpoint.remote), script (the program's own resume code) or "
         "none (it started over from step 0). Absent if unknown.",
     )
     detect_seconds: float | None = Field(None, description="Time from the failure to the operator's decision.")
@@ -228,8 +227,7 @@ class RecoveryEvent(ApiModel):
     method: Annotated[str, Field(max_length=64)] | None = Field(
         None,
         description="How training continued. "
-        "Memory: all ranks restarted from the memory of the surviving pods. "
-        "SurvivorCheckpoint: all ranks restarted from a checkpoint that a survivor wrote after the failure. "
+        "Memory: all ranks restarted from a snapshot in the memory of the pods. "
         "Checkpoint: they continued from the newest verified checkpoint. Restart: the program started again, and "
         "resumed with its own code if it has any. Absent until it is known.",
     )
@@ -274,6 +272,16 @@ class TrainingStatus(ApiModel):
     index: int | None = Field(None, description="The number of trainings since that launcher or the command began.")
 
 
+class SnapshotStatus(ApiModel):
+    """A copy of the training state in the memory of the pods. A failure repeats the steps since then."""
+
+    step: int = Field(description="The step after which it was taken.")
+    every_steps: int | None = Field(None, description="The interval, if spec.recovery.snapshotEverySteps sets it.")
+    every_seconds: float | None = Field(None, description="The interval that the ranks have chosen otherwise.")
+    pause_seconds: float | None = Field(None, description="Measured time for which a snapshot blocks training.")
+    size: int | None = Field(None, alias="bytes", description="Size of the state of rank 0 in the snapshot.")
+
+
 class RecoveryStatus(ApiModel):
     """The job's failure history."""
 
@@ -286,8 +294,13 @@ class RecoveryStatus(ApiModel):
         "shortened, and only the newest keep a traceback.",
     )
     checks: RecoveryChecksStatus | None = Field(None, description="What was verified after recoveries and resumes.")
-    joins_survivors: bool | None = Field(
-        None, description="True if surviving ranks of a command waited with their state for the current incarnation."
+    snapshot: SnapshotStatus | None = Field(
+        None, description="The newest snapshot, and what snapshots cost. Absent if the ranks take none."
+    )
+    snapshot_use: Annotated[str, Field(max_length=64)] | None = Field(
+        None,
+        description="What the current incarnation does with an earlier snapshot. Expected: it loads it. Retried: it "
+        "loads it after an attempt that has failed. Rejected: it drops it. Absent if it expects none.",
     )
     training: TrainingStatus | None = Field(
         None, description="The furthest training that a command has reached. Only this one can lose steps in a restart."

@@ -174,6 +174,7 @@ def _build_overview(job: Job, now: datetime, claim: Mapping[str, Any] | None) ->
         "progress": f"step {formatting.format_steps(job)}  {formatting.format_progress(job)}"
         if job.status.progress is not None
         else formatting.NONE,
+        "snapshot": formatting.format_snapshot(job),
         "checkpoint": _format_checkpoint(job, now),
         "volume": _format_volume(job, claim),
         "storage": f"{job.storage_url}; pods do not share their directory" if job.storage_url else "",

@@ -97,6 +97,14 @@ ResumeLoops = Annotated[
         help="After a failure or a stop, continue the script's own training loops at the step where they were.",
     ),
 ]
+SnapshotEverySteps = Annotated[
+    int | None,
+    _option(
+        "--snapshot-every-steps",
+        metavar="N",
+        help="Steps between snapshots in memory. By default, they take about 1 % of the time.",
+    ),
+]
 RequireExact = Annotated[
     bool | None,
     _option(
@@ -237,6 +245,7 @@ def run(
     fresh: Fresh = False,
     resume_loops: ResumeLoops = None,
     require_exact: RequireExact = None,
+    snapshot_every_steps: SnapshotEverySteps = None,
     preflight: Preflight = None,
     namespace: options.Namespace = None,
     context: options.Context = None,
@@ -294,6 +303,7 @@ def run(
         resume=Resume.NEVER.value if fresh else resume and resume.value,
         resume_loops=resume_loops,
         require_exact=require_exact,
+        snapshot_every_steps=snapshot_every_steps,
         preflight=preflight,
     )
     if local and not list_files:

@@ -12,7 +12,7 @@ from datetime import datetime, timedelta
 from math import inf
 
 from disttrain_contract.messages import AgentState
-from disttrain_operator.core import conditions, group, membership, program, progress, survivors, timing
+from disttrain_operator.core import conditions, group, membership, memory, program, progress, timing
 from disttrain_operator.core.actions import Plan
 from disttrain_operator.core.conditions import ConditionType
 from disttrain_operator.core.members import member_indices
@@ -61,13 +61,11 @@ def start_resize(snapshot: JobSnapshot, status: Status, members: tuple[int, ...]
     message = f"resized{membership.describe_change(snapshot, members)}; incarnation {incarnation} starts"
     status = set_job_condition(snapshot, status, ConditionType.RUNNING, False, "Resized", message, now)
     step = status.progress.step if status.progress is not None else None
-    # If the memory is not used, the ranks must save together, because a survivor cannot save a shard alone.
-    joins_survivors = not group.drops_memory(snapshot.job) and survivors.can_join_survivors(snapshot, status, members)
     status = replace(
         status,
         incarnation=incarnation,
         members=members,
-        joins_survivors=joins_survivors,
+        snapshot_use=memory.choose_snapshot_use(snapshot, status, members),
         replacing=membership.extend_replacing(snapshot, members),
         resized_at_step=max((s for s in (step, status.resized_at_step) if s is not None), default=None),
         lost_steps=None,
@@ -82,8 +80,8 @@ def _propose_shrink(snapshot: JobSnapshot, status: Status, running: bool, now: d
     can_save = progress.find_checkpoint_problem(snapshot) is None
     if running and spec.resize_needs_checkpoint and can_save and not _has_just_committed(snapshot, status):
         return None
-    if running and survivors.would_stop_lose_state(snapshot):
-        return None
+    if running and group.has_only_memory(snapshot.job) and progress.find_progress(snapshot) is None:
+        return None  # The pods that stay may not have fetched the snapshot yet.
     if running and spec.syncs_periodically and not _has_just_synced(snapshot, status):
         return None
     ready = {pod.index for pod in group.member_pods(snapshot).values() if group.is_ready(pod)}

@@ -45,7 +45,7 @@ def skip_incarnations(snapshot: JobSnapshot, pod: Pod, now: datetime) -> Plan:
         status,
         incarnation=highest + 1,
         members=member_indices(snapshot.job),
-        joins_survivors=False,
+        snapshot_use=None,
         restart_after=None,
         first_run=status.first_run or now,  # The job has run, so the startup deadline no longer applies.
     )

@@ -47,7 +47,7 @@ def _merge_reports(snapshot: JobSnapshot, status: Status) -> CheckResults:
 
 
 def _has_kept_unchecked_steps(status: Status, restore: Restore | None) -> bool:
-    """Return whether survivors or a checkpoint have new steps of an incarnation that never reported its checks."""
+    """Return whether a snapshot or a checkpoint has new steps of an incarnation that never reported its checks."""
     checks = status.checks
     saved = status.checkpoint
     if checks.pending_step is None:

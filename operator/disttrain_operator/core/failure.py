@@ -17,7 +17,7 @@ from disttrain_contract.failures import NEVER_CHARGED, NEVER_RETRIED, SECONDARY_
 from disttrain_contract.messages import AgentState, Failure
 from disttrain_contract.names import pod_name
 from disttrain_contract.stall import HANG_TIMEOUT_HINT, Stall, blame_key, describe_absence, is_deadlocked
-from disttrain_operator.core import budget, graceful_stop, group, survivors
+from disttrain_operator.core import budget, graceful_stop, group, memory
 from disttrain_operator.core.conditions import ConditionType, is_true
 from disttrain_operator.core.members import all_member_pods, member_indices
 from disttrain_operator.core.model import AgentView, ContainerExit, Job, JobSnapshot, Pod, RuleAction
@@ -211,7 +211,7 @@ def _get_silence_timeout(snapshot: JobSnapshot) -> float:
 
 def find_suspects(snapshot: JobSnapshot) -> tuple[Pod, ...]:
     """Return the members that are disconnected or shutting down but have not exited yet."""
-    terminating = {pod.uid for pod in graceful_stop.list_stopping_members(snapshot)}
+    terminating = {pod.uid for pod in graceful_stop.find_terminating_members(snapshot)}
     return tuple(
         p
         for p in group.member_pods(snapshot).values()
@@ -220,21 +220,21 @@ def find_suspects(snapshot: JobSnapshot) -> tuple[Pod, ...]:
 
 
 def find_replaceable_terminating_members(snapshot: JobSnapshot) -> tuple[MemberFailure, ...]:
-    """Return failures for the terminating members if the group need not wait for their last checkpoint.
+    """Return failures for the terminating members if the group need not wait until their pods have exited.
 
-    That is the case if other members have the same state and the group can continue at once, smaller or with a standby.
+    That is the case if their ranks have stopped, other members have the snapshot, and the group can continue at once,
+    smaller or with a standby.
     """
-    spec = snapshot.job.spec
+    job = snapshot.job
     alive = [pod for pod in group.member_pods(snapshot).values() if pod.exit is None]
-    ready = sum(group.is_ready(pod) for pod in alive)
-    is_replicated = (
-        survivors.has_survivors(snapshot) and spec.ranks_per_replica == 1 and not spec.resize_needs_checkpoint
-    )
-    can_shrink = spec.min_workers is not None and ready >= spec.min_workers
-    if not (is_replicated and ready and (can_shrink or group.ready_standbys(snapshot))):
+    leaving = [pod for pod in alive if pod.deleting]
+    if not leaving or not all(group.has_state(pod, job.status.incarnation, AgentState.STOPPED) for pod in leaving):
         return ()
-    failures = (_from_dead_pod(pod, snapshot.job) for pod in alive if pod.deleting)
-    return tuple(f for f in failures if not f.is_secondary)
+    ready = [pod for pod in alive if group.is_ready(pod)]
+    can_shrink = job.spec.min_workers is not None and len(ready) >= job.spec.min_workers
+    if not (any(map(memory.has_snapshot, ready)) and (can_shrink or group.ready_standbys(snapshot))):
+        return ()
+    return tuple(_from_dead_pod(pod, job) for pod in leaving)
 
 
 def find_last_saving_members(snapshot: JobSnapshot) -> tuple[Pod, ...]:
@@ -285,7 +285,7 @@ def find_deadlock(snapshot: JobSnapshot) -> MemberFailure | None:
     """Return a failure if all ranks are waiting for each other, which no single agent can detect.
 
     The failure is attributed to the rank that the flight recorders show to be missing from a collective, or else to the
-    rank that is furthest behind. `restart` corrects that if a rank then fails to leave the group.
+    rank that is furthest behind.
     """
     job = snapshot.job
     members = group.member_pods(snapshot)

@@ -1,9 +1,10 @@
 """Decides when a method of recovery has failed, so that the next one must be tried.
 
-The methods are tried in the order of `RecoveryMode`, each in an incarnation of its own. Memory is tried twice, because
-the first attempt uses spares and the state is still there afterward. A method is pending until all
-ranks have made a new step. An error or a stall before that is attributed to the method, and `restart.fall_back` starts
-the next incarnation without charging a failure. An error of the program recurs with the last method, and counts then.
+The methods are tried in the order of `RecoveryMode`, each in an incarnation of its own. Memory is tried twice, as
+`SnapshotUse` describes, and only this module gives up a snapshot. A method is pending until all ranks have completed a
+step, which may be a repeated one. An error or a stall before that is attributed to the method, and `restart.fall_back`
+starts the next incarnation without charging a failure. An error of the program recurs with the last method, and counts
+then. An outage, a kill and a lost pod are never attributed to a method.
 """
 
 from __future__ import annotations
@@ -16,13 +17,13 @@ from disttrain_operator.core import group, program, script_health, timing
 from disttrain_operator.core.conditions import ConditionType, find, is_true
 from disttrain_operator.core.failure import MemberFailure
 from disttrain_operator.core.members import find_bucket_problem
-from disttrain_operator.core.model import JobSnapshot, Status
+from disttrain_operator.core.model import JobSnapshot, SnapshotUse, Status
 
 BASE_TIMEOUT_SECONDS = 120.0
 STARTUP_FACTOR = 2.0
 """The default timeout is the base plus this multiple of the program's startup time, which a replacement repeats."""
 BUSY_FACTOR = 10
-"""Survivors that still compute, as in an evaluation or while they skip data, get this multiple of the timeout."""
+"""Ranks that still compute, as in an evaluation or while they skip data, get this multiple of the timeout."""
 MAX_ATTEMPTS = 4
 """The incarnation of a recovery from which a checkpoint that fails its checks counts as a failure."""
 _MAX_TRANSFER_SECONDS = 7 * 24 * 3600
@@ -31,13 +32,12 @@ _METHOD_ERRORS = frozenset({
     FailureClass.CODE, FailureClass.ENTRYPOINT, FailureClass.OOM, FailureClass.DIVERGENCE, FailureClass.HANG,
     FailureClass.NETWORK,
 })  # fmt: skip
-"""The failures that state from a survivor can cause."""
+"""The failures that a snapshot can cause."""
 _EXTERNAL_SIGNAL_CODES = (137, 143)
 """The exit codes of SIGKILL and SIGTERM. Other signals are crashes, as when ranks call different collectives."""
 _FRAMEWORKS = ("Trainer", "Lightning", "Loop")
 """The integrations whose program can also resume by itself, without the state that the runtime adds."""
 _OUTAGES = ("RemoteUnreachable", "RemoteSlow")
-_SURVIVOR_METHODS = (RecoveryMode.SURVIVOR_CHECKPOINT, RecoveryMode.MEMORY)
 
 
 def find_pending_method(snapshot: JobSnapshot, status: Status) -> RecoveryMode | None:
@@ -48,25 +48,37 @@ def find_pending_method(snapshot: JobSnapshot, status: Status) -> RecoveryMode |
         status: The status with the latest reports applied.
     """
     last = status.last_recovery
-    if not status.joins_survivors and (last is None or last.recover_seconds is not None):
+    is_recovering = last is not None and last.recover_seconds is None
+    if status.snapshot_use is None and not is_recovering:
         return None
     report = _get_first_report(snapshot)
     if snapshot.job.status.finished or (report is not None and _has_new_step(report, status)):
         return None
-    if last is None or last.recover_seconds is not None:  # A resize also joins survivors.
-        is_known = report is not None or not is_true(status.conditions, ConditionType.RUNNING)
-        return RecoveryMode.MEMORY if is_known else None
-    if status.joins_survivors:
+    if not is_recovering and report is None and is_true(status.conditions, ConditionType.RUNNING):
+        return None  # It is unknown whether the group has made a step since its resize.
+    if _uses_memory(report, status):
         return RecoveryMode.MEMORY
-    return next((method for method in _SURVIVOR_METHODS if method == last.method), RecoveryMode.CHECKPOINT)
+    return RecoveryMode.CHECKPOINT if is_recovering else None
+
+
+def _uses_memory(report: Report | None, status: Status) -> bool:
+    if status.snapshot_use is SnapshotUse.EXPECTED:
+        return True  # Even if the ranks have found no snapshot, because the spares may be at fault.
+    if report is not None and report.restore is not None and not program.is_earlier_call(report.restore, status):
+        return report.restore.source == "memory"
+    return status.snapshot_use is SnapshotUse.RETRIED
+
+
+def choose_next_snapshot_use(status: Status, method: RecoveryMode) -> SnapshotUse:
+    """Return what the next incarnation does with a snapshot after `method` has failed."""
+    is_first_attempt = method is RecoveryMode.MEMORY and status.snapshot_use in (None, SnapshotUse.EXPECTED)
+    return SnapshotUse.RETRIED if is_first_attempt else SnapshotUse.REJECTED
 
 
 def find_failed_method(snapshot: JobSnapshot, status: Status, cause: MemberFailure) -> RecoveryMode | None:
     """Return the method that may have caused a failure, or None if it is a failure of its own, such as a lost pod."""
     method = find_pending_method(snapshot, status)
     last = status.last_recovery
-    if method is RecoveryMode.CHECKPOINT and _has_loaded_survivor_checkpoint(status, cause):
-        method = RecoveryMode.SURVIVOR_CHECKPOINT
     if cause.failure_class is FailureClass.RECOVERY:
         if method is not RecoveryMode.CHECKPOINT or last is None:
             return method
@@ -75,8 +87,10 @@ def find_failed_method(snapshot: JobSnapshot, status: Status, cause: MemberFailu
         return method if has_attempts and last.failure_class is not FailureClass.RECOVERY else None
     if method is RecoveryMode.CHECKPOINT and cause.failure_class is FailureClass.CODE:
         return method if _has_loaded_additions(status) and not snapshot.job.run.require_exact else None
+    if _precedes_second_load(snapshot, status, cause.step):
+        return None
     is_crash = cause.failure_class is FailureClass.SIGNAL and cause.exit_code not in _EXTERNAL_SIGNAL_CODES
-    return method if method in _SURVIVOR_METHODS and (is_crash or cause.failure_class in _METHOD_ERRORS) else None
+    return method if method is RecoveryMode.MEMORY and (is_crash or cause.failure_class in _METHOD_ERRORS) else None
 
 
 def has_lost_position(status: Status, cause: MemberFailure, method: RecoveryMode | None) -> bool:
@@ -87,18 +101,18 @@ def has_lost_position(status: Status, cause: MemberFailure, method: RecoveryMode
         cause: The root cause of a failure.
         method: The result of `find_failed_method`.
     """
-    if method in _SURVIVOR_METHODS or (status.last_recovery is not None and status.last_recovery.uses_plain_resume):
+    if method is RecoveryMode.MEMORY or (status.last_recovery is not None and status.last_recovery.uses_plain_resume):
         return False
     return cause.failure_class is FailureClass.RECOVERY and LOST_POSITION in cause.message
 
 
-def _has_loaded_survivor_checkpoint(status: Status, cause: MemberFailure) -> bool:
-    """Tell that from the step of a failure that has arrived before rank zero's report of the restore."""
-    last = status.last_recovery
-    saved = status.checkpoint
-    if last is None or saved is None or last.method is not None or not program.expects_survivor_checkpoint(status):
-        return False
-    return saved.incarnation >= last.incarnation and cause.step == saved.step >= (last.step or 0)
+def _precedes_second_load(snapshot: JobSnapshot, status: Status, step: int | None) -> bool:
+    """Return whether the second attempt is still in the program's set-up, whose problems are not the snapshot's.
+
+    A rank has a step as soon as it has found the snapshot, which is before rank zero reports the restore.
+    """
+    report = _get_first_report(snapshot)
+    return status.snapshot_use is SnapshotUse.RETRIED and not step and (report is None or report.restore is None)
 
 
 def _has_loaded_additions(status: Status) -> bool:
@@ -112,19 +126,22 @@ def _has_loaded_additions(status: Status) -> bool:
 def describe_obstacle(snapshot: JobSnapshot, status: Status, now: datetime) -> str | None:
     """Return why the pending method will not lead to a step although no rank has failed, or None if it still may."""
     method = find_pending_method(snapshot, status)
-    if method not in _SURVIVOR_METHODS:
+    if method is not RecoveryMode.MEMORY:
         return None
     report = _get_first_report(snapshot)
     pods = group.member_pods(snapshot).values()
     if report is None and is_true(status.conditions, ConditionType.RUNNING):
         return None  # The operator has restarted, and does not know yet how far the ranks are.
     is_restored = report is not None and report.restore is not None
-    if (stall := script_health.find_stall(snapshot)) is not None and stall.is_deadlock:
+    stall = script_health.find_stall(snapshot)
+    if _precedes_second_load(snapshot, status, stall.stall.step if stall is not None else None):
+        return None
+    if stall is not None and stall.is_deadlock:
         return stall.message
     timeout = compute_timeout(snapshot)
     if is_restored and not all(pod.report is not None and pod.report.is_idle for pod in pods):
         # The next method would repeat that work, and lose steps. A task's agents find its hangs by themselves.
-        if not status.joins_survivors or snapshot.job.spec.runs_task:
+        if status.snapshot_use is not SnapshotUse.EXPECTED or snapshot.job.spec.runs_task:
             return None
         timeout *= BUSY_FACTOR
     awaits_bucket = not is_restored and _has_outage(snapshot, status)  # The next method would wait for it too.
@@ -136,7 +153,7 @@ def describe_obstacle(snapshot: JobSnapshot, status: Status, now: datetime) -> s
 
 def next_timeout_check(snapshot: JobSnapshot, status: Status, now: datetime) -> datetime | None:
     """Return when the pending method may time out."""
-    if find_pending_method(snapshot, status) not in _SURVIVOR_METHODS:
+    if find_pending_method(snapshot, status) is not RecoveryMode.MEMORY:
         return None
     deadline = find_deadline(snapshot, status, compute_timeout(snapshot), now)
     return deadline if deadline is None or deadline > now else now + timedelta(seconds=HEARTBEAT_SECONDS)

@@ -260,7 +260,7 @@ def resume(snapshot: JobSnapshot, status: Status, now: datetime) -> Plan:
         start_time=status.start_time or now,
         replacing=tuple(pod.uid for pod in snapshot.pods if not pod.foreign),
         members=default_members(snapshot.job),
-        joins_survivors=False,
+        snapshot_use=None,
         standby_failures=None,
         gang=replace(status.gang, release_at=None),
         lost_steps=None,

@@ -1,7 +1,7 @@
 """Orderly stops: every rank gets the grace period, and the next incarnation waits until all of them have exited.
 
-Ranks that restart keep their state only in what they save, and any rank may be the one that saves. So when one pod
-terminates, the ranks of all pods are stopped. Ranks that can leave their state in memory are not stopped.
+The ranks take their last snapshot together, and any of them may be the one that writes the checkpoint. So when one pod
+terminates, the ranks of all pods are stopped.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from disttrain_contract.messages import AgentState, Assignment
-from disttrain_operator.core import group, survivors
+from disttrain_operator.core import group, memory
 from disttrain_operator.core.actions import Assign
 from disttrain_operator.core.conditions import ConditionType, find
 from disttrain_operator.core.members import member_indices
@@ -20,14 +20,6 @@ _MAY_HAVE_RANKS = (AgentState.RUNNING, AgentState.FAILED)
 
 
 def find_terminating_members(snapshot: JobSnapshot) -> tuple[Pod, ...]:
-    """Return the members that were asked to stop in this incarnation, unless other ranks will survive them."""
-    stopping = list_stopping_members(snapshot)
-    if stopping and (survivors.has_survivors(snapshot) or survivors.would_stop_lose_state(snapshot)):
-        return ()
-    return stopping
-
-
-def list_stopping_members(snapshot: JobSnapshot) -> tuple[Pod, ...]:
     """Return the members that were asked to stop in this incarnation.
 
     The agent's report is used rather than the deletion timestamp, which an eviction by the kubelet does not set.
@@ -58,24 +50,27 @@ def is_restart_graceful(snapshot: JobSnapshot) -> bool:
     A member that disappeared while no operator was watching counts as evicted, because one drain often takes both
     the operator and a worker. A member that the operator saw disappear without terminating was deleted by force.
     """
-    if survivors.has_survivors(snapshot):
-        return False
+    if find_terminating_members(snapshot) or find_saving_pods(snapshot):
+        return True
+    if any(map(memory.has_snapshot, group.member_pods(snapshot).values())):
+        return False  # Without the missing member, the ranks can take no newer one.
     expected = set(member_indices(snapshot.job)) - set(snapshot.job.status.finished)
-    return bool(find_terminating_members(snapshot) or find_saving_pods(snapshot) or expected & snapshot.never_seen)
+    return bool(expected & snapshot.never_seen)
 
 
 def find_saving_pods(snapshot: JobSnapshot) -> tuple[Pod, ...]:
-    """Return the pods whose ranks of an earlier incarnation may still be saving, after a stop or as survivors.
+    """Return the pods whose ranks of an earlier incarnation may still be saving after an orderly stop.
 
     Ranks that started now would load the previous checkpoint. The agents end a save that makes no progress.
     """
     status = snapshot.job.status
+    return find_pods_with_old_ranks(snapshot) if _is_resuming(status) or group.is_planned_restart(status) else ()
+
+
+def find_pods_with_old_ranks(snapshot: JobSnapshot) -> tuple[Pod, ...]:
+    """Return the pods that may still run ranks of an earlier incarnation."""
     alive = (pod for pod in snapshot.pods if not pod.foreign and pod.exit is None and pod.lost is None)
-    old = (pod for pod in alive if _may_have_old_ranks(pod, status.incarnation))
-    if _is_resuming(status) or (group.is_planned_restart(status) and not status.joins_survivors):
-        return tuple(old)
-    with_state = (pod for pod in old if pod.report is not None and pod.report.ranks_with_state)
-    return () if status.joins_survivors else tuple(with_state)
+    return tuple(pod for pod in alive if _may_have_old_ranks(pod, snapshot.job.status.incarnation))
 
 
 def _is_resuming(status: Status) -> bool:
@@ -87,5 +82,4 @@ def _may_have_old_ranks(pod: Pod, incarnation: int) -> bool:
     if pod.agent is None:  # it may not have reconnected to a restarted operator yet
         return pod.deleting and pod.running_seconds is not None and pod.incarnation < incarnation
     report = pod.agent.report
-    may_have_ranks = report.state in _MAY_HAVE_RANKS or report.ranks_with_state > 0
-    return pod.agent.connected and 0 < report.incarnation < incarnation and may_have_ranks
+    return pod.agent.connected and 0 < report.incarnation < incarnation and report.state in _MAY_HAVE_RANKS

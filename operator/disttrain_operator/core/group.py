@@ -15,12 +15,12 @@ from math import gcd
 
 from disttrain_contract import topology
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import AgentState, Assignment, Membership, RecoveryMode
+from disttrain_contract.messages import AgentState, Assignment, Membership
 from disttrain_operator.core import admission, node_health, program, relocation, timing
 from disttrain_operator.core.actions import Assign, CreatePod, DeletePod
 from disttrain_operator.core.conditions import ConditionType, find, is_true
 from disttrain_operator.core.members import all_member_pods, member_indices
-from disttrain_operator.core.model import Job, JobSnapshot, Pod, Status
+from disttrain_operator.core.model import Job, JobSnapshot, Pod, SnapshotUse, Status
 
 # Worker indices
 
@@ -226,16 +226,6 @@ def is_planned_restart(status: Status) -> bool:
     return running is not None and running.status == "False" and running.reason in orderly
 
 
-def _find_rejected_incarnation(status: Status) -> int:
-    """Return the incarnation that failed if its survivors' checkpoints have been given up, or else 0."""
-    last = status.last_recovery
-    if last is None or last.method != RecoveryMode.CHECKPOINT:
-        return 0
-    is_pending = last.restored_step is None and last.recover_seconds is None
-    has_given_up = last.fallback is not None or last.failure_class is FailureClass.RECOVERY
-    return last.incarnation if is_pending and has_given_up else 0
-
-
 def _has_oom_kill(status: Status) -> bool:
     """Return whether the kernel has killed a process for lack of memory. A full GPU has the same failure class."""
     return any(
@@ -251,10 +241,8 @@ def drops_memory(job: Job) -> bool:
 
 
 def has_only_memory(job: Job) -> bool:
-    """Return whether a replicated model would have to start over without the copy that a survivor leaves."""
-    attached = job.status.instrumentation
-    is_replicated = attached is not None and attached.outlives_group
-    return is_replicated and not job.spec.has_storage
+    """Return whether the job would have to start over without its snapshot."""
+    return program.takes_snapshots(job.status.instrumentation) and not job.spec.has_storage
 
 
 def is_resizing(status: Status) -> bool:
@@ -308,8 +296,8 @@ def build_membership(snapshot: JobSnapshot, completed_launches: int = 0) -> Memb
         master_addr=master.ip,
         master_port=topology.master_port(job.status.incarnation, master.report.port_block if master.report else None),
         image_digest=(master.image_digest or "") if records_run else "",
-        joins_survivors=job.status.joins_survivors,
-        rejects_snapshots_since=_find_rejected_incarnation(job.status),
+        expects_snapshot=job.status.snapshot_use is SnapshotUse.EXPECTED,
+        rejects_snapshots_since=int(job.status.snapshot_use is SnapshotUse.REJECTED),
         uses_plain_resume=job.status.last_recovery is not None and job.status.last_recovery.uses_plain_resume,
         was_oom_killed=drops_memory(job),
     )
@@ -368,16 +356,10 @@ def assign_agents(snapshot: JobSnapshot, membership: Membership | None) -> Itera
         membership: The group that the members should join, or None if they should wait.
     """
     job = snapshot.job
-    wait = Assignment(
-        job_uid=job.uid,
-        incarnation=job.status.incarnation,
-        planned=is_planned_restart(job.status),
-        joins_survivors=job.status.joins_survivors,
-    )
+    wait = Assignment(job_uid=job.uid, incarnation=job.status.incarnation, planned=is_planned_restart(job.status))
     for group_rank, pod in member_pods(snapshot).items():
         if is_ready(pod) and not is_active(pod, wait.incarnation):
-            own = replace(wait, group_rank=group_rank, replaces_failed_rank=_has_broken_rank(snapshot, pod))
-            yield Assign(pod.uid, replace(own, membership=membership))
+            yield Assign(pod.uid, replace(wait, group_rank=group_rank, membership=membership))
     for pod in ready_standbys(snapshot):
         if not has_state(pod, wait.incarnation, AgentState.IDLE):
             yield Assign(pod.uid, wait)
@@ -399,15 +381,6 @@ def announce_transfers(snapshot: JobSnapshot) -> Iterator[Assign]:
         is_waiting = pod.report is not None and (pod.report.waiting or pod.report.is_idle)
         if is_waiting and is_ready(pod) and is_active(pod, notice.incarnation):
             yield Assign(pod.uid, replace(notice, group_rank=group_rank))
-
-
-def _has_broken_rank(snapshot: JobSnapshot, pod: Pod) -> bool:
-    """Return whether a device error in this pod was the root cause, and another rank also has the state."""
-    last = snapshot.job.status.last_recovery
-    if last is None or last.failure_class is not FailureClass.DEVICE or last.pod != pod.name:
-        return False
-    survivors = sum(p.report.surviving_ranks for p in member_pods(snapshot).values() if p.report is not None)
-    return survivors > 1 and has_state(pod, last.incarnation, AgentState.FAILED)
 
 
 def stop_agents(job: Job, pods: Iterable[Pod], reason: str) -> Iterator[Assign]:

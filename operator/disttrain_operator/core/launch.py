@@ -10,18 +10,18 @@ from collections.abc import Iterator
 from disttrain_contract.messages import Assignment, LaunchState
 from disttrain_operator.core import group
 from disttrain_operator.core.actions import Assign
-from disttrain_operator.core.model import JobSnapshot, Pod
+from disttrain_operator.core.model import JobSnapshot, Pod, SnapshotUse
 
 
 def count_completed_launches(snapshot: JobSnapshot) -> int:
     """Return how many launchers precede the one whose ranks form the next group.
 
-    New pods skip ahead to join survivors. Without survivors, all commands start again from the top unless they are all
-    inside the same launcher.
+    New pods skip ahead to the launcher whose snapshot is expected. Otherwise all commands start again from the top,
+    unless they are all inside the same launcher.
     """
     states = [_get_state(pod) for pod in group.member_pods(snapshot).values()]
     counts = {state.completed if state.is_active else 0 for state in states}
-    if snapshot.job.status.joins_survivors:
+    if snapshot.job.status.snapshot_use is SnapshotUse.EXPECTED:
         return max(counts, default=0)
     return counts.pop() if len(counts) == 1 and not any(state.must_rerun for state in states) else 0
 

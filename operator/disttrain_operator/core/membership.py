@@ -1,6 +1,6 @@
 """Chooses the members of the next incarnation, for `restart` after a failure and for `elastic` on a resize.
 
-Members are a tuple of worker indices, ordered by group rank. Surviving members keep their position where possible,
+Members are a tuple of worker indices, ordered by group rank. Remaining members keep their position where possible,
 because they have the training state in memory.
 """
 
@@ -12,7 +12,7 @@ from dataclasses import replace
 
 from disttrain_contract.messages import Assignment
 from disttrain_contract.names import pod_name
-from disttrain_operator.core import failure, group, program, progress, relocation, versions
+from disttrain_operator.core import failure, group, memory, program, progress, relocation, versions
 from disttrain_operator.core.actions import Assign
 from disttrain_operator.core.conditions import ConditionType, is_true
 from disttrain_operator.core.members import all_member_pods, member_indices
@@ -80,9 +80,10 @@ def trim_to_replicas(snapshot: JobSnapshot, candidates: tuple[int, ...]) -> tupl
 
 
 def _find_stateless_workers(snapshot: JobSnapshot) -> set[int]:
-    """Return the index of the worker whose rank failed last, unless the group has restored its state since."""
+    """Return the index of the worker that failed last, unless it has a snapshot or has restored its state since."""
     last = snapshot.job.status.last_recovery
-    return {p.index for p in snapshot.pods if last is not None and last.restored_step is None and p.name == last.pod}
+    pods = (pod for pod in snapshot.pods if not memory.has_snapshot(pod))
+    return {p.index for p in pods if last is not None and last.restored_step is None and p.name == last.pod}
 
 
 def list_compatible_standbys(snapshot: JobSnapshot, members: Collection[Pod]) -> list[int]:
@@ -146,8 +147,7 @@ def _can_move(snapshot: JobSnapshot, status: Status, evicted: Pod | None = None)
     is_starting = program.is_managed(spec, status) and progress.find_progress(snapshot) is None
     if evicted is None and (is_starting or not program.has_resumed(spec, status)):
         return False
-    is_in_loop = all(pod.report is not None and pod.report.surviving_ranks for pod in pods)
-    return is_in_loop or status.instrumentation is None or not status.instrumentation.outlives_group
+    return all(map(memory.takes_snapshots, pods)) or not program.takes_snapshots(status.instrumentation)
 
 
 def _has_ready_target(snapshot: JobSnapshot) -> bool:

@@ -24,6 +24,7 @@ from disttrain_contract.messages import (
     Progress,
     RecoveryMode,
     Report,
+    SnapshotReport,
     SourceVersion,
     Training,
 )
@@ -292,6 +293,17 @@ class StandbyFailures:
     cause: str
 
 
+class SnapshotUse(StrEnum):
+    """What an incarnation does with the snapshot in the memory of its pods."""
+
+    EXPECTED = "Expected"
+    """It loads the snapshot in the fastest way: with spares, and without starting the command again."""
+    RETRIED = "Retried"
+    """It loads the snapshot without those shortcuts, which may have caused the previous attempt to fail."""
+    REJECTED = "Rejected"
+    """It drops the snapshot."""
+
+
 class TimeBucket(StrEnum):
     """What a job spends its time on."""
 
@@ -402,8 +414,10 @@ class Status:
     """The version of `spec.source` that the job runs. None until an agent has reported it."""
     runtime: Runtime | None = None
     """The job's copy of the runtime in `spec.runtimeRef`."""
-    joins_survivors: bool = False
-    """Whether this incarnation continues with the state of surviving ranks. See `survivors`."""
+    snapshot: SnapshotReport | None = None
+    """The newest snapshot of the training state. None if the ranks take none."""
+    snapshot_use: SnapshotUse | None = None
+    """How this incarnation starts from a snapshot, or None if it expects none. See `memory`."""
     training: Training | None = None
     """The furthest training in which a command has made a step, and so the one that a restart has to continue."""
     startup_seconds: float | None = None

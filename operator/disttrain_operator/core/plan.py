@@ -139,7 +139,7 @@ def _resume(snapshot: JobSnapshot, now: datetime) -> Plan | None:
 
 def _recover(snapshot: JobSnapshot, now: datetime) -> Plan | None:
     """Respond to whatever keeps the group from training. Return None if nothing does."""
-    if failures := failure.find_failures(snapshot):
+    if failures := (*failure.find_failures(snapshot), *failure.find_replaceable_terminating_members(snapshot)):
         return _handle_failures(snapshot, failures, now)
     if (message := launch.describe_incomplete_group(snapshot)) is not None:
         return finish.fail(snapshot, progress.apply_reports(snapshot, now), now, FailureClass.LAUNCH, message)
@@ -147,7 +147,7 @@ def _recover(snapshot: JobSnapshot, now: datetime) -> Plan | None:
         return restart.restart_or_fail(snapshot, deadlock, (), now)
     if (finding := script_health.find_failure(snapshot)) is not None:
         return restart.restart_or_fail(snapshot, finding, _find_pods_to_replace(snapshot, ()), now)
-    if not snapshot.job.status.joins_survivors and program.has_resumed(snapshot.job.spec, snapshot.job.status):
+    if snapshot.job.status.snapshot_use is None and program.has_resumed(snapshot.job.spec, snapshot.job.status):
         return None
     status = progress.apply_reports(snapshot, now)
     method = fallback.find_pending_method(snapshot, status)
@@ -256,7 +256,7 @@ def _handle_failures(snapshot: JobSnapshot, failures: tuple[MemberFailure, ...],
         return restart.restart_or_fail(snapshot, cause, _find_pods_to_replace(snapshot, failures), now)
     if cause.is_secondary:
         if suspects := failure.find_suspects(snapshot):
-            lost = failure.find_lost_members(snapshot) or failure.find_replaceable_terminating_members(snapshot)
+            lost = failure.find_lost_members(snapshot)
             if not lost:
                 return _wait_for(snapshot, suspects, cause, now)
             cause = lost[0]

@@ -63,10 +63,14 @@ def is_managed(spec: Spec, status: Status) -> bool:
     return spec.runs_task or (attached is not None and attached.recovery is not RecoveryMode.RESTART)
 
 
+def takes_snapshots(attached: Instrumentation | None) -> bool:
+    """Return whether a program with this instrumentation recovers from memory."""
+    return attached is not None and attached.recovery is RecoveryMode.MEMORY
+
+
 def has_state_source(spec: Spec, status: Status) -> bool:
     """Return whether the runtime has a place from which to restore the state, which is storage or a pod's memory."""
-    is_in_memory = status.instrumentation is not None and status.instrumentation.recovery is RecoveryMode.MEMORY
-    return is_managed(spec, status) and (spec.has_storage or is_in_memory)
+    return is_managed(spec, status) and (spec.has_storage or takes_snapshots(status.instrumentation))
 
 
 def knows_checkpoints(spec: Spec, status: Status) -> bool:
@@ -112,8 +116,3 @@ def _compare_training(restore: Restore, reached: Training | None) -> int:
     if is_same and training.script == reached.script:
         return 0
     return -1 if training.position < reached.position else 1
-
-
-def expects_survivor_checkpoint(status: Status) -> bool:
-    """Return whether survivors were asked to save their state after the last failure."""
-    return status.instrumentation is not None and status.instrumentation.recovery is RecoveryMode.SURVIVOR_CHECKPOINT

@@ -19,6 +19,7 @@ from disttrain_contract.messages import (
     RecoveryMode,
     RecoveryReport,
     Restore,
+    SnapshotReport,
 )
 from disttrain_operator.core import budget, group, program, step_times
 from disttrain_operator.core.conditions import ConditionType, find
@@ -45,11 +46,12 @@ def apply_reports(snapshot: JobSnapshot, now: datetime) -> Status:
         observed_generation=job.generation,
         finished=finished,
         workers=_count_workers(snapshot, succeeded=len(finished)),
-        progress=_merge_progress(status.progress, reported),
+        progress=_merge_progress(status.progress, reported and replace(reported, snapshot=None)),
         instrumentation=program.merge_instrumentation(status, reports, start),
         source=status.source or next((report.source for report in reports if report.source is not None), None),
         checkpoint=_find_newest_checkpoint(snapshot),
     )
+    status = replace(status, snapshot=_find_newest_snapshot(status, restore, reported))
     status = replace(status, is_uploaded=_is_uploaded(snapshot, status.checkpoint))
     status = replace(status, inherited_step=_get_inherited_step(status, restores))
     status = replace(status, inherited_path=_get_inherited_path(status, restores))
@@ -133,6 +135,15 @@ def _merge_progress(old: Progress | None, new: Progress | None) -> Progress | No
     merged = new.metrics if new.evaluated or EVAL_LOSS in new.metrics else {**old.metrics, **new.metrics}
     metrics = dict(list(merged.items())[:MAX_METRICS]) if len(merged) > len(new.metrics) else new.metrics
     return replace(new, metrics=metrics, best=new.best or old.best)
+
+
+def _find_newest_snapshot(status: Status, restore: Restore | None, reported: Progress | None) -> SnapshotReport | None:
+    """Keep the known snapshot during a recovery from it, because new ranks report only those that they have taken."""
+    if not program.takes_snapshots(status.instrumentation):
+        return None
+    if reported is not None and reported.snapshot is not None:
+        return reported.snapshot
+    return status.snapshot if restore is None or restore.source == "memory" else None
 
 
 def _find_newest_checkpoint(snapshot: JobSnapshot) -> Checkpoint | None:
@@ -226,7 +237,7 @@ def _track_recovery(
         if is_lost and program.is_managed(spec, status) and reached > max(restore.step, last.step or 0):
             last = replace(last, step=reached)
         last = _credit_unobserved_steps(snapshot.job.status, last, restore)
-        last = _apply_method(status, _apply_restore(spec, status, last, restore), restore)
+        last = _apply_method(status, _apply_restore(spec, status, last, restore))
     if program.is_managed(spec, status):
         is_in_next_call = reported is not None and reported.step < (last.restored_step or 0)
         has_resumed = _has_passed(reported, last.step or 0) or is_in_next_call
@@ -252,21 +263,11 @@ def _credit_unobserved_steps(status: Status, last: Recovery, restore: Restore) -
     return replace(last, failed_at=failed_at, detect_seconds=round(detect_seconds - seconds, 3))
 
 
-def _apply_method(status: Status, last: Recovery, restore: Restore) -> Recovery:
+def _apply_method(status: Status, last: Recovery) -> Recovery:
     if last.source == "memory":
         return replace(last, method=RecoveryMode.MEMORY.value)
-    method = RecoveryMode.SURVIVOR_CHECKPOINT
-    if last.method is None:  # Otherwise that method has been given up.
-        attached = status.instrumentation
-        expects_memory = attached is not None and attached.recovery is RecoveryMode.MEMORY and last.fallback is None
-        if restore.survivor_incarnation >= last.incarnation:
-            if expects_memory:
-                last = last.add_fallback(RecoveryMode.MEMORY, "no surviving pod kept the state in its memory")
-            return replace(last, method=method.value)
-        if program.expects_survivor_checkpoint(status) and last.lost_steps:
-            last = last.add_fallback(method, "no surviving rank saved its state")
-        if expects_memory and last.lost_steps:
-            last = last.add_fallback(RecoveryMode.MEMORY, "the surviving pods did not have the whole state of one step")
+    if program.takes_snapshots(status.instrumentation) and last.fallback is None and last.lost_steps:
+        last = last.add_fallback(RecoveryMode.MEMORY, "the pods had no complete snapshot that the ranks could use")
     method = RecoveryMode.CHECKPOINT if last.source in _STORAGE_SOURCES else RecoveryMode.RESTART
     return replace(last, method=method.value)
 

@@ -45,7 +45,7 @@ def describe_obstacle(snapshot: JobSnapshot) -> str | None:
         if spec.has_storage or any(recovery.source == "script" for recovery in recoveries):
             return None  # As after an eviction, the script resumes from its own checkpoint.
         return "the job has no spec.checkpoint.volume, so the script may start over. Delete the pod to move it anyway"
-    if _has_surviving_replica(snapshot):
+    if _is_state_replicated(snapshot):
         return None
     if not spec.has_storage or any(pod.report is not None and pod.report.checkpoint_problem for pod in snapshot.pods):
         return "its state cannot be saved" + ("" if spec.is_remote_only else " to spec.checkpoint.volume")
@@ -59,7 +59,7 @@ def compute_handover_seconds(snapshot: JobSnapshot, status: Status, pod: Pod) ->
     spec = snapshot.job.spec
     speed = (status.progress.steps_per_second if status.progress is not None else None) or snapshot.steps_per_second
     save_seconds = status.checkpoint.seconds if status.checkpoint is not None else 0.0
-    is_replicated = _has_surviving_replica(snapshot)
+    is_replicated = _is_state_replicated(snapshot)
     is_measured = speed > 0 and save_seconds > 0 and not spec.is_remote_only  # Uploads are not timed.
     if spec.syncs_periodically or not (is_measured or is_replicated):
         return 0
@@ -71,8 +71,7 @@ def compute_handover_seconds(snapshot: JobSnapshot, status: Status, pod: Pod) ->
     return int(available - needed) if 0 < needed < available else 0
 
 
-def _has_surviving_replica(snapshot: JobSnapshot) -> bool:
-    spec = snapshot.job.spec
+def _is_state_replicated(snapshot: JobSnapshot) -> bool:
+    """Return whether the other pods have all of a worker's state once the ranks have stopped."""
     status = snapshot.job.status
-    is_replicated = len(status.members) > 1 and spec.ranks_per_replica == 1 and not spec.resize_needs_checkpoint
-    return is_replicated and status.instrumentation is not None and status.instrumentation.outlives_group
+    return len(status.members) > 1 and program.takes_snapshots(status.instrumentation)

@@ -21,13 +21,13 @@ from disttrain_operator.core import (
     graceful_stop,
     group,
     membership,
+    memory,
     node_health,
     program,
     progress,
     relocation,
     startup,
     step_times,
-    survivors,
     timing,
 )
 from disttrain_operator.core.actions import Event, Plan
@@ -43,6 +43,7 @@ from disttrain_operator.core.model import (
     NodeFailure,
     Recovery,
     RuleAction,
+    SnapshotUse,
     Status,
 )
 from disttrain_operator.core.status import set_job_condition
@@ -74,8 +75,6 @@ def restart_or_fail(
     """
     cause = _add_unobserved_time(snapshot, _explain_move(snapshot, cause), now)
     status = progress.apply_reports(snapshot, now)
-    if (last := status.last_recovery) is not None and _explains_deadlock(cause, last):
-        return _replace_stuck_rank(snapshot, status, last, cause, pods_to_replace, now)
     method = fallback.find_failed_method(snapshot, status, cause)
     if fallback.has_lost_position(status, cause, method):
         return _give_up_position(snapshot, status, cause, pods_to_replace, now)
@@ -85,8 +84,9 @@ def restart_or_fail(
             why = f"{PLAIN_RESUME}, because the program failed with disttrain's additions in {why}"
         return fall_back(snapshot, method, why, pods_to_replace, now)
     plan = _decide(snapshot, cause, pods_to_replace, now)
-    if method is not None:  # The program is blamed only after it has also failed in new processes.
-        plan = replace(plan, status=replace(plan.status, joins_survivors=False))
+    if method is not None and plan.status.snapshot_use is SnapshotUse.EXPECTED:
+        # The program is blamed only after it has also failed in new processes.
+        plan = replace(plan, status=replace(plan.status, snapshot_use=SnapshotUse.RETRIED))
     return replace(plan, events=(*plan.events, *_list_node_avoided_events(snapshot, plan.status, now)))
 
 
@@ -109,7 +109,7 @@ def _give_up_position(
     last = replace(last, method=RecoveryMode.CHECKPOINT.value).add_fallback(
         RecoveryMode.CHECKPOINT, why[:MAX_CAUSE_LENGTH]
     )
-    return replace(plan, status=replace(plan.status, last_recovery=last))
+    return replace(plan, status=replace(plan.status, last_recovery=last, snapshot_use=SnapshotUse.REJECTED))
 
 
 def _add_unobserved_time(snapshot: JobSnapshot, cause: MemberFailure, now: datetime) -> MemberFailure:
@@ -121,45 +121,6 @@ def _add_unobserved_time(snapshot: JobSnapshot, cause: MemberFailure, now: datet
     seconds = (now - since).total_seconds()
     is_observed = seconds <= step_times.count_observed_seconds(snapshot)
     return cause if is_observed else replace(cause, unobserved_seconds=seconds)
-
-
-def _explains_deadlock(cause: MemberFailure, last: Recovery) -> bool:
-    """Return whether a rank has failed to leave a hung group in which no rank had been killed."""
-    is_open = last.failure_class is FailureClass.HANG and last.exit_code is None and last.restored_step is None
-    return is_open and last.fallback is None and cause.stall is not None and cause.stall.ignores_abort
-
-
-def _replace_stuck_rank(
-    snapshot: JobSnapshot,
-    status: Status,
-    last: Recovery,
-    cause: MemberFailure,
-    pods_to_replace: tuple[str, ...],
-    now: datetime,
-) -> Plan:
-    """Attribute the last failure to this rank, and continue its recovery with the same method and no second charge."""
-    cause = replace(cause, is_awaited=True)
-    found = _build_recovery(status, cause, now)
-    # If the flight recorders have named a rank, the failure already counts against a node.
-    others = tuple(f for f in status.node_failures if abs(f.at - _get_detection_time(last)) >= _TIME_TOLERANCE)
-    is_named = f"wait for rank {cause.rank} in " in last.cause
-    found = replace(
-        found,
-        incarnation=last.incarnation,
-        cause=last.cause if is_named else found.cause,
-        failed_at=last.failed_at,
-        detect_seconds=last.detect_seconds,
-    )
-    status = replace(status, last_recovery=found, node_failures=others)
-    action = failure.select_action(snapshot.job, cause)
-    status = replace(status, node_failures=_record_node_failure(status, found, cause, action, now))
-    message = f"{_describe_origin(cause)}: {cause.message}"
-    for previous in status.earlier_recoveries[-1:]:
-        if previous.failure_class is FailureClass.HANG and (uid := _find_suspect_pod(snapshot, previous, cause)):
-            pods_to_replace += (uid,)
-            message += f"; it has hung before, so pod {cause.pod} is replaced"
-    plan = _start_next_incarnation(snapshot, status, FailureClass.HANG, message, pods_to_replace, timedelta(0), now)
-    return replace(plan, events=tuple(_list_node_avoided_events(snapshot, plan.status, now)))
 
 
 def _explain_move(snapshot: JobSnapshot, cause: MemberFailure) -> MemberFailure:
@@ -192,14 +153,15 @@ def fall_back(
     """Give up a method of recovery and restart all ranks. The failure that led here is already recorded and charged."""
     status = progress.apply_reports(snapshot, now)
     why = why[:MAX_CAUSE_LENGTH]
+    use = fallback.choose_next_snapshot_use(status, method)
     if (last := status.last_recovery) is not None and last.recover_seconds is None:
-        # What the survivors have left is known only when the next incarnation has restored its state.
-        next_method = None if status.joins_survivors else RecoveryMode.CHECKPOINT.value
+        next_method = RecoveryMode.CHECKPOINT.value if use is SnapshotUse.REJECTED else None
         last = replace(last, method=next_method, restored_step=None, source=None, lost_steps=None)
         status = replace(status, last_recovery=last.add_fallback(method, why))
     message = f"recovery with the method {method} did not complete, so all ranks restart: {why}"
     delay = status.restart_after - now if status.restart_after and timing.is_backing_off(status, now) else timedelta(0)
-    return _start_next_incarnation(snapshot, status, FailureClass.RECOVERY, message, pods_to_replace, delay, now)
+    plan = _start_next_incarnation(snapshot, status, FailureClass.RECOVERY, message, pods_to_replace, delay, now)
+    return replace(plan, status=replace(plan.status, snapshot_use=use))
 
 
 def _describe_origin(cause: MemberFailure) -> str:
@@ -276,9 +238,11 @@ def _start_next_incarnation(
     members = membership.choose_members(snapshot, pods_to_replace)
     when = f" in {int(delay.total_seconds())} s" if delay else ""
     message += f"{membership.describe_change(snapshot, members)}; incarnation {incarnation} starts{when}"
-    is_state_usable = failure_class is not FailureClass.NON_FINITE
-    may_join = is_state_usable and failure_class is not FailureClass.RECOVERY
-    joins_survivors = may_join and survivors.can_join_survivors(snapshot, status, members, pods_to_replace)
+    use = memory.choose_snapshot_use(snapshot, status, members, pods_to_replace)
+    if failure_class is FailureClass.RECOVERY:  # Without one in memory, the ranks may have loaded a stored snapshot.
+        use = SnapshotUse.RETRIED if use is not None else SnapshotUse.REJECTED
+    elif failure_class is FailureClass.NON_FINITE and status.without_progress > 1 and status.checkpoint is not None:
+        use = SnapshotUse.REJECTED  # Its weights are finite, but they may have begun to diverge.
     if failure_class is FailureClass.HARDWARE:
         status = replace(status, conditions=remove_condition(status.conditions, ConditionType.PREFLIGHT_PASSED))
     reason = "GracefulRestart" if graceful_stop.is_restart_graceful(snapshot) else "Restarting"
@@ -288,7 +252,7 @@ def _start_next_incarnation(
         status,
         incarnation=incarnation,
         members=members,
-        joins_survivors=joins_survivors,
+        snapshot_use=use,
         replacing=membership.extend_replacing(snapshot, members, pods_to_replace),
         restart_after=now + delay if delay else None,
     )
@@ -341,7 +305,7 @@ def _find_pods_to_move(snapshot: JobSnapshot, cause: MemberFailure, *, progresse
     job = admission.apply_claim_access_modes(snapshot.job, snapshot.claim)
     pods = [pod for pod in snapshot.pods if pod.uid == cause.pod_uid]
     is_only_copy = len(member_indices(job)) == 1 and not job.spec.has_storage
-    if progressed and is_only_copy and any(pod.report is not None and pod.report.ranks_with_state for pod in pods):
+    if progressed and is_only_copy and any(map(memory.has_snapshot, pods)):
         return ()
     if not progressed and admission.is_kept_on_one_node(job) and not snapshot.is_local:
         pods = [pod for pod in snapshot.pods if not pod.foreign]  # The volume can follow only all of them.

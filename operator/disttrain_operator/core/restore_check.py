@@ -24,10 +24,8 @@ def check_restore(incarnation: int, restore: Restore, recorded: Checkpoint | Non
     resumed = f"incarnation {incarnation} resumed from step {restore.step}"
     if restore.source == "remote":
         resumed += ", fetched from checkpoint.remote"
-    if restore.source == "survivor":
-        return True, "FromSurvivor", f"{resumed}, using the state of a surviving rank"
     if restore.source == "memory":
-        return True, "FromBuddy", f"{resumed}, using the buddy copies of surviving ranks"
+        return True, "FromMemory", f"{resumed}, using a snapshot in the memory of its pods"
     skipped = f"; skipped: {'; '.join(restore.skipped)}" if restore.skipped else ""
     if restore.source == "none" and restore.skipped:
         return False, "NothingVerified", f"no checkpoint passed verification, so training starts at step 0{skipped}"

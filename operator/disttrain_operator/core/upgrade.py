@@ -9,8 +9,7 @@ from __future__ import annotations
 from dataclasses import replace
 from datetime import datetime
 
-from disttrain_contract.messages import RecoveryMode
-from disttrain_operator.core import graceful_stop, group, progress, restart, versions
+from disttrain_operator.core import graceful_stop, group, progress, versions
 from disttrain_operator.core.actions import Event, Plan
 from disttrain_operator.core.conditions import ConditionType, find, remove_condition
 from disttrain_operator.core.model import JobSnapshot, Pod
@@ -21,18 +20,15 @@ def replace_older_pods(snapshot: JobSnapshot, now: datetime) -> Plan | None:
     """Record the next step toward a group of one build. Return None if there is nothing to do, or not yet."""
     if versions.describe_mismatch(snapshot) is None:
         return None
-    if snapshot.job.status.joins_survivors:
-        why = "the pods have different versions of disttrain"
-        return restart.fall_back(snapshot, RecoveryMode.MEMORY, why, (), now)
     pods = [*filter(group.is_ready, group.member_pods(snapshot).values()), *group.ready_standbys(snapshot)]
     newest = max(pods, key=lambda pod: (pod.incarnation, pod.created or now))
     older = [pod.uid for pod in pods if _is_older(snapshot, pod, newest)]
-    if not older or graceful_stop.find_saving_pods(snapshot):
+    if not older or graceful_stop.find_pods_with_old_ranks(snapshot):
         return None
     status = progress.apply_reports(snapshot, now)
     # The wait for the workers begins again, or an elastic group would start without the replacements at once.
     conditions = remove_condition(status.conditions, ConditionType.WORKERS_READY)
-    status = replace(status, replacing=(*status.replacing, *older), conditions=conditions)
+    status = replace(status, replacing=(*status.replacing, *older), conditions=conditions, snapshot_use=None)
     message = f"replacing {format_count(len(older), 'pod')} with another version of disttrain than pod {newest.name}"
     return Plan(status=status, events=(Event("VersionChanged", message),), requeue_at=now, reason=message)
 

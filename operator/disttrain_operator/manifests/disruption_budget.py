@@ -24,7 +24,7 @@ def build_spec(job: Job, policy: GangPolicy, now: datetime) -> Manifest | None:
     if not is_running and not group.is_reforming(status):
         return None
     if admission.is_kept_on_one_node(job) and spec.workers + spec.standby > 1:
-        return None  # A replacement must join the survivors on the drained node, so all pods have to leave together.
+        return None  # A replacement must join the others on the drained node, so all pods have to leave together.
     members = member_indices(job)
     selector: Manifest = {"matchLabels": child_labels(job)}
     # A pod outside the group has no state, and must not count as a reserve that allows a second eviction.

@@ -65,6 +65,7 @@ def _strip_volatile_fields(status: Status) -> Status:
     )
     return replace(
         stripped,
+        snapshot=None,
         image=None,
         training=None,
         is_uploaded=None,

@@ -121,7 +121,8 @@ _LAYOUTS: Layouts = {
         "charges": Field("charged", parent="recovery"),
         "charged_step": Field(parent="recovery", write=int),  # Dropping a huge step would refill the budget.
         "checks": _IN_RECOVERY,
-        "joins_survivors": _IN_RECOVERY,
+        "snapshot": _IN_RECOVERY,
+        "snapshot_use": _IN_RECOVERY,
         "training": _IN_RECOVERY,
         "startup_seconds": _IN_RECOVERY,
         "without_progress": _IN_RECOVERY,
@@ -140,7 +141,7 @@ _LAYOUTS: Layouts = {
     ImageVersion: {"name": _MAY_BE_EMPTY},
     Progress: {
         "metrics": Field(read=_read_metrics, write=_write_metrics),
-        **dict.fromkeys(("straggler", "unchanged_since", "parameters_changed", "evaluated"), None),
+        **dict.fromkeys(("straggler", "unchanged_since", "parameters_changed", "evaluated", "snapshot"), None),
     },
     Instrumentation: {"not_recoverable": None},
     Training: {"script": _MAY_BE_EMPTY, "key": _MAY_BE_EMPTY},

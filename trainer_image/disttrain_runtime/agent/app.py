@@ -12,7 +12,7 @@ import signal
 import threading
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING
@@ -33,14 +33,11 @@ from disttrain_contract.messages import (
     AgentState,
     Assignment,
     Failure,
-    GroupAborted,
     Instrumentation,
-    LoggedMetrics,
     Membership,
     Progress,
     RankBody,
     RankEvent,
-    Reconfigure,
     RecoveryMode,
     Report,
     Restore,
@@ -186,6 +183,7 @@ class App:
         port_block = self._port_lock.getsockname()[1] if self._port_lock is not None else None
         report = replace(report, source=self._source, port_block=port_block, is_idle=self._watchdog.is_idle)
         report = replace(report, transfer_seconds=int(self._watchdog.transfer_seconds))
+        report = replace(report, has_snapshot=self._shard_memory.has_copy)
         report = replace(report, is_importing=self._fork_server is not None and not self._fork_server.startup.done())
         report = replace(report, preflight=self._preflight.report, previous_step=self._previous_step)
         if self._file_sync is not None:
@@ -284,7 +282,7 @@ class App:
             file_sync.leave_group()
         elif members is not None and agent.files_incarnation < members.incarnation:
             # The runtime resumes a framework or a task by itself, whereas a loop may first load the script's files.
-            needs_files = not agent.assignment.joins_survivors or self._integration == "Loop"
+            needs_files = not members.expects_snapshot or self._integration == "Loop"
             file_sync.join(
                 members.incarnation, group_rank, members.workers, self._describe_run(members), needs_files=needs_files
             )
@@ -370,10 +368,12 @@ class App:
         self._supervisor.wait_for_descendants = self._agent.graceful and not self._runs_task
         if self._agent.graceful and not self._agent.killed and self._agent.stop_reason is sm.StopReason.STOP:
             self._stop_deadline = self._agent.kill_at or 0.0
+        if before.stop_reason is None and self._agent.stop_reason is not None:
+            self._watchdog.end_group()
         for action in actions:
             self._perform(action)
         if self._agent.is_standby and not before.is_standby:
-            self._shard_memory.clear()  # The copies would be out of date when the pod rejoins.
+            self._shard_memory.clear()  # The snapshot would be out of date when the pod rejoins.
             self._prepare_standby()
         if self._agent != before:
             self._schedule_tick()
@@ -381,8 +381,8 @@ class App:
         self._update_file_sync()
 
     def _begin_incarnation(self) -> None:
-        self._previous_step = max([self._exited_step, *map(_read_step, self._supervisor.ranks)])
-        self._rank_reports = self._rank_reports.next_incarnation(self._agent.kept)
+        self._previous_step = self._exited_step
+        self._rank_reports = self._rank_reports.next_incarnation()
         self._activity = None
         self._watchdog.begin_incarnation()  # First, so that a pending stack dump is filed under the old incarnation.
         self._output.incarnation = self._agent.incarnation
@@ -397,15 +397,14 @@ class App:
                 self._protect_previous_logs(members)
                 members = self._command.begin_incarnation(members, group_rank)
                 self._start_when_ready(members, group_rank)
-            case sm.AbortGroup():
-                self._supervisor.broadcast(Reconfigure(**asdict(action)))
+            case sm.KillUnlessSaving(local_ranks):
+                self._supervisor.kill(local_ranks - self._supervisor.saving_ranks)
             case sm.TerminateRanks(skip):
-                self._watchdog.end_group()
                 logger.info("sending SIGTERM to the ranks")
                 self._supervisor.terminate(skip)
-            case sm.KillRanks(only):
-                logger.warning("killing the ranks that have neither exited nor have state to leave")
-                self._supervisor.kill(only)
+            case sm.KillRanks():
+                logger.warning("killing the ranks that have not exited in time")
+                self._supervisor.kill()
             case sm.ExitAgent(code):
                 if not self._exit_code.done():
                     self._exit_code.set_result(code)
@@ -479,7 +478,7 @@ class App:
             return
         agent = self._agent
         if self._is_stopping() or not members.incarnation == agent.started_incarnation == agent.incarnation:
-            return  # The start was superseded during the wait.
+            return  # A stop or a newer incarnation came during the wait.
         if agent.failure is not None:
             return
         if refusal := self._command.refusal or (self._file_sync.failure if self._file_sync is not None else None):
@@ -507,7 +506,7 @@ class App:
             self._fork_server.startup.add_done_callback(lambda _: self._maintain_spares())
 
     def _maintain_spares(self) -> None:
-        """Keep a spare for each rank: always for a task, and for a script while its ranks have state to recover."""
+        """Keep a spare for each rank: always for a task, and for a script while it takes snapshots of a whole model."""
         run = self._worker.run
         if self._config.standalone or not run.spares or not run.recovers_from_memory:
             return
@@ -516,8 +515,13 @@ class App:
             self._spares.maintain(
                 [build_spare_spec(self._worker, self._processes, self._environment)] * self._processes
             )
-        elif self._agent.can_wait:
+        elif self._has_replicated_snapshots():
             self._spares.maintain([build_script_spare_spec(rank.spec) for rank in self._supervisor.ranks])
+
+    def _has_replicated_snapshots(self) -> bool:
+        """Leave out a sharded model, because a script's spare would build all of it."""
+        modes = self._rank_reports.instrumentation
+        return any(modes[rank].can_resize for rank in self._agent.snapshot_ranks & modes.keys())
 
     # Callbacks
 
@@ -549,8 +553,6 @@ class App:
         if spec.rank == SPARE:
             return  # A spare is not part of the job yet.
         reports = self._rank_reports
-        if isinstance(body, Progress | LoggedMetrics) and spec.local_rank in self._agent.kept:
-            return  # It belongs to the previous group.
         body = self._complete_message(body)
         self._rank_reports = reports.with_message(spec.local_rank, body)
         if isinstance(body, Progress):
@@ -560,9 +562,6 @@ class App:
                 self._activity = self._activity.with_first_step(self._loop.time())
         elif isinstance(body, Instrumentation):
             self._on_rank_mode(spec.local_rank, body)
-        elif isinstance(body, GroupAborted):
-            if body.incarnation == self._agent.incarnation:
-                self._handle(sm.RankGroupAborted(spec.local_rank, body.failure))
         elif isinstance(body, Failure):
             rank_exit = RankExit(rank=spec.rank, local_rank=spec.local_rank, status=0, reported=body, step=reports.step)
             if (failure := classify_exit(rank_exit)) is not None:
@@ -582,32 +581,19 @@ class App:
             self._history.record(body, self._agent.incarnation)
 
     def _on_rank_mode(self, local_rank: int, attached: Instrumentation) -> None:
-        self._integration = attached.integration if attached.outlives_group else self._integration
-        had_survivors = bool(self._agent.can_wait)
-        self._record_mode(local_rank, attached)
-        if self._runs_task:  # Its spares do not depend on what the ranks do.
+        takes_snapshots = attached.recovery is RecoveryMode.MEMORY
+        self._integration = attached.integration if takes_snapshots else self._integration
+        took_snapshots = bool(self._agent.snapshot_ranks)
+        self._handle(sm.RankModeChanged(local_rank, takes_snapshots))
+        if self._runs_task or not self._is_running():  # A task's spares do not depend on what the ranks do.
             return
-        if attached.outlives_group:
+        if takes_snapshots:
             self._maintain_spares()
-        elif had_survivors and not self._agent.can_wait and self._is_running():
+        elif took_snapshots and not self._agent.snapshot_ranks:
             self._spares.maintain([])  # What the script does after this call may change the files that they have read.
 
-    def _record_mode(self, local_rank: int, attached: Instrumentation) -> None:
-        can_save = attached.recovery in (RecoveryMode.SURVIVOR_CHECKPOINT, RecoveryMode.MEMORY)
-        self._handle(sm.RankModeChanged(local_rank, attached.outlives_group, can_save))
-
     def _on_stall(self) -> None:
-        """Treat a script's rank as having no state while it is stuck, so that a new group does not wait for it."""
-        stall = self._watchdog.stall
-        self._activity = self._activity and self._activity.with_stall(stall, self._loop.time())
-        stuck_rank = (
-            stall.rank if stall is not None and stall.observed and not (stall.is_waiting or stall.busy) else None
-        )
-        for spec in (rank.spec for rank in self._supervisor.ranks):
-            attached = self._rank_reports.instrumentation.get(spec.local_rank)
-            if attached is not None:
-                mode = attached.recovery if spec.rank != stuck_rank else RecoveryMode.RESTART
-                self._record_mode(spec.local_rank, replace(attached, recovery=mode))
+        self._activity = self._activity and self._activity.with_stall(self._watchdog.stall, self._loop.time())
         self._notify_operator()
 
     def _on_rank_hung(self, rank: RankProcess, failure: Failure) -> None:

@@ -253,10 +253,11 @@ def build_default_environment(processes: int) -> dict[str, str]:
     return {
         "LD_LIBRARY_PATH": "/usr/local/nvidia/lib64",  # GKE mounts the driver here, but does not set the path.
         "ROLE_NAME": "default",  # As torchrun sets it. Cloud providers use the same name.
+        "TORCH_NCCL_ASYNC_ERROR_HANDLING": "1",  # As torchrun sets it.
         "PYTHONUNBUFFERED": "1",  # Otherwise a crash loses the last output, because stdout is a pipe.
         "PYTHONFAULTHANDLER": "1",  # Print a stack on SIGSEGV and SIGABRT.
         # With huge pages, 40 MB of state takes 20 page faults instead of 10,000. It is also freed faster after SIGKILL,
-        # so the survivors notice the failure sooner.
+        # so its peers notice the failure sooner.
         "THP_MEM_ALLOC_ENABLE": "1",
         **MALLOC_ENV,
         # As in torchrun: several processes with one thread per core each would oversubscribe the CPU.

@@ -21,7 +21,7 @@ from disttrain_runtime.agent.buffers import LineBuffer, MessageBuffer, TailBuffe
 from disttrain_runtime.agent.cleanup import kill_process_group
 from disttrain_runtime.agent.execute import Launcher, RankDescriptors
 from disttrain_runtime.agent.launch import RankSpec
-from disttrain_runtime.rank.heartbeat import HeartbeatPage, HeartbeatRecord
+from disttrain_runtime.rank.heartbeat import HeartbeatPage
 from disttrain_runtime.system import procfs
 
 _READ_BYTES = 64 * 1024
@@ -75,7 +75,6 @@ class RankProcess:
         self._messages = MessageBuffer()
         self._piped_messages = MessageBuffer()
         self.heartbeat_page = HeartbeatPage()
-        self._heartbeat_at_reconfigure: HeartbeatRecord | None = None
         self._watching_for_kill = False
         self._io_bytes = 0
         self._outputs: dict[int, LineBuffer] = {}
@@ -150,15 +149,13 @@ class RankProcess:
             self.heartbeat_page.watch_for_exit(on_exit)
 
     @property
-    def ignores_reconfigure(self) -> bool:
-        """Whether the heartbeat has not changed since the last `Reconfigure`, so the rank has not acted on it."""
-        return (
-            self._heartbeat_at_reconfigure is not None and self._heartbeat_at_reconfigure == self.heartbeat_page.read()
-        )
+    def is_saving(self) -> bool:
+        """Whether it is writing a checkpoint or transferring a snapshot."""
+        heartbeat = self.heartbeat_page.read()
+        return heartbeat is not None and heartbeat.phase in (Phase.SAVING, Phase.STATE_TRANSFER)
 
     def send_reconfigure(self, message: Reconfigure) -> None:
-        """Send a `Reconfigure` without blocking. A rank that does not read it is caught by the watchdog."""
-        self._heartbeat_at_reconfigure = self.heartbeat_page.read()
+        """Promote a spare, without blocking."""
         with suppress(OSError):
             self._socket.send(encode_reconfigure(message))
 

@@ -87,7 +87,7 @@ class RankStarter:
         Returns:
             The local ranks that now have a process, and the failure of the rank that could not be started, if any.
         """
-        if not members.joins_survivors:  # The script resumes from files that have changed since its spare read them.
+        if not members.expects_snapshot:  # The script resumes from files that have changed since its spare read them.
             self._supervisor.kill_spares(is_script_spare)
         live: frozenset[int] = frozenset()
         for spec in build_rank_specs(self._worker, members, group_rank, self._environment):

@@ -13,7 +13,6 @@ from disttrain_contract.messages import (
     Checkpoint,
     CheckpointProblem,
     Failure,
-    GroupAborted,
     Instrumentation,
     LoggedMetrics,
     NonFinite,
@@ -80,7 +79,7 @@ class RankReports:
             case NonFinite():
                 findings = {**self.non_finite, local_rank: body}
                 return replace(self, non_finite={r: found for r, found in findings.items() if not found.resolved})
-            case GroupAborted() | LoggedMetrics():
+            case LoggedMetrics():
                 return self
             case Failure():
                 return replace(self, failures={local_rank: body, **self.failures})
@@ -112,13 +111,12 @@ class RankReports:
         """Return a copy without the failure of a rank that has exited, so that its replacement does not inherit it."""
         return replace(self, failures={r: failure for r, failure in self.failures.items() if r != local_rank})
 
-    def next_incarnation(self, kept: frozenset[int] = frozenset()) -> RankReports:
-        """Return what stays valid in the next incarnation: the checkpoint, its copy and the modes of `kept` ranks.
+    def next_incarnation(self) -> RankReports:
+        """Return what stays valid in the next incarnation: the checkpoint and its copy.
 
         A checkpoint problem is dropped. Only the next save, which may run in another pod, shows whether it persists.
         """
-        instrumentation = {rank: body for rank, body in self.instrumentation.items() if rank in kept}
-        return RankReports(checkpoint=self.checkpoint, remote_copy=self.remote_copy, instrumentation=instrumentation)
+        return RankReports(checkpoint=self.checkpoint, remote_copy=self.remote_copy)
 
     @property
     def step(self) -> int | None:
@@ -196,8 +194,6 @@ def build_report(
         stall=stall if state is AgentState.RUNNING else None,
         waiting=waiting if state is AgentState.RUNNING else None,
         instrumentation=replace(attached[0], not_recoverable=not_recoverable) if attached else None,
-        surviving_ranks=len(agent.survivors),
-        ranks_with_state=len(agent.ranks_with_state),
         terminating=agent.stop_reason is StopReason.STOP,
         holds_sigterm=agent.hold_until is not None,
     )

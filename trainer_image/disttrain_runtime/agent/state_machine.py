@@ -3,10 +3,8 @@
 `App` passes every event to `transition` and performs the actions that it returns. Assignments are level-triggered: one
 that is stale, repeated or meant for another job changes nothing, and no incarnation is started twice.
 
-What happens when a process group fails depends on the mode that each rank has reported. Ranks that can leave their
-state in memory keep running if the operator has decided that the next group joins survivors. When that group is
-complete, they exit and all ranks are started again. All other ranks are stopped at once. Those that have the state of a
-completed step first get the time to save it.
+In an orderly stop, the ranks get SIGTERM and the grace period. After a failure, ranks that take snapshots are killed at
+once, because the next ones need nothing from them. All others get SIGTERM, as under torchrun.
 """
 
 from __future__ import annotations
@@ -26,12 +24,10 @@ from disttrain_contract.messages import (
 )
 
 ABANDON_SECONDS = 2.0
-"""The time from SIGTERM to SIGKILL for ranks whose group has failed, or whose state other ranks also have.
+"""The longest time until SIGKILL for ranks whose group has failed.
 
-It lets a nearly finished checkpoint complete.
+It lets a nearly finished checkpoint, snapshot or traceback complete.
 """
-LEAVE_SECONDS = 120.0
-"""How long the next group waits for a survivor that still computes, as in a long step or a callback."""
 HANDOVER_REPLY_SECONDS = 0.5
 """How long SIGTERM is held back if the operator neither announces a replacement nor tells the pod to stop."""
 MIN_SAVE_BYTES_PER_SECOND = 100_000
@@ -83,15 +79,11 @@ class AgentSnapshot:
     """The latest incarnation whose files the pod has."""
     live: frozenset[int] = frozenset()
     """Local ranks that have a process."""
-    failing: frozenset[int] = frozenset()
-    """Live ranks that have reported a failure. They exit by themselves."""
-    can_save: frozenset[int] = frozenset()
-    """Live ranks in mode Memory or SurvivorCheckpoint."""
-    can_wait: frozenset[int] = frozenset()
-    """Those of `can_save` that outlive a failed process group, and exit when the next one is complete."""
-    kept: frozenset[int] = frozenset()
-    """Live ranks that were started in an earlier incarnation."""
+    snapshot_ranks: frozenset[int] = frozenset()
+    """Local ranks whose last reported mode is Memory, even if they have exited since."""
     stop_reason: StopReason | None = None
+    terminated: bool = False
+    """The ranks that are being stopped have been sent SIGTERM."""
     graceful: bool = False
     """The ranks that are being stopped have been given the full grace period."""
     sigterm_at: float | None = None
@@ -106,7 +98,7 @@ class AgentSnapshot:
     failure: Failure | None = None
     failed_at: float = 0.0
     reported: frozenset[int] = frozenset()
-    """Local ranks that have reported their own failure or that of their group."""
+    """Local ranks that have reported a failure. They exit by themselves."""
     report_failure_at: float | None = None
     """When a delayed failure is reported to the operator.
 
@@ -128,16 +120,6 @@ class AgentSnapshot:
         if assignment is None or self.live:
             return False
         return assignment.membership is None and assignment.group_rank is None and assignment.stop is None
-
-    @property
-    def survivors(self) -> frozenset[int]:
-        """The local ranks that would keep running if the next group joined survivors."""
-        return self.can_wait - self.failing if self.stop_reason is None else frozenset()
-
-    @property
-    def ranks_with_state(self) -> frozenset[int]:
-        """The local ranks that may write a checkpoint without their group."""
-        return self.can_save - self.failing
 
     @property
     def hold_until(self) -> float | None:
@@ -168,20 +150,11 @@ class RankFailed:
 
 
 @dataclass(frozen=True, slots=True)
-class RankGroupAborted:
-    """A rank has left its failed process group and waits for the next one."""
-
-    local_rank: int
-    failure: Failure
-
-
-@dataclass(frozen=True, slots=True)
 class RankModeChanged:
-    """A rank has changed what it would do after a failure. See the attributes of `AgentSnapshot`."""
+    """A rank has reported its mode of recovery."""
 
     local_rank: int
-    can_wait: bool
-    can_save: bool = False
+    takes_snapshots: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -222,7 +195,7 @@ class FilesReady:
     incarnation: int
 
 
-_RankEvent = RankFailed | RankGroupAborted | RankModeChanged | RankExited
+_RankEvent = RankFailed | RankModeChanged | RankExited
 AgentEvent = Assigned | _RankEvent | ConnectionChanged | SigtermReceived | Tick | FilesReady
 
 
@@ -235,12 +208,10 @@ class StartRanks:
 
 
 @dataclass(frozen=True, slots=True)
-class AbortGroup:
-    """Tell the running ranks to abort their group. They close its connections at once, so that every peer notices."""
+class KillUnlessSaving:
+    """Send SIGKILL to these local ranks, except those that are writing a checkpoint or transferring a snapshot."""
 
-    incarnation: int
-    must_restart: bool = False
-    restores_memory: bool = False
+    local_ranks: frozenset[int]
 
 
 @dataclass(frozen=True, slots=True)
@@ -252,9 +223,7 @@ class TerminateRanks:
 
 @dataclass(frozen=True, slots=True)
 class KillRanks:
-    """Send SIGKILL to the local ranks in `only`, or to all ranks if it is None."""
-
-    only: frozenset[int] | None = None
+    """Send SIGKILL to all ranks."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -264,7 +233,7 @@ class ExitAgent:
     code: int
 
 
-AgentAction = StartRanks | AbortGroup | TerminateRanks | KillRanks | ExitAgent
+AgentAction = StartRanks | KillUnlessSaving | TerminateRanks | KillRanks | ExitAgent
 Transition = tuple[AgentSnapshot, tuple[AgentAction, ...]]
 
 
@@ -276,7 +245,6 @@ def transition(config: AgentConfig, agent: AgentSnapshot, event: AgentEvent, now
     if agent.hold_until is not None and (now >= agent.hold_until or not _can_keep_training(agent)):
         agent, stop = _shut_down(config, agent, now)
         actions += stop
-    agent = _shorten_deadline(agent, now)
     report_at = _compute_report_time(agent, now)
     give_up_at = _compute_give_up_time(config, agent, now)
     return replace(agent, report_failure_at=report_at, give_up_at=give_up_at), actions
@@ -287,9 +255,7 @@ def _dispatch(config: AgentConfig, agent: AgentSnapshot, event: AgentEvent, now:
         case Assigned(assignment):
             return _on_assignment(config, agent, assignment, now)
         case RankFailed(local_rank, failure):
-            return _on_rank_failed(config, _mark_reported(agent, local_rank), local_rank, failure, now)
-        case RankGroupAborted(local_rank, failure):
-            return _record_failure(config, _mark_reported(agent, local_rank), failure, now)
+            return _record_failure(_mark_reported(agent, local_rank), failure, now, skip=local_rank)
         case RankModeChanged():
             return _on_rank_mode_changed(agent, event), ()
         case RankExited(local_rank, exit_failure):
@@ -311,33 +277,18 @@ def _can_keep_training(agent: AgentSnapshot) -> bool:
 
 def _on_rank_mode_changed(agent: AgentSnapshot, event: RankModeChanged) -> AgentSnapshot:
     rank = agent.live & {event.local_rank}
-    return replace(
-        agent,
-        can_wait=agent.can_wait | rank if event.can_wait else agent.can_wait - rank,
-        can_save=agent.can_save | rank if event.can_save or event.can_wait else agent.can_save - rank,
-    )
+    ranks = agent.snapshot_ranks
+    return replace(agent, snapshot_ranks=ranks | rank if event.takes_snapshots else ranks - rank)
 
 
 def _extend_deadline(config: AgentConfig, agent: AgentSnapshot, saved_bytes: int, now: float) -> AgentSnapshot:
     """Give more time to a save that makes progress. The grace period binds only a pod that must exit."""
     is_saving = saved_bytes > MIN_SAVE_BYTES_PER_SECOND * config.stop_seconds
-    is_awaited = agent.stop_reason is StopReason.ABANDON and (agent.graceful or agent.ranks_with_state)
+    is_awaited = agent.stop_reason is StopReason.ABANDON and agent.graceful
     if agent.killed or not is_saving or not is_awaited:
         return agent
     flush_seconds = min(saved_bytes / FLUSH_BYTES_PER_SECOND, MAX_FLUSH_SECONDS)
     return replace(agent, kill_at=now + config.stop_seconds + flush_seconds)
-
-
-def _shorten_deadline(agent: AgentSnapshot, now: float) -> AgentSnapshot:
-    """End the time for a survivor's checkpoint once no rank is left that could write one."""
-    if agent.kill_at is None or agent.graceful or agent.killed or agent.ranks_with_state:
-        return agent
-    return replace(agent, kill_at=min(agent.kill_at, now + ABANDON_SECONDS))
-
-
-def _awaits_decision(config: AgentConfig, agent: AgentSnapshot) -> bool:
-    """Return whether the ranks keep running when their process group fails, until the operator has decided."""
-    return not config.standalone and bool(agent.can_save)
 
 
 def _mark_reported(agent: AgentSnapshot, local_rank: int) -> AgentSnapshot:
@@ -377,7 +328,7 @@ def _explains(failure: Failure, earlier: Failure | None) -> bool:
 
 def record_live_ranks(agent: AgentSnapshot, local_ranks: frozenset[int]) -> AgentSnapshot:
     """Record that new ranks have started, or that a command and the ranks of its launcher have changed places."""
-    return replace(agent, live=local_ranks, can_wait=frozenset(), can_save=frozenset(), kept=frozenset())
+    return replace(agent, live=local_ranks, snapshot_ranks=frozenset())
 
 
 def _on_assignment(config: AgentConfig, agent: AgentSnapshot, new: Assignment, now: float) -> Transition:
@@ -396,29 +347,15 @@ def _on_assignment(config: AgentConfig, agent: AgentSnapshot, new: Assignment, n
 
 
 def _reconcile(config: AgentConfig, agent: AgentSnapshot, now: float) -> Transition:
-    """Move toward the assigned incarnation: stop or abort an older group, then start the new one if possible."""
+    """Move toward the assigned incarnation: stop an older group, then start the new one if possible."""
     assignment = agent.assignment
     if assignment is None or agent.stop_reason is StopReason.STOP:
         return agent, ()
-    members = assignment.membership
-    group_rank = get_group_rank(config, assignment)
-    abort: tuple[AgentAction, ...] = ()
     if assignment.incarnation > agent.incarnation:
-        # A pod that becomes a standby stops its ranks too, because their state would be stale when it rejoins.
-        must_leave = is_excluded(config, assignment)
-        joins_survivors = assignment.joins_survivors
-        keeps_ranks = joins_survivors and _awaits_decision(config, agent)
-        if agent.live and (must_leave or agent.stop_reason is not None or not keeps_ranks):
-            if assignment.planned and not joins_survivors:  # The ranks lose whatever they do not save now.
-                return _stop_ranks_gracefully(config, agent, StopReason.ABANDON, now)
-            if agent.ranks_with_state and agent.stop_reason is None and not joins_survivors:
-                # A signal handler cannot run in a rank that waits in a collective, so the group is aborted too.
-                agent, actions = _stop_ranks(agent, StopReason.ABANDON, now + config.stop_seconds)
-                return agent, (AbortGroup(assignment.incarnation, must_restart=True), *actions)
-            return _stop_ranks(agent, StopReason.ABANDON, now + ABANDON_SECONDS)
-        if assignment.replaces_failed_rank and agent.failure is not None:
-            agent = replace(agent, can_wait=agent.can_wait - {agent.failure.local_rank})
-        abort = (AbortGroup(assignment.incarnation),) if agent.live else ()
+        if agent.live and assignment.planned:
+            return _stop_ranks_gracefully(config, agent, StopReason.ABANDON, now)
+        if agent.live:
+            return _abandon_ranks(agent, StopReason.ABANDON, now)
         agent = replace(
             agent,
             state=AgentState.IDLE,
@@ -426,35 +363,14 @@ def _reconcile(config: AgentConfig, agent: AgentSnapshot, now: float) -> Transit
             failure=None,
             reported=frozenset(),
             stop_reason=None,
-            kept=agent.survivors,
         )
-    unable = agent.live - agent.can_wait - agent.failing if agent.stop_reason is None else frozenset()
-    if agent.incarnation > agent.started_incarnation and unable:
-        # These ranks are broken or outside their training loop, so they have no state to leave.
-        agent = replace(agent, failing=agent.failing | unable, kept=agent.kept - unable)
-        agent = replace(agent, kill_at=now + UNKILLABLE_SECONDS, killed=True)
-        return agent, (*abort, KillRanks(agent.failing))
-    if agent.failing or (agent.live and agent.stop_reason is not None):
-        return agent, abort  # These ranks must exit before they can be replaced.
-    if members is None or assignment.incarnation <= agent.started_incarnation or group_rank >= members.workers:
-        return agent, abort
-    agent, actions = _start_ranks(config, agent, members, group_rank, now)
-    return agent, (*abort, *actions)
-
-
-def _start_ranks(
-    config: AgentConfig, agent: AgentSnapshot, members: Membership, group_rank: int, now: float
-) -> Transition:
-    """Start the ranks of the group, once the survivors have left their state and exited."""
-    if not agent.live:
-        if config.needs_files and agent.files_incarnation < members.incarnation:
-            return agent, ()
-        agent = replace(agent, state=AgentState.RUNNING, started_incarnation=members.incarnation)
-        return agent, (StartRanks(members, group_rank),)
-    # SIGTERM would make the ranks write a checkpoint. After an OOM kill they must, because the memory is cleared.
-    kill_at = now + max(LEAVE_SECONDS, config.stop_seconds)
-    agent = replace(agent, stop_reason=StopReason.ABANDON, kill_at=kill_at, killed=False)
-    return agent, (AbortGroup(members.incarnation, must_restart=True, restores_memory=not members.was_oom_killed),)
+    members = assignment.membership
+    if members is None or members.incarnation <= agent.started_incarnation or is_excluded(config, assignment):
+        return agent, ()
+    if config.needs_files and agent.files_incarnation < members.incarnation:
+        return agent, ()
+    agent = replace(agent, state=AgentState.RUNNING, started_incarnation=members.incarnation)
+    return agent, (StartRanks(members, get_group_rank(config, assignment)),)
 
 
 def is_excluded(config: AgentConfig, assignment: Assignment) -> bool:
@@ -481,83 +397,58 @@ def _stop_ranks_gracefully(config: AgentConfig, agent: AgentSnapshot, reason: St
     orderly, and another rank of the pod may be saving.
     """
     deadline = (now if agent.sigterm_at is None else agent.sigterm_at) + config.stop_seconds
-    agent, actions = _stop_ranks(agent, reason, deadline)
+    agent, actions = _terminate_ranks(_begin_stop(agent, reason, deadline))
     if not agent.graceful and not agent.killed:
         agent = replace(agent, graceful=True, kill_at=max(deadline, agent.kill_at or deadline))
     return agent, actions
 
 
-def _stop_ranks(agent: AgentSnapshot, reason: StopReason, kill_at: float, skip: int | None = None) -> Transition:
-    """Start stopping the ranks. SIGTERM is sent only once, because a second one could interrupt a checkpoint."""
+def _abandon_ranks(agent: AgentSnapshot, reason: StopReason, now: float, skip: int | None = None) -> Transition:
+    """End the ranks of a group that has failed."""
+    agent = _begin_stop(agent, reason, now + ABANDON_SECONDS)
+    if not agent.snapshot_ranks:
+        return _terminate_ranks(agent, skip)
+    # Another local rank may be the root cause and still print its traceback, or the stop may turn out to be orderly.
+    is_unexplained = reason is StopReason.FAILURE and _is_secondary(agent.failure)
+    others = agent.live - agent.reported
+    return agent, (KillUnlessSaving(others),) if others and not is_unexplained else ()
+
+
+def _begin_stop(agent: AgentSnapshot, reason: StopReason, kill_at: float) -> AgentSnapshot:
+    """Record why the ranks stop. A stop that has already begun keeps its deadline."""
     if agent.stop_reason is None:
-        return replace(agent, stop_reason=reason, kill_at=kill_at, killed=False), (TerminateRanks(skip),)
-    return (agent if agent.stop_reason is StopReason.STOP else replace(agent, stop_reason=reason)), ()
+        return replace(agent, stop_reason=reason, kill_at=kill_at)
+    return agent if agent.stop_reason is StopReason.STOP else replace(agent, stop_reason=reason)
 
 
-def _on_rank_failed(
-    config: AgentConfig, agent: AgentSnapshot, local_rank: int, failure: Failure, now: float
-) -> Transition:
-    """Handle a failure that a rank has reported, and set a deadline for that rank to exit by itself."""
-    if not _awaits_decision(config, agent):
-        return _record_failure(config, agent, failure, now, skip=local_rank)
-    agent, actions = _record_failure(config, agent, failure, now)
-    if agent.stop_reason is None:
-        # A rank that fails after the SIGKILL to others gets a new deadline and its own SIGKILL.
-        is_late = agent.killed and local_rank not in agent.failing
-        kill_at = now + ABANDON_SECONDS if is_late or agent.kill_at is None else agent.kill_at
-        failing = agent.failing | {local_rank}
-        killed = agent.killed and not is_late
-        agent = replace(agent, failing=failing, kill_at=kill_at, killed=killed)
-    return agent, actions
+def _terminate_ranks(agent: AgentSnapshot, skip: int | None = None) -> Transition:
+    """Send SIGTERM only once, because a second one could interrupt a checkpoint."""
+    return replace(agent, terminated=True), () if agent.terminated else (TerminateRanks(skip),)
 
 
-def _record_failure(
-    config: AgentConfig, agent: AgentSnapshot, failure: Failure, now: float, skip: int | None = None
-) -> Transition:
+def _record_failure(agent: AgentSnapshot, failure: Failure, now: float, skip: int | None = None) -> Transition:
     """Record a failure. The first one counts, unless it is secondary and the root cause follows."""
     if agent.stop_reason is None and agent.state is AgentState.RUNNING:
-        agent = replace(agent, state=AgentState.FAILED, failure=failure, failed_at=now)
-        if _awaits_decision(config, agent):
-            return agent, ()
-        return _stop_ranks(agent, StopReason.FAILURE, now + ABANDON_SECONDS, skip)
-    is_awaited = agent.state is AgentState.IDLE and agent.stop_reason is StopReason.ABANDON
-    if is_awaited and failure.stall is not None and failure.stall.ignores_abort:
-        # This shows which rank has made the previous group hang. The operator answers with a further incarnation.
-        agent = replace(agent, state=AgentState.FAILED, failure=failure, failed_at=now)
-        return replace(agent, started_incarnation=agent.incarnation), ()
-    is_undecided = agent.stop_reason is None or _awaits_decision(config, agent)
-    is_failed = agent.stop_reason is StopReason.FAILURE or (is_undecided and agent.state is AgentState.FAILED)
-    if is_failed and _explains(failure, agent.failure):
-        return replace(agent, failure=failure), ()
-    return agent, ()
+        agent = replace(agent, state=AgentState.FAILED, failed_at=now)
+    elif agent.stop_reason is not StopReason.FAILURE or not _explains(failure, agent.failure):
+        return agent, ()
+    return _abandon_ranks(replace(agent, failure=failure), StopReason.FAILURE, now, skip)
 
 
 def _on_rank_exited(
     config: AgentConfig, agent: AgentSnapshot, local_rank: int, failure: Failure | None, now: float
 ) -> Transition:
-    exited = frozenset({local_rank})
-    agent = replace(
-        agent,
-        live=agent.live - exited,
-        failing=agent.failing - exited,
-        can_wait=agent.can_wait - exited,
-        can_save=agent.can_save - exited,
-        kept=agent.kept - exited,
-    )
-    if not agent.failing and agent.stop_reason is None:
-        agent = replace(agent, kill_at=None, killed=False)
+    agent = replace(agent, live=agent.live - {local_rank})
     actions: tuple[AgentAction, ...] = ()
     if failure is not None:
-        agent, actions = _record_failure(config, agent, failure, now)
+        agent, actions = _record_failure(agent, failure, now)
     if agent.live:
-        agent, next_actions = _reconcile(config, agent, now)
-        return agent, actions + next_actions
-    agent, next_actions = _on_all_ranks_exited(config, agent, now)
-    return agent, tuple(a for a in actions if not isinstance(a, TerminateRanks)) + next_actions
+        return agent, actions
+    return _on_all_ranks_exited(config, agent, now)
 
 
 def _on_all_ranks_exited(config: AgentConfig, agent: AgentSnapshot, now: float) -> Transition:
-    agent = replace(agent, kill_at=None, killed=False, graceful=False)
+    agent = replace(agent, kill_at=None, killed=False, terminated=False, graceful=False)
     match agent.stop_reason:
         case None if agent.state is AgentState.RUNNING:
             return _exit(replace(agent, state=AgentState.FINISHED))
@@ -575,12 +466,8 @@ def _on_all_ranks_exited(config: AgentConfig, agent: AgentSnapshot, now: float) 
 def _on_tick(config: AgentConfig, agent: AgentSnapshot, now: float) -> Transition:
     if agent.kill_at is not None and now >= agent.kill_at:
         if not agent.killed:
-            only = agent.failing if agent.stop_reason is None else None
-            return replace(agent, kill_at=now + UNKILLABLE_SECONDS, killed=True), (KillRanks(only),)
-        if agent.stop_reason is not None:
-            return _exit(replace(agent, live=frozenset()))
-        others = replace(agent, live=agent.live - agent.failing, failing=frozenset())
-        return _shut_down(config, others, now)  # The remaining ranks may still save.
+            return replace(agent, kill_at=now + UNKILLABLE_SECONDS, killed=True), (KillRanks(),)
+        return _exit(replace(agent, live=frozenset()))
     if agent.give_up_at is not None and now >= agent.give_up_at:
         return _shut_down(config, agent, now)
     return agent, ()

@@ -133,6 +133,11 @@ class Supervisor:
         return bool(self._ranks)
 
     @property
+    def saving_ranks(self) -> frozenset[int]:
+        """The local ranks that are writing a checkpoint or transferring a snapshot."""
+        return frozenset(rank.spec.local_rank for rank in self._ranks.values() if rank.is_saving)
+
+    @property
     def spare_count(self) -> int:
         """The number of spares."""
         return len(self._spares)
@@ -153,11 +158,6 @@ class Supervisor:
         spare.send_reconfigure(message)
         spare.resume()
         return True
-
-    def broadcast(self, message: Reconfigure) -> None:
-        """Send the message to every rank."""
-        for rank in self._ranks.values():
-            rank.send_reconfigure(message)
 
     def kill_spares(self, select: Callable[[RankSpec], bool] = lambda _: True) -> None:
         """Kill the selected spares, by default all of them."""

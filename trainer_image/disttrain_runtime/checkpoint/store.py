@@ -211,7 +211,6 @@ class CheckpointStore:
         path = volume.path(manifest.step)
         mark_verified(path)
         self.upload(manifest.step, volume.call)
-        message = replace(message, survivor_incarnation=self._get_survivor_incarnation(manifest))
         inherited = str(path) if manifest.job_uid != self._identity.job_uid else ""
         return result, replace(message, step=manifest.step, digest=result.verified.digest, inherited_path=inherited)
 

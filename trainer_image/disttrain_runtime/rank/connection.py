@@ -110,7 +110,7 @@ class AgentConnection(Connection):
 
     @cached_property
     def runtime(self) -> RankRuntime:  # type: ignore[explicit-override]
-        """The process's only `RankRuntime`. The first access imports torch and starts reading the control socket."""
+        """The process's only `RankRuntime`. The first access imports torch."""
         from disttrain_runtime.config import from_env
         from disttrain_runtime.rank.runtime import RankRuntime
 

@@ -22,7 +22,7 @@ from disttrain_runtime.distributed.rendezvous import form_group
 from disttrain_runtime.distributed.traffic import GroupSockets
 from disttrain_runtime.errors import TaskError, classify_failure
 from disttrain_runtime.rank.checks import RecoveryChecks
-from disttrain_runtime.rank.control import ControlChannel, is_control_socket
+from disttrain_runtime.rank.control import is_control_socket, receive_environment
 from disttrain_runtime.rank.exit_state import flush_writers
 from disttrain_runtime.rank.heartbeat import Heartbeat
 from disttrain_runtime.rank.reporting import Reporter
@@ -34,6 +34,7 @@ class RankRuntime:
 
     Attributes:
         config: The configuration of the current incarnation. That of a spare is replaced at its promotion.
+        is_supervised: Whether an agent has started this process, in a job that recovers from memory.
         sockets: The sockets of the current group, or None before it forms and after it is left.
         stop_requested: Whether SIGTERM has arrived since `handle_sigterm`.
         on_stop: Called on a thread of its own when that happens.
@@ -47,7 +48,7 @@ class RankRuntime:
         *,
         prints_failures: bool = False,
     ) -> None:
-        """Start listening to the agent, if there is one and the job recovers from memory.
+        """Create the services.
 
         Args:
             config: The configuration that the process was started with.
@@ -65,22 +66,14 @@ class RankRuntime:
         self.on_stop: Callable[[], None] = lambda: None
         self._prints_failures = prints_failures
         self._exit_code: int | None = None
-        self._control: ControlChannel | None = None
         fd = config.report_fd
-        if fd is not None and config.run.recovers_from_memory and is_control_socket(fd):
-            self._control = ControlChannel(fd, lambda: None, lambda: True)
-            self._control.start()
-
-    @property
-    def is_supervised(self) -> bool:
-        """Whether an agent tells this process when its group is replaced."""
-        return self._control is not None
+        self.is_supervised = fd is not None and config.run.recovers_from_memory and is_control_socket(fd)
 
     @property
     def shard_files(self) -> list[str]:
         """The agent's files for `PodMemory`, or an empty list if this rank may not recover from memory."""
         paths = os.environ.get(env.SHARD_FILES, "").split(os.pathsep)
-        is_allowed = self._control is not None and self.config.run.launch != env.LaunchMode.PER_POD
+        is_allowed = self.is_supervised and self.config.run.launch != env.LaunchMode.PER_POD
         return paths if is_allowed and all(os.access(path, os.W_OK) for path in paths) else []
 
     def handle_sigterm(self) -> None:
@@ -120,11 +113,11 @@ class RankRuntime:
         """Wait until the agent assigns a rank to this spare of a `Task`, and update `config`.
 
         Returns:
-            False if the rank was asked to stop or to restart, or the agent has gone, before that.
+            False if the agent has gone before that.
         """
-        assert self._control is not None, "only an agent can assign a rank"
+        assert self.config.report_fd is not None, "only an agent can assign a rank"
         self.heartbeat.enter(Phase.RECONFIGURING)
-        environment = self._control.wait_for_environment(0, lambda: self.stop_requested)
+        environment = receive_environment(self.config.report_fd)
         if environment is None:
             return False
         os.environ.update(environment)

@@ -14,11 +14,10 @@ from __future__ import annotations
 import functools
 import importlib
 import os
-import socket
 import sys
 import tempfile
 import threading
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from types import ModuleType
@@ -26,8 +25,8 @@ from typing import Any
 
 from disttrain_contract import env
 from disttrain_contract.exits import ExitCode
-from disttrain_contract.messages import decode_reconfigure
 from disttrain_contract.paths import PACKAGES
+from disttrain_runtime.rank.control import receive_environment
 from disttrain_runtime.rank.import_hooks import when_imported
 from disttrain_runtime.system.process import process_name, set_process_name
 from disttrain_runtime.torch_compat.lazy import OPEN_SAVE_FILE, call_on_cuda_init
@@ -189,7 +188,8 @@ def wait_for_promotion(action: str = "training") -> None:
     with _lock:
         if not _is_waiting:
             return
-        environment = _receive_environment(int(os.environ[env.REPORT_FD]))
+        if (environment := receive_environment(int(os.environ[env.REPORT_FD]))) is None:
+            os._exit(ExitCode.STOPPED)  # The agent is gone. An exception would run the script's handlers.
         _replaced.update({(name, _initial[name]): value for name, value in environment.items() if name in _initial})
         os.environ.update(environment)
         _is_waiting = False
@@ -197,23 +197,6 @@ def wait_for_promotion(action: str = "training") -> None:
             callback()
     set_process_name(process_name(int(environment["RANK"])))
     sys.stderr.write(f"this rank was started in advance as a spare, and waited before {action}\n")
-
-
-def _receive_environment(fd: int) -> Mapping[str, str]:
-    """Return the environment in the agent's first message. Later messages stay in the socket."""
-    connection = socket.socket(fileno=fd)
-    line = b""
-    try:
-        connection.setblocking(True)  # The script may have set a default timeout.
-        while not line.endswith(b"\n"):
-            if not (available := connection.recv(64 * 1024, socket.MSG_PEEK)):
-                os._exit(ExitCode.STOPPED)  # The agent is gone. An exception would run the script's handlers.
-            line += connection.recv(available.find(b"\n") + 1 or len(available))
-    finally:
-        connection.detach()
-    environment = decode_reconfigure(line).environment
-    assert environment is not None, "a spare's first message assigns its rank"
-    return environment
 
 
 def _wrap_function(module: ModuleType, *, name: str, action: str) -> None:

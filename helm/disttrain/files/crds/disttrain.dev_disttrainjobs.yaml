@@ -1522,7 +1522,7 @@ spec:
                     type: boolean
               checkpoint:
                 description: Saves checkpoints to a volume or a bucket. Without it, training restarts from step 0 after a
-                  failure that no rank survives.
+                  failure that leaves no snapshot.
                 type: object
                 x-kubernetes-validations:
                 - message: set either everySteps or everySeconds, not both
@@ -1625,21 +1625,34 @@ spec:
               recovery:
                 description: How the job responds to worker failures.
                 type: object
+                x-kubernetes-validations:
+                - message: spec.recovery.snapshotEverySteps has no effect, because spec.recovery.fromMemory is false, which
+                    turns snapshots off. Remove one of the fields.
+                  rule: '!has(self.snapshotEverySteps) || !has(self.fromMemory) || self.fromMemory'
+                - rule: has(self.fromMemory) == has(oldSelf.fromMemory) && (!has(self.fromMemory) || self.fromMemory == oldSelf.fromMemory)
+                  message: spec.recovery.fromMemory cannot be changed after creation. Delete the job and apply it again; its
+                    checkpoints are kept (see spec.checkpoint.resume).
+                  fieldPath: .fromMemory
+                - rule: has(self.resumeLoops) == has(oldSelf.resumeLoops) && (!has(self.resumeLoops) || self.resumeLoops ==
+                    oldSelf.resumeLoops)
+                  message: spec.recovery.resumeLoops cannot be changed after creation. Delete the job and apply it again;
+                    its checkpoints are kept (see spec.checkpoint.resume).
+                  fieldPath: .resumeLoops
                 properties:
                   fromMemory:
                     type: boolean
-                    description: Whether training continues from the memory of the survivors when a rank fails. The default
-                      is true, with which a Task, Hugging Face Trainer, Lightning and resumable loops restart from memory.
-                      If false, all ranks restart from the newest verified checkpoint, and no survivor writes one. See status.instrumentation
-                      for what applies to the job.
+                    description: Whether the ranks take snapshots of their state in the memory of their pods, and continue
+                      from the newest one after a failure. The default is true, which applies to a Task, Hugging Face Trainer,
+                      Lightning and resumable loops. If false, all ranks restart from the newest verified checkpoint. See
+                      status.instrumentation for what applies to the job.
                   timeoutSeconds:
                     maximum: 2147483647
                     minimum: 1
                     type: integer
-                    description: Seconds in which the ranks must make a new step from a survivor's state. After that, the
-                      next method of recovery is tried. Any other start without a step sets the Stuck condition. Ranks that
-                      have the state and still compute get more time. The default is 120 s plus twice the time that the program
-                      took to reach its first step. Can be changed at any time.
+                    description: Seconds in which the ranks must complete a step from a snapshot. After that, the next method
+                      of recovery is tried. Any other start without a step sets the Stuck condition. Ranks that have the state
+                      and still compute get more time. The default is 120 s plus twice the time that the program took to reach
+                      its first step. Can be changed at any time.
                   resumeLoops:
                     type: boolean
                     description: If true, the runtime finds the training loops of an unchanged script, saves their state,
@@ -1753,23 +1766,13 @@ spec:
                       Hang. A command that reports no steps counts as hung when none of its processes has used CPU or written
                       output for this long. Existing pods keep their value, so suspend and resume the job to apply a change.
                   snapshotEverySteps:
-                    minimum: 0
+                    minimum: 1
                     type: integer
-                    description: Steps between in-memory copies of each model shard (strategy.parallelism) to another worker,
-                      its buddy. Shards that replicas already hold are not copied. By default, copies are made as often as
-                      possible while costing less than 3 % of the training time. 0 disables them, so that all ranks restore
-                      from the volume after a failure. Copies take twice the size of a rank's shard, and are turned off if
-                      they do not fit into memory (see status.instrumentation.message). Existing pods keep their value.
-                x-kubernetes-validations:
-                - rule: has(self.fromMemory) == has(oldSelf.fromMemory) && (!has(self.fromMemory) || self.fromMemory == oldSelf.fromMemory)
-                  message: spec.recovery.fromMemory cannot be changed after creation. Delete the job and apply it again; its
-                    checkpoints are kept (see spec.checkpoint.resume).
-                  fieldPath: .fromMemory
-                - rule: has(self.resumeLoops) == has(oldSelf.resumeLoops) && (!has(self.resumeLoops) || self.resumeLoops ==
-                    oldSelf.resumeLoops)
-                  message: spec.recovery.resumeLoops cannot be changed after creation. Delete the job and apply it again;
-                    its checkpoints are kept (see spec.checkpoint.resume).
-                  fieldPath: .resumeLoops
+                    description: Steps between snapshots, where 1 means every step. A failure repeats the steps since the
+                      last one. A checkpoint, a stop, a drain and a resize also take one. By default, they are taken as often
+                      as 1 % of the training time allows, and more often if the job fails often. They are turned off if they
+                      do not fit into memory (see status.instrumentation.message). status.recovery.snapshot shows their cost.
+                      Existing pods keep their value.
               evaluation:
                 description: Evaluation during training (entrypoint jobs).
                 type: object
@@ -2169,9 +2172,8 @@ spec:
                     maxLength: 64
                     type: string
                   recovery:
-                    description: 'What surviving ranks do after a failure during training. Memory: all restart, and load their
-                      state from the memory of the surviving pods. SurvivorCheckpoint: one of them saves the last completed
-                      step, and all restart from it. Checkpoint: they restart from the newest verified checkpoint. Restart:
+                    description: 'What the ranks do after a failure during training. Memory: they restart from the newest
+                      snapshot in the memory of the pods. Checkpoint: they restart from the newest verified checkpoint. Restart:
                       they restart, and the program resumes with its own code, if it has any.'
                     maxLength: 64
                     type: string
@@ -2181,7 +2183,7 @@ spec:
                     description: Which features are off, and why.
                   canResize:
                     type: boolean
-                    description: False if the state in the ranks' memory cannot continue with another number of workers.
+                    description: False if a snapshot cannot continue with another number of workers.
                   fixedWorkers:
                     type: integer
                     description: The number of workers that the job keeps, even with spec.elastic, because it uses DeepSpeed
@@ -2292,9 +2294,8 @@ spec:
                         description: The step from which training continued.
                       source:
                         type: string
-                        description: 'Where the state was restored from: survivor (the memory of a surviving pod), buddy (in-memory
-                          copies of model shards), volume, remote (spec.checkpoint.remote), script (the program''s own resume
-                          code) or none (it started over from step 0). Absent if unknown.'
+                        description: 'Where the state was restored from: memory (a snapshot), volume, remote (spec.checkpoint.remote),
+                          script (the program''s own resume code) or none (it started over from step 0). Absent if unknown.'
                       detectSeconds:
                         type: number
                         description: Time from the failure to the operator's decision.
@@ -2308,9 +2309,8 @@ spec:
                       method:
                         maxLength: 64
                         type: string
-                        description: 'How training continued. Memory: all ranks restarted from the memory of the surviving
-                          pods. SurvivorCheckpoint: all ranks restarted from a checkpoint that a survivor wrote after the
-                          failure. Checkpoint: they continued from the newest verified checkpoint. Restart: the program started
+                        description: 'How training continued. Memory: all ranks restarted from a snapshot in the memory of
+                          the pods. Checkpoint: they continued from the newest verified checkpoint. Restart: the program started
                           again, and resumed with its own code if it has any. Absent until it is known.'
                       fallback:
                         maxLength: 32768
@@ -2363,9 +2363,8 @@ spec:
                           description: The step from which training continued.
                         source:
                           type: string
-                          description: 'Where the state was restored from: survivor (the memory of a surviving pod), buddy
-                            (in-memory copies of model shards), volume, remote (spec.checkpoint.remote), script (the program''s
-                            own resume code) or none (it started over from step 0). Absent if unknown.'
+                          description: 'Where the state was restored from: memory (a snapshot), volume, remote (spec.checkpoint.remote),
+                            script (the program''s own resume code) or none (it started over from step 0). Absent if unknown.'
                         detectSeconds:
                           type: number
                           description: Time from the failure to the operator's decision.
@@ -2379,9 +2378,8 @@ spec:
                         method:
                           maxLength: 64
                           type: string
-                          description: 'How training continued. Memory: all ranks restarted from the memory of the surviving
-                            pods. SurvivorCheckpoint: all ranks restarted from a checkpoint that a survivor wrote after the
-                            failure. Checkpoint: they continued from the newest verified checkpoint. Restart: the program
+                          description: 'How training continued. Memory: all ranks restarted from a snapshot in the memory
+                            of the pods. Checkpoint: they continued from the newest verified checkpoint. Restart: the program
                             started again, and resumed with its own code if it has any. Absent until it is known.'
                         fallback:
                           maxLength: 32768
@@ -2418,9 +2416,32 @@ spec:
                         items:
                           maxLength: 32768
                           type: string
-                  joinsSurvivors:
-                    type: boolean
-                    description: True if surviving ranks of a command waited with their state for the current incarnation.
+                  snapshot:
+                    description: The newest snapshot, and what snapshots cost. Absent if the ranks take none.
+                    required:
+                    - step
+                    type: object
+                    properties:
+                      step:
+                        description: The step after which it was taken.
+                        type: integer
+                      everySteps:
+                        type: integer
+                        description: The interval, if spec.recovery.snapshotEverySteps sets it.
+                      everySeconds:
+                        type: number
+                        description: The interval that the ranks have chosen otherwise.
+                      pauseSeconds:
+                        type: number
+                        description: Measured time for which a snapshot blocks training.
+                      bytes:
+                        type: integer
+                        description: Size of the state of rank 0 in the snapshot.
+                  snapshotUse:
+                    maxLength: 64
+                    type: string
+                    description: 'What the current incarnation does with an earlier snapshot. Expected: it loads it. Retried:
+                      it loads it after an attempt that has failed. Rejected: it drops it. Absent if it expects none.'
                   training:
                     description: The furthest training that a command has reached. Only this one can lose steps in a restart.
                     type: object

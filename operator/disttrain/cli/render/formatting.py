@@ -12,8 +12,7 @@ from disttrain_contract.sizes import format_size
 
 NONE = "-"
 RECOVERY_TEXT = {
-    "Memory": "all ranks restart after a failure, and load their state from the memory of the surviving pods",
-    "SurvivorCheckpoint": "a surviving rank saves its state after a failure, and all ranks restart from it",
+    "Memory": "all ranks restart after a failure, and load the newest snapshot from memory",
     "Checkpoint": "all ranks restart from the newest verified checkpoint after a failure",
     "Restart": "all ranks restart after a failure, and the program resumes with its own code",
 }
@@ -140,6 +139,18 @@ def format_instrumentation(job: Job) -> str:
         return "none (spec.instrumentation)" if job.spec.get("instrumentation") == "None" else ""
     detail = f"; {attached.message}" if attached.message else ""
     return f"{attached.integration}: {RECOVERY_TEXT.get(attached.recovery, attached.recovery)}{detail}"
+
+
+def format_snapshot(job: Job) -> str:
+    """Format the newest snapshot with its interval and its cost, or return "" if there is none."""
+    if job.status.recovery is None or (snapshot := job.status.recovery.snapshot) is None:
+        return ""
+    if snapshot.every_steps is not None:
+        interval = "step" if snapshot.every_steps == 1 else f"{snapshot.every_steps} steps"
+    else:
+        interval = f"{snapshot.every_seconds or 0:g} s"
+    cost = f"each pauses training for {snapshot.pause_seconds or 0:g} s"
+    return f"step {snapshot.step}, {format_size(snapshot.size or 0)}; taken every {interval}, and {cost}"
 
 
 def format_goodput(job: Job, now: datetime) -> str:

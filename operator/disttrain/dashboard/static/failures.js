@@ -5,8 +5,7 @@ import { formatCount, formatDuration, formatInteger, formatTime } from "./format
 
 const MIN_BADGE_DISTANCE = 0.035;
 const SOURCES = {
-  survivor: "a surviving rank's memory",
-  buddy: "in-memory copies of the shards",
+  memory: "a snapshot in memory",
   volume: "a checkpoint",
   remote: "a checkpoint in remote storage",
   script: "the script's own checkpoint",

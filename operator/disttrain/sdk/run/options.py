@@ -70,6 +70,7 @@ class JobOptions:
         resume: The value of `spec.checkpoint.resume`.
         resume_loops: Whether the training loops of an unchanged script continue where they stopped.
         require_exact: Whether the job fails if a recovery loses some state, or would lose it.
+        snapshot_every_steps: The steps between snapshots in memory. By default, they take about 1 % of the time.
         preflight: Whether the devices and the network are checked before training and after a hardware fault.
     """
 
@@ -110,6 +111,7 @@ class JobOptions:
     resume: str | None = None
     resume_loops: bool | None = None
     require_exact: bool | None = None
+    snapshot_every_steps: int | None = None
     preflight: bool | None = None
 
 
@@ -144,7 +146,11 @@ def apply_options(job: Manifest, options: JobOptions) -> Manifest:
         image=options.image, workers=options.workers, processesPerWorker=options.processes_per_worker, seed=options.seed
     )
     spec |= _without_none(runtimeRef={"name": options.runtime} if options.runtime else None, queueName=options.queue)
-    settings = _without_none(resumeLoops=options.resume_loops, requireExact=options.require_exact)
+    settings = _without_none(
+        resumeLoops=options.resume_loops,
+        requireExact=options.require_exact,
+        snapshotEverySteps=options.snapshot_every_steps,
+    )
     if settings and isinstance(recovery := spec.get("recovery") or {}, Mapping):
         spec["recovery"] = {**recovery, **settings}
     if options.preflight is not None:

@@ -150,7 +150,7 @@ class CommandController:
         self._killed.clear()
         self._has_absent_rank = False
         is_elsewhere = members.completed_launches != len(self._completed)
-        if self._launch and (is_elsewhere or (self._must_rerun and not members.joins_survivors)):
+        if self._launch and (is_elsewhere or (self._must_rerun and not members.expects_snapshot)):
             logger.info("the command starts again from the top")
             self._end_launch()
         if self._launch is None:

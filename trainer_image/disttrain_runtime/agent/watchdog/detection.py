@@ -46,8 +46,6 @@ WARMUP_SECONDS, WARMUP_FACTOR = 30.0, 10.0
 """The minimum limit, and the multiple of the longest step, until then. Caches and compilers are still warming up."""
 FIRST_STEP_SECONDS = 300.0
 """The limit for the first step, which compiles and opens connections."""
-GPU_ABORT_SECONDS = 20.0
-"""How long a rank on a GPU may take to react to the abort of its group. NCCL releases it only after some seconds."""
 
 EARLY_DUMP_FRACTION = 0.6
 """The fraction of the limit at which the stacks are dumped if all local ranks are waiting.
@@ -56,19 +54,24 @@ The hung rank may be in another pod, whose agent kills it and thereby ends the w
 before the local ranks did, which is a fifth of the limit.
 """
 
+EXCHANGE_SECONDS = 600.0
+"""The limit for a sync point of ranks that train independently in between.
+
+Step durations do not predict it. At 15 Mbit/s, a gigabyte takes ten minutes.
+"""
 PHASE_LIMITS = {
     Phase.STARTING: 3600.0,  # A task may download data, and loading a large checkpoint may be slow.
     Phase.BETWEEN_STEPS: 3600.0,  # A script may evaluate or export a model without sending heartbeats.
     Phase.SAVING: 600.0,
     Phase.EVALUATING: 300.0,  # Per batch.
     Phase.LOADING: 60.0,  # The data store may stall.
-    Phase.ABORTING: 60.0,
     Phase.RECONFIGURING: math.inf,  # The operator decides how long this takes.
     Phase.RENDEZVOUS: 30.0,  # A peer may be late, but the operator acts if all pods report this wait.
     Phase.STATE_TRANSFER: 30.0,  # Per chunk of 4 MB, which normally takes milliseconds.
+    Phase.EXCHANGING: EXCHANGE_SECONDS,
 }
 """Generous limits in seconds for the phases that are not part of every step, or that wait for storage."""
-_RECOVERY_PHASES = frozenset({Phase.ABORTING, Phase.RECONFIGURING, Phase.RENDEZVOUS, Phase.STATE_TRANSFER})
+_RECOVERY_PHASES = frozenset({Phase.RECONFIGURING, Phase.RENDEZVOUS, Phase.STATE_TRANSFER})
 """The phases in which an unchanged script runs the runtime's own code."""
 STORAGE_PHASES = frozenset({Phase.STARTING, Phase.SAVING})
 """The phases in which reading or writing is progress, whether the rank does it or one of its helper processes."""
@@ -83,11 +86,6 @@ COLLECTIVE_WAIT_SECONDS = 900.0
 """How long a rank may wait inside a collective before its own agent kills it, unless a peer is moving state.
 
 Its peers may be loading, saving or evaluating, and a peer that hangs is killed much earlier.
-"""
-EXCHANGE_SECONDS = 600.0
-"""The limit for a sync point of ranks that train independently in between.
-
-Step durations do not predict it. At 15 Mbit/s, a gigabyte takes ten minutes.
 """
 RENDEZVOUS_WAIT_SECONDS = 3600.0
 """Replaces `COLLECTIVE_WAIT_SECONDS` at a rendezvous or sync point, because peers may be STARTING for this long."""
@@ -104,10 +102,6 @@ class RankSample:
     cpu_seconds: float = 0.0
     starved_seconds: float = 0.0
     """The total time for which it was runnable but had no CPU."""
-    ignores_reconfigure: bool = False
-    """It was asked to abort its group and has made no progress since."""
-    was_stalled: bool = False
-    """It has made no progress since its pod reported a stall in an earlier incarnation."""
     io_bytes: int | None = None
     """See `procfs.read_io_bytes`. It is measured only in `STORAGE_PHASES`."""
     paused: bool = False
@@ -129,8 +123,6 @@ class StallTimer:
     """Its CPU time when the stall began."""
     paused_seconds: float = 0.0
     """The time for which its output has not been read."""
-    unresponsive_seconds: float = 0.0
-    """The part of the stall since it was asked to abort its group."""
     idle_seconds: float = 0.0
     """The part of the stall since it last computed or waited for a disk."""
     cpu_when_active: float = 0.0
@@ -164,7 +156,6 @@ def update_timer(before: StallTimer | None, sample: RankSample, elapsed: float) 
     paused_seconds = before.paused_seconds + min(elapsed, MAX_GAP_SECONDS) if sample.paused else 0.0
     excused = 0.0 < paused_seconds <= PAUSED_OUTPUT_SECONDS or sample.state == "t"  # State t means a debugger.
     counted = 0.0 if excused else max(0.0, min(elapsed, MAX_GAP_SECONDS) - starved)
-    unresponsive_seconds = before.unresponsive_seconds + counted if sample.ignores_reconfigure else 0.0
     is_active = sample.state == "D" or sample.cpu_seconds - before.cpu_when_active >= IDLE_CPU_SECONDS
     return replace(
         before,
@@ -173,7 +164,6 @@ def update_timer(before: StallTimer | None, sample: RankSample, elapsed: float) 
         sample=sample,
         stalled_seconds=before.stalled_seconds + counted,
         paused_seconds=paused_seconds,
-        unresponsive_seconds=unresponsive_seconds,
     )
 
 
@@ -205,24 +195,14 @@ def waits_for_gpu_collective(heartbeat: HeartbeatRecord | None) -> bool:
 
 def detect_stall(policy: HangPolicy, timer: StallTimer, fraction: float = 1.0) -> Stall | None:
     """Return the stall of a rank that has made no progress within `fraction` of its limit, or else None."""
-    if _ignores_abort(policy, timer):
-        return _build_stall(policy, timer)
-    if timer.sample.state != "T":
-        is_aborting = timer.sample.ignores_reconfigure and not _is_abort_overdue(policy, timer)
-        if is_aborting or timer.stalled_seconds < fraction * compute_connect_limit(policy, timer.sample.heartbeat):
-            return None
+    connect_limit = compute_connect_limit(policy, timer.sample.heartbeat)
+    if timer.sample.state != "T" and timer.stalled_seconds < fraction * connect_limit:
+        return None
     if timer.stalled_seconds + POLL_SECONDS <= fraction * FLOOR_SECONDS and policy.timeout is None:
         return None  # This shortcut avoids computing the percentile.
     if timer.stalled_seconds + POLL_SECONDS <= fraction * _compute_limit(policy, timer.sample):
         return None
     return _build_stall(policy, timer)
-
-
-def has_resumed(before: HeartbeatRecord | None, now: HeartbeatRecord | None) -> bool:
-    """Return whether a waiting rank got past its wait. Leaving the wait because the group failed does not count."""
-    if before is not None and now is not None and now.phase in (Phase.ABORTING, Phase.RECONFIGURING):
-        return now.step != before.step
-    return now != before
 
 
 def are_all_waiting(policy: HangPolicy, ranks: Iterable[StallTimer]) -> bool | None:
@@ -253,34 +233,15 @@ def _build_stall(policy: HangPolicy, timer: StallTimer) -> Stall:
         stopped=stopped,
         busy=busy,
         in_collective=waits_for_gpu_collective(heartbeat),
-        ignores_abort=heartbeat.phase is Phase.ABORTING or _is_abort_overdue(policy, timer),
     )
-
-
-def _is_abort_overdue(policy: HangPolicy, timer: StallTimer) -> bool:
-    return timer.unresponsive_seconds + POLL_SECONDS > (GPU_ABORT_SECONDS if policy.spinning else FLOOR_SECONDS)
-
-
-def _ignores_abort(policy: HangPolicy, timer: StallTimer) -> bool:
-    """Return whether the rank still waits although its group was aborted. Step durations are irrelevant then."""
-    heartbeat = timer.sample.heartbeat
-    if heartbeat is None or not _is_abort_overdue(policy, timer):
-        return False
-    if timer.sample.was_stalled and timer.unresponsive_seconds > GPU_ABORT_SECONDS:  # A framework cleans up first.
-        return True
-    if is_script(policy, heartbeat) or heartbeat.phase in PHASE_LIMITS or policy.spinning:
-        return False
-    return _build_stall(policy, timer).is_waiting
 
 
 def is_hung(policy: HangPolicy, stall: Stall, seconds_since_transfer: float = math.inf) -> bool:
     """Return whether a stalled rank should be killed.
 
-    That is the case if it is not waiting for a peer, has waited too long, or has not reacted to the abort of its group.
+    That is the case if it is not waiting for a peer, or has waited too long.
     `seconds_since_transfer` is the time since any rank of the group last made progress in moving state.
     """
-    if stall.ignores_abort:
-        return True
     may_wait = stall.is_waiting or (stall.phase is Phase.SAVING and not stall.stopped)  # For another rank's shard.
     if may_wait and seconds_since_transfer < PHASE_LIMITS[Phase.SAVING]:
         return False
@@ -327,11 +288,8 @@ def _compute_limit(policy: HangPolicy, sample: RankSample) -> float:
         return policy.timeout or FLOOR_SECONDS  # A stopped process makes no progress in any phase.
     if heartbeat is None or is_script(policy, heartbeat):
         return math.inf
-    # This phase is not in PHASE_LIMITS, which would exempt it from `_ignores_abort`.
-    if heartbeat.phase is Phase.EXCHANGING:
-        return max(EXCHANGE_SECONDS, policy.timeout or 0.0)
     phase_limit = PHASE_LIMITS.get(heartbeat.phase, 0.0)
-    if heartbeat.phase in (Phase.ABORTING, Phase.RENDEZVOUS, Phase.STATE_TRANSFER):
+    if heartbeat.phase in (Phase.RENDEZVOUS, Phase.STATE_TRANSFER, Phase.EXCHANGING):
         return max(phase_limit, policy.timeout or 0.0)  # Step durations do not predict these phases.
     if policy.timeout is None:
         return max(phase_limit, compute_step_limit(heartbeat))

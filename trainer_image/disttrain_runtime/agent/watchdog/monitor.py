@@ -4,8 +4,7 @@ If all local ranks are waiting, the cause may be a slow or hung rank in another 
 operator can tell which. The watchdog then dumps their stacks once, and publishes the dump only if the group ends before
 any rank has made progress.
 
-An unchanged script is killed only if it stays stalled after its group was aborted. Its stall is reported with its
-stack; see `scripts`.
+The stall of an unchanged script is only reported, with its stack; see `scripts`.
 """
 
 from __future__ import annotations
@@ -20,7 +19,6 @@ from disttrain_contract.stall import Stall, blame_key
 from disttrain_runtime.agent.rank_process import RankProcess
 from disttrain_runtime.agent.watchdog import detection, report, scripts, stacks
 from disttrain_runtime.agent.watchdog.detection import POLL_SECONDS, HangPolicy, RankSample, StallTimer
-from disttrain_runtime.rank.heartbeat import HeartbeatRecord
 from disttrain_runtime.system import procfs
 
 TREE_CPU_SECONDS = 1.0
@@ -72,8 +70,6 @@ class Watchdog:
         """When the step of a rank was last seen to change."""
         self._group_transfer_minutes = 0
         self._transferred_at = -math.inf
-        self._stalled_heartbeats: dict[int, HeartbeatRecord | None] = {}
-        """Where the ranks were when their last stalled group ended, by PID."""
         self.is_whole_group = False
         """Whether this pod's ranks are the whole group."""
         self._poll_timer = self._loop.call_later(POLL_SECONDS, self._poll)
@@ -98,8 +94,6 @@ class Watchdog:
     def begin_incarnation(self) -> None:
         """Reset the timers for a new incarnation, without calling `on_stall`."""
         self.end_group()
-        if self.stall is not None and self.stall.is_waiting and not self.stall.busy:
-            self._stalled_heartbeats = {pid: timer.sample.heartbeat for pid, timer in self._timers.items()}
         self.transfer_seconds = 0.0
         self._timers = {}
         self.stall = None
@@ -124,7 +118,7 @@ class Watchdog:
             for pid, stall in stalls.items()
             if detection.is_hung(self._policy, stall, now - self._transferred_at)
         }
-        # No peer waits for these ranks, and no peer has their state, so allow more time.
+        # No peer waits for these ranks, so allow more time.
         if self.is_whole_group and len(hung) == len(ranks):
             hung = {
                 pid: stall for pid, stall in hung.items() if stall.stopped or stall.seconds > detection.WARMUP_SECONDS
@@ -141,9 +135,7 @@ class Watchdog:
         if is_due and any(self._needs_tree_cpu(timer) for timer in self._script_timers.values()):
             work = procfs.read_tree_cpu_seconds(ranks)
             self._measured_at = self._sampled_at
-        samples = {
-            pid: _read_sample(rank, work.get(pid), self._stalled_heartbeats.get(pid)) for pid, rank in ranks.items()
-        }
+        samples = {pid: _read_sample(rank, work.get(pid)) for pid, rank in ranks.items()}
         self._count_transfer(samples, elapsed)
         if any(_has_stepped(self._timers.get(pid), sample) for pid, sample in samples.items()):
             self.stepped_at = self._sampled_at
@@ -199,12 +191,12 @@ class Watchdog:
     def _find_pod_stall(self, ranks: Mapping[int, RankProcess], stalls: Mapping[int, Stall]) -> Stall | None:
         """Return the stall of the rank that is furthest behind, if all ranks are stalled.
 
-        A wait is reported only once the stacks are dumped, because the operator may abort the group in response.
+        A wait is reported only once the stacks are dumped, because the operator may end the group in response.
         """
         self._discard_stale_dump(ranks.values())
         if self._dump is None and self._dump_task is None:
             self._dump_early(ranks)
-        if not stalls or len(stalls) < len(ranks) or any(stall.ignores_abort for stall in stalls.values()):
+        if not stalls or len(stalls) < len(ranks):
             return None
         worst = min(stalls.values(), key=blame_key)
         if not worst.is_waiting:
@@ -212,7 +204,7 @@ class Watchdog:
         return replace(self._dump.stall, seconds=worst.seconds) if self._dump is not None else None
 
     def _dump_early(self, ranks: Mapping[int, RankProcess]) -> None:
-        """Dump the stacks if all ranks are waiting. Once their group is aborted, it is too late."""
+        """Dump the stacks if all ranks are waiting. Once their group has ended, it is too late."""
         candidates = {
             pid: detection.detect_stall(self._policy, timer, detection.EARLY_DUMP_FRACTION)
             for pid, timer in self._timers.items()
@@ -223,9 +215,7 @@ class Watchdog:
 
     def _discard_stale_dump(self, ranks: Iterable[RankProcess]) -> None:
         before = self._dump.heartbeats if self._dump is not None else {}
-        if any(
-            rank.pid in before and detection.has_resumed(before[rank.pid], rank.heartbeat_page.read()) for rank in ranks
-        ):
+        if any(rank.pid in before and before[rank.pid] != rank.heartbeat_page.read() for rank in ranks):
             self._dump = None
 
     def _publish(self, stall: Stall | None, waiting: bool | None) -> None:
@@ -239,7 +229,7 @@ class Watchdog:
     async def _kill_hung_rank(self, rank: RankProcess, stall: Stall, ranks: list[RankProcess]) -> None:
         """Dump all stacks, report the hung rank and kill it. The other ranks are evaluated again afterwards."""
         heartbeat = rank.heartbeat_page.read()
-        if self._policy.spinning and not (stall.stopped or stall.is_waiting or stall.ignores_abort):
+        if self._policy.spinning and not (stall.stopped or stall.is_waiting):
             await stacks.query_collectives([rank])
             if detection.waits_for_gpu_collective(rank.heartbeat_page.read()):
                 return
@@ -299,7 +289,7 @@ def _select_stall(stalls: Mapping[int, Stall]) -> tuple[int, Stall]:
     return pid, replace(stalls[pid], busy=any(stall.busy for stall in stalls.values()), collective=collective)
 
 
-def _read_sample(rank: RankProcess, tree_cpu_seconds: float | None, stalled: HeartbeatRecord | None) -> RankSample:
+def _read_sample(rank: RankProcess, tree_cpu_seconds: float | None) -> RankSample:
     page = rank.heartbeat_page
     pid = stacks.find_program(rank)
     thread = procfs.read_main_thread(pid)
@@ -308,12 +298,10 @@ def _read_sample(rank: RankProcess, tree_cpu_seconds: float | None, stalled: Hea
     uses_storage = heartbeat is not None and heartbeat.phase in detection.STORAGE_PHASES
     return RankSample(
         heartbeat=heartbeat,
-        was_stalled=stalled is not None and heartbeat == stalled,
         io_bytes=procfs.read_io_bytes(pid) if uses_storage else None,
         state=thread.state if thread else "Z",
         cpu_seconds=thread.cpu_seconds if thread else 0.0,
         starved_seconds=thread.starved_seconds if thread else 0.0,
-        ignores_reconfigure=rank.ignores_reconfigure,
         paused=rank.paused,
         output_bytes=rank.output_bytes,
         tree_cpu_seconds=tree_cpu_seconds,

@@ -119,8 +119,6 @@ def _format_message(stall: Stall, frames: list[str]) -> str:
     location = _format_location(frames)
     if stall.stopped:
         return f"{prefix}: stopped (state T) for {stall.seconds:.1f} s{location}; the process received SIGSTOP"
-    if stall.ignores_abort:
-        return f"{prefix}: it stayed in its {stall.phase.label} phase although its group was aborted{location}"
     if stall.is_waiting:
         symptom = f"it waited {stall.seconds:.0f} s for other ranks"
     else:

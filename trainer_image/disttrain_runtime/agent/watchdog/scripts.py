@@ -87,8 +87,6 @@ def detect_stall(policy: HangPolicy, timer: ScriptTimer) -> Stall | None:
     heartbeat = timer.sample.heartbeat
     limit = policy.timeout or max(DEFAULT_LIMIT_SECONDS, PAUSE_FACTOR * timer.longest_pause)
     limit = max(limit, compute_connect_limit(policy, heartbeat))
-    if timer.sample.was_stalled and timer.sample.ignores_reconfigure:
-        return None  # The stall belongs to the previous group.
     in_collective = heartbeat is not None and heartbeat.in_collective
     is_working = timer.idle_seconds < limit / 2 and not (policy.spinning and in_collective)
     is_stuck = (in_collective and not is_working) or (policy.timeout and timer.idle_seconds >= limit)
