@@ -8,12 +8,12 @@ from collections.abc import Callable
 from threading import Thread
 
 from disttrain_contract import env as contract
-from disttrain_runtime.agent.shard_memory import ShardMemory
+from disttrain_runtime.agent.snapshot_memory import SnapshotMemory
 
 
 def stand_in_for_agent(on_message: Callable[[str], object] = lambda _: None) -> int:
     """Give this rank in-memory files of its own, and return the descriptor of its control socket."""
-    os.environ[contract.SHARD_FILES] = ShardMemory().get_paths(int(os.environ.get("WORLD_SIZE", "1")))
+    os.environ[contract.SHARD_FILES] = SnapshotMemory().get_paths(int(os.environ.get("WORLD_SIZE", "1")))
     own, agent = socket.socketpair()
 
     def read_messages() -> None:

@@ -39,7 +39,7 @@ from disttrain_contract.messages import (
     encode_reconfigure,
 )
 from disttrain_contract.paths import CHECKPOINTS, MANIFEST
-from disttrain_runtime.agent.shard_memory import ShardMemory
+from disttrain_runtime.agent.snapshot_memory import SnapshotMemory
 from disttrain_runtime.checkpoint.fence import LOCK
 from support.harness import faulty_network
 from support.harness.faulty_network import FaultyNetwork
@@ -127,7 +127,7 @@ class Ranks:
         self._events: queue.Queue[tuple[int, Any]] = queue.Queue()
         self._logs, self._closed, self._supervised = logs, 0, supervised
         self._started = 0
-        self._memory: defaultdict[int, ShardMemory] = defaultdict(ShardMemory)
+        self._memory: defaultdict[int, SnapshotMemory] = defaultdict(SnapshotMemory)
         self._sockets: dict[int, Connection] = {}
         env = {
             "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(allocate_port()),

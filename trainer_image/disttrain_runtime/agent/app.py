@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import signal
-import threading
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -65,16 +64,19 @@ from disttrain_runtime.agent.preflight import PreflightRunner
 from disttrain_runtime.agent.rank_process import RankListener, RankProcess
 from disttrain_runtime.agent.rank_starter import RankStarter, create_fork_server
 from disttrain_runtime.agent.reports import RankReports, apply_opt_out, build_report, number_training
-from disttrain_runtime.agent.shard_memory import ShardMemory
-from disttrain_runtime.agent.spares import SparePool
+from disttrain_runtime.agent.snapshot_memory import PeakMonitor, SnapshotEvictor, SnapshotMemory
+from disttrain_runtime.agent.spares import SparePool, has_stepped
 from disttrain_runtime.agent.supervisor import Supervisor
 from disttrain_runtime.agent.termination import write_termination_message
 from disttrain_runtime.agent.watchdog.detection import HangPolicy
 from disttrain_runtime.agent.watchdog.monitor import Watchdog, WatchdogCallbacks
 from disttrain_runtime.bundle.digest import compute_runtime_digest
+from disttrain_runtime.checkpoint.fence import FenceHolder
 from disttrain_runtime.checkpoint.previous_run import is_run_refused
+from disttrain_runtime.checkpoint.stored_snapshots import SnapshotStore
 from disttrain_runtime.rank.heartbeat import ExitState
 from disttrain_runtime.run_record import RunRecord, build_record
+from disttrain_runtime.system import procfs
 from disttrain_runtime.system.devices import count_visible_gpus, resolve_processes_per_worker
 from disttrain_runtime.system.memory import MemoryMonitor, find_memory_cgroup
 
@@ -155,8 +157,8 @@ class App:
         self._processes = resolve_processes_per_worker(worker.run.processes_per_worker, gpus)
         self._memory = MemoryMonitor(find_memory_cgroup())
         listener = RankListener(self._on_rank_lines, self._on_rank_message, self._redirect_output)
-        self._shard_memory = ShardMemory()
-        self._supervisor = Supervisor(listener, self._on_rank_exit, init=True, shard_memory=self._shard_memory)
+        self._snapshot_memory = SnapshotMemory()
+        self._supervisor = Supervisor(listener, self._on_rank_exit, init=True, snapshot_memory=self._snapshot_memory)
         command_callbacks = CommandCallbacks(
             self._is_running, self._use_program, self._start_launched_ranks, self._fail_ranks, self._notify_operator
         )
@@ -165,7 +167,9 @@ class App:
         interpreter = find_interpreter(self._command.program.worker.run)
         self._preflight = PreflightRunner(interpreter, environment, self._memory, self._notify_operator)
         self._stop_deadline = 0.0
-        self._spares = SparePool(self._supervisor, self._memory, self._is_stopping)
+        self._peak = PeakMonitor(self._memory, self._measure_added_memory, self._is_setting_up)
+        self._evictor = SnapshotEvictor(self._snapshot_memory, self._memory, has_bucket=self._file_sync is not None)
+        self._spares = SparePool(self._supervisor, self._memory, self._is_stopping, self._estimate_peak)
         self._fork_server: ForkServerClient | None = None
         self._fork_server_key: object = None
         self._use_program(self._command.program)
@@ -182,8 +186,8 @@ class App:
         fork_server_error = self._fork_server.error if self._fork_server is not None else None
         port_block = self._port_lock.getsockname()[1] if self._port_lock is not None else None
         report = replace(report, source=self._source, port_block=port_block, is_idle=self._watchdog.is_idle)
-        report = replace(report, transfer_seconds=int(self._watchdog.transfer_seconds))
-        report = replace(report, has_snapshot=self._shard_memory.has_copy)
+        report = replace(report, transfer_seconds=int(self._watchdog.transfer_seconds + self._evictor.seconds))
+        report = replace(report, has_snapshot=self._snapshot_memory.has_snapshot)
         report = replace(report, is_importing=self._fork_server is not None and not self._fork_server.startup.done())
         report = replace(report, preflight=self._preflight.report, previous_step=self._previous_step)
         if self._file_sync is not None:
@@ -223,7 +227,7 @@ class App:
             self._fork_server.close()
         await self._command.close(code, max(self._stop_deadline, self._loop.time() + COMMAND_EXIT_SECONDS))
         self._supervisor.kill_orphans()
-        await self._store_memory()
+        await self._evictor.save(self._config.stop_seconds)
         if self._file_sync is not None:
             code = await self._store_files(self._file_sync, code)
             write_termination_message(self.report, self._paths.termination_log)
@@ -231,14 +235,6 @@ class App:
             await self._client.flush(FLUSH_SECONDS)
             connection.cancel()
         return code
-
-    async def _store_memory(self) -> None:
-        """Store what the ranks have left in memory, for at most the grace period, because the volume may hang."""
-        directory = get_job_directory(self._worker)
-        if directory is not None and self._file_sync is None and self._shard_memory.has_copy:
-            thread = threading.Thread(target=self._shard_memory.store, args=(Path(directory),), daemon=True)
-            thread.start()
-            await asyncio.to_thread(thread.join, self._config.stop_seconds)
 
     def kill_ranks(self) -> None:
         """Kill all ranks. This is the cleanup after an unexpected exception."""
@@ -373,7 +369,7 @@ class App:
         for action in actions:
             self._perform(action)
         if self._agent.is_standby and not before.is_standby:
-            self._shard_memory.clear()  # The snapshot would be out of date when the pod rejoins.
+            self._evictor.leave_group()
             self._prepare_standby()
         if self._agent != before:
             self._schedule_tick()
@@ -488,14 +484,16 @@ class App:
         if not self._supervisor.kill_orphans():
             self._loop.call_later(CLEANUP_POLL_SECONDS, self._start_when_ready, members, group_rank)
             return
-        if members.was_oom_killed:  # The program's set-up may not fit beside the copies.
-            self._shard_memory.clear()
+        if (eviction := self._make_room(members)) is not None:
+            eviction.add_done_callback(lambda _: self._start_when_ready(members, group_rank))
+            return
         self._memory.reset()  # Earlier OOM kills have been diagnosed by now.
         live, failure = self._starter.start_ranks(members, group_rank)
         self._agent = sm.record_live_ranks(self._agent, live)
         if failure is not None:
             self._handle(sm.RankExited(failure.local_rank, failure))
             return
+        self._peak.measure()
         logger.info("incarnation %d: started %d of the group's ranks", members.incarnation, len(live))
         self._notify_operator()
         self._maintain_spares()
@@ -511,7 +509,7 @@ class App:
         if self._config.standalone or not run.spares or not run.recovers_from_memory:
             return
         if self._runs_task:
-            self._shard_memory.reserve(self._processes)  # These spares have no position that would tell the number.
+            self._snapshot_memory.reserve(self._processes)  # These spares have no position that would tell the number.
             self._spares.maintain(
                 [build_spare_spec(self._worker, self._processes, self._environment)] * self._processes
             )
@@ -522,6 +520,34 @@ class App:
         """Leave out a sharded model, because a script's spare would build all of it."""
         modes = self._rank_reports.instrumentation
         return any(modes[rank].can_resize for rank in self._agent.snapshot_ranks & modes.keys())
+
+    # Memory
+
+    def _make_room(self, members: Membership) -> asyncio.Task[None] | None:
+        worker = self._worker
+        if (directory := get_job_directory(worker)) is not None and self._file_sync is None:
+            holder = FenceHolder(worker.job_uid, members.incarnation)
+            self._evictor.store = SnapshotStore(Path(directory), worker.job, holder)
+        if members.rejects_snapshots_since:  # The ranks would drop it only after a part of their set-up.
+            self._snapshot_memory.clear()
+        return self._evictor.make_room(self._peak.bytes, was_oom_killed=members.was_oom_killed)
+
+    def _is_setting_up(self) -> bool:
+        return not all(map(has_stepped, self._supervisor.ranks))
+
+    def _measure_added_memory(self) -> int | None:
+        """Return the bytes of the snapshots and the spares, or None while a spare exits."""
+        spares = self._supervisor.spares
+        pids = [pid for spare in spares for pid in (spare.pid, *procfs.list_descendants(spare.pid))]
+        added = self._snapshot_memory.allocated_bytes + sum(procfs.read_resident_memory(pid).anonymous for pid in pids)
+        return added if len(spares) == self._supervisor.spare_count else None
+
+    def _estimate_peak(self) -> int | None:
+        """Return the container's peak with its snapshots, or None if it has a limit and the first is yet to come."""
+        modes = {attached.recovery for attached in self._rank_reports.instrumentation.values()}
+        if RecoveryMode.MEMORY in modes and self._memory.limit_bytes() and not self._snapshot_memory.has_snapshot:
+            return None
+        return self._peak.bytes + self._snapshot_memory.allocated_bytes
 
     # Callbacks
 

@@ -5,6 +5,9 @@ processes at once, regardless of their OOM scores (cgroup v2, since Kubernetes 1
 done, so they start only after the first steps, and only if the peak that was measured until then fits twice. No
 measurement predicts a higher peak that comes later, so they are also killed well before the limit is reached.
 
+Snapshots come first. Under a memory limit, spares wait for the first one. It is part of the peak that must fit twice,
+which leaves room for a second generation.
+
 A task's spare can become any rank. A script's spare has the position of one running rank (see `rank.spare`).
 """
 
@@ -61,12 +64,20 @@ class SparePool:
         supervisor: Owns the processes.
         memory: Provides the container's memory use and limit.
         is_stopping: Returns True while the ranks are being stopped and need no replacement.
+        estimate_peak: Returns the container's peak with the set-up and the snapshots, or None until that is known.
     """
 
-    def __init__(self, supervisor: Supervisor, memory: MemoryMonitor, is_stopping: Callable[[], bool]) -> None:
+    def __init__(
+        self,
+        supervisor: Supervisor,
+        memory: MemoryMonitor,
+        is_stopping: Callable[[], bool],
+        estimate_peak: Callable[[], int | None],
+    ) -> None:
         self._supervisor = supervisor
         self._memory = memory
         self._is_stopping = is_stopping
+        self._estimate_peak = estimate_peak
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
         self._wanted: Sequence[RankSpec] = ()
@@ -99,9 +110,11 @@ class SparePool:
         if self._is_stopping() or not missing:
             return
         ranks = self._supervisor.ranks
-        if not all(map(_has_stepped, ranks)):
+        peak = self._estimate_peak() if ranks else 0
+        if peak is None or not all(map(has_stepped, ranks)):
             self._schedule(POLL_SECONDS)
             return
+        self._peak = max(self._peak, peak)
         if ranks and (shortage := self._find_shortage(ranks)):  # A standby's spares run in place of ranks.
             if not self._has_shortage:
                 logger.info("no spares are started, so a recovery takes longer: %s", shortage)
@@ -151,7 +164,7 @@ class SparePool:
         self._monitor = self._loop.call_later(max(seconds, MIN_POLL_SECONDS), self._check_memory)
 
 
-def _has_stepped(rank: RankProcess) -> bool:
+def has_stepped(rank: RankProcess) -> bool:
     """Return whether the rank has trained in this group. A restored step does not count, as the recovery goes on."""
     heartbeat = rank.heartbeat_page.read()
     return heartbeat is not None and heartbeat.step > 1 and (heartbeat.is_observed or not heartbeat.is_new_group)

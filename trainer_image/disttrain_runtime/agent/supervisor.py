@@ -19,7 +19,7 @@ from disttrain_runtime.agent.execute import Launcher, execute
 from disttrain_runtime.agent.forkserver.client import ForkServerClient
 from disttrain_runtime.agent.launch import RankSpec, can_replace, is_script_spare
 from disttrain_runtime.agent.rank_process import RankListener, RankProcess
-from disttrain_runtime.agent.shard_memory import ShardMemory
+from disttrain_runtime.agent.snapshot_memory import SnapshotMemory
 from disttrain_runtime.system import process, procfs
 
 logger = logging.getLogger(__name__)
@@ -45,7 +45,7 @@ class Supervisor:
         *,
         init: bool,
         fork_server: ForkServerClient | None = None,
-        shard_memory: ShardMemory | None = None,
+        snapshot_memory: SnapshotMemory | None = None,
     ) -> None:
         if fork_server is not None and not init:
             raise ValueError("a fork server requires init=True, because its ranks are adopted as orphans")
@@ -60,7 +60,7 @@ class Supervisor:
         self._daemons: set[int] = set()
         """The orphans that the parked command had left before it was parked."""
         self._retired_fork_servers: list[ForkServerClient] = []
-        self._shard_memory = shard_memory
+        self._snapshot_memory = snapshot_memory
         self._tracker_deadlines: dict[int, float] = {}
         self.wait_for_descendants = False
         """Set during an orderly stop: however a signalled rank exits, it has not ended until its descendants have."""
@@ -106,7 +106,7 @@ class Supervisor:
 
     def _spawn(self, spec: RankSpec, launch: Launcher) -> RankProcess:
         processes = int(spec.environment.get("LOCAL_WORLD_SIZE", "0"))
-        shard_files = self._shard_memory.get_paths(processes) if self._shard_memory is not None else ""
+        shard_files = self._snapshot_memory.get_paths(processes) if self._snapshot_memory is not None else ""
         return RankProcess(spec, self._listener, self._loop, launch, shard_files)
 
     def start_spare(self, spec: RankSpec) -> None:

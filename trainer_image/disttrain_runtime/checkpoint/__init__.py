@@ -6,6 +6,7 @@ incarnations from committing. A job's directory on the volume looks like this:
     fence.json                    the job UID, incarnation and process that may commit
     run.json                      the run that the checkpoints belong to
     checkpoints/step-00000040/    the files that `disttrain_contract.checkpoint_files` describes
+    checkpoints/snapshot-*/       what was only in memory when a pod had to drop it (`stored_snapshots`)
     checkpoints/.writing-*/       drafts, which are never loaded
     checkpoints/.removing-*/      old checkpoints that are being deleted
     checkpoints/rejected/         why a job could not restore a checkpoint, which it therefore skips

@@ -2,7 +2,8 @@
 
 Claims and commits take the same file lock, so nothing can happen between a commit's check and its rename. The
 incarnation number decides who may claim. A random claimant token, unique to the claiming process, decides who may
-commit. Another rank or the mirror process acts for the claimant by using its token.
+commit. The mirror process acts for the claimant by using its token. The parts of a snapshot come from many pods and
+replace nothing, so for them the incarnation decides.
 """
 
 from __future__ import annotations
@@ -95,19 +96,6 @@ class Fence:
         self.claimant = claimant or uuid.uuid4().hex
         self.lazy_claim = lazy_claim
 
-    def adopt_claim(self) -> Fence:
-        """Return a fence with the current claim's token, for a rank of the same job that has not claimed.
-
-        It can commit for as long as the original claimant can.
-
-        Raises:
-            FencedError: The claim is missing or belongs to a newer incarnation or another job.
-        """
-        current, claimant = self._read()
-        if current is None or current.job_uid != self.holder.job_uid or not may_claim(current, self.holder):
-            raise make_fenced_error(self.holder, current)
-        return Fence(self._path.parent, self.holder, claimant)
-
     def claim(self, *, allow_takeover: bool = True) -> None:
         """Become the holder. This always writes, so it also proves that the volume is writable.
 
@@ -141,6 +129,19 @@ class Fence:
                     raise make_fenced_error(self.holder, current)
                 if write_claim:
                     self._write()
+            yield
+
+    @contextmanager
+    def locked_as_member(self) -> Iterator[None]:
+        """Block claims for the duration of the block, in a process that never claims.
+
+        Raises:
+            FencedError: The claim is missing or belongs to a newer incarnation or another job.
+        """
+        with file_lock(self._lock):
+            current, _ = self._read()
+            if current is None or not self._is_successor_of(current):
+                raise make_fenced_error(self.holder, current)
             yield
 
     def _is_successor_of(self, current: FenceHolder | None) -> bool:

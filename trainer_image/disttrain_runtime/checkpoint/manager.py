@@ -24,7 +24,7 @@ from pathlib import Path
 
 from disttrain_contract import paths
 from disttrain_contract.messages import Checkpoint, CheckpointProblem, Restore
-from disttrain_runtime.checkpoint import space
+from disttrain_runtime.checkpoint import space, stored_snapshots
 from disttrain_runtime.checkpoint.commit import (
     apply_retention,
     classify_os_error,
@@ -115,12 +115,10 @@ class CheckpointManager(ABC):
         self._progressed_at = 0.0
         self._verifier = ReadBackVerifier(is_urgent=lambda: self._is_waiting)
         self._is_waiting = False
-        self._is_alone = False
         self._pending: deque[Future[Checkpoint | CheckpointProblem | None]] = deque()
         self._drafts: dict[Path, float] = {}
         """When each draft of this process was created. Any other draft is a leftover."""
         self._writer = FileWriter()
-        self._num_results = 0
         self._latest: dict[str, int] = {}
         """The step that this process has last committed or restored, by the directory of its call."""
         self._known_steps: set[int] | None = None
@@ -187,10 +185,12 @@ class CheckpointManager(ABC):
         prefers_own_step: bool = False,
         has_later_call: bool = False,
         snapshot_owner: int = 0,
+        num_shards: int = 1,
     ) -> StartingPoint:
         """Claim the volume, apply the resume policy, and choose and report where the call starts. Rank zero only.
 
-        The newest verified checkpoint of this call wins. Without one, the call starts where it first started.
+        The newest verified checkpoint or stored snapshot of this call wins. Without one, the call starts where it
+        first started.
 
         Args:
             named: The checkpoint from which the script asks to resume.
@@ -198,7 +198,8 @@ class CheckpointManager(ABC):
             own_step: The step whose state the script has already loaded. It wins if it is the newer one.
             prefers_own_step: Whether `own_step` also wins over newer state, unless that is the result of the call.
             has_later_call: Whether the state of another call is in memory, so that a finished one is only passed.
-            snapshot_owner: The call's `Label.owner` if the ranks can load what an agent has stored from its memory.
+            snapshot_owner: The call's `Label.owner` if the ranks can load a stored snapshot.
+            num_shards: How many shards that must have if a group of another size has taken it.
 
         Raises:
             RunChangedError: The checkpoints are from a different run.
@@ -221,6 +222,13 @@ class CheckpointManager(ABC):
             message = replace(message, step=start.step, source="script" if start.step else "none")
         self.committed_step = start.step if start.is_verified else None
         self._store.last_save = StepTime(start.step, self._clock())
+        if snapshot_owner and self.is_enabled and not (start.is_finished or self._config.identity.uses_plain_resume):
+            with convert_os_errors(self._store.volume):
+                found, message = self._store.find_snapshot(self.open_call(), message, snapshot_owner, num_shards)
+            if found is not None:
+                self._store.last_save = StepTime(start.step, -math.inf)
+                path, version = found
+                start = StartingPoint(stored_snapshot=str(path), step=version.step, world_size=version.world_size)
         is_given_up = prefers_own_step and start.step > 0 and start.step >= own_step and not start.is_finished
         if is_given_up:
             self.committed_step = None  # That step must be saved again when training reaches it.
@@ -249,6 +257,10 @@ class CheckpointManager(ABC):
         """Make this job skip the checkpoint of `start`, if it has one. See `CheckpointStore.reject`. Any rank."""
         if start.path is not None:
             self._store.reject(start.digest, reason)
+
+    def confirm_start(self) -> None:
+        """Record that the restored state has led to a new step."""
+        self._store.confirm_snapshot()
 
     def resume(self, step: int, schedule: tuple[int, float] | None = None) -> None:
         """Continue with state from memory, and fence older incarnations. Rank zero only.
@@ -280,6 +292,8 @@ class CheckpointManager(ABC):
                 self._latest[volume.call] = saved[0]
         with suppress(OSError):
             self._sweep(volume, fence)
+            call = Volume(volume.job_dir, self.call_name)
+            stored_snapshots.delete_incomplete(call, fence, self._config.rank_info.world_size)
             fence.claim(allow_takeover=False)
         self._start_history(has_lost_state=False)
 
@@ -383,7 +397,7 @@ class CheckpointManager(ABC):
             try:
                 return write()
             except OSError as error:
-                if error.errno not in space.FULL_ERRNOS or not self._is_owner:
+                if error.errno not in space.FULL_ERRNOS or self._config.rank_info.rank != 0:
                     raise
             for name in files:
                 (draft / name).unlink(missing_ok=True)
@@ -411,7 +425,7 @@ class CheckpointManager(ABC):
         """Return an empty directory on the volume for the checkpoint of `step`, into which any rank may write.
 
         For a checkpoint that the script writes elsewhere, call this before the script's save. If that is interrupted,
-        the draft shows it. A rank other than zero may save only when it must stop while there is no process group.
+        the draft shows it.
 
         Returns:
             None if there is no volume, or if it has failed, which is then reported.
@@ -451,8 +465,9 @@ class CheckpointManager(ABC):
             written: Returns the results of `write_files` on all ranks. Without it, the files are read and hashed.
             stalled_seconds: How long training has waited for this save, if that is less than the age of the draft.
         """
+        fence = self._store.fence
+        assert fence is not None, "only rank zero commits, after `restore` or `resume`"
         try:
-            fence = self._store.fence or Fence(self.open_call().job_dir, self._store.holder).adopt_claim()
             script = ScriptCheckpoint(source, draft, link=not is_finished) if source is not None else None
         except OSError as error:
             self.abandon(draft, step, error)
@@ -472,7 +487,6 @@ class CheckpointManager(ABC):
             sampling=NO_SAMPLING,
             fingerprint=NO_FINGERPRINT,
             files=(),
-            is_from_survivor=self._is_alone,
         )
         describe = self._describe_checkpoint(manifest, is_finished=is_finished)
 
@@ -480,8 +494,7 @@ class CheckpointManager(ABC):
 
         def seal() -> Manifest:
             try:
-                if self._is_owner:
-                    self._sweep(volume, fence)
+                self._sweep(volume, fence)
                 sealed = replace(describe(draft), files=tuple(written()) if written else seal_draft(draft, script))
                 if self._store.is_remote_only and not all((draft / entry.name).exists() for entry in sealed.files):
                     (draft / PARTIAL_MARKER).touch()
@@ -493,24 +506,6 @@ class CheckpointManager(ABC):
         if not is_finished and self._update_history(seconds):
             self._executor.submit(self._write_history)  # A volume that hangs must not block training.
         self._pending.append(self._executor.submit(self._commit, volume, fence, draft, step, seal, is_finished))
-
-    def save_without_group(self, step: int, write: Callable[[Path], None]) -> None:
-        """Save `step` on a rank that is about to exit, unless another rank has. No checkpoint is deleted.
-
-        Args:
-            step: The number of completed steps.
-            write: Fills a draft, and passes it to `commit`, `abandon` or `discard`.
-        """
-
-        def save() -> None:
-            if (draft := self.create_draft(step)) is not None:
-                write(draft)
-                self.wait()
-
-        self.wait()
-        self._is_alone = True
-        if self.is_enabled:
-            self._store.save_without_group(self.open_call(), step, save)
 
     def abandon(self, draft: Path, step: int, error: BaseException | str, stalled_seconds: float = 0.0) -> None:
         """Delete a draft that could not be written, and report why. Training continues."""
@@ -558,7 +553,6 @@ class CheckpointManager(ABC):
     def finish(self, *, is_result: bool = True) -> bool:
         """Wait as `wait` does, and also for the copy to remote storage. See `CheckpointStore.wait_for_uploads`."""
         is_saved = self.wait()
-        self._num_results += is_result and is_saved
         if self._update_history(is_training=False):
             self._write_history()
         # After a failed save the result is only in memory, and an error would keep the script from saving it.
@@ -573,11 +567,6 @@ class CheckpointManager(ABC):
         finally:
             self._is_waiting = False
 
-    @property
-    def _is_owner(self) -> bool:
-        """Whether this rank may delete checkpoints and drafts."""
-        return self._config.rank_info.rank == 0 and not self._is_alone
-
     def _commit(
         self, volume: Volume, fence: Fence, draft: Path, step: int, seal: Callable[[], Manifest], is_finished: bool
     ) -> Checkpoint | CheckpointProblem:
@@ -587,10 +576,10 @@ class CheckpointManager(ABC):
             began = self._drafts.get(draft, time.monotonic())
             event = make_checkpoint_event(committed, fence.holder.incarnation, began)
             self._rejected.discard(step)
-            if self._is_owner:
-                keep = self._config.run.checkpoint.keep
-                apply_retention(volume, fence, step, self._rejected, keep, self._store.best_steps or (), self._verifier)
-                self._latest[volume.call] = step
+            keep = self._config.run.checkpoint.keep
+            apply_retention(volume, fence, step, self._rejected, keep, self._store.best_steps or (), self._verifier)
+            stored_snapshots.delete_replaced(volume, fence, step)
+            self._latest[volume.call] = step
             if self._known_steps is not None:
                 self._known_steps.add(step)
             self._record_commit(volume, fence, step, is_finished=is_finished)
@@ -604,7 +593,7 @@ class CheckpointManager(ABC):
 
     def _make_room(self, size: int | None = None) -> None:
         """Delete older checkpoints of all calls. See `space.make_room`. Runs in the background thread."""
-        if (fence := self._store.fence) is not None and not self._is_alone:
+        if (fence := self._store.fence) is not None:
             best = [step for step in self._store.best_steps or () if step not in self._rejected]
             for call, step in list(self._latest.items()):
                 space.make_room(Volume(self._store.volume.job_dir, call), fence, step, best, size)
@@ -683,8 +672,3 @@ class CheckpointManager(ABC):
     def describe_changed_settings(self, earlier: dict[str, str]) -> str:
         """Return the names of the settings that differ from the `settings` of an earlier process."""
         return ""
-
-    @property
-    def has_unsaved_call(self) -> bool:
-        """Whether an earlier call has no result on the volume, so that a restart would train it again."""
-        return False

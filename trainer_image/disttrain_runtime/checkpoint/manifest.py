@@ -107,8 +107,6 @@ class Manifest:
     format: int = FORMAT
     framework: str = ""
     """The framework in whose format the files are. Empty, and left out of manifest.json, for the runtime's own."""
-    is_from_survivor: bool = False
-    """Whether one rank wrote the checkpoint after its group had failed. Left out of manifest.json if false."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -133,9 +131,8 @@ class VerifiedCheckpoint:
 def encode(manifest: Manifest) -> tuple[bytes, str]:
     """Return the contents of manifest.json and the digest that is embedded in them."""
     body = asdict(manifest)
-    for optional in ("framework", "is_from_survivor"):
-        if not body[optional]:
-            del body[optional]
+    if not manifest.framework:
+        del body["framework"]
     digest = digest_manifest(body)
     return json.dumps(body | {"digest": digest}, indent=1).encode(), digest
 
@@ -211,6 +208,7 @@ def _format_tensor(parameter: ParameterShape) -> str:
 
 
 def _build_manifest(body: dict[str, Any]) -> Manifest:
+    body.pop("is_from_survivor", None)  # Version 0.3.0 wrote this.
     fingerprint = body.pop("fingerprint")
     parameters = tuple(ParameterShape(p["name"], p["dtype"], tuple(p["shape"])) for p in fingerprint.pop("parameters"))
     manifest = Manifest(

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import struct
+import zlib
 from dataclasses import astuple, dataclass, replace
 
 PART_FILES_PER_RANK = 12
@@ -16,7 +17,7 @@ FILES_PER_RANK = PART_FILES_PER_RANK + 1
 """The last file has the rank's `StepHistory`, and never a label."""
 TASK_CALL = -1
 """The `Label.call` of a `Task`, whose checkpoints have no directory for a call."""
-_LABEL = struct.Struct("=13q")
+_LABEL = struct.Struct("=14q")
 
 
 @dataclass(frozen=True, slots=True, order=True, kw_only=True)
@@ -30,6 +31,7 @@ class Label:
         group: A random number that identifies their process group.
         owner: Identifies the training call.
         call: The number of its directory on the volume, or 0.
+        stage: The result of `identify_stage` for the folder that has this directory.
         world_size: The size of the group.
         num_shards: Rank r holds shard r modulo this number.
         num_slices: The number of shared parts of each shard.
@@ -42,6 +44,7 @@ class Label:
     group: int = 0
     owner: int = 0
     call: int = 0
+    stage: int = 0
     world_size: int = 1
     num_shards: int = 1
     num_slices: int = 0
@@ -82,6 +85,13 @@ class Label:
 
 
 LABEL_BYTES = _LABEL.size
+NO_ROOM = Label(incarnation=-1)
+"""An agent leaves this in place of a snapshot that it had to drop, so that its ranks do not fetch it again."""
+
+
+def identify_stage(stage: str) -> int:
+    """Return a number for the stage of a command with several launchers, or 0 for an empty name."""
+    return zlib.crc32(stage.encode())
 
 
 def read_label(fd: int) -> Label | None:

@@ -107,7 +107,7 @@ def search(
     with convert_os_errors(volume):
         result = find_latest(volume, expected, verify)
     if result.verified is None and (foreign := result.list_reasons(ForeignError)):
-        raise _make_foreign_error("the volume", foreign, str(volume.checkpoints))
+        raise make_foreign_error("the volume", foreign, str(volume.checkpoints))
     tried: set[str] = set()
     while fetch is not None and (result.verified is None or (is_remote_only and result.source != "remote")):
         response = fetch(tried, result.verified.manifest.step if result.verified is not None else -1)
@@ -151,10 +151,11 @@ def _check_fetch_response(response: MirrorResponse) -> None:
     if response.reason:
         raise make_remote_error(response.reason, f"training was not started, because {response.message}")
     if not response.name and response.foreign:
-        raise _make_foreign_error("checkpoint.remote", truncate_reasons(response.foreign), "them")
+        raise make_foreign_error("checkpoint.remote", truncate_reasons(response.foreign), "them")
 
 
-def _make_foreign_error(place: str, reasons: Sequence[str], removable: str) -> ForeignCheckpointError:
+def make_foreign_error(place: str, reasons: Sequence[str], removable: str) -> ForeignCheckpointError:
+    """Return the error for a job whose only saved state is that of another task."""
     return ForeignCheckpointError(
         f"{place} holds checkpoints that this task cannot continue ({'; '.join(reasons)}). Undo the change, give the "
         f"job another name, set spec.checkpoint.resume to Never, or remove {removable}"

@@ -20,18 +20,20 @@ from pathlib import Path
 
 from disttrain_contract import paths
 from disttrain_contract.messages import Checkpoint, CheckpointProblem, RemoteCopy, Restore
-from disttrain_runtime.checkpoint import script_saves, space
+from disttrain_runtime.checkpoint import script_saves, space, stored_snapshots
 from disttrain_runtime.checkpoint.commit import convert_os_errors, describe_os_error
-from disttrain_runtime.checkpoint.fence import Fence, FenceHolder, file_lock, read_holder
+from disttrain_runtime.checkpoint.fence import Fence, FenceHolder, file_lock
 from disttrain_runtime.checkpoint.interval import MAX_SAVE_FRACTION, FailureHistory, choose_interval
 from disttrain_runtime.checkpoint.manifest import (
     ExpectedCheckpoint,
     FileEntry,
+    ForeignError,
     LoadFailedError,
-    Manifest,
     RejectedError,
+    UnreadableError,
     VerifiedCheckpoint,
 )
+from disttrain_runtime.checkpoint.memory_file import TASK_CALL, Label
 from disttrain_runtime.checkpoint.previous_run import (
     archive_previous_run,
     check_previous_run,
@@ -49,7 +51,14 @@ from disttrain_runtime.checkpoint.remote.mirror import (
 )
 from disttrain_runtime.checkpoint.remote.mirror_request import MirrorRequest, MirrorResponse
 from disttrain_runtime.checkpoint.remote.objects import SMALL_FILE_BYTES
-from disttrain_runtime.checkpoint.search import SearchResult, Verify, make_inexact_error, search, truncate_reasons
+from disttrain_runtime.checkpoint.search import (
+    SearchResult,
+    Verify,
+    make_foreign_error,
+    make_inexact_error,
+    search,
+    truncate_reasons,
+)
 from disttrain_runtime.checkpoint.volume import CheckpointReader, Volume, is_partial
 from disttrain_runtime.config import JobIdentity, WorkerConfig
 from disttrain_runtime.errors import EntrypointError, PeerGoneError
@@ -69,13 +78,14 @@ REJECTIONS = "rejected"
 """The directory with one file for each checkpoint that a job has failed to restore. The file holds the reason."""
 _MAX_REASON_CHARS = 480
 """Failure messages are truncated at 1000 characters, and the advice at their end must survive."""
-_EMERGENCY_LOCK = "emergency.lock"
+MAX_SNAPSHOT_LOADS = 2
+"""How often a stored snapshot is loaded without a new step. The operator ends a job after the third equal error."""
 
 
 class CheckpointStore:
     """One rank's access to the volume and to remote storage.
 
-    Call `join` first. Rank zero then calls `claim` and `find`, or `inherit` if survivors have the state.
+    Call `join` first. Rank zero then calls `claim` and `find`, or `inherit` if the state is in memory.
 
     Attributes:
         fence: Rank zero's claim on the job's directory. It is None on other ranks and without a volume.
@@ -110,7 +120,7 @@ class CheckpointStore:
         self.problem: CheckpointProblem | None = None
         self.is_remote_only = checkpoint.is_remote_only
         self.best_steps: tuple[int, ...] | None = None if config.run.evaluation.metric else ()
-        self._is_survivor = False
+        self._snapshot_loads: Path | None = None
 
     @property
     def holder(self) -> FenceHolder:
@@ -214,6 +224,61 @@ class CheckpointStore:
         inherited = str(path) if manifest.job_uid != self._identity.job_uid else ""
         return result, replace(message, step=manifest.step, digest=result.verified.digest, inherited_path=inherited)
 
+    def find_snapshot(
+        self, volume: Volume, message: Restore, owner: int, num_shards: int
+    ) -> tuple[tuple[Path, Label] | None, Restore]:
+        """Return the newest usable stored snapshot after the step of `message`, and the report that then applies.
+
+        See `CheckpointManager.restore` for the arguments.
+
+        Raises:
+            ForeignCheckpointError: There is no checkpoint, and the snapshot is that of another task.
+            OSError: The volume cannot be read.
+        """
+        assert self.fence is not None
+        world_size = self._config.rank_info.world_size
+        stored_snapshots.delete_incomplete(volume, self.fence, world_size)
+        for step, path in stored_snapshots.list_stored(volume):
+            if step <= message.step or (version := stored_snapshots.read_version(path, world_size)) is None:
+                continue
+            try:
+                manifest, digest = stored_snapshots.verify_stored(path, version, world_size)
+                # The directory identifies the call of a script, as it does for a checkpoint.
+                if manifest.job != self._identity.job or (version.call == TASK_CALL and version.owner != owner):
+                    raise ForeignError("it has another job name, model, optimizer or sample order")
+                if not version.fits(world_size, num_shards):
+                    raise RejectedError(f"only a group of {version.world_size} ranks can load it")
+                self._count_load(path)
+            except RejectedError as error:
+                reason = f"the snapshot of step {step}: {error}"
+                if isinstance(error, ForeignError) and not message.digest:
+                    raise make_foreign_error("the volume", [reason], str(volume.checkpoints)) from None
+                if isinstance(error, UnreadableError) and not message.digest:
+                    raise OSError(errno.EIO, reason) from error
+                message = replace(message, skipped=truncate_reasons([reason, *message.skipped]))
+            else:
+                inherited = str(path) if manifest.job_uid != self._identity.job_uid else ""
+                message = replace(message, step=version.step, source="volume", digest=digest, inherited_path=inherited)
+                return (path, version), message
+        return None, message
+
+    def _count_load(self, snapshot: Path) -> None:
+        """Record a load before it begins, because it may end the process. Raises RejectedError after too many."""
+        path = snapshot / self._locate_rejection("").name
+        with path.open("ab") as file:  # Its size is the count, which needs no room on a full volume.
+            count = MAX_SNAPSHOT_LOADS if self._identity.rejects_snapshots_since else file.tell()
+            file.truncate(count + 1)
+        if count >= MAX_SNAPSHOT_LOADS:
+            raise RejectedError("the ranks made no new step from it")
+        self._snapshot_loads = path
+
+    def confirm_snapshot(self) -> None:
+        """Record that the result of `find_snapshot` has led to a new step, so that it can be loaded again."""
+        path, self._snapshot_loads = self._snapshot_loads, None
+        if path is not None:
+            with suppress(OSError):
+                path.unlink()
+
     def reject(self, digest: str, reason: str) -> None:
         """Make this job skip a checkpoint that it has failed to restore. Any rank may call this before it exits.
 
@@ -241,18 +306,11 @@ class CheckpointStore:
             raise make_inexact_error(problem) from None
 
     def _verify(self, verify: Verify, path: Path, step: int, expected: ExpectedCheckpoint) -> VerifiedCheckpoint:
-        rejects_since = self._identity.rejects_snapshots_since
-        if rejects_since or (self.volume.checkpoints / REJECTIONS).exists():
+        if (self.volume.checkpoints / REJECTIONS).exists():
             with CheckpointReader(path) as reader:
-                manifest, digest = reader.read_manifest()
-            survivor_incarnation = self._get_survivor_incarnation(manifest)
-            rejection = self._locate_rejection(digest)
-            if 0 < rejects_since <= survivor_incarnation and not rejection.exists():
-                self.reject(digest, "a survivor wrote it, and the ranks made no new step from it")
+                rejection = self._locate_rejection(reader.read_manifest()[1])
             if rejection.exists():
-                # A survivor's checkpoint must not fail a job that would have started at step 0 without it.
-                kind = RejectedError if survivor_incarnation else LoadFailedError
-                raise kind(f"it was rejected after loading: {rejection.read_text(errors='replace')}")
+                raise LoadFailedError(f"it was rejected after loading: {rejection.read_text(errors='replace')}")
         return verify(path, step, expected)
 
     def _locate_rejection(self, digest: str) -> Path:
@@ -303,51 +361,13 @@ class CheckpointStore:
         largest = size if is_size_known else space.estimate_largest_save(self._config.rank_info.world_size)
         return space.add_needed_bytes(problem, self.volume.job_dir, size, largest)
 
-    def save_without_group(self, volume: Volume, step: int, save: Callable[[], object]) -> None:
-        """Call `save` unless another rank has saved `step` or a later one. Survivors take turns.
-
-        Args:
-            volume: The directory of the checkpoint.
-            step: The last step that this rank has completed.
-            save: Commits that step, and passes the outcome to `report_save`.
-
-        Raises:
-            OSError: The volume cannot be used.
-        """
-        with file_lock(volume.job_dir / _EMERGENCY_LOCK):
-            if any(self._is_saved(volume, saved, step) for saved in volume.steps() if saved >= step):
-                return
-            if self.is_remote_only and read_holder(volume.job_dir) is None:
-                Fence(volume.job_dir, self.holder).claim()
-            previous = self._last_commit
-            self._is_survivor = self.is_remote_only
-            save()
-            if self._last_commit is not previous:
-                logger.info("saved step %d without the other ranks", step)
-
-    def _is_saved(self, volume: Volume, saved: int, step: int) -> bool:
-        """Return whether the checkpoint `saved` stands for `step`. One of an older process may have been skipped."""
-        with suppress(RejectedError), CheckpointReader(volume.path(saved)) as reader:
-            manifest = reader.read_manifest()[0]
-            if saved > step:
-                return self._get_survivor_incarnation(manifest) >= max(1, self.holder.incarnation)
-            first = self._config.identity
-            return manifest.job_uid == first.job_uid and manifest.incarnation >= first.incarnation
-        return False
-
-    def _get_survivor_incarnation(self, manifest: Manifest) -> int:
-        """Return the incarnation in which a survivor of this job wrote a checkpoint, or 0 for any other one."""
-        return manifest.incarnation if manifest.is_from_survivor and manifest.job_uid == self._identity.job_uid else 0
-
     # Remote storage. Without `spec.checkpoint.remote`, and on ranks that do not commit, these methods do nothing.
 
     def upload(self, step: int, call: str = "", *, is_new: bool = False) -> None:
         """Start uploading a committed checkpoint if it is not there yet. This also retries an interrupted upload."""
-        fence = Fence(self.volume.job_dir, self.holder) if self._is_survivor else self.fence
-        if fence is not None and (mirror := self._open_mirror(call)) is not None:
-            mirror.is_survivor = self._is_survivor
+        if self.fence is not None and (mirror := self._open_mirror(call)) is not None:
             mirror.best_steps = self.best_steps if self.is_remote_only else ()
-            self._report_uploads(mirror.offer(fence, step, is_new=is_new))
+            self._report_uploads(mirror.offer(self.fence, step, is_new=is_new))
 
     def upload_files(self, draft: Path, step: int, files: Sequence[FileEntry]) -> FileUpload:
         """Return the upload of the large ones of a rank's files. Any rank may call this. It cancels the last one."""

@@ -83,6 +83,7 @@ class StateFinder:
                 prefers_own_step=uses_plain_resume and self._call.plain_resume is PlainResume.SCRIPT,
                 has_later_call=self._snapshots.has_other_call,
                 snapshot_owner=self._snapshots.owner if self._snapshots.is_enabled else 0,
+                num_shards=self._call.num_shards or 1,
             )
             message = json.dumps([asdict(found), self._checkpoints.find_call_name()], default=str).encode()
         fields, self._checkpoints.call_name = json.loads(self._group.broadcast_bytes(message))

@@ -92,18 +92,24 @@ class StateRestorer:
         """Load all state, and compare it with what was live."""
         config = self._runtime.config
         checkpoint = self.start.checkpoint
+        allows_changes = self.start.is_from_volume and config.run.checkpoint.resume == ResumePolicy.ALWAYS
         self._load_client()
         self._state.is_restored = True
         if self._saved is not None:
             with convert_to_recovery_error("the state in memory cannot be loaded"):
                 can_refuse = config.job_dir is not None
-                self._state.load(self._saved.read_checked(), is_resized=self._is_resized, can_refuse=can_refuse)
+                self._state.load(
+                    self._saved.read_checked(),
+                    is_resized=self._is_resized,
+                    can_refuse=can_refuse,
+                    allows_changes=allows_changes,
+                )
         elif checkpoint is not None and checkpoint.path is not None and not checkpoint.is_plain:
             self._state.confirm_checkpoint(
                 checkpoint.path,
                 self._group.rank,
                 is_resized=self._is_resized,
-                allows_changes=config.run.checkpoint.resume == ResumePolicy.ALWAYS,
+                allows_changes=allows_changes,
             )
 
 

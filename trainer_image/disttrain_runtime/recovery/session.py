@@ -238,6 +238,8 @@ class TrainingSession:
         return sum(self.group.all_reduce_max([digest, -digest])) == 0
 
     def _note_unused_state(self, start: Start) -> None:
+        if start.checkpoint is None and not self._memory.has_room:
+            self.status.add_note(self._memory.loss)
         if (checkpoint := start.checkpoint) is None or checkpoint.is_finished:
             return
         if self._memory.loss:
@@ -247,9 +249,12 @@ class TrainingSession:
                 "the state in memory was not used, because this training call was not recognized as the interrupted "
                 "one. Keep its settings and the variables of the loops around it the same in each start"
             )
-        if checkpoint.changed_settings:
+        self._note_changed_settings(checkpoint.changed_settings)
+
+    def _note_changed_settings(self, names: str) -> None:
+        if names:
             self.status.add_note(
-                f"settings have changed ({checkpoint.changed_settings}), but the framework takes those of the "
+                f"settings have changed ({names}), but the framework takes those of the "
                 "optimizer, such as the learning rate, from the checkpoint"
             )
 
@@ -316,6 +321,7 @@ class TrainingSession:
             StateMismatchError: The load has not reached the live objects.
         """
         self._restorer.restore()
+        self._note_changed_settings(self._snapshots.changed_settings)
 
     def pack_counters(self) -> bytes:
         """Return the smallest of the tracked values as they are now, for `preview`. This may wait for the device."""

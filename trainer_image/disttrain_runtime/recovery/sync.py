@@ -194,7 +194,7 @@ class SyncPoints:
             self._take_snapshot(can_wait=Request.SNAPSHOT not in fixed)
         elif Request.REVIEW in agreed and self.count > 1:
             self._review()
-        if self._snapshots.obstacle and self._snapshots.latest is not None and not is_last:
+        if self._has_outdated_snapshot and not is_last:
             self.save(SaveReason.PERIODIC)
 
     def _complete_start(self) -> None:
@@ -232,12 +232,18 @@ class SyncPoints:
         self._is_commit_requested = False
         if not self.client.prepare_save(self._saver, reason):
             self._take_snapshot(is_stop=reason is SaveReason.STOP)
+            if reason is SaveReason.PERIODIC and not self._checkpoints.is_enabled:
+                self._drop_outdated_snapshot()
             return
         self._is_snapshot_lent &= self._saver.has_shards
         if reason is not SaveReason.RESULT:
             self._take_snapshot(is_stop=reason is SaveReason.STOP)
+        # The save may fail, and it may need the memory. Storing the snapshot needs none.
+        if self._has_outdated_snapshot and not self._is_snapshot_lent and self._snapshots.store():
+            self._snapshots.drop()
         self.client.save_checkpoint(self._saver, SaveRequest(self.step, reason, self._lend_snapshot))
-        self._drop_outdated_snapshot()
+        if reason is SaveReason.PERIODIC:
+            self._drop_outdated_snapshot()
         self._runtime.heartbeat.enter(phase)
 
     def _lend_snapshot(self) -> Mapping[str, Any] | None:
@@ -248,10 +254,18 @@ class SyncPoints:
         self._is_snapshot_lent = True
         return self._snapshots.open_latest().read_state()
 
+    @property
+    def _has_outdated_snapshot(self) -> bool:
+        return bool(self._snapshots.obstacle) and self._snapshots.latest is not None
+
     def _drop_outdated_snapshot(self) -> None:
-        """Drop the last snapshot of a call that takes no more, when a checkpoint has taken its place."""
-        if self._snapshots.obstacle and self._snapshots.latest is not None:
+        """Drop the last snapshot of a call that takes no more, after a save.
+
+        It goes even if nothing can be written, because an OOM kill would lose the live state as well.
+        """
+        if self._has_outdated_snapshot:
             self._saver.wait()
+            self._snapshots.store()
             self._snapshots.drop()
 
     @contextmanager

@@ -1,7 +1,7 @@
 """Reads the container's memory cgroup: its limit, its current use and its OOM kills.
 
 The agent uses the kill count to tell an OOM kill from any other SIGKILL, and the use to decide whether a spare fits.
-A rank decides in the same way whether its buddy copies fit. Both cgroup v1 and v2 are supported.
+A rank decides in the same way whether its snapshots fit. Both cgroup v1 and v2 are supported.
 """
 
 from __future__ import annotations

@@ -156,7 +156,7 @@ class FrameworkCheckpoints(CheckpointManager):
         if is_finished:
             with fence.locked():
                 replace_file(volume.checkpoints / CALL_RECORD, encode_call(replace(self._calls[-1], is_finished=True)))
-        if self._is_owner and self._script_limit and self._config.run.checkpoint.keep == DEFAULT_KEEP:
+        if self._script_limit and self._config.run.checkpoint.keep == DEFAULT_KEEP:
             list(space.delete_older(volume, fence, step, self._verifier, keep=self._script_limit))
 
     @override
@@ -197,11 +197,6 @@ class FrameworkCheckpoints(CheckpointManager):
     def describe_changed_settings(self, earlier: dict[str, str]) -> str:
         identity = self._calls[-1].identity
         return summarize_names(list_changed_settings(replace(identity, settings=earlier), identity))
-
-    @property
-    @override
-    def has_unsaved_call(self) -> bool:
-        return self._num_results < len(self._calls) - 1
 
     @override
     def open_call(self) -> Volume:

@@ -19,7 +19,6 @@ from __future__ import annotations
 
 import hashlib
 import re
-import secrets
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
@@ -153,16 +152,6 @@ class RemoteCheckpoints:
             self._apply_retention(claim, step, keep, best)
         return digest
 
-    def copy_as_survivor(self, volume: Volume, step: int) -> str:
-        """Upload under the existing claim and delete nothing, since other pods may be doing the same. See `copy`."""
-        self._select_directory(restoring=False)
-        claim = self._read_claim()
-        holder = self._fence.holder
-        if claim is None or claim.holder.job_uid != holder.job_uid or not may_claim(claim.holder, holder):
-            raise self._make_fenced_error(claim)
-        self._fence = Fence(volume.job_dir, holder, claim.claimant)
-        return self._copy_step(claim, volume, step, revision_offset=1 + secrets.randbelow(10**6))
-
     def copy_files(self, draft: Path, step: int, files: Iterable[FileEntry]) -> None:
         """Upload one pod's files of a checkpoint. They count only once the holder of the claim writes the manifest."""
         self._select_directory(restoring=False)
@@ -171,7 +160,7 @@ class RemoteCheckpoints:
                 with reader.open_files([entry.name]) as (source,):
                     self._add_object(self._name_holder(self._fence.holder, step), source, entry)
 
-    def _copy_step(self, claim: Claim, volume: Volume, step: int, revision_offset: int = 0) -> str:
+    def _copy_step(self, claim: Claim, volume: Volume, step: int) -> str:
         with CheckpointReader(volume.path(step)) as reader:
             manifest_bytes = reader.read(MANIFEST, at_most=MAX_BYTES)
             manifest, digest = decode(manifest_bytes)
@@ -180,7 +169,7 @@ class RemoteCheckpoints:
             existing = [name for name in select_trusted(self._list_complete(), claim) if parse_step(name) == step]
             if not any(self._is_uploaded(name, manifest_bytes) for name in existing):
                 revision = self._choose_revision(existing[0], manifest.files) if existing else 0
-                name = make_directory_name(step, claim.claimant, revision + revision_offset)
+                name = make_directory_name(step, claim.claimant, revision)
                 self._upload(reader, manifest_bytes, name, is_partial=is_partial(volume.path(step)))
         return digest
 

@@ -92,8 +92,6 @@ class Mirror:
         """Whether the checkpoint that is being uploaded has since been replaced on the volume."""
         self.best_steps: tuple[int, ...] | None = ()
         """See `RemoteCheckpoints.copy`."""
-        self.is_survivor = False
-        """Whether uploads use `RemoteCheckpoints.copy_as_survivor`."""
 
     @property
     def pid(self) -> int | None:
@@ -188,7 +186,7 @@ class Mirror:
         request = MirrorRequest(
             url=self._url, job_dir=str(self._job_dir), holder=self._fence.holder, claimant=self._fence.claimant,
             keep=self._keep, step=step, run=self._run, resume=self._resume, call=self._call,
-            best_steps=self.best_steps, is_survivor=self.is_survivor, root_url=self._root_url, locks=self._locks,
+            best_steps=self.best_steps, root_url=self._root_url, locks=self._locks,
         )  # fmt: skip
         try:
             self._process.send_request(request.send)

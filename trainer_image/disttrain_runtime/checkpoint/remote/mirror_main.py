@@ -55,8 +55,6 @@ def attempt(request: MirrorRequest, verified: set[str] | None = None) -> MirrorR
         if request.files:
             remote.copy_files(Path(request.draft), step, request.files)
             return MirrorResponse(step=step)
-        if request.is_survivor:
-            return MirrorResponse(step=step, digest=remote.copy_as_survivor(volume, step))
         if request.step is not None:
             digest = remote.copy(volume, step, request.keep, request.best_steps)
             return MirrorResponse(step=step, digest=digest, message=remote.retention_problem)

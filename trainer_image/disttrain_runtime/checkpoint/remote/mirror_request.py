@@ -32,7 +32,6 @@ class MirrorRequest:
     """If there are any, only these files of `draft` are uploaded, and nothing is committed."""
     keep: int = 1
     best_steps: tuple[int, ...] | None = ()
-    is_survivor: bool = False
     after_step: int = -1
     step: int | None = None
     expected: ExpectedCheckpoint | None = None

@@ -14,11 +14,14 @@ import weakref
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import asdict
 from functools import cache, partial
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import torch.distributed as dist
 
-from disttrain_runtime.checkpoint.memory_file import FILES_PER_RANK, PART_FILES_PER_RANK, Label
+from disttrain_runtime.checkpoint.fence import FenceHolder
+from disttrain_runtime.checkpoint.memory_file import FILES_PER_RANK, NO_ROOM, PART_FILES_PER_RANK, Label
+from disttrain_runtime.checkpoint.stored_snapshots import SnapshotStore
 from disttrain_runtime.distributed.background import BackgroundTransfer
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import RecoveryError
@@ -29,6 +32,9 @@ if TYPE_CHECKING:
     from disttrain_runtime.rank.runtime import RankRuntime
 
 _GROUP_ID_BITS = 62
+_NO_ROOM_LOSS = (
+    "the snapshot was dropped from memory, because the program may not have fit beside it. Raise the memory limit"
+)
 
 
 class PodMemory:
@@ -41,17 +47,22 @@ class PodMemory:
         is_inherited: Whether earlier processes have taken it, and these have not trained yet.
         loaded_bytes: The size of the parts that this process has loaded.
         history_path: The file for this rank's `StepHistory`.
+        has_room: Whether no agent has dropped a snapshot for lack of memory.
         loss: Why the snapshot of the earlier processes is incomplete, or an empty string.
     """
 
-    def __init__(self, paths: Sequence[str], local_rank: int, *, is_rejected: bool = False) -> None:
+    def __init__(
+        self, paths: Sequence[str], local_rank: int, *, is_rejected: bool = False, store: SnapshotStore | None = None
+    ) -> None:
         """Open the files.
 
         Args:
             paths: `FILES_PER_RANK` files for each local rank, or none.
             local_rank: The position of this rank in its pod.
             is_rejected: Whether earlier attempts with the present snapshot have failed.
+            store: None if the job has no volume.
         """
+        self._store = store
         self._paths = paths
         own = paths[local_rank * FILES_PER_RANK :][:FILES_PER_RANK]
         self._files = [StateFile(path) for path in own[:PART_FILES_PER_RANK]]
@@ -59,6 +70,7 @@ class PodMemory:
         """The files that are in use for each part."""
         self.history_path = own[-1] if own else os.devnull
         self.loss = ""
+        self.has_room = True
         self.is_available = self.is_inherited = False
         self.group_id = self.loaded_bytes = 0
         self.version: Label | None = None
@@ -88,6 +100,7 @@ class PodMemory:
         labels = [label for file in self._files if (label := file.label) and label.fits(group.world_size, num_shards)]
         own = {
             "has_files": bool(self._files),
+            "has_room": all(file.label != NO_ROOM for file in self._files),
             "id": random.SystemRandom().getrandbits(_GROUP_ID_BITS),
             "labels": list(map(asdict, labels)),
         }
@@ -95,8 +108,11 @@ class PodMemory:
         self.is_available = all(row["has_files"] for row in rows)
         self.group_id = rows[0]["id"]
         inventory = [[Label(**fields) for fields in row["labels"] if self.is_available] for row in rows]
-        plan = self._plan = plan_fetch(inventory, group.local_world_size)
-        self.loss = "" if plan else describe_loss(inventory)
+        self.has_room = all(row["has_room"] for row in rows)
+        plan = self._plan = plan_fetch(inventory, group.local_world_size) if self.has_room else None
+        if plan is None:  # Pods that have exited or had no room may have stored the other parts.
+            self.store(only_completes=True)
+        self.loss = "" if plan else describe_loss(inventory) if self.has_room else _NO_ROOM_LOSS
         self.version = plan.version if plan else None
         self.is_inherited = plan is not None
         self._slots = {x.part: [file] for file in self._files if (x := file.label) and x.version == self.version}
@@ -195,6 +211,11 @@ class PodMemory:
         for file in self._list_unused():
             file.release()
 
+    def store(self, *, only_completes: bool = False) -> bool:
+        """Put this rank's parts on the volume, and return whether that has worked. See `SnapshotStore.store`."""
+        files = [file.fileno() for file in self._files]
+        return self._store is not None and self._store.store(files, only_completes=only_completes)
+
     def clear(self) -> None:
         """Drop this rank's parts. No rank may be reading or sending them."""
         self.version = None
@@ -206,4 +227,9 @@ def get_pod_memory(runtime: RankRuntime) -> PodMemory:
     """Return the memory of this rank's pod."""
     config = runtime.config
     is_rejected = config.identity.rejects_snapshots_since > 0
-    return PodMemory(runtime.shard_files, config.rank_info.local_rank, is_rejected=is_rejected)
+    store = None
+    if config.job_dir is not None and not config.run.checkpoint.is_remote_only:
+        job_dir = Path(str(config.job_dir).removesuffix(config.run.stage))
+        identity = config.identity
+        store = SnapshotStore(job_dir, identity.job, FenceHolder(identity.job_uid, identity.incarnation))
+    return PodMemory(runtime.shard_files, config.rank_info.local_rank, is_rejected=is_rejected, store=store)

@@ -19,7 +19,7 @@ from disttrain_contract.decode import build
 from disttrain_contract.messages import SnapshotReport
 from disttrain_contract.stall import Phase
 from disttrain_runtime.checkpoint.manager import CheckpointManager
-from disttrain_runtime.checkpoint.memory_file import Label
+from disttrain_runtime.checkpoint.memory_file import Label, identify_stage
 from disttrain_runtime.checkpoint.stored_snapshots import get_part_path
 from disttrain_runtime.distributed.background import BackgroundTransfer
 from disttrain_runtime.distributed.group import Group
@@ -87,6 +87,7 @@ class Snapshots:
     Attributes:
         owner: The value for `Label.owner`.
         obstacle: Why the ranks take no snapshots although the job wants them, or an empty string. It is equal on all.
+        changed_settings: The settings that differ from those of the stored snapshot that was opened, for a message.
         num_shards: Rank r is a replica of rank r modulo this number.
     """
 
@@ -110,7 +111,7 @@ class Snapshots:
         self._writer = SnapshotWriter(group, memory, self._signal_transfer)
         self._is_wanted = runtime.config.run.recovers_from_memory and runtime.config.report_fd is not None
         self.owner = self._identify_owner()
-        self.obstacle = ""
+        self.obstacle = self.changed_settings = ""
         self.num_shards = 1
         self.disable(call.obstacle)
         if not memory.is_available:
@@ -186,6 +187,7 @@ class Snapshots:
             label = StateFile(get_part_path(Path(stored), 0), os.O_RDONLY).label
             assert label is not None
             files = [StateFile(get_part_path(Path(stored), part), os.O_RDONLY) for part in label.list_parts(group.rank)]
+            self._memory.loaded_bytes = sum(file.allocated_bytes for file in files)
             saved = SavedSnapshot(files, self._state.find_frozen)
         else:
             self._memory.finish_fetch(group, self._signal_transfer)
@@ -194,6 +196,7 @@ class Snapshots:
         self._history = SnapshotHistory(**call["history"])
         if changed := checkpoints.describe_changed_settings(call["settings"]):
             self._runtime.checks.add_unchecked(f"the effect of settings that have changed ({changed})")
+        self.changed_settings = changed if stored else ""
         if not stored:
             checkpoints.call_name = call["name"]
             if group.is_rank_zero:
@@ -205,10 +208,14 @@ class Snapshots:
         return SavedSnapshot(self._memory.open_parts(self._group.rank), self._state.find_frozen)
 
     def begin_training(self) -> None:
-        """Drop the snapshot of another call, which would not follow from this one's steps. Collective."""
+        """Store and drop the snapshot of a later call, because this one needs the memory. Collective."""
+        self._checkpoints.confirm_start()
+        if self.has_other_call:
+            self.store()
         self._counted_at = self._runtime.clock()
         self._memory.is_inherited = False
         if self.latest is None:
+            StateFile.copy_live_views()  # The next checkpoint deletes a stored snapshot.
             self.drop()
 
     # Taking
@@ -292,6 +299,7 @@ class Snapshots:
             group=self._memory.group_id,
             owner=self.owner,
             call=self._checkpoints.call_number,
+            stage=identify_stage(self._runtime.config.run.stage),
             world_size=self._group.world_size,
             num_shards=self.num_shards,
             can_resize=int(self.can_resize),
@@ -351,6 +359,15 @@ class Snapshots:
         """Wait until all transfers between the pods have ended. Collective."""
         self._memory.wait(self._signal_transfer)
         self._group.barrier()
+
+    def store(self) -> bool:
+        """Put the snapshot on the volume unless a checkpoint has it, and return whether either has. Collective."""
+        self.wait()
+        heartbeat = self._runtime.heartbeat
+        heartbeat.enter(Phase.SAVING)
+        is_stored = self._memory.store()
+        heartbeat.enter(Phase.REPORTING)
+        return not self._group.all_reduce_max([not is_stored])[0]
 
     def prepare_drop(self) -> None:
         """Wait until no rank reads or writes the memory. Collective."""

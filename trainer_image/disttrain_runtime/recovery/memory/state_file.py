@@ -47,6 +47,10 @@ class StateFile:
         self._fd = os.open(path, flags, 0o666) if path else syscalls.memfd_create("disttrain-shard")
         weakref.finalize(self, os.close, self._fd)
 
+    def fileno(self) -> int:
+        """Return the file's descriptor."""
+        return self._fd
+
     @property
     def label(self) -> Label | None:
         """What the file holds, or None if it has no complete copy."""

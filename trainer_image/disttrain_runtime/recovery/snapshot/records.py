@@ -228,13 +228,16 @@ class CheckedState:
         }
         return {"record": record.state_dict(), "optimizers": optimizers}, references
 
-    def load(self, packed: Mapping[str, Any], *, is_resized: bool, can_refuse: bool) -> None:
+    def load(
+        self, packed: Mapping[str, Any], *, is_resized: bool, can_refuse: bool, allows_changes: bool = False
+    ) -> None:
         """Load the result of `pack`, and compare it and the client's weights with what was live.
 
         Args:
             packed: That of this rank, or of a replica if the group has grown.
             is_resized: Whether the group had another size.
             can_refuse: Whether there is another source.
+            allows_changes: See `confirm_checkpoint`.
 
         Raises:
             RecoveryError: The load has not reached the live objects.
@@ -243,9 +246,12 @@ class CheckedState:
         record = StateRecord.from_state_dict(packed["record"])
         self._weights = {}
         self.optimizers.load_state_dict(packed["optimizers"])
-        self._load_record(record, replace(record.export, checksums={}) if is_resized else record.export)
+        export = replace(record.export, checksums={}) if is_resized else record.export
+        if allows_changes and record.job_uid != self._job_uid:
+            export, can_refuse = replace(export, checksums={}, constants={}), False
+        self._load_record(record, export)
         self._check_weights(record, record, omitted=record.frozen)
-        is_optimizer_equal = self._check_client(record, allows_changes=False)
+        is_optimizer_equal = self._check_client(record, allows_changes=allows_changes)
         if not is_optimizer_equal and can_refuse and record.is_client_plain and not is_resized:
             raise StateMismatchError("the optimizer state differs after loading")
         if names := find_differences(record.optimizer, self._checksum_optimizers()):
