@@ -34,7 +34,8 @@ class VerificationPlan:
         steps: The number of steps to record. The ranks exit if the program completes another one.
         fault: The fault, or None for an undisturbed run.
         after_step: The step that is completed before the fault.
-        checkpoint_step: The step whose checkpoint is committed before the fault, or 0.
+        checkpoint_step: The step whose checkpoint is committed before the fault, or 0. There are no snapshots then.
+        snapshot_step: The step of the last periodic snapshot before the fault, or 0 for the job's own interval.
         writable: Paths outside the job's directory that the program may change.
     """
 
@@ -42,6 +43,7 @@ class VerificationPlan:
     fault: PlannedFault | None = None
     after_step: int = 0
     checkpoint_step: int = 0
+    snapshot_step: int = 0
     writable: tuple[str, ...] = ()
 
     def encode(self) -> str:

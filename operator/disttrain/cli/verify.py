@@ -152,7 +152,7 @@ def verify(
 
 
 def _apply_default_workers(job: JobOptions, *, is_local: bool) -> JobOptions:
-    """Use two workers if nothing determines the ranks, because a single rank has no survivor."""
+    """Use two workers if nothing determines the ranks, so that the recovery of a group is tested."""
     from disttrain_contract.launch_line import read_launch_line
 
     if job.workers is not None or job.processes_per_worker or job.gpus or job.filename:
@@ -240,7 +240,7 @@ def _summarize(report: Verification) -> Iterator[str]:
     if not report.has_final_weights:
         yield "The end of the program was not tested. To include it, let it finish within --steps."
     if report.ranks == 1:
-        yield "The job has one rank, so recovery from a survivor was not tested."
+        yield "The job has one rank, so the recovery of a group of ranks was not tested."
     for message in dict.fromkeys(r.recoverable_message for r in report.faults if r.recoverable == "False"):
         yield f"Recoverable is False, because {message}"
     for result in report.faults:

@@ -23,56 +23,56 @@ def list_restores(run):
         (
             "epochs",
             3,
-            "1:forward:3 0:update:6 2:evaluation:8 1:forward:13 0+1+2:forward:19",
-            ["memory 2", "memory 6", "memory 8", "memory 12", "checkpoint 15"],
+            "1:forward:3 0:update:6 2:evaluation:8 1:forward:13 pod:forward:19",
+            ["memory 2", "memory 5", "memory 8", "memory 12", "checkpoint 15"],
         ),
         (
             "iterator",
             2,
-            "1:forward:4 0:evaluation:8 1:update:11 0+1:forward:18",
-            ["memory 3", "memory 8", "memory 11", "checkpoint 15"],
+            "1:forward:4 0:evaluation:8 1:update:11 pod:forward:18",
+            ["memory 3", "memory 8", "memory 10", "checkpoint 15"],
         ),
         pytest.param(
             "workers",
             2,
-            "1:forward:7 0:update:11 0+1:forward:18",
-            ["memory 6", "memory 11", "checkpoint 15"],
+            "1:forward:7 0:update:11 pod:forward:18",
+            ["memory 6", "memory 10", "checkpoint 15"],
             marks=more,
         ),
         pytest.param(
             "prefetcher",
             2,
-            "1:forward:3 0:update:6 1:forward:9 0+1:forward:18",
-            ["memory 2", "memory 6", "memory 8", "checkpoint 15"],
+            "1:forward:3 0:update:6 1:forward:9 pod:forward:18",
+            ["memory 2", "memory 5", "memory 8", "checkpoint 15"],
             marks=more,
         ),
         pytest.param(
             "critic",
             2,
-            "1:forward:5 0:forward:9 1:update:12 0:update:16 0+1:forward:23",
-            ["memory 4", "memory 8", "memory 12", "memory 16", "checkpoint 20"],
+            "1:forward:5 0:forward:9 1:update:12 0:update:16 pod:forward:23",
+            ["memory 4", "memory 8", "memory 11", "memory 15", "checkpoint 20"],
             marks=more,
         ),
         pytest.param(
             "closure",
             2,
-            "1:forward:6 0:forward:12 0+1:forward:18",
+            "1:forward:6 0:forward:12 pod:forward:18",
             ["memory 5", "memory 11", "checkpoint 15"],
             marks=more,
         ),
-        pytest.param("sharded", 2, "1:forward:9 0:update:16", ["memory 5", "memory 15"], marks=more),
+        pytest.param("sharded", 2, "1:forward:9 0:update:16", ["memory 8", "memory 15"], marks=more),
         pytest.param(
             "accelerate",
             2,
-            "1:forward:3 0:update:6 1:evaluation:8 0+1:forward:18",
-            ["memory 2", "memory 6", "memory 8", "checkpoint 15"],
+            "1:forward:3 0:update:6 1:evaluation:8 pod:forward:18",
+            ["memory 2", "memory 5", "memory 8", "checkpoint 15"],
             marks=more,
         ),
         pytest.param(
             "fabric",
             2,
-            "1:forward:3 0:update:6 1:evaluation:8 0+1:forward:18",
-            ["memory 2", "memory 6", "memory 8", "checkpoint 15"],
+            "1:forward:3 0:update:6 1:evaluation:8 pod:forward:18",
+            ["memory 2", "memory 5", "memory 8", "checkpoint 15"],
             marks=more,
         ),
     ],
@@ -81,7 +81,7 @@ def list_restores(run):
 def test_loop_continues_exactly(tmp_path, kind, ranks, faults, restores):
     command = ["python", SCRIPTS / "own_loops.py", "--output-dir", OUT, kind]
     spec = {"workers": 1, "processesPerWorker": ranks, "checkpoint": {"everySteps": 5}}
-    recovery = {"resumeLoops": True, "snapshotEverySteps": 5}
+    recovery = {"resumeLoops": True}
     with LocalRun(tmp_path, command, env={"FAULTS": faults, "STEP_SECONDS": "0.1"}, recovery=recovery, **spec) as run:
         job = run.wait()
 

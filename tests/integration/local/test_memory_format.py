@@ -44,15 +44,21 @@ if __name__ == "__main__":
 
 
 @pytest.mark.parametrize("spec", [{"command": ["python", "train.py"]}, {"entrypoint": "train:build"}])
-def test_channels_last_resumes_exactly(tmp_path, spec):
+@pytest.mark.parametrize(
+    ("recovery", "restore"),
+    [({"snapshotEverySteps": 4}, "resuming at step 4"), ({"fromMemory": False}, "restored from step 4")],
+)
+def test_channels_last_resumes_exactly(tmp_path, spec, recovery, restore):
     results = []
     for step in ("0", "6"):
         folder = tmp_path / step
         folder.mkdir()
         (folder / "train.py").write_text(PROGRAM)
         checkpoint = {"everySteps": 4, "async": False}
-        with LocalRun(folder, env={"KILL_STEP": step}, workers=1, checkpoint=checkpoint, **spec) as run:
+        with LocalRun(
+            folder, env={"KILL_STEP": step}, workers=1, recovery=recovery, checkpoint=checkpoint, **spec
+        ) as run:
             run.wait()
         results.append(re.findall(r"RESULT (.*)", run.log))
-    assert "restored from step 4" in run.log
+    assert restore in run.log
     assert results[0] == results[1] != []

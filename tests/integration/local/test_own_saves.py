@@ -54,11 +54,13 @@ def test_saves_are_protected_in_resumable_loop(tmp_path: Path) -> None:
         "Loop",
     )
     assert re.findall(r"rank 1 begins at step (\d+)", run.log)[-1] == "20"
+    assert status["recovery"]["last"]["restoredStep"] == 29
+    assert torch.load(run.job_dir / "out/step-30/state.pt")["step"] == 30, "the interrupted save is made again"
     assert not list(run.job_dir.rglob("kept-*"))
 
 
 @pytest.mark.more
-def test_loop_loses_no_step_between_saves(tmp_path: Path) -> None:
+def test_snapshot_wins_over_older_save(tmp_path: Path) -> None:
     with start(tmp_path, "between", recovery={"resumeLoops": True}) as run:
         job = run.wait()
     recovery = job["status"]["recovery"]["last"]

@@ -66,7 +66,7 @@ def test_restart_can_create_same_shared_memory(tmp_path: Path) -> None:
         run.wait_for_step(15)
         run.kill_worker(1)
         status = run.wait()["status"]
-    assert status["state"] == "Succeeded" and status["recovery"]["last"]["source"] == "survivor"
+    assert status["state"] == "Succeeded" and status["recovery"]["last"]["source"] == "memory"
     assert "FileExistsError" not in run.log and "incarnation 3" not in run.log
     assert run.digests == compute_reference(tmp_path) and not list(Path("/dev/shm").glob(f"{name}*"))
 
@@ -79,4 +79,5 @@ def test_job_waits_for_wrapped_outage(tmp_path: Path) -> None:
             server.listen()
             status = run.wait()["status"]
     assert status["state"] == "Succeeded" and status["recovery"]["last"]["class"] == "Outage"
+    assert (status["recovery"]["last"]["source"], status["recovery"]["last"]["restoredStep"]) == ("memory", 30)
     assert run.digests == compute_reference(tmp_path)

@@ -3,7 +3,7 @@
     python own_loops.py --output-dir DIR KIND
 
 FAULTS is a list of RANKS:PLACE:STEP, such as "1:forward:5 0+1:evaluation:8". Each kills these ranks once. The places
-are forward (before the step's update), update (right after it) and evaluation.
+are forward (before the step's update), update (right after it) and evaluation. RANKS may also be "pod".
 """
 
 import argparse
@@ -34,10 +34,12 @@ def inject(place, step):
     for fault in os.environ.get("FAULTS", "").split():
         ranks, *where = fault.split(":")
         marker = options.output_dir / f"{fault}-{RANK}"
-        if where == [place, str(step)] and str(RANK) in ranks.split("+") and not marker.exists():
+        if where == [place, str(step)] and str(RANK) in ranks.replace("pod", "0").split("+") and not marker.exists():
             options.output_dir.mkdir(exist_ok=True)
             marker.touch()
             print(f"fault: {fault}", flush=True)
+            if ranks == "pod":  # The path is /proc/PID/fd/NUMBER, with the PID of the agent.
+                os.kill(int(os.environ["DISTTRAIN_HEARTBEAT_FILE"].split("/")[2]), signal.SIGKILL)
             os.kill(os.getpid(), signal.SIGKILL)
 
 

@@ -47,7 +47,8 @@ def record_run(plan: VerificationPlan, seed: int = 0) -> list[RankRecord]:
         records += [record_step(rank, 1, step) for step in range(1, (plan.after_step or 8) + 1)]
         if plan.fault:
             records.append(RankRecord(kind=RecordKind.FAULT, rank=rank, incarnation=1))
-            records += [record_step(rank, 2, step) for step in range((plan.checkpoint_step or plan.after_step) + 1, 9)]
+            restored = plan.checkpoint_step or plan.snapshot_step or plan.after_step
+            records += [record_step(rank, 2, step) for step in range(restored + 1, 9)]
         records.append(replace(records[-1], kind=RecordKind.END))
     return records
 
@@ -66,13 +67,14 @@ def change(records, where, **fields):
 def test_exact_recovery_is_identical():
     report = verify()
     assert (report.verdict, report.nondeterminism, report.has_final_weights) == (Verdict.IDENTICAL, None, True)
-    assert [row.lost_steps for row in report.faults] == [0, 0, 2, 0]
+    assert [row.lost_steps for row in report.faults] == [2, 2, 2, 0]
 
 
 @pytest.mark.parametrize(
     ("where", "fields", "detail"),
     [
         (("step", 6), {"batches": ("x",), "weights": ("Net.weight x",)}, "the batch of step 6 on rank 1"),
+        (("step", 5), {"batches": ("x",)}, "the batch of step 5 on rank 1"),
         (("step", 6), {"batches": ()}, "the batch of step 6 on rank 1"),
         (("step", 7), {"batches": ("x", "batch-7")}, "the batch of step 7 on rank 1"),
         (("step", 7), {"learning_rates": "1"}, "the learning rate of step 7 on rank 1"),
@@ -92,8 +94,8 @@ def test_first_difference_is_named(where, fields, detail):
     assert (report.verdict, report.faults[0].detail) == (Verdict.DIFFERENT, detail)
 
 
-def test_forward_pass_of_failed_step_is_ignored():
-    report = verify(lambda plan: change(record_run(plan), ("step", 6), batches=("batch-6", "batch-6")))
+def test_forward_pass_of_warm_up_is_ignored():
+    report = verify(lambda plan: change(record_run(plan), ("step", 4), batches=("warm-up", "batch-4")))
     assert report.faults[0].verdict is Verdict.IDENTICAL
 
 
@@ -115,9 +117,9 @@ def test_kill_all_without_checkpoint_is_inconclusive():
 
 def test_nondeterministic_program_still_shows_wrong_restore():
     seeds = count()
-    report = verify(lambda plan: change(record_run(plan, next(seeds)), ("step", 6), before_update="x"))
+    report = verify(lambda plan: change(record_run(plan, next(seeds)), ("step", 4), before_update="x"))
     assert report.nondeterminism == "the weights after step 1 on rank 0: Net.weight"
-    assert report.faults[0].detail == "the weights that were restored before step 6 on rank 1"
+    assert report.faults[0].detail == "the weights that were restored before step 4 on rank 1"
     assert report.faults[1].verdict is Verdict.INCONCLUSIVE
 
 
@@ -153,12 +155,21 @@ def test_step_follows_each_fault(steps):
     assert all(plan.checkpoint_step < plan.after_step < steps for plan in plan_faults(PLAN, range(1, steps + 1), 2))
 
 
+@pytest.mark.parametrize("steps", range(MIN_STEPS, 24))
+def test_kill_of_one_rank_repeats_steps(steps):
+    for plan in plan_faults(PLAN, range(1, steps + 1), 2)[:2]:
+        assert plan.snapshot_step < plan.after_step < 2 * plan.snapshot_step
+        job = apply_plan(build_base_job(JobOptions(command=("python", "train.py"), image="image")), plan)
+        assert job["spec"]["recovery"] == {"snapshotEverySteps": plan.snapshot_step}
+
+
 def test_job_has_plan_and_no_remote_storage():
     options = JobOptions(command=("python", "train.py"), image="image", remote="s3://bucket", every_seconds=60)
-    plan = plan_faults(PLAN, range(1, 9), ranks=1)[0]
+    plan = plan_faults(PLAN, range(1, 9), ranks=1)[1]
     job = apply_plan(apply_options(build_base_job(options), options), plan)
     assert not check(job)
     assert job["spec"]["checkpoint"] == {"volume": {"size": "10Gi"}, "everySteps": 5, "async": False}
+    assert job["spec"]["recovery"] == {"fromMemory": False}
     (variable,) = job["spec"]["env"]
     assert variable["name"] == PLAN_VARIABLE == instrumentation.VERIFY_VARIABLE
     assert decode_plan(variable["value"]) == plan

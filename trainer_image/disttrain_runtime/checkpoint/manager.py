@@ -182,6 +182,7 @@ class CheckpointManager(ABC):
         read_step: Callable[[Path], int] = lambda _: 0,
         *,
         own_step: int = 0,
+        repeatable_steps: int = 0,
         prefers_own_step: bool = False,
         has_later_call: bool = False,
         snapshot_owner: int = 0,
@@ -195,7 +196,9 @@ class CheckpointManager(ABC):
         Args:
             named: The checkpoint from which the script asks to resume.
             read_step: Returns the step of a checkpoint that the script names, for the report.
-            own_step: The step whose state the script has already loaded. It wins if it is the newer one.
+            own_step: The step whose state the script has already loaded.
+            repeatable_steps: `own_step` wins if it is newer by more than this. Repeating steps is exact, which the
+                script's resume rarely is.
             prefers_own_step: Whether `own_step` also wins over newer state, unless that is the result of the call.
             has_later_call: Whether the state of another call is in memory, so that a finished one is only passed.
             snapshot_owner: The call's `Label.owner` if the ranks can load a stored snapshot.
@@ -229,11 +232,13 @@ class CheckpointManager(ABC):
                 self._store.last_save = StepTime(start.step, -math.inf)
                 path, version = found
                 start = StartingPoint(stored_snapshot=str(path), step=version.step, world_size=version.world_size)
-        is_given_up = prefers_own_step and start.step > 0 and start.step >= own_step and not start.is_finished
+        is_resumable = start.step > 0 and not start.is_finished
+        is_outdated = own_step > start.step + (repeatable_steps if is_resumable else 0)
+        is_given_up = prefers_own_step and is_resumable and not is_outdated
         if is_given_up:
             self.committed_step = None  # That step must be saved again when training reaches it.
             message = replace(message, skipped=(f"step {start.step}: the loop has failed to resume", *message.skipped))
-        if own_step > start.step or is_given_up:
+        if is_outdated or is_given_up:
             start = StartingPoint(step=own_step, is_plain=is_given_up)
             message = replace(message, step=own_step, source="script", digest="")
             self._store.last_save = StepTime(own_step, self._clock())

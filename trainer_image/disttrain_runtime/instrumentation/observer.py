@@ -225,6 +225,12 @@ class ScriptObserver:
         is_own_loop = not self.connection.is_taken_over or self.connection.instrumentation.integration == "Loop"
         return is_own_loop and get_connection() is self.connection
 
+    def resume_saves(self, step: int) -> None:
+        """Protect the script's saves from a step to which the runtime has restored its loop."""
+        if RECORDER.observer is None:
+            self._begin_recording(step)
+            RECORDER.resume()
+
     def _begin_recording(self, step: int | None) -> None:
         RECORDER.begin(step, self)
         repair.settle(has_started_over=step == 0)
@@ -311,6 +317,13 @@ def check_before_save() -> None:
     """Check the weights before they are saved. If they are NaN and the job has a rule for that, the process exits."""
     if (observer := _get_observer()) is not None:
         observer.check_before_save()
+
+
+@guarded(STEPS)
+def resume_saves(step: int) -> None:
+    """Call `ScriptObserver.resume_saves`, even before the first step of the process."""
+    if observer := _get_observer() or _start_observer():
+        observer.resume_saves(step)
 
 
 def count_updates() -> int:

@@ -47,7 +47,12 @@ class StateFinder:
         self._share_directory = share_directory
 
     def find(
-        self, client: SessionClient, named: Path | None, read_step: Callable[[Path], int], own_step: int
+        self,
+        client: SessionClient,
+        named: Path | None,
+        read_step: Callable[[Path], int],
+        own_step: int,
+        repeatable_steps: int,
     ) -> StartingPoint | FoundSnapshot:
         """Return a snapshot, or else the checkpoint or the beginning. Collective.
 
@@ -57,7 +62,7 @@ class StateFinder:
         # A snapshot follows each save of a script, so it is at most seconds older than the script's own state.
         if (latest := self._snapshots.latest) is not None and self._snapshots.is_enabled:
             return FoundSnapshot(latest.step, latest.world_size)
-        while (checkpoint := self._ask_rank_zero(named, read_step, own_step)).needs_repair:
+        while (checkpoint := self._ask_rank_zero(named, read_step, own_step, repeatable_steps)).needs_repair:
             client.repair_checkpoints()
             self._group.barrier()
         if checkpoint.stored_snapshot:
@@ -72,7 +77,9 @@ class StateFinder:
             self._runtime.checks.add_unchecked(f"the effect of settings that have changed ({changed})")
         return checkpoint
 
-    def _ask_rank_zero(self, named: Path | None, read_step: Callable[[Path], int], own_step: int) -> StartingPoint:
+    def _ask_rank_zero(
+        self, named: Path | None, read_step: Callable[[Path], int], own_step: int, repeatable_steps: int
+    ) -> StartingPoint:
         message = None
         uses_plain_resume = self._runtime.config.identity.uses_plain_resume
         if self._group.is_rank_zero:
@@ -80,6 +87,7 @@ class StateFinder:
                 named,
                 read_step,
                 own_step=own_step,
+                repeatable_steps=repeatable_steps,
                 prefers_own_step=uses_plain_resume and self._call.plain_resume is PlainResume.SCRIPT,
                 has_later_call=self._snapshots.has_other_call,
                 snapshot_owner=self._snapshots.owner if self._snapshots.is_enabled else 0,

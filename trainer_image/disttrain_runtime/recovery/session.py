@@ -166,6 +166,7 @@ class TrainingSession:
         read_step: Callable[[Path], int] = lambda _: 0,
         *,
         own_step: int = 0,
+        repeatable_steps: int = 0,
     ) -> Iterator[Start]:
         """Yield the newest state of this call, from which the block trains. Collective.
 
@@ -175,7 +176,9 @@ class TrainingSession:
             client: The training call.
             named_checkpoint: The checkpoint from which the script asks to resume. That of rank zero counts.
             read_step: Returns the step of such a checkpoint.
-            own_step: The step whose state the script has already loaded. Training goes on there if it is the newest.
+            own_step: The step whose state the script has already loaded.
+            repeatable_steps: Training goes on from `own_step` only if there is no snapshot, and the last checkpoint is
+                more than this many steps older. That of rank zero counts.
 
         Raises:
             TrainingStopped: This rank or a peer received SIGTERM, or all ranks restart. The state has been saved if
@@ -193,7 +196,7 @@ class TrainingSession:
                 finder = StateFinder(
                     runtime, self.group, self._call, self._checkpoints, self._snapshots, self.directory.share
                 )
-                found = finder.find(client, named_checkpoint, read_step, own_step)
+                found = finder.find(client, named_checkpoint, read_step, own_step, repeatable_steps)
                 client = weakref.proxy(client)
                 self._restorer = StateRestorer(runtime, self.group, self._state, self._snapshots, client, found)
                 self._points.begin(client, found.step)

@@ -24,7 +24,7 @@ from disttrain_runtime.rank.heartbeat import Heartbeat
 from disttrain_runtime.verification.files import RecordFiles, get_world_size, wait_until
 
 STEP_SECONDS_BEFORE_SIGTERM = 0.15
-"""Ranks with shorter steps agree on a stop only every few steps, and could reach the end of the run first."""
+"""The ranks agree on a stop in the background, and with shorter steps could reach the end of the run first."""
 _SIGTERM_SECONDS = 5.0
 """How long a rank waits for the signal, which a wrapper between it and the agent need not forward."""
 
@@ -38,7 +38,7 @@ class FaultTrigger:
         self._is_armed = False
 
     def kill_if_due(self) -> None:
-        """Kill this rank if it is the only target. After a forward pass, the survivors have a step to roll back."""
+        """Kill this rank if it is the only target. This follows a forward pass, so that a step is interrupted."""
         if self._is_armed and self._is_only_target():
             self._files.append(RecordKind.FAULT, step=self._plan.after_step)
             os.kill(os.getpid(), signal.SIGKILL)

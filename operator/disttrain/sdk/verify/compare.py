@@ -134,8 +134,7 @@ def _is_continuous(previous: RankRecord, record: RankRecord) -> bool:
 
 
 def _has_same_batches(expected: Sequence[str], actual: Sequence[str], *, is_first: bool) -> bool:
-    # The first record of a group also has the passes of a warm-up or of the failed step, and lacks those that followed
-    # the previous update.
+    # The first record of a group also has the passes of a warm-up, and lacks those that followed the last update.
     count = min(len(expected), len(actual))
     return expected[-count:] == actual[-count:] if is_first and count else expected == actual
 

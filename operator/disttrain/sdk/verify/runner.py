@@ -20,6 +20,7 @@ from disttrain_contract.verification import PLAN_VARIABLE, PlannedFault, RankRec
 MIN_STEPS = 6
 """Leaves room for a checkpoint, two steps that are lost, and a new step."""
 LOG_FILE = "output.log"
+_INTEGRATIONS = ("Trainer", "Lightning", "Loop", "Task")
 _REMOVED_FIELDS = ("suspend", "ttlSecondsAfterFinished", "elastic")
 
 
@@ -158,11 +159,12 @@ def plan_faults(plan: VerificationPlan, steps: Sequence[int], ranks: int) -> lis
     # An odd step is rarely the end of an epoch or of another cycle, where a recovery has less to restore.
     middle = (len(steps) // 2 | 1) - 1
     one_rank = [
-        replace(plan, fault=PlannedFault.KILL_RANK, after_step=steps[middle]),
-        replace(plan, fault=PlannedFault.KILL_RANK_ZERO, after_step=steps[middle + 1]),
+        # Two steps are repeated, unless a second snapshot would then come before the fault.
+        replace(plan, fault=fault, after_step=steps[index], snapshot_step=steps[max(index - 2, (index + 1) // 2)])
+        for fault, index in ((PlannedFault.KILL_RANK, middle), (PlannedFault.KILL_RANK_ZERO, middle + 1))
     ]
     return [
-        *(one_rank if ranks > 1 else ()),
+        *(one_rank if ranks > 1 else one_rank[:1]),
         replace(plan, fault=PlannedFault.KILL_ALL, after_step=steps[middle + 2], checkpoint_step=steps[middle]),
         replace(plan, fault=PlannedFault.SIGTERM, after_step=steps[middle - 1]),
     ]
@@ -183,7 +185,12 @@ def apply_plan(job: Manifest, plan: VerificationPlan) -> Manifest:
             "verify needs a volume, because a pod that it kills would lose its records, but the job has only a bucket",
             hint="add spec.checkpoint.volume to verify the program, or test the job as it is with kubectl delete pod",
         )
+    recovery: dict[str, Any] = dict(spec.get("recovery") or {})
+    if plan.snapshot_step and recovery.get("fromMemory") is not False:
+        spec["recovery"] = recovery | {"snapshotEverySteps": plan.snapshot_step}
     if plan.checkpoint_step:
+        recovery.pop("snapshotEverySteps", None)
+        spec["recovery"] = recovery | {"fromMemory": False}  # A snapshot outlives all ranks, and would be used instead.
         checkpoint["async"] = False  # Shards are otherwise committed during some later step.
     options = JobOptions(env=(f"{PLAN_VARIABLE}={plan.encode()}",), every_steps=plan.checkpoint_step or None)
     return apply_options(job | {"spec": spec | {"checkpoint": checkpoint}}, options)
@@ -225,6 +232,10 @@ def _decide_verdict(
         return Verdict.INCONCLUSIVE, "no step followed a recovery; raise --steps"
     if fault is PlannedFault.KILL_ALL and any(trace.has_started_over for trace in run.traces.values()):
         return Verdict.INCONCLUSIVE, "it started over, so no checkpoint was tested; save earlier or raise --steps"
+    instrumentation = run.job.status.instrumentation
+    has_integration = instrumentation is not None and instrumentation.integration in _INTEGRATIONS
+    if has_integration and any(trace.has_started_over for trace in run.traces.values()):
+        return Verdict.INCONCLUSIVE, "it started over, so no restore was tested"
     if Aspect.WEIGHTS not in compared:
         return Verdict.INCONCLUSIVE, "no difference in what could be compared"
     return Verdict.IDENTICAL, ""

@@ -154,6 +154,15 @@ def test_numbers_keep_their_order(start_at, count, following, resumed_at):
     assert list(seek(Cursor("offsets", start_at(resumed_at)), position)) == following
 
 
+def test_items_that_cannot_be_put_back_are_noticed():
+    assert not seek(Cursor("epochs", iter(range(3, 4))), capture_after(iter(range(4)), 2)).starts_late
+    assert seek(Cursor("epochs", iter(range(4, 4))), capture_after(iter(range(4)), 2)).starts_late
+    batches = Cursor("batches", iter(DataLoader(DATA[12:])))
+    checks = RecoveryChecks(Reporter(None, time.monotonic), require_exact=False)
+    batches.seek(capture_after(iter(DataLoader(DATA)), 9), checks, lambda: None, must_match=True)
+    assert batches.starts_late
+
+
 @pytest.mark.parametrize("count", [4, 9, 29])
 def test_iterator_that_keeps_batches_is_refused(count):
     position = capture_after(itertools.cycle(DataLoader(DATA)), count)

@@ -48,6 +48,8 @@ class Entry:
     backup: str = ""
     """The name under which that version is kept, if there was room for it."""
     is_background: bool = False
+    step_seconds: float = 0.0
+    """The mean duration of the process's steps."""
 
 
 @dataclass(slots=True)

@@ -62,6 +62,8 @@ class SaveRecorder:
     Attributes:
         earlier_steps: The step at which an earlier incarnation has saved each file.
         loaded_step: The newest of these steps whose files this process has read.
+        earlier_step_seconds: The mean duration of a step before the last of those saves, or 0 if it is unknown.
+        num_written: How many files with tensors the script has written on this rank since training began.
         saved_step: The last step that this rank has saved or resumed from, if that is known.
         observer: That of this rank, once it trains.
         on_read: Is told which files the script reads before its first step.
@@ -69,7 +71,9 @@ class SaveRecorder:
 
     def __init__(self) -> None:
         self.earlier_steps: dict[str, int] = {}
-        self.loaded_step = 0
+        self.loaded_step = self.num_written = 0
+        self.earlier_step_seconds = self._first_step_at = self._step_seconds = 0.0
+        self._repeats_saves = False
         self.saved_step: int | None = None
         self.on_read: Callable[[str], object] | None = None
         self.observer: ScriptObserver | None = None
@@ -101,9 +105,24 @@ class SaveRecorder:
         self.saved_step = step
         self.observer, self.on_read = observer, None
         self._thread = threading.get_ident()
-        for kept in [kept for kept, saved in self._kept.items() if saved <= self._step]:
-            kept.unlink(missing_ok=True)
+        self._remove_kept(self._step)
         self.listen()
+
+    def resume(self) -> None:
+        """Record from now on, after `begin`, because a loop that the runtime has restored may save before it steps."""
+        self._repeats_saves = True
+        self._step -= 1
+        self.end_step()
+
+    def advance_to(self, step: int) -> None:
+        """Take over a loop's count of steps, which is higher if its optimizers take turns."""
+        self._step = max(self._step, step)
+
+    def _remove_kept(self, step: int) -> None:
+        for kept in [kept for kept, saved in self._kept.items() if saved <= step]:
+            del self._kept[kept]
+            with suppress(OSError):
+                kept.unlink()
 
     @guarded(journal.FEATURE)
     def describe_later_saves(self) -> str:
@@ -121,10 +140,14 @@ class SaveRecorder:
         with self._lock:
             self._thread = threading.get_ident()
             if self._count == 0:  # All ranks have loaded their state.
+                self._first_step_at = time.monotonic()
                 with suppress(OSError):
                     for path in journal.get_directory().glob(f"backup-{records.get_rank()}-*"):
                         path.unlink()
             self._close(is_background=False)
+            if self._repeats_saves:  # The repeated steps have made these saves again.
+                self._remove_kept(self._step)
+            self._step_seconds = (time.monotonic() - self._first_step_at) / self._count if self._count else 0.0
             self._count += 1
             self._step += 1
 
@@ -225,6 +248,7 @@ class SaveRecorder:
         self._append(action, is_background, path=path, version=version, backup=backup)
         if has_tensors and action in ("write", "done"):
             save.kinds[get_kind(path)] = self._count
+            self.num_written += 1
             if save.kinds.keys() >= self._expected:
                 self._note_saved(save)
         elif not has_tensors and self.saved_step == 0:
@@ -285,6 +309,7 @@ class SaveRecorder:
         entry = journal.Entry(
             job_uid=records.get_job_uid(), incarnation=records.get_incarnation(), count=save.count, step=save.step,
             rank=records.get_rank(), ranks=_count_ranks(), action=action, is_background=is_background,
+            step_seconds=round(self._step_seconds, 6),
             time=time.time(), **fields,  # noqa: TID251 - the time orders the entries of different jobs
         )  # fmt: skip
         path = journal.get_directory() / f"rank-{entry.rank}.jsonl"

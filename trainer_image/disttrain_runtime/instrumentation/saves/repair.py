@@ -78,6 +78,7 @@ def _repair() -> None:
         is_recent = any(guard.save.name == save.name for guard in _guards)
         paths = [p for p, write in save.writes.items() if not is_recent or read_version(p) not in ("", write.version)]
         RECORDER.earlier_steps.update(dict.fromkeys(paths, 0 if save.group == journal.get_group() else save.first.step))
+        RECORDER.earlier_step_seconds = save.first.step_seconds or RECORDER.earlier_step_seconds
     RECORDER.on_read = _check_read
     RECORDER.listen()
     when_imported("safetensors", _wrap_safetensors)

@@ -8,6 +8,8 @@ position is that of the open loops, and its state is what the variables of their
 - `roots`: finds the models, the optimizers and the other objects when the outermost loop starts.
 - `variables`, `liveness`: reads and writes the variables that are still needed, in the frames of the open loops.
 - `cursor`: the position of an iterator, and of the data loaders behind it.
+- `initial_values`: undoes the script's own resume if that has gone beyond the position.
+- `pacing`: when a checkpoint follows one of the script's, and how often a short outer loop has a sync point.
 """
 
 from __future__ import annotations
@@ -67,8 +69,7 @@ def install() -> None:
     @functools.wraps(backward)
     def count_backward(*args: Any, **kwargs: Any) -> None:
         if (call := _get_call()) is not None:
-            with _record_failure(call):
-                call.begin_backward()
+            call.begin_backward()
         backward(*args, **kwargs)
 
     torch.autograd.backward = count_backward

@@ -1,13 +1,17 @@
 """`LoopCall`: one execution of an outermost training loop, as the client of a `TrainingSession`.
 
-The sync point of a step is the top of the step loop's next iteration, where a new process simply goes on.
+The sync point of a step is the top of the step loop's next iteration, where a new process simply goes on. A script
+that resumes by itself may be further by then. Its variables are put back, and the steps in between are repeated.
 """
 
 from __future__ import annotations
 
+import errno
 import json
+import math
+import time
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import asdict, dataclass, field
 from enum import Enum, auto
@@ -27,11 +31,11 @@ from disttrain_runtime.checkpoint.framework import CallIdentity, hash_descriptio
 from disttrain_runtime.checkpoint.framework.calls import LoopEntry
 from disttrain_runtime.errors import PositionError, RecoveryError, StateMismatchError, TrainingStopped, WorkerError
 from disttrain_runtime.instrumentation.loops.marks import Loop
-from disttrain_runtime.instrumentation.observer import read_optimizer_step
+from disttrain_runtime.instrumentation.observer import read_optimizer_step, resume_saves
 from disttrain_runtime.instrumentation.records import get_incarnation
 from disttrain_runtime.instrumentation.saves.recorder import RECORDER
 from disttrain_runtime.integrations.frames import find_iteration, read_frame, write_frame
-from disttrain_runtime.integrations.loops import cursor, files
+from disttrain_runtime.integrations.loops import cursor, files, initial_values, pacing
 from disttrain_runtime.integrations.loops.cursor import Cursor
 from disttrain_runtime.integrations.loops.entry import apply_hyperparameters, describe_entry, has_zero_rates
 from disttrain_runtime.integrations.loops.roots import LoopObjects, list_parameters
@@ -40,12 +44,13 @@ from disttrain_runtime.integrations.loops.variables import (
     list_frames,
     read_scalars,
 )
-from disttrain_runtime.rank.connection import report_fixed_workers
+from disttrain_runtime.rank.connection import get_connection, report_fixed_workers
 from disttrain_runtime.recovery import dtensors
 from disttrain_runtime.recovery.client import (
     Capture,
     PlainResume,
     SaveReason,
+    SaveRequest,
     SessionClient,
     Start,
     TrainingCall,
@@ -59,9 +64,10 @@ from disttrain_runtime.recovery.rank_state import (
     restore_rng,
     to_bytes,
 )
-from disttrain_runtime.recovery.save import Draft
+from disttrain_runtime.recovery.save import CheckpointSaver, Draft
 from disttrain_runtime.recovery.session import TrainingSession
 from disttrain_runtime.recovery.snapshot.kinds import Kind, add_trainer_package, classify
+from disttrain_runtime.recovery.weights import digest_tensors
 from disttrain_runtime.serialization.digests import summarize_names
 from disttrain_runtime.torch_compat import ddp as ddp_compat
 from disttrain_runtime.torch_compat.data import LOADER_ITERATOR
@@ -69,6 +75,10 @@ from disttrain_runtime.torch_compat.fsdp import list_sharded_parameters, reshard
 
 INTEGRATION = "Loop"
 _GRADIENT_CHECK_UPDATES = 3
+_GRADIENT_CHECK_STEPS = 64
+"""For how many steps after an optimizer's first update the gradients are watched, as another may never step."""
+_REPEATABLE_SECONDS = 60.0
+"""How much training is repeated rather than to continue from the script's own checkpoint."""
 _OWN_RESUME = "whatever the script's own resume leaves out (its checkpoint was the newest)"
 
 
@@ -91,6 +101,7 @@ class _OpenLoop:
         name: Its key, and how often its parent's iteration has entered it.
         backward_passes: Those of the call when it was entered.
         top: The small state and the generators at the top of its iteration, if it is around the step loop.
+        began: The step at which its iteration began, or None before the first one.
         entered: How often this iteration has entered each inner loop.
         is_on_path: Whether it is one of the loops of the restored position.
         is_cut_short: Whether the last loop inside it was left before its end.
@@ -101,6 +112,7 @@ class _OpenLoop:
     backward_passes: int
     cursor: Cursor | None = None
     top: Mapping[str, Any] = field(default_factory=dict)
+    began: int | None = None
     entered: Counter[str] = field(default_factory=Counter)
     is_on_path: bool = False
     is_cut_short: bool = False
@@ -135,7 +147,7 @@ class LoopCall(SessionClient):
         self._failure: BaseException | None = None
         self._depth = self._calls = 0
         self._calls_per_step = 1
-        self._has_synced = self._is_inside = False
+        self._is_inside = False
         self._iterators: Mapping[str, Cursor] = {}
         """The named iterators that the last review has found in the frames."""
         self._layouts: list[ddp_compat.BucketLayout | None] | None = None
@@ -145,6 +157,21 @@ class LoopCall(SessionClient):
         self._known_iterators: dict[int, object] = {}
         self._target: Mapping[str, Any] = {}
         """The position to go to."""
+        self._initial_values = b""
+        self._list_newer_values: Callable[[], list[str]] | None = None
+        """Set on the way back from the script's own, later state. See `initial_values.restore_values`."""
+        self._script_step = 0
+        """The step of that state, if it is known."""
+        self._follower = pacing.SaveFollower()
+        self._num_written = RECORDER.num_written
+        self._has_captured = self._has_saved = False
+        self._gap = 1
+        self._intervals: Sequence[int] = ()
+        """Only the multiples of these and of `_gap` are sync points of the session. All ranks have the same."""
+        self._lengths: dict[str, int] = {}
+        """The most steps that an iteration of each loop has had."""
+        self._num_steps = self._num_tops = self._watched_until = 0
+        self._first_step_at = self._top_seconds = 0.0
         self._is_finished = False
         self.is_open = False
 
@@ -164,9 +191,16 @@ class LoopCall(SessionClient):
         frames = self._list_frames()
         self._variables.read(frames)
         self._iterators = self._locate_iterators(frames)
+        for each in self._loops[:-1]:
+            if each.top and "row" not in each.top:  # This iteration is longer than all earlier ones.
+                each.top = {**each.top, "row": self._session.pack_counters(), "is_late": True}
+        seconds = time.monotonic() - self._first_step_at
+        gap = pacing.choose_gap(self._num_steps, seconds, self._num_tops, self._top_seconds)
+        self._gap = self._session.group.all_reduce_max([gap])[0]
 
     @override
     def capture(self) -> Capture:
+        self._has_captured = True
         return Capture(position={"loops": from_bytes(self._capture_position())}, state=self._list_local_weights())
 
     @override
@@ -174,6 +208,11 @@ class LoopCall(SessionClient):
         for model in self._objects.models.values():
             reshard(model)  # The next forward pass would use the gathered initial weights.
         dtensors.load_local_tensors(self._list_local_weights(), state)
+
+    @override
+    def save_checkpoint(self, saver: CheckpointSaver, request: SaveRequest) -> None:
+        self._has_saved = True
+        super().save_checkpoint(saver, request)
 
     @override
     def save_files(self, draft: Draft) -> None:
@@ -213,15 +252,42 @@ class LoopCall(SessionClient):
         own_step = max(read_optimizer_step(optimizer) or 0 for optimizer in self._objects.optimizers)
         add_trainer_package(loop.frame.f_globals.get("__name__", "__main__"))
         with ExitStack() as stack:
-            start = stack.enter_context(session.protect(self, own_step=own_step))
+            repeatable = int(_REPEATABLE_SECONDS / (RECORDER.earlier_step_seconds or math.inf))
+            start = stack.enter_context(session.protect(self, own_step=own_step, repeatable_steps=repeatable))
             report_fixed_workers(session.group.world_size // session.group.local_world_size)
-            session.track_state(self._objects.build_roots(loop.frame, self._variables.namespace, self._is_positioned))
-            self._read_start(start, own_step)
+            known = [max(own_step, RECORDER.loaded_step), self._entry.has_optimizer_state, *_read_intervals()]
+            script_step, has_resumed, *self._intervals = session.group.all_reduce_max(known)
+            # With the same step, the script's state may still be the later one, as after the end of an epoch.
+            if script_step >= start.step > 0 or (has_resumed and not script_step):
+                self._read_start(start, own_step)
+                self._undo_own_resume(own_step or script_step)
+                self._track_state()
+            else:
+                self._track_state()  # This overlaps with the transfer of a snapshot.
+                self._read_start(start, own_step)
             stack.callback(setattr, cursor, "on_batch", cursor.on_batch)
             stack.callback(self._gradient_hooks.close)
             cursor.on_batch = self._record_batch
             self._exit = stack.pop_all()
         self.is_open = True
+
+    def _track_state(self) -> None:
+        frame = self._loops[0].loop.frame
+        with suppress(Exception):  # The script's objects may fail in any way when they are inspected.
+            self._initial_values = initial_values.record_values(frame, self._objects)
+        self._session.track_state(self._objects.build_roots(frame, self._variables.namespace, self._is_positioned))
+
+    def _undo_own_resume(self, script_step: int) -> None:
+        if not self._target or self._is_finished or self._entry.list_changed_settings(self._earlier_entry):
+            return
+        self._script_step = script_step
+        self._list_newer_values = lambda: ["its variables"]
+        try:
+            if record := self._target.get("initial_values"):
+                frame = self._loops[0].loop.frame
+                self._list_newer_values = initial_values.restore_values(frame, self._objects, record)
+        except Exception as error:
+            raise PositionError(f"the script's own resume cannot be undone ({error!r})") from error
 
     def _read_start(self, start: Start, own_step: int) -> None:
         session = self._session
@@ -266,6 +332,7 @@ class LoopCall(SessionClient):
         if len(self._loops) > 1:
             current = self._loops.pop()
             current.cursor = None
+            self._end_iteration(current)
             self._loops[-1].is_cut_short = current.is_cut_short or not loop.is_exhausted
             if current is self._step_loop:
                 self._is_accumulating = self._backward_passes != self._synced_passes
@@ -275,6 +342,12 @@ class LoopCall(SessionClient):
                 self._raise_if_failed(current)
             return
         self.is_open = False
+        if self._may_be_repeated_save(error):
+            with self._exit:
+                raise PositionError(
+                    f"the script fails with {error!r} after step {self._session.step}, which it has saved before. "
+                    "Let it overwrite its checkpoints"
+                ) from error
         if error is not None:
             self._exit.__exit__(type(error), error, error.__traceback__)
             return
@@ -284,6 +357,13 @@ class LoopCall(SessionClient):
             is_saved = self._is_finished or (self._target.get("is_result") and not self._updates)
             if loop.can_skip and self._session.step and not is_saved:
                 self._save_result(self._loops[0])
+
+    def _may_be_repeated_save(self, error: BaseException | None) -> bool:
+        """Return whether an error may come from the files of an earlier attempt, so that it would recur each time."""
+        is_refusal = type(error) in (ValueError, AssertionError)  # Accelerate raises one if the folder exists.
+        is_conflict = is_refusal or isinstance(error, FileExistsError | FileNotFoundError)
+        is_conflict |= isinstance(error, OSError) and error.errno == errno.ENOTEMPTY
+        return is_conflict and bool(self._target) and self._session.step in RECORDER.earlier_steps.values()
 
     def _save_result(self, outermost: _OpenLoop) -> None:
         frames = [outermost.loop.frame]
@@ -365,15 +445,38 @@ class LoopCall(SessionClient):
         current.entered.clear()
         is_resuming = self._stage is _Stage.SEEKING
         current.top = {}
-        if current.loop.key in self._outer_keys or all(each.loop.key != self._step_key for each in self._loops):
-            if self._has_synced:
-                self._variables.read(self._list_frames())
-            numbers = read_scalars(current.loop.frame)
-            current.top = {"numbers": numbers, "row": self._session.pack_counters(), "rng": capture_rng()}
+        self._end_iteration(current)
+        is_outer = current.loop.key in self._outer_keys or all(each.loop.key != self._step_key for each in self._loops)
+        if is_outer and not is_resuming:
+            self._record_top(current)
         if current.loop.key == self._step_key and current is not self._step_loop and not is_resuming:
             self._step_loop = current  # The previous epoch may have been left before the top.
             if not self._is_accumulating:
                 self._run_sync_point(is_inside=is_inside)
+
+    def _end_iteration(self, current: _OpenLoop) -> None:
+        if current.began is not None:
+            key = current.loop.key
+            self._lengths[key] = max(self._lengths.get(key, 0), self._session.step - current.began)
+            current.began = None
+
+    def _record_top(self, current: _OpenLoop) -> None:
+        """Record what the code before an inner loop starts with. That walks the objects if a sync point may follow."""
+        step = current.began = self._session.step
+        top: dict[str, Any] = {"numbers": read_scalars(current.loop.frame), "rng": capture_rng()}
+        length = self._lengths.get(current.loop.key, math.inf) if self._step_key else math.inf
+        if step + length >= self._find_sync_step(step + (self._stage is not _Stage.UPDATED)):
+            began = time.monotonic()
+            if step:
+                self._variables.read(self._list_frames())
+            top["row"] = self._session.pack_counters()
+            self._variables.clear()
+            self._top_seconds = time.monotonic() - began
+        self._num_tops += bool(length)
+        current.top = top
+
+    def _find_sync_step(self, step: int) -> int:
+        return pacing.find_next_multiple(step, [self._gap, *self._intervals])
 
     def _record_batch(self, name: str, read: Any) -> None:
         if self._stage is not _Stage.SEEKING:
@@ -399,7 +502,9 @@ class LoopCall(SessionClient):
         if self._depth > 1 or self._stage is _Stage.SEEKING:
             return
         self._calls += 1
-        self._updates[_identify(optimizer)] += 1
+        if (key := _identify(optimizer)) not in self._updates:
+            self._watched_until = self._num_steps + _GRADIENT_CHECK_STEPS
+        self._updates[key] += 1
         self._choose_step_loop()
         if self._stage is _Stage.COMPUTING:
             self._stage = _Stage.UPDATING
@@ -444,7 +549,7 @@ class LoopCall(SessionClient):
         """Find out in each optimizer's first updates whether it uses gradients from before the sync point."""
         self._gradient_hooks.close()
         self._leftover.clear()
-        for optimizer in self._objects.optimizers:
+        for optimizer in self._objects.optimizers if self._num_steps <= self._watched_until else ():
             parameters = (
                 list_parameters(optimizer) if self._updates[_identify(optimizer)] < _GRADIENT_CHECK_UPDATES else ()
             )
@@ -488,18 +593,56 @@ class LoopCall(SessionClient):
         self._is_accumulating = False
         if not has_step:
             return
-        self._watch_gradients()
-        if not self._has_synced:
-            self._has_synced = True
-            self._note_later_saves()
+        self._num_steps += 1
         self._is_inside = is_inside
+        step = self._session.step
+        try:
+            self._watch_gradients()
+            RECORDER.advance_to(step)
+            if self._num_steps == 1:
+                self._first_step_at = time.monotonic()
+                self._note_later_saves()
+            if step == self._script_step:
+                self._compare_with_script()
+            if step == self._find_sync_step(step):
+                self._sync()
+        except BaseException as error:  # The other ranks may be anywhere in their collectives.
+            self.note_failure(error)
+            raise
+        finally:
+            self._variables.clear()
+            self._iterators = {}
+
+    def _sync(self) -> None:
+        """Pass a sync point of the session, and let a snapshot and a checkpoint follow the script's own saves."""
+        follower = self._follower
+        began = time.monotonic()
+        if self._num_written != RECORDER.num_written:
+            self._num_written = RECORDER.num_written
+            follower.note_script_save()
+        if follower.pop_checkpoint(began):
+            self._session.request_save()
+        if follower.pop_snapshot(began):
+            self._session.request_save(is_snapshot_enough=True)
+        self._has_captured = self._has_saved = False
         self._session.sync()
-        self._variables.clear()
-        self._iterators = {}
+        now = time.monotonic()
+        if self._has_captured:
+            follower.note_snapshot(now, now - began)
+        if self._has_saved:
+            follower.note_checkpoint(now, now - began)
+
+    def _compare_with_script(self) -> None:
+        """Check that the repeated steps have led to the weights that the script had loaded."""
+        if self._entry.has_optimizer_state and digest_tensors(self.list_weights())[0] != self._entry.weights:
+            # It may have saved other weights, such as an average, and kernels need not be deterministic.
+            self._session.checks.add_unchecked(
+                f"the repeated steps (the weights of step {self._script_step} differ from the script's checkpoint)"
+            )
 
     def _note_later_saves(self) -> None:
         # The journal adds up the steps of all calls.
-        kept = RECORDER.describe_later_saves()
+        kept = "" if self._target else RECORDER.describe_later_saves()
         if kept and parse_call_number(self._session.directory.find_call_name()) <= 1:
             self._session.status.add_note(f"The script continues from a step before its last save. {kept}")
 
@@ -529,6 +672,7 @@ class LoopCall(SessionClient):
             "calls": self._calls_per_step,
             "layouts": self._layouts,
             "entry": self._encoded_entry,
+            "initial_values": self._initial_values,
             "is_result": not self.is_open,
         })  # fmt: skip
 
@@ -558,6 +702,8 @@ class LoopCall(SessionClient):
         if len(self._loops) < len(target["loops"]):
             # The code before the inner loop must see this iteration's state. Whatever it changes is loaded again.
             current.top = position["top"]
+            if current.top.get("is_late"):
+                self._session.checks.add_unchecked(f"the state at the top of the loop in line {current.loop.line}")
             if current.top:
                 self._session.preview(current.top["row"])
                 self._variables.write(self._list_frames())
@@ -575,9 +721,15 @@ class LoopCall(SessionClient):
         return bool(target["is_inside"])
 
     def _seek(self, items: Cursor, position: Mapping[str, Any]) -> Any:
-        return items.seek(
-            position, self._session.checks, self._signal_progress, must_match=self._entry.has_optimizer_state
-        )
+        is_returning = self._list_newer_values is not None
+        must_match = self._entry.has_optimizer_state or is_returning
+        item = items.seek(position, self._session.checks, self._signal_progress, must_match=must_match)
+        if is_returning and items.starts_late:
+            raise PositionError(
+                f"the script's own resume has left out items before step {self._session.step}. Remove that resume, so "
+                "that its data starts at the beginning"
+            )
+        return item
 
     def _seek_iterators(self) -> None:
         frames = self._list_frames()
@@ -605,6 +757,12 @@ class LoopCall(SessionClient):
     def _load(self, rng: bytes) -> None:
         self._session.restore()
         self._variables.write(self._list_frames())
+        self._variables.clear()
+        if self._list_newer_values is not None and (names := self._list_newer_values()):
+            self._session.checks.add_unchecked(f"what the script's own resume has set ({summarize_names(names)})")
+        self._list_newer_values = None
+        if not self._is_finished:
+            resume_saves(self._session.step)
         self._apply_new_settings()
         self._check_other_loaders()
         restore_rng(rng)
@@ -632,6 +790,14 @@ class LoopCall(SessionClient):
             is_started = isinstance(loader, DataLoader) and vars(loader).get(LOADER_ITERATOR) is not None
             if is_started and not any(each.uses(loader) for each in cursors) and has_random_workers(loader):
                 self._session.checks.add_unchecked(f"the random state of the persistent workers of {path}")
+
+
+def _read_intervals() -> list[int]:
+    """Return the steps between snapshots and between checkpoints, or 0 where the job has not set them."""
+    connection = get_connection()
+    assert connection is not None
+    run = connection.runtime.config.run
+    return [run.snapshot_every_steps or 0, run.checkpoint.every_steps or 0]
 
 
 def _identify(optimizer: Optimizer) -> int:

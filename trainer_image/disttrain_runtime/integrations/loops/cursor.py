@@ -123,11 +123,6 @@ def _forget_main_thread() -> None:
     _main_thread = None
 
 
-def is_dense(value: object) -> bool:
-    """Return whether a value is a plain tensor that has an address and a shape."""
-    return type(value) is torch.Tensor and value.layout is torch.strided and not value.is_nested
-
-
 def advance_named(next_: Callable[..., Any], text: str, iterator: Any, *default: Any) -> Any:
     """Do as `next`, and count the item. An iterator that another cursor advances is part of that one."""
     advance = _advance_uncompiled if torch.compiler.is_dynamo_compiling() else _advance
@@ -311,7 +306,8 @@ class Cursor:
 
     Attributes:
         count: The number of items so far.
-        tensors: The address, shape, type and device of each tensor in the last item.
+        has_batches: Whether the items come from a loader, or the last one had tensors.
+        starts_late: Whether a seek has found that the program has left out items that cannot be put back.
     """
 
     def __init__(self, name: str, iterator: Iterator[Any], *, is_owner: bool = True) -> None:
@@ -324,7 +320,7 @@ class Cursor:
         self._number: int | None = None
         """The last item, if the items count upward. A program that resumes by itself starts such a loop elsewhere."""
         self._stride = 0
-        self.tensors: list[tuple[int, torch.Size, torch.dtype, torch.device]] = []
+        self.has_batches = self.starts_late = False
         self._counters = _read_counters(iterator)
         """The initial attributes of an iterator that only counts. Those that change are its position."""
         self._digests: BatchDigests | None = None
@@ -362,16 +358,11 @@ class Cursor:
             alive = set(map(id, _list_alive(self._placeholders)))
             self._refuse_placeholders([part for part in tree_leaves(item) if id(part) in alive])
             self._placeholders = self._placeholders if alive else []
-        self.tensors = [(t.data_ptr(), t.shape, t.dtype, t.device) for t in tree_leaves(item) if is_dense(t)]
+        self.has_batches = bool(self._uses) or any(isinstance(part, torch.Tensor) for part in tree_leaves(item))
         self._digests = BatchDigests(item) if not self._uses and self._number is None else None
         if self._digests is not None:
             self.record_batch("an item", self._digests.read)
         return item
-
-    @property
-    def has_batches(self) -> bool:
-        """Whether the items come from a loader or have tensors."""
-        return bool(self._uses or self.tensors)
 
     def count_next(self) -> Any:
         """Return the next item without recording the generators or a digest, which may take longer than the item."""
@@ -494,6 +485,7 @@ class Cursor:
                 vars(self.iterator).update(counters)
                 self._counters = {name: value for name, value in self._counters.items() if name not in counters}
                 self._put_back = []
+                self.starts_late = False
             checks.add_passed(Check.DATA_POSITION)
         else:
             self._must_match = must_match
@@ -508,6 +500,7 @@ class Cursor:
             for use in self._uses.values():
                 use.replay = self._start_replay(use.current, self._unread.pop(0)) if self._unread else None
             item = self._seek_count(position, on_item)
+            self.starts_late = bool(self._offset) or (item is None and self.count > position["count"])
             older = [parts for replay in replays for parts in replay.placeholders[:-_STALE_PLACEHOLDERS]]
             if _list_alive(older):
                 gc.collect()
@@ -534,6 +527,7 @@ class Cursor:
             self.count += 1
         if self.count:
             raise PositionError(f"{self._name} does not yield {number} again, where training had stopped. {_SEED_FIX}")
+        self.starts_late = True
         return number
 
     def _seek_count(self, position: Mapping[str, Any], on_item: Callable[[], None]) -> Any:

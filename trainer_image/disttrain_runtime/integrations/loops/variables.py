@@ -20,9 +20,9 @@ def _analyze_file(path: str) -> Mapping[int, Names]:
     return find_live_variables(ast.parse("".join(linecache.getlines(path))))
 
 
-def list_live_names(frame: FrameType, line: int | None = None) -> Names:
-    """Return the variables that a frame may still read, at its current line or at another one."""
-    return _analyze_file(frame.f_code.co_filename).get(line or frame.f_lineno, frozenset())
+def list_live_names(frame: FrameType) -> Names:
+    """Return the variables that a frame may still read at its current line."""
+    return _analyze_file(frame.f_code.co_filename).get(frame.f_lineno, frozenset())
 
 
 def list_frames(outermost: FrameType, loop_frames: Collection[FrameType]) -> list[FrameType]:

@@ -1,0 +1,122 @@
+"""A program's own loop repeats the steps since its snapshot, and ends with the weights that it has under torchrun."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from tests.support.harness.local_run import ONE_POD, OUT, SCRIPTS, LocalRun, reference_digests
+
+pytestmark = pytest.mark.torch
+SCRIPT = SCRIPTS / "loop_snapshots.py"
+
+
+def run_loop(folder, kind, faults, every_steps, *, seconds=0.05, recovery=None, **spec):
+    recovery = {"resumeLoops": True, "snapshotEverySteps": every_steps, **(recovery or {})}
+    env = {"FAULTS": faults, "STEP_SECONDS": str(seconds)}
+    with LocalRun(folder, ["python", SCRIPT, "--output-dir", OUT, kind], env=env, recovery=recovery, **spec) as run:
+        assert run.wait()["status"]["state"] == "Succeeded"
+    return run
+
+
+def list_restores(run):
+    found = re.findall(r"resuming at step (\d+)|restored from step (\d+)", run.log)
+    return [("memory", int(memory)) if memory else ("volume", int(saved)) for memory, saved in found]
+
+
+def assert_exact(run, kind, ranks=2):
+    assert run.digests == reference_digests(SCRIPT, kind, ranks=ranks)
+    assert run.condition("RecoveryExact")["status"] == "True", run.condition("RecoveryExact")
+
+
+def test_average_recovers_with_default_interval(tmp_path):
+    run = run_loop(tmp_path, "average", "kill@250", None, seconds=0.02, workers=2)
+    ((source, step),) = list_restores(run)
+    assert source == "memory" and 0 < step < 250
+    assert_exact(run, "average")
+
+
+def test_late_local_steps_survive_a_lost_pod(tmp_path):
+    run = run_loop(tmp_path, "local_steps", "pod@19", 5, workers=2)
+    assert list_restores(run) == [("memory", 15)]
+    assert run.digests == reference_digests(SCRIPT, "local_steps")
+
+
+def test_single_rank_recovers_from_memory(tmp_path):
+    run = run_loop(tmp_path, "local_steps", "kill@9", 5, workers=1, checkpoint=None)
+    assert list_restores(run) == [("memory", 5)]
+    assert_exact(run, "local_steps", ranks=1)
+
+
+def test_error_on_all_ranks_and_deadlock_recover_from_memory(tmp_path):
+    run = run_loop(tmp_path, "local_steps", "raise@8 deadlock@18", 5, recovery={"hangTimeoutSeconds": 10}, **ONE_POD)
+    assert list_restores(run) == [("memory", 5), ("memory", 15)]
+    assert run.digests == reference_digests(SCRIPT, "local_steps")
+
+
+def test_unseeded_frozen_layer_is_copied(tmp_path):
+    run = run_loop(tmp_path, "frozen", "kill@9", 5, **ONE_POD)
+    assert list_restores(run) == [("memory", 5)]
+    assert_exact(run, "frozen")
+
+
+@pytest.mark.more
+def test_unseeded_frozen_layer_of_one_rank_falls_back_once(tmp_path):
+    faults = "kill@9 kill@17 kill@17 kill@17"  # The attempts that are refused count as incarnations too.
+    run = run_loop(tmp_path, "frozen", faults, 5, workers=1, checkpoint={"everySteps": 6, "async": False})
+    assert ("volume", 6) in list_restores(run) and list_restores(run)[-1] == ("memory", 15)
+    assert_exact(run, "frozen", ranks=1)
+
+
+def test_short_epochs_recover_exactly(tmp_path):
+    run = run_loop(tmp_path, "short_epochs", "kill@290", 91, seconds=0, **ONE_POD)
+    assert list_restores(run) == [("memory", 273)]
+    assert_exact(run, "short_epochs")
+
+
+def test_snapshot_wins_over_newer_save(tmp_path):
+    """The script's scheduler first changes after the first snapshot, and its last save leaves no epoch to run."""
+    run = run_loop(tmp_path, "own_resume", "kill@saved6 kill@saved24", 5, **ONE_POD)
+    first, second = list_restores(run)
+    assert first == ("memory", 5) and second[0] == "memory" and second[1] >= 20
+    assert_exact(run, "own_resume")
+    assert not list(run.job_dir.rglob("kept-*/**/*.pt")) and "before its last save" not in run.log
+
+
+def test_checkpoint_follows_save_and_wins_over_next_one(tmp_path):
+    run = run_loop(tmp_path, "own_resume", "pod@saved12", None, checkpoint={"async": False}, **ONE_POD)
+    ((source, step),) = list_restores(run)
+    assert source == "volume" and 6 < step < 12
+    assert_exact(run, "own_resume")
+
+
+@pytest.mark.more
+def test_save_that_cannot_be_repeated_falls_back_to_script(tmp_path):
+    run = run_loop(tmp_path, "new_folders", "kill@saved12", 5, **ONE_POD)
+    last = run.status["recovery"]["last"]
+    assert (last["source"], last["restoredStep"]) == ("script", 12)
+    assert run.condition("RecoveryExact")["status"] == "False" and "FileExistsError" in run.log
+
+
+FAILS_IN_SYNC = """
+import os, torch, torch.distributed as dist
+from disttrain_runtime.recovery.session import TrainingSession
+
+def fail_once(session, sync=TrainingSession.sync):
+    if (session.step, os.environ["RANK"], os.environ["DISTTRAIN_INCARNATION"]) == (10, "1", "1"):
+        raise ArithmeticError("a planned error")
+    sync(session)
+
+TrainingSession.sync = fail_once
+"""
+
+
+@pytest.mark.more
+def test_caught_error_of_sync_point_ends_the_rank(tmp_path):
+    (tmp_path / "train.py").write_text(FAILS_IN_SYNC + SCRIPT.read_text())
+    recovery = {"resumeLoops": True, "snapshotEverySteps": 5}
+    with LocalRun(tmp_path, ["python", "train.py", "short_epochs"], recovery=recovery, **ONE_POD) as run:
+        run.wait()
+    assert "skipping an epoch after ArithmeticError" in run.log and list_restores(run) == [("memory", 5)]
+    assert_exact(run, "short_epochs")
