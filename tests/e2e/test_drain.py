@@ -28,6 +28,7 @@ def test_trainer_survives_kill_lost_pod_and_drain(cluster: Cluster) -> None:
     spec = {
         "image": image("stock", environment()),
         "workers": 2,
+        "recovery": {"snapshotEverySteps": 1},
         "checkpoint": {"volume": {"size": "256Mi"}},
         "template": {"spec": {"terminationGracePeriodSeconds": 120}},
         "volumes": [{"name": "code", "configMap": {"name": "code"}}],
@@ -59,9 +60,11 @@ def test_trainer_survives_kill_lost_pod_and_drain(cluster: Cluster) -> None:
     status = train.status
     recoveries = [*status["recovery"]["history"], status["recovery"]["last"]]
     assert (status["members"], status["incarnation"], status["attempts"]) == ([0, 2], 4, 1)
-    assert [(r["class"], r["method"], r["source"], r["lostSteps"]) for r in recoveries] == [
-        (cause, "Memory", "survivor", 0) for cause in ("Signal", "PodLost", "Node")
+    assert [(r["class"], r["method"], r["source"]) for r in recoveries] == [
+        (cause, "Memory", "memory") for cause in ("Signal", "PodLost", "Node")
     ]
+    killed, deleted, drained = recoveries
+    assert killed["restoredStep"] == 4 and deleted["lostSteps"] <= 1 and drained["lostSteps"] == 0
     assert train.pods()["train-2"]["spec"]["nodeName"] != node
     log = train.wait_logs(2, "digest=")
     assert log.index("imported the program's libraries") < log.index("incarnation 4:")

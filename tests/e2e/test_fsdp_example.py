@@ -26,7 +26,7 @@ PAUSE = """
 
     trainer.add_callback(Pause())
 """
-"""Holds the job between two copies, because a pod that is lost during a copy needs the volume."""
+"""Holds the job after a known step."""
 
 
 def test_deleted_pod_recovers_from_memory_and_exports_undisturbed_weights(project: Project) -> None:
@@ -37,7 +37,7 @@ def test_deleted_pod_recovers_from_memory_and_exports_undisturbed_weights(projec
     before, call, after = (project.directory / "fsdp/train.py").read_text().partition("    trainer.train()")
     (project.directory / "fsdp/pausing.py").write_text(before + PAUSE + call + after)
     options = ["--workers=2", "--max-upload-size=500Mi", "--checkpoint-every-steps=100"]
-    options += ["--image", image("stock", environment()), "--", "python"]
+    options += ["--snapshot-every-steps=3", "--image", image("stock", environment()), "--", "python"]
     arguments = ["--model=model", "--steps=6"]
 
     with project.start("run", "--name=disturbed", *options, "fsdp/pausing.py", *arguments) as process:
@@ -47,8 +47,8 @@ def test_deleted_pod_recovers_from_memory_and_exports_undisturbed_weights(projec
         cluster.kubectl("delete", "pod", "disturbed-1", "--force", "--grace-period=0")
         assert process.wait(500) == 0, project.output
     recovery = train.status["recovery"]["last"]
-    assert (recovery["method"], recovery["source"]) == ("Memory", "buddy"), project.output
-    assert recovery["restoredStep"] > 0
+    assert (recovery["method"], recovery["source"]) == ("Memory", "memory"), project.output
+    assert recovery["restoredStep"] == 3
     assert recovery["restoredStep"] + recovery["lostSteps"] == 4
     assert train.condition("RecoveryExact")["status"] == "True"
 

@@ -133,10 +133,10 @@ def test_unchanged_script_survives_lost_rank_pod_and_all_pods(cluster, script, j
         workers=2,
         env=[{"name": "STEP_SECONDS", "value": "0.25"}],
         checkpoint=VOLUME | {"everySteps": 7},
-        recovery=SLOW_HANG_DETECTION,
+        recovery=SLOW_HANG_DETECTION | {"snapshotEverySteps": 11},
     )
     killed = wait_for_recovery(train, 1)
-    assert (killed["rank"], killed["source"], killed["lostSteps"]) == (1, "survivor", 0)
+    assert (killed["rank"], killed["source"], killed["restoredStep"]) == (1, "memory", 11)
 
     cluster.kubectl("delete", "pod", "train-0", "--wait=false")
     deleted = wait_for_recovery(train, 2)
@@ -144,7 +144,7 @@ def test_unchanged_script_survives_lost_rank_pod_and_all_pods(cluster, script, j
 
     cluster.kubectl("delete", "pod", "train-0", "train-1", "--force", "--grace-period=0")
     lost = wait_for_recovery(train, 3)
-    assert lost["source"] != "survivor" and lost["restoredStep"] >= 7
+    assert lost["source"] != "memory" and lost["restoredStep"] >= 7
 
     assert read_digests(train) == {run_torchrun(cluster, "stock", *script, *torchrun_options)}
 
@@ -226,12 +226,20 @@ def test_working_directory(cluster: Cluster) -> None:
 @pytest.mark.parametrize("script", ["ddp_loop.py", "hf_trainer.py"])
 def test_oldest_versions_are_observed_and_restarted(cluster: Cluster, script: str) -> None:
     command = ["python", "/code/with_fault.py", "kill", "1", "25", f"/code/{script}", "--resume", *OUT]
-    train = submit(cluster, "old", "stock-oldest", command=command, workers=2, checkpoint=VOLUME)
+    train = submit(
+        cluster,
+        "old",
+        "stock-oldest",
+        command=command,
+        workers=2,
+        checkpoint=VOLUME,
+        recovery={"snapshotEverySteps": 1},
+    )
     digests = read_digests(train)
     status = train.status
     assert status["recovery"]["count"] == 1 and status["progress"]["step"] == 40
     last = status["recovery"]["last"]
-    assert script == "ddp_loop.py" or (last["method"], last["lostSteps"]) == ("Memory", 0)
+    assert script == "ddp_loop.py" or (last["method"], last["restoredStep"]) == ("Memory", 24)
     assert digests == {run_torchrun(cluster, "stock-oldest", f"/code/{script}", path="/opt/conda/envs/train/bin/")}
 
 
@@ -257,7 +265,7 @@ def test_task_recovers_from_memory(cluster: Cluster) -> None:
     task.kill_rank(1, worker=1)
     task.wait("Succeeded")
     status = task.status
-    assert (status["recovery"]["last"]["source"], status["checkpoint"]["lastCommitted"]["step"]) == ("survivor", 3000)
+    assert (status["recovery"]["last"]["source"], status["checkpoint"]["lastCommitted"]["step"]) == ("memory", 3000)
 
 
 @pytest.mark.more

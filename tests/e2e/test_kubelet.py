@@ -42,7 +42,15 @@ def get_node_readiness(cluster: Cluster, node: str) -> str:
 @pytest.mark.disruptive
 def test_recovery_works_with_frozen_kubelet(cluster: Cluster) -> None:
     checkpoint = {"volume": {"size": "256Mi"}, "everySteps": 20}
-    cluster.apply(job("unwatched", workers=2, args=["--epochs", "100000"], checkpoint=checkpoint))
+    cluster.apply(
+        job(
+            "unwatched",
+            workers=2,
+            args=["--epochs", "100000"],
+            checkpoint=checkpoint,
+            recovery={"snapshotEverySteps": 1},
+        )
+    )
     train = cluster.job("unwatched")
     train.wait_checkpoint(20)
     before, node = train.uids(), train.pods()["unwatched-1"]["spec"]["nodeName"]
@@ -57,7 +65,7 @@ def test_recovery_works_with_frozen_kubelet(cluster: Cluster) -> None:
     train.wait_step(train.status["progress"]["step"] + 20)
     status = train.status
     last = status["recovery"]["last"]
-    assert (last["class"], last["rank"], last["source"], last["lostSteps"]) == ("Signal", 1, "survivor", 0)
+    assert (last["class"], last["rank"], last["source"]) == ("Signal", 1, "memory") and last["lostSteps"] <= 1
     assert (status["recovery"]["count"], status["incarnation"]) == (1, 2), "a frozen kubelet is not a failure"
     assert train.uids() == before
     cluster.kubectl("delete", "dtj", "unwatched", "--wait=false")
@@ -70,7 +78,7 @@ def test_ephemeral_storage_eviction_is_charged(cluster: Cluster) -> None:
     cluster.apply(
         job(
             "greedy", workers=2, args=["--epochs", "100000"], resources=limits,
-            checkpoint={"volume": {"size": "256Mi"}, "everySteps": 20},
+            checkpoint={"volume": {"size": "256Mi"}, "everySteps": 20}, recovery={"snapshotEverySteps": 1},
         )
     )  # fmt: skip
     train = cluster.job("greedy")
@@ -80,7 +88,7 @@ def test_ephemeral_storage_eviction_is_charged(cluster: Cluster) -> None:
     cluster.until("evicted", lambda: train.status.get("recovery", {}).get("count") == 1)
     last = cluster.until("recovered", lambda: (r := train.status["recovery"]["last"]).get("recoverSeconds") and r)
     assert last["pod"] == "greedy-1" and "limits.ephemeral-storage" in last["cause"], last
-    assert (last["source"], last["lostSteps"], train.status.get("attempts", 0)) == ("survivor", 0, 1)
+    assert (last["source"], train.status.get("attempts", 0)) == ("memory", 1) and last["lostSteps"] <= 1
     after = train.uids()
     assert after["greedy-0"] == before["greedy-0"] and after["greedy-1"] != before["greedy-1"]
     cluster.kubectl("delete", "dtj", "greedy", "--wait=false")

@@ -40,7 +40,7 @@ def test_only_sharded_job_fits_into_memory(cluster: Cluster) -> None:
     cluster.kubectl("delete", "dtj", "replicated")
     cluster.until("the pods of the replicated job are gone", lambda: not replicated.pods())
 
-    sharded = start(cluster, "sharded", {"snapshotEverySteps": 0}, strategy={"parallelism": {"shard": "full"}})
+    sharded = start(cluster, "sharded", {"fromMemory": False}, strategy={"parallelism": {"shard": "full"}})
     try:
         saved = sharded.wait_checkpoint(SAVED_EVERY, timeout=400)["step"]
         before = sharded.uids()

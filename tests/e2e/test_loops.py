@@ -80,14 +80,14 @@ def test_loop_survives_kill_drain_and_loss_of_all_pods(cluster: Cluster) -> None
     spec = {
         "command": ["python", "/code/with_fault.py", "kill", "1", "35", "/code/train.py", FAST],
         "workers": 2,
-        "recovery": {"resumeLoops": True},
+        "recovery": {"resumeLoops": True, "snapshotEverySteps": 10},
         "checkpoint": {"volume": {"size": "256Mi"}, "everySteps": 25},
         "template": {"spec": {"terminationGracePeriodSeconds": 120}},
     }
     cluster.apply(job("train", **spec, **CODE))
     train = cluster.job("train")
     killed = wait_for_recovery(train, 0)
-    assert (killed["class"], killed["method"], killed["lostSteps"]) == ("Signal", "Memory", 0)
+    assert (killed["class"], killed["method"], killed["restoredStep"]) == ("Signal", "Memory", 30)
 
     node = train.pods()["train-1"]["spec"]["nodeName"]
     try:

@@ -102,8 +102,8 @@ def test_partitioned_node_is_fenced_and_rejoins(cluster: Cluster, node_network: 
     train.wait_step(train.wait_step(1) + 20)  # The last worker to join must have the state.
     lost = {name for name, pod in train.pods().items() if pod["spec"]["nodeName"] == node_network.name}
     assert len(lost) == 1, "the scheduler has put one worker on each node"
-    survivor = next(int(name.rpartition("-")[2]) for name in train.pods() if name not in lost)
-    stale_owner = json.loads(run_python(train, survivor, fencing.READ_FENCE_SCRIPT))
+    remaining = next(int(name.rpartition("-")[2]) for name in train.pods() if name not in lost)
+    stale_owner = json.loads(run_python(train, remaining, fencing.READ_FENCE_SCRIPT))
     commits: dict[int, set[tuple[int, str]]] = {}
 
     def until(what: str, condition: Callable[[dict], bool]) -> None:  # type: ignore[type-arg]
@@ -127,9 +127,9 @@ def test_partitioned_node_is_fenced_and_rejoins(cluster: Cluster, node_network: 
         "training continues",
         lambda s: time.monotonic() > end and s["checkpoint"]["lastCommitted"]["step"] > healed_step,
     )
-    refused = run_python(train, survivor, fencing.STALE_COMMIT_SCRIPT, json.dumps(stale_owner))
+    refused = run_python(train, remaining, fencing.STALE_COMMIT_SCRIPT, json.dumps(stale_owner))
     assert refused.startswith("refused: ") and "was overtaken" in refused, "the partitioned rank 0 must be fenced"
-    on_disk = fencing.parse_commits(run_python(train, survivor, fencing.LIST_COMMITS_SCRIPT))
+    on_disk = fencing.parse_commits(run_python(train, remaining, fencing.LIST_COMMITS_SCRIPT))
     assert len(on_disk) > 1 and not list(fencing.find_late_commits(on_disk))
     for commit in on_disk:
         commits.setdefault(commit.step, set()).add((commit.incarnation, commit.digest))
@@ -171,12 +171,8 @@ def test_rebooted_node_rejoins(cluster: Cluster, restored_node: NodeNet) -> None
     power_off(restored_node)
     cluster.until("a new step on the remaining node", lambda: has_recovered(train.status, before))
     last = train.status["recovery"]["last"]
-    assert (last["class"], last["node"], last["source"], last["lostSteps"]) == (
-        "Node",
-        restored_node.name,
-        "survivor",
-        0,
-    )
+    assert (last["class"], last["node"], last["source"]) == ("Node", restored_node.name, "memory")
+    assert last["lostSteps"] <= 1
     network.heal(restored_node)
     power_on()
 

@@ -43,9 +43,9 @@ def test_quickstart_on_cluster(cluster: Cluster, quickstart: Quickstart) -> None
         run.wait_for_output("job quickstart created")
         quickstart.run("kill")
         output = run.wait()
-    assert "PodLost" in output and "FromSurvivor" in output
+    assert "PodLost" in output and "FromMemory" in output
     recovery = cluster.job("quickstart").status["recovery"]["last"]
-    assert (recovery["source"], recovery["lostSteps"]) == ("survivor", 0)
+    assert recovery["source"] == "memory" and recovery["restoredStep"] > 0
 
     with quickstart.start("dashboard") as dashboard:
         job, losses = read_dashboard(dashboard, "cluster")
@@ -71,6 +71,6 @@ def test_quickstart_with_bucket(
         with quickstart.start("bucket") as run:
             run.wait_for_output("job quickstart created")
             quickstart.run("kill")
-            assert "FromSurvivor" in run.wait()
+            assert "FromMemory" in run.wait()
         assert cluster.list("pvc") == []
         download_model(quickstart)

@@ -20,10 +20,10 @@ CHECKPOINT = {"volume": {"size": "256Mi"}, "everySteps": 50}
 """More frequent checkpoints would take longer than the steps between them."""
 
 
-def create_digits_job(cluster: Cluster, name: str, workers: int = 2, steps: int = STEPS) -> Job:
+def create_digits_job(cluster: Cluster, name: str, workers: int = 2, steps: int = STEPS, **recovery: int) -> Job:
     """Create a shorter version of the demo job."""
     args = ["--epochs", str(steps // STEPS_PER_EPOCH)]
-    cluster.apply(job(name, workers=workers, args=args, checkpoint=CHECKPOINT, recovery=SLOW_HANG_DETECTION))
+    cluster.apply(job(name, workers=workers, args=args, checkpoint=CHECKPOINT, recovery=SLOW_HANG_DETECTION | recovery))
     return cluster.job(name)
 
 
@@ -37,7 +37,7 @@ def wait_for_pod_uids(train: Job, workers: int = 2) -> dict[str, str]:
 
 @pytest.mark.more
 def test_pod_deletion(cluster: Cluster) -> None:
-    train = create_digits_job(cluster, "podkill")
+    train = create_digits_job(cluster, "podkill", snapshotEverySteps=5)
     before = wait_for_pod_uids(train)
     train.wait_checkpoint(10)
     cluster.kubectl("delete", "pod", "podkill-1", "--grace-period=0", "--force")
@@ -46,8 +46,8 @@ def test_pod_deletion(cluster: Cluster) -> None:
     last = status["recovery"]["last"]
     assert status["recovery"]["count"] == 1 and status.get("attempts", 0) == 0, "a deleted pod is not the job's fault"
     assert last["class"] == "PodLost" and last["pod"] == "podkill-1"
-    assert last["source"] == "survivor" and last["restoredStep"] >= 10 and last["recoverSeconds"] > 0
-    assert last["lostSteps"] == 0, "podkill-0 held the state"
+    assert last["source"] == "memory" and last["restoredStep"] >= 10 and last["recoverSeconds"] > 0
+    assert last["lostSteps"] <= 5, "podkill-0 held the state"
     assert train.condition("RestoreSourceValid")["status"] == "True"
     assert status["progress"]["step"] == STEPS
     after = train.uids()

@@ -71,18 +71,18 @@ def test_pretrained_vit_survives_deleted_pod_and_preemption(project: Project) ->
     options = ["--workers=2", "--max-upload-size=500Mi", "--image", image("stock", environment())]
     line = [*options, "--", "python", "hf_vit.py", "--model=vit"]
 
-    with project.start("run", "--env=PAUSE=4", *line) as process:
+    with project.start("run", "--env=PAUSE=4", "--snapshot-every-steps=1", *line) as process:
         train = cluster.job(project.wait_for(process, r"job (\S+) created")[1])
-        project.wait_for(process, "1 steps are done")
+        project.wait_for(process, "2 steps are done")
         cluster.kubectl("delete", "pod", f"{train.name}-1", "--force", "--grace-period=0")
         train.wait("RecoveryExact")
-        assert train.status["recovery"]["last"]["source"] == "survivor"
+        assert train.status["recovery"]["last"]["source"] == "memory"
         # A scheduler preempts pods by deleting them with their grace period.
         cluster.kubectl("delete", "pod", *train.pods(), "--wait=false")
         assert process.wait(400) == 0, project.output
     disturbed = parse_digests(project.output)
     recovery = train.status["recovery"]["last"]
-    assert recovery["source"] != "survivor"
+    assert recovery["source"] != "memory"
     assert 1 < recovery["restoredStep"] < 10
     assert recovery["lostSteps"] == 0
     assert train.condition("RecoveryExact")["status"] == "True"

@@ -11,12 +11,14 @@ from support.harness.cluster import SLOW_HANG_DETECTION, Cluster, Job, create_en
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
 
 CHECKPOINT = {"volume": {"size": "256Mi"}, "everySteps": 10}
+SNAPSHOT_STEPS = 5
+RECOVERY = SLOW_HANG_DETECTION | {"snapshotEverySteps": SNAPSHOT_STEPS}
 EPOCHS = 100_000
 """Effectively endless. Each test deletes its job."""
 
 
 def create_digits_job(cluster: Cluster, name: str, workers: int, epochs: int = EPOCHS, **spec: object) -> Job:
-    spec.setdefault("recovery", SLOW_HANG_DETECTION)
+    spec.setdefault("recovery", RECOVERY)
     cluster.apply(job(name, workers=workers, args=["--epochs", str(epochs)], checkpoint=CHECKPOINT, **spec))
     return cluster.job(name)
 
@@ -28,7 +30,7 @@ def force_delete(cluster: Cluster, pod: str) -> None:
 @pytest.mark.quick
 def test_standby_replaces_deleted_pod(cluster: Cluster) -> None:
     train = create_endless_job(
-        cluster, "spared", image=demo_image(), workers=2, standby=1, checkpoint=CHECKPOINT, recovery=SLOW_HANG_DETECTION
+        cluster, "spared", image=demo_image(), workers=2, standby=1, checkpoint=CHECKPOINT, recovery=RECOVERY
     )
     train.wait_checkpoint(10)
     train.wait("StandbyReady")
@@ -38,7 +40,7 @@ def test_standby_replaces_deleted_pod(cluster: Cluster) -> None:
     status = train.status
     assert status["members"] == [0, 2] and status.get("attempts", 0) == 0
     last = status["recovery"]["last"]
-    assert last["class"] == "PodLost" and last["source"] == "survivor" and last["lostSteps"] == 0
+    assert last["class"] == "PodLost" and last["source"] == "memory" and last["lostSteps"] <= SNAPSHOT_STEPS
     train.wait_step(status["progress"]["step"] + 10)
     new = cluster.until("a new standby", lambda: (u := train.uids()).get("spared-1") and u)
     assert new["spared-2"] == before["spared-2"] and new["spared-1"] != before["spared-1"]
@@ -61,7 +63,7 @@ def test_elastic_job_shrinks_and_grows(cluster: Cluster) -> None:
     force_delete(cluster, "elastic-1")
     smaller = cluster.until("smaller", lambda: (s := train.status).get("members") == [0, 2] and s)
     last = cluster.until("recovered", lambda: (r := train.status["recovery"]["last"]).get("recoverSeconds") and r)
-    assert last["class"] == "PodLost" and last["source"] == "survivor" and last["lostSteps"] == 0
+    assert last["class"] == "PodLost" and last["source"] == "memory" and last["lostSteps"] <= SNAPSHOT_STEPS
     train.wait_step(smaller["progress"]["step"] + 20)
     assert train.condition("WorkersReady")["reason"] == "Shrunk", train.condition("WorkersReady")
     cluster.kubectl("delete", "resourcequota", "full")
@@ -74,7 +76,7 @@ def test_elastic_job_shrinks_and_grows(cluster: Cluster) -> None:
 
 @pytest.mark.more
 def test_pipeline_job_resizes_by_whole_replicas(cluster: Cluster) -> None:
-    """The surviving worker of the lost replica waits as a standby in the meantime."""
+    """The remaining worker of the lost replica waits as a standby in the meantime."""
     strategy = {"parallelism": {"pipeline": {"stages": 2, "microbatches": 4}}}
     train = create_digits_job(
         cluster, "staged", workers=4, elastic={"minWorkers": 1, "maxWorkers": 4}, strategy=strategy
@@ -88,7 +90,7 @@ def test_pipeline_job_resizes_by_whole_replicas(cluster: Cluster) -> None:
     force_delete(cluster, "staged-0")
     smaller = cluster.until("smaller", lambda: (s := train.status).get("members") == [2, 3] and s)
     last = cluster.until("recovered", lambda: (r := train.status["recovery"]["last"]).get("recoverSeconds") and r)
-    assert last["source"] == "survivor" and last["lostSteps"] == 0
+    assert last["source"] == "memory" and last["lostSteps"] <= SNAPSHOT_STEPS
     train.wait_step(smaller["progress"]["step"] + 20)
     cluster.kubectl("delete", "resourcequota", "full")
     grown = cluster.until("grown", lambda: sorted((s := train.status).get("members", [])) == [0, 1, 2, 3] and s)
@@ -120,7 +122,7 @@ def test_eviction_loses_no_steps_and_is_not_charged(cluster: Cluster) -> None:
         "recovered", lambda: (r := train.status.get("recovery", {}).get("last", {})).get("recoverSeconds") and r, 120
     )
     assert last["class"] == "Node" and last["pod"] == "evicted-1" and "EvictionByEvictionAPI" in last["cause"]
-    assert last["source"] == "survivor" and last["lostSteps"] == 0
+    assert last["source"] == "memory" and last["lostSteps"] == 0
     status = train.status
     assert status.get("attempts", 0) == 0 and train.uids()[f"evicted-{status['members'][1]}"] not in before.values()
     cluster.kubectl("delete", "dtj", "evicted", "--wait=false")

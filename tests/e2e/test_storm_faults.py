@@ -13,8 +13,8 @@ EXPECTED = {
     "kill-rank": {"class": "Signal"},
     "kill-pod": {"class": "PodLost"},
     "stop-rank": {"class": "Hang"},
-    "evict": {"class": "Node", "source": "survivor", "lost_steps": 0},
-    "partition": {"class": "Node", "source": "survivor", "lost_steps": 0},
+    "evict": {"class": "Node", "source": "memory", "lost_steps": 0},
+    "partition": {"class": "Node", "source": "memory"},
     "kill-operator": {},
     "fill-disk": {"class": "DiskFull"},
 }

@@ -14,9 +14,6 @@ pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
 
 STEPS = 60
 SAVED_EVERY = 20
-BUDDY = ("buddy", "volume")
-"""Restore sources for a shard without a replica: a buddy copy, or the volume if the copy was still in transit."""
-SURVIVOR = ("survivor",)
 
 
 @dataclass(frozen=True)
@@ -53,8 +50,7 @@ class Case:
     workers: int = 1
     processes: int = 2
     workload: Workload = DIGITS
-    sources: tuple[str, ...] = SURVIVOR
-    max_lost_steps: int = 0
+    max_lost_steps: int = 1
     """Maximum number of completed steps that may be repeated."""
     metrics: tuple[str, ...] = ()
     """Metrics that the strategy must report in status.progress.metrics."""
@@ -65,7 +61,7 @@ class Case:
 
 
 def method(name: str, max_lost_steps: int, *metrics: str, workers: int = 1, processes: int = 2, **fields: Any) -> Case:
-    """Return a case for a synchronization method, which rolls back to its last sync point."""
+    """Return a case for a synchronization method, which returns to its last sync point."""
     strategy = {"synchronization": {"method": name} | fields}
     return Case(strategy, workers, processes, max_lost_steps=max_lost_steps, metrics=metrics)
 
@@ -74,7 +70,7 @@ def compressed(name: str, **fields: Any) -> Case:
     return Case({"compression": {"method": name} | fields})
 
 
-def with_strategy(case: Case, max_lost_steps: int = 0, **strategy: Any) -> Case:
+def with_strategy(case: Case, max_lost_steps: int = 1, **strategy: Any) -> Case:
     return replace(case, strategy=case.strategy | strategy, max_lost_steps=max_lost_steps)
 
 
@@ -82,12 +78,10 @@ def sharded(
     workers: int = 1,
     processes: int = 2,
     workload: Workload = DIGITS,
-    sources: tuple[str, ...] = BUDDY,
     **parallelism: Any,
 ) -> Case:
     """Return a case with a sharded model."""
-    lost = 0 if sources == SURVIVOR else SAVED_EVERY
-    return Case({"parallelism": parallelism}, workers, processes, workload, sources, max_lost_steps=lost)
+    return Case({"parallelism": parallelism}, workers, processes, workload)
 
 
 def stages(schedule: str) -> Wire:
@@ -121,7 +115,7 @@ CASES = {
     "recomputed": Case({"activationCheckpointing": True, "maxGradNorm": 1.0}, workers=2, processes=1),
     "speech": Case({"synchronization": {"method": "allReduce"}}, workers=2, processes=1, workload=SPEECH),
     "fsdp-full": sharded(shard="full"),
-    "fsdp-hybrid": sharded(workers=2, sources=SURVIVOR, shard="hybrid"),
+    "fsdp-hybrid": sharded(workers=2, shard="hybrid"),
     "fsdp-tensor": sharded(processes=4, workload=LANGUAGE, shard="full", tensor=2),
     "sequence": sharded(workload=LANGUAGE, tensor=2, sequence=True),
     "gpipe": sharded(pipeline=stages("gpipe") | {"split": ["5"]}),
@@ -129,9 +123,7 @@ CASES = {
     "zero-bubble": sharded(pipeline=stages("zeroBubble")),
     "pipeline-shard": sharded(workers=2, pipeline=stages("1f1b"), shard="full"),
     "pipeline-tensor": sharded(processes=4, workload=LANGUAGE, pipeline=stages("1f1b"), tensor=2),
-    "pipeline-tensor-data": sharded(
-        workers=2, processes=4, workload=LANGUAGE, sources=SURVIVOR, pipeline=stages("1f1b"), tensor=2
-    ),
+    "pipeline-tensor-data": sharded(workers=2, processes=4, workload=LANGUAGE, pipeline=stages("1f1b"), tensor=2),
     "pipeline-hybrid": sharded(workers=2, pipeline=stages("1f1b"), shard="hybrid"),
     "model-averaging-top-k": with_strategy(
         method("modelAveraging", 8), 8, compression={"method": "topK", "ratio": 0.1}
@@ -146,14 +138,14 @@ CASES = {
     ),
     "servers-pipeline": replace(
         with_strategy(
-            sharded(workers=2, sources=SURVIVOR, pipeline=stages("1f1b")),
+            sharded(workers=2, pipeline=stages("1f1b")),
             15,
             synchronization={"method": "parameterServer", "maxStaleness": 1},
         ),
         metrics=("stalenessMax",),
     ),
     "servers-tensor-top-k": with_strategy(
-        sharded(workers=2, workload=LANGUAGE, sources=SURVIVOR, tensor=2),
+        sharded(workers=2, workload=LANGUAGE, tensor=2),
         15,
         synchronization={"method": "parameterServer"},
         compression={"method": "topK", "ratio": 0.1},
@@ -162,36 +154,36 @@ CASES = {
         method("diLoCo", 10, everySteps=10), 10, compression={"method": "topK", "ratio": 0.1}
     ),
     "diloco-tensor": with_strategy(
-        sharded(workers=2, workload=LANGUAGE, sources=SURVIVOR, tensor=2),
+        sharded(workers=2, workload=LANGUAGE, tensor=2),
         10,
         synchronization={"method": "diLoCo", "everySteps": 10},
     ),
     "model-averaging-fsdp": with_strategy(
-        sharded(workers=2, sources=SURVIVOR, shard="hybrid"),
+        sharded(workers=2, shard="hybrid"),
         8,
         synchronization={"method": "modelAveraging", "everySteps": 8},
     ),
     "gossip-tensor": replace(
         with_strategy(
-            sharded(workers=2, workload=LANGUAGE, sources=SURVIVOR, tensor=2),
+            sharded(workers=2, workload=LANGUAGE, tensor=2),
             10,
             synchronization={"method": "gossip", "globalSyncEverySteps": 10},
         ),
         metrics=("replicaDistance",),
     ),
     "async-ring-pipeline": with_strategy(
-        sharded(workers=2, sources=SURVIVOR, pipeline=stages("1f1b")),
+        sharded(workers=2, pipeline=stages("1f1b")),
         10,
         synchronization={"method": "asyncRing", "globalSyncEverySteps": 10},
         compression={"method": "topK", "ratio": 0.1},
     ),
     "round-robin-fsdp": with_strategy(
-        sharded(workers=2, sources=SURVIVOR, shard="hybrid"),
+        sharded(workers=2, shard="hybrid"),
         8,
         synchronization={"method": "roundRobin", "everySteps": 4},
     ),
     "pipeline-data-power-sgd": with_strategy(
-        sharded(workers=2, sources=SURVIVOR, pipeline=stages("1f1b")), compression={"method": "powerSGD", "rank": 2}
+        sharded(workers=2, pipeline=stages("1f1b")), compression={"method": "powerSGD", "rank": 2}
     ),
     "private-model-averaging": Case(
         {
@@ -210,11 +202,11 @@ CASES = {
         method("asyncRing", 10, processes=3, globalSyncEverySteps=10), 10, compression={"method": "topK", "ratio": 0.1}
     ),
     "fsdp-hybrid-power-sgd": with_strategy(
-        sharded(workers=2, sources=SURVIVOR, shard="hybrid"), compression={"method": "powerSGD", "rank": 2}
+        sharded(workers=2, shard="hybrid"), compression={"method": "powerSGD", "rank": 2}
     ),
     "private-workers-fsdp": replace(
         with_strategy(
-            sharded(workers=2, sources=SURVIVOR, shard="hybrid"),
+            sharded(workers=2, shard="hybrid"),
             10,
             synchronization={"method": "modelAveraging", "everySteps": 10},
             privacy=WORKER_PRIVACY,
@@ -232,7 +224,7 @@ def train(cluster: Cluster, name: str, case: Case) -> Wire:
     cluster.apply(
         job(
             name, entrypoint=case.workload.entrypoint, args=case.workload.args, strategy=case.strategy,
-            workers=case.workers, processesPerWorker=case.processes, recovery=SLOW_HANG_DETECTION,
+            workers=case.workers, processesPerWorker=case.processes, recovery=SLOW_HANG_DETECTION | {"snapshotEverySteps": 1},
             checkpoint={"volume": {"size": "64Mi"}, "everySteps": SAVED_EVERY},
         )
     )  # fmt: skip
@@ -256,7 +248,7 @@ def test_job_recovers_and_learns(cluster: Cluster, name: str) -> None:
     last = recovery["last"]
     assert recovery["count"] == 1 and status["incarnation"] == 2, last
     assert (last["class"], last["rank"]) == ("Signal", case.victim) and last["pod"].endswith(f"-{case.workers - 1}")
-    assert last["source"] in case.sources and 0 < last["restoredStep"] < case.workload.steps
+    assert last["source"] == "memory" and 0 < last["restoredStep"] < case.workload.steps
     assert last["lostSteps"] <= case.max_lost_steps
     assert progress["step"] == progress["totalSteps"] == case.workload.steps
     assert case.workload.minimum <= progress["metrics"][case.workload.metric] <= case.workload.maximum

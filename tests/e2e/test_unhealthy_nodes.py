@@ -35,7 +35,15 @@ def test_workers_leave_faulty_nodes(cluster: Cluster) -> None:
         "volumes": [{"name": "code", "configMap": {"name": "code"}}],
         "volumeMounts": [{"name": "code", "mountPath": "/code"}],
     }
-    cluster.apply(job("train", workers=2, command=["python", "/code/train.py"], recovery=SLOW_HANG_DETECTION, **code))
+    cluster.apply(
+        job(
+            "train",
+            workers=2,
+            command=["python", "/code/train.py"],
+            recovery=SLOW_HANG_DETECTION | {"snapshotEverySteps": 1},
+            **code,
+        )
+    )
     train = cluster.job("train")
 
     def get_nodes() -> dict[str, str | None]:
@@ -49,7 +57,8 @@ def test_workers_leave_faulty_nodes(cluster: Cluster) -> None:
         cluster.until(f"{count} recoveries", has_recovered)
         status = train.status
         last = status["recovery"]["last"]
-        assert (last["class"], last["source"], last["lostSteps"]) == (failure_class, "survivor", 0)
+        assert (last["class"], last["source"]) == (failure_class, "memory")
+        assert last["lostSteps"] <= (0 if failure_class == "Node" else 1)
         assert status["attempts"] == 0
 
     def set_condition(node: str | None, value: str) -> None:

@@ -31,7 +31,13 @@ def test_upgrade_and_rollback_lose_no_step(cluster: Cluster, system: Cluster) ->
     revision = json.loads(helm("status", "disttrain", "--output", "json"))["version"]
     checkpoint = {"volume": {"size": "256Mi"}, "everySteps": 50}
     cluster.apply(
-        job("train", workers=2, args=["--epochs", "9999"], checkpoint=checkpoint, recovery=SLOW_HANG_DETECTION)
+        job(
+            "train",
+            workers=2,
+            args=["--epochs", "9999"],
+            checkpoint=checkpoint,
+            recovery=SLOW_HANG_DETECTION | {"snapshotEverySteps": 1},
+        )
     )
     train = cluster.job("train")
     train.wait_checkpoint(10)
@@ -51,7 +57,7 @@ def test_upgrade_and_rollback_lose_no_step(cluster: Cluster, system: Cluster) ->
 
         cluster.kubectl("delete", "pod", "train-1", "--grace-period=0", "--force")
         recovery = cluster.until("the job has recovered", find_recovery)
-        assert (recovery["source"], recovery["lostSteps"]) == ("survivor", 0)
+        assert recovery["source"] == "memory" and recovery["lostSteps"] in (0, 1)
 
     try:
         change_release("upgrade", "disttrain", str(CHART), "--reuse-values", "--set", "podAnnotations.upgraded=yes")
@@ -89,7 +95,7 @@ def test_group_never_has_two_builds(cluster: Cluster, system: Cluster, tmp_path:
         workers=2,
         elastic={"minWorkers": 2, "maxWorkers": 3},
         checkpoint=checkpoint,
-        recovery=SLOW_HANG_DETECTION,
+        recovery=SLOW_HANG_DETECTION | {"snapshotEverySteps": 1},
     )
     train.wait_step(10, 300)
 
@@ -111,7 +117,7 @@ def test_group_never_has_two_builds(cluster: Cluster, system: Cluster, tmp_path:
         cluster.kubectl("delete", "pod", "train-1", "--grace-period=0", "--force")
         wait_for_new_pods(old)
         cluster.wait_event("train", "VersionChanged")
-        assert train.status["recovery"]["last"]["lostSteps"] == 0
+        assert train.status["recovery"]["last"]["lostSteps"] <= 1
     except BaseException:
         helm("rollback", "disttrain", str(revision), *WAIT)
         raise
@@ -122,7 +128,9 @@ def test_group_never_has_two_builds(cluster: Cluster, system: Cluster, tmp_path:
 
 
 def test_job_survives_new_ca(cluster: Cluster, system: Cluster) -> None:
-    cluster.apply(job("train", workers=2, args=["--epochs", "9999"], recovery=SLOW_HANG_DETECTION))
+    cluster.apply(
+        job("train", workers=2, args=["--epochs", "9999"], recovery=SLOW_HANG_DETECTION | {"snapshotEverySteps": 1})
+    )
     train = cluster.job("train")
     train.wait_step(10)
     pods = train.uids()
@@ -140,4 +148,4 @@ def test_job_survives_new_ca(cluster: Cluster, system: Cluster) -> None:
 
     cluster.kubectl("delete", "pod", "train-1", "--grace-period=0", "--force")
     cluster.until("the job has recovered", lambda: "recoverSeconds" in train.status["recovery"].get("last", {}))
-    assert train.status["recovery"]["last"]["lostSteps"] == 0
+    assert train.status["recovery"]["last"]["lostSteps"] <= 1

@@ -123,10 +123,10 @@ def dead(index: int, code: int = 137, reason: str = "Error", report: Report | No
     return make_pod(index, exit=ContainerExit(exit_code=code, reason=reason, report=report), **fields)
 
 
-def with_survivor(pod: Pod) -> Pod:
-    """Return the pod with a rank that can leave its state in memory."""
+def with_snapshot(pod: Pod) -> Pod:
+    """Return the pod with a rank that has taken a snapshot."""
     assert pod.agent is not None
-    report = replace(pod.agent.report, instrumentation=REPLICATED_TASK, surviving_ranks=1, ranks_with_state=1)
+    report = replace(pod.agent.report, instrumentation=REPLICATED_TASK, has_snapshot=True)
     return replace(pod, agent=replace(pod.agent, report=report))
 
 

@@ -15,8 +15,8 @@ from support.harness.planner_loop import PlannerLoop
 from tests.support.fakes.rank import BLOCK
 from tests.support.fakes.task_agent import (
     SHORT_SPARE_DELAY,
-    SURVIVING_RANK,
     TASK,
+    TRAINING_RANK,
     USE_FAKE_WORKER,
     find_fork_servers,
 )
@@ -35,7 +35,7 @@ async def test_condition_and_spare_follow_fork_server(
     gate.touch()
     only_in_server = "import sys\nif 'disttrain_runtime.agent.forkserver.server' in sys.orig_argv: block()"
     monkeypatch.setenv("WHEN_IMPORTED", BLOCK.format(path=str(gate)) + only_in_server)
-    monkeypatch.setenv("DISTTRAIN_PROGRAM", SURVIVING_RANK)
+    monkeypatch.setenv("DISTTRAIN_PROGRAM", TRAINING_RANK)
     with closing(PlannerLoop(rig, tmp_path, TASK)) as loop:
         (agent,) = loop.agents
         loop.start(
@@ -60,7 +60,7 @@ async def test_recovery_with_spare_does_not_wait_for_fork_server(
 ) -> None:
     gate = tmp_path / "gate"
     monkeypatch.setenv("WHEN_IMPORTED", BLOCK.format(path=str(gate)) + "block()")
-    monkeypatch.setenv("DISTTRAIN_PROGRAM", SURVIVING_RANK)
+    monkeypatch.setenv("DISTTRAIN_PROGRAM", TRAINING_RANK)
     with closing(PlannerLoop(rig, tmp_path, TASK)) as loop:
         (agent,) = loop.agents
         loop.start(

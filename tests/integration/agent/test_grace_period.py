@@ -72,7 +72,7 @@ from disttrain_contract.stall import Phase
 from disttrain_runtime.rank.connection import connect
 signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
 connection = connect()
-connection.take_over(Instrumentation(integration="Trainer", recovery=RecoveryMode.SURVIVOR_CHECKPOINT))
+connection.take_over(Instrumentation(integration="Trainer", recovery=RecoveryMode.CHECKPOINT))
 connection.heartbeat.enter(Phase.SAVING)
 with open(os.environ["FOLDER"] + "/state", "wb", buffering=0) as file:
     remaining = 25
@@ -85,59 +85,14 @@ time.sleep(100)
 """
 
 
-async def test_survivor_saves_until_progress_ends(connected_agent: MakeAgent, rig: Rig) -> None:
+async def test_stopping_rank_saves_until_progress_ends(connected_agent: MakeAgent, rig: Rig) -> None:
     run = replace(python(SAVE_THAT_STALLS), processes_per_worker=1, grace_seconds=2.0)
     agent = connected_agent(run).start()
     await rig.until(lambda: rig.hub.assign(UID, make_assignment(1, processes=1)))
     await until(lambda: (report := rig.hub.report_of(UID).report) and report.transfer_seconds)
-    rig.hub.assign(UID, replace(make_assignment(2, processes=1), membership=None, group_rank=0))
+    rig.hub.assign(UID, replace(make_assignment(2, processes=1), membership=None, group_rank=0, planned=True))
     await until(lambda: "killing the ranks" in agent.output)
     assert "written" in agent.output
-
-
-BLOCKED_SURVIVOR = """
-import time, torch
-from disttrain_contract.messages import RecoveryMode
-from disttrain_runtime.agent.state_machine import ABANDON_SECONDS
-from disttrain_runtime.checkpoint import manager
-from disttrain_runtime.checkpoint.framework import CallIdentity
-from disttrain_runtime.rank.connection import connect
-from disttrain_runtime.recovery.client import TrainingCall
-from disttrain_runtime.recovery.check import Protection
-from disttrain_runtime.recovery.session import TrainingSession
-
-def delay_commit():
-    while not connect().runtime.must_restart:
-        time.sleep(0.01)
-    time.sleep(2 * ABANDON_SECONDS)
-
-Protection.mode = RecoveryMode.MEMORY
-
-class Client:
-    def train(self, start):
-        torch.optim.SGD([torch.ones(1)]).step()  # This starts the thread that samples the stack.
-        seal = manager.seal_draft
-        manager.seal_draft = lambda *args: delay_commit() or seal(*args)
-        session.checkpoints.commit(session.checkpoints.create_draft(1), 1)
-        session.steps.begin_step()
-        print("blocked", flush=True)
-        torch.futures.Future().wait()  # Like a lost collective, this ignores both the abort and SIGTERM.
-
-identity = CallIdentity(framework="Trainer", model="", settings={}, output_dir="")
-session = TrainingSession(TrainingCall(identity=identity, device=torch.device("cpu"), is_sharded=True))
-with session.protect(Client()) as start:
-    Client().train(start)
-"""
-
-
-@pytest.mark.torch
-async def test_blocked_survivor_is_killed_after_its_commit(connected_agent: MakeAgent, rig: Rig) -> None:
-    agent = connected_agent(replace(python(BLOCKED_SURVIVOR), processes_per_worker=1, grace_seconds=3600.0)).start()
-    await rig.until(lambda: rig.hub.assign(UID, make_assignment(1, processes=1)))
-    await until(lambda: "blocked" in agent.output, seconds=90)
-    rig.hub.assign(UID, replace(make_assignment(2, processes=1), membership=None, group_rank=0))
-    await until(lambda: "killing the ranks" in agent.output, seconds=60)
-    assert list(agent.folder.rglob("step-00000001/manifest.json"))
 
 
 def test_torchrun_timeout_defaults_to_grace_period(standalone_agent: MakeAgent) -> None:

@@ -19,7 +19,7 @@ from disttrain_runtime.system.memory import find_memory_cgroup
 from tests.support.fakes.task_agent import (
     REPORT_MEMORY_MODE,
     SLEEPING_RANK,
-    SURVIVING_RANK,
+    TRAINING_RANK,
     UID,
     find_fork_servers,
     find_lines,
@@ -88,20 +88,20 @@ def list_promoted(agent: AgentProcess) -> set[str]:
 
 
 async def test_all_ranks_restart_from_spares(connected_agent: Callable[..., AgentProcess], rig: Rig) -> None:
-    agent = start_task(connected_agent, SURVIVING_RANK, fast_spares=True)
+    agent = start_task(connected_agent, TRAINING_RANK, fast_spares=True)
     await rig.until(lambda: rig.hub.assign(UID, make_assignment(1)))
     await until(lambda: len(find_lines(agent, "[spare] up")) == 2 and find_lines(agent, "[rank 1] up"), "two spares")
     spares = set(find_lines(agent, "[spare] up"))
     os.kill(int(find_lines(agent, "[rank 1] up")[0]), signal.SIGKILL)
     await until(lambda: rig.hub.report_of(UID).report.state is AgentState.FAILED)
-    await rig.until(lambda: rig.hub.assign(UID, replace(make_assignment(2), joins_survivors=True)))
+    await rig.until(lambda: rig.hub.assign(UID, make_assignment(2)))
     await until(lambda: list_promoted(agent) == spares, "both to be promoted")
-    assert agent.output.index("[rank 0] left") < agent.output.index("] promoted")
+    assert "SIGTERM" not in agent.output and "not exited in time" not in agent.output
     await until(lambda: len(find_lines(agent, "[spare] up")) == 4, "the next spares")
 
 
 async def test_spare_exit_is_ignored(connected_agent: Callable[..., AgentProcess], rig: Rig) -> None:
-    agent = start_task(connected_agent, SURVIVING_RANK, fast_spares=True)
+    agent = start_task(connected_agent, TRAINING_RANK, fast_spares=True)
     await rig.until(lambda: rig.hub.assign(UID, make_assignment(1)))
     await until(lambda: find_lines(agent, "[spare] up"))
     os.kill(int(find_lines(agent, "[spare] up")[0]), signal.SIGKILL)
@@ -112,7 +112,7 @@ async def test_spare_exit_is_ignored(connected_agent: Callable[..., AgentProcess
 
 async def test_standby_prestarts_ranks(connected_agent: Callable[..., AgentProcess], rig: Rig) -> None:
     agent = start_task(
-        lambda run: connected_agent(run).configure(worker_index=3, workers=3), SURVIVING_RANK, fast_spares=True
+        lambda run: connected_agent(run).configure(worker_index=3, workers=3), TRAINING_RANK, fast_spares=True
     )
     await until(lambda: len(find_lines(agent, "[spare] up")) == 2, "a spare for each of its ranks")
     spares = set(find_lines(agent, "[spare] up"))
@@ -124,7 +124,7 @@ async def test_standby_prestarts_ranks(connected_agent: Callable[..., AgentProce
 
 async def test_unassigned_pod_prestarts_ranks(connected_agent: Callable[..., AgentProcess], rig: Rig) -> None:
     """When the group grows, all other workers wait for this pod's ranks."""
-    agent = start_task(connected_agent, SURVIVING_RANK, fast_spares=True)
+    agent = start_task(connected_agent, TRAINING_RANK, fast_spares=True)
     await rig.until(lambda: rig.hub.assign(UID, Assignment(job_uid="job-uid", incarnation=3)))
     await until(lambda: len(find_lines(agent, "[spare] up")) == 2, "a spare for each of its ranks")
 
@@ -218,7 +218,10 @@ from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Failure
 if os.environ['DISTTRAIN_INCARNATION'] == '2':
     os._exit(0)
-messages.readline()
+import signal
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+print('ready', flush=True)
+signal.sigwait([signal.SIGTERM])
 if os.environ['RANK'] == '1':
     os._exit(0)
 failure = Failure(rank=0, local_rank=0, exit_code=1, failure_class=FailureClass.CODE, message='late failure')
@@ -232,8 +235,10 @@ async def test_replacement_does_not_inherit_failure(connected_agent: Callable[..
     """The rank fails after its group has ended, and its replacement succeeds."""
     agent = start_task(connected_agent, LATE_FAILURE)
     await rig.until(lambda: rig.hub.assign(UID, make_assignment(1)))
-    await until(lambda: (report := rig.hub.report_of(UID).report) and report.surviving_ranks == 2)
-    await rig.until(lambda: rig.hub.assign(UID, replace(make_assignment(2), membership=None, joins_survivors=True)))
+    await until(lambda: agent.output.count("] ready") == 2)
+    await rig.until(
+        lambda: rig.hub.assign(UID, replace(make_assignment(2), membership=None, group_rank=0, planned=True))
+    )
     await until(lambda: not [p for p in agent.ranks if p not in find_fork_servers(agent)], "both ranks to end")
     await rig.until(lambda: rig.hub.assign(UID, make_assignment(2)))
     await until(lambda: "incarnation 2: started 2" in agent.output)
@@ -241,3 +246,30 @@ async def test_replacement_does_not_inherit_failure(connected_agent: Callable[..
     await until(lambda: rig.hub.report_of(UID).report.state in final_states, "the second two to end")
     assert rig.hub.report_of(UID).report.state is AgentState.FINISHED, agent.output
     assert await agent.wait_for_exit() == 0 and agent.termination_report.failure is None
+
+
+SAVING_RANK = (
+    REPORT_MEMORY_MODE
+    + """
+import time
+from disttrain_runtime.checkpoint.memory_file import Label, write_label
+from disttrain_runtime.rank.heartbeat import Phase, Heartbeat
+write_label(os.open(os.environ['DISTTRAIN_SHARD_FILES'].split(':')[0], os.O_RDWR), Label(step=5))
+heartbeat = Heartbeat.from_env(os.environ)
+heartbeat.enter(Phase.SAVING if os.environ['RANK'] == '0' else Phase.BACKWARD, 5)
+print('up', os.getpid(), flush=True)
+time.sleep(100)
+"""
+)
+
+
+async def test_snapshot_outlives_ranks_until_standby(connected_agent: Callable[..., AgentProcess], rig: Rig) -> None:
+    agent = start_task(connected_agent, SAVING_RANK)
+    await rig.until(lambda: rig.hub.assign(UID, make_assignment(1)))
+    await until(lambda: all(find_lines(agent, f"[rank {rank}] up") for rank in (0, 1)))
+    rig.hub.assign(UID, Assignment(job_uid="job-uid", incarnation=2, group_rank=0))
+    await until(lambda: "not exited in time" in agent.output, "the saving rank to use its grace period")
+    await until(lambda: rig.hub.report_of(UID).report.incarnation == 2)
+    assert rig.hub.report_of(UID).report.has_snapshot
+    rig.hub.assign(UID, Assignment(job_uid="job-uid", incarnation=3))
+    await until(lambda: not rig.hub.report_of(UID).report.has_snapshot)

@@ -20,7 +20,7 @@ TRAINING = Report(
     incarnation=1,
     state=AgentState.RUNNING,
     progress=Progress(step=2),
-    surviving_ranks=1,
+    has_snapshot=True,
     instrumentation=Instrumentation(integration="Trainer", recovery=RecoveryMode.MEMORY),
 )
 
@@ -77,8 +77,8 @@ async def test_worker_moves_once_there_is_room(
 async def test_job_deletion_ends_handover(harness: OperatorHarness) -> None:
     kubectl = harness.server.kubectl
     harness.start_operator()
-    survivor, evicted = await harness.run_job("mnist")
-    survivor.send_report(TRAINING)
+    staying, evicted = await harness.run_job("mnist")
+    staying.send_report(TRAINING)
     evicted.send_report(TRAINING)
     await harness.driver.until(lambda: '"Memory"' in kubectl("get", "dtj/mnist", "-n", "team", "-o", "json"))
     body = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": "mnist-1", "namespace": "team"}}

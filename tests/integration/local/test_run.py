@@ -46,11 +46,11 @@ def run_cli(*arguments: str, cwd: Path, **env: str) -> subprocess.CompletedProce
 def test_killed_agent_is_replaced(tmp_path: Path) -> None:
     with LocalRun(tmp_path, cli=["--workers", "2", "--", "bash", "-c", DAEMON + WAIT]) as run:
         wait_for_ranks(run)
-        survivor, lost = run.find_agent(0), psutil.Process(run.find_agent(1)).children(recursive=True)
+        staying, lost = run.find_agent(0), psutil.Process(run.find_agent(1)).children(recursive=True)
         run.kill_worker(1)
         wait_for_ranks(run, restarts=1)
         assert list_alive(lost) == []
-        assert run.find_agent(0) == survivor
+        assert run.find_agent(0) == staying
         processes = run.list_processes()
         (tmp_path / "done").touch()
         job = run.wait()

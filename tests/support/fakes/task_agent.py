@@ -46,7 +46,7 @@ if 'DISTTRAIN_SPARE' in os.environ:
 mode = Instrumentation(integration='Task', recovery=RecoveryMode.MEMORY)
 control.send(encode_rank_message(RankEvent.INSTRUMENTATION, mode))
 """
-SURVIVING_RANK = (
+TRAINING_RANK = (
     REPORT_MEMORY_MODE
     + """
 from disttrain_runtime.rank.heartbeat import Phase, Heartbeat
@@ -54,8 +54,7 @@ heartbeat = Heartbeat.from_env(os.environ)
 for step in range(4): heartbeat.enter(Phase.LOADING, step)  # Spares wait for these steps.
 print('files', len(os.environ['DISTTRAIN_SHARD_FILES'].split(':')))
 print('up', os.getpid(), flush=True)
-while not json.loads(messages.readline())['must_restart']: pass
-print('left', flush=True)
+messages.readline()
 """
 )
 SHORT_SPARE_DELAY = "from disttrain_runtime.agent import spares; spares.SPARE_DELAY_SECONDS = 0.1\n"

@@ -18,7 +18,6 @@ from disttrain_runtime.agent.state_machine import (
     KillRanks,
     RankExited,
     RankFailed,
-    RankGroupAborted,
     SigtermReceived,
     StartRanks,
     Tick,
@@ -48,11 +47,6 @@ def assign(incarnation: int, **kwargs: int) -> Assigned:
 def assign_resize(incarnation: int, **kwargs: int) -> Assigned:
     """Return an assignment for a planned change of the group's size."""
     return Assigned(replace(assign(incarnation, **kwargs).assignment, planned=True))
-
-
-def join(event: Assigned) -> Assigned:
-    """Return the same assignment for a group that continues with the state of survivors."""
-    return Assigned(replace(event.assignment, joins_survivors=True))
 
 
 def assign_stop(incarnation: int) -> Assigned:
@@ -86,7 +80,7 @@ class AgentSimulator:
 
     def is_possible(self, event: AgentEvent) -> bool:
         """Return whether the event can happen: only a live rank can report or exit."""
-        return not isinstance(event, RankExited | RankFailed | RankGroupAborted) or event.local_rank in self.agent.live
+        return not isinstance(event, RankExited | RankFailed) or event.local_rank in self.agent.live
 
     def shut_down(self) -> None:
         """Send SIGTERM and assert that the agent eventually exits, given that ranks die when they are killed."""

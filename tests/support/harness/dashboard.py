@@ -80,7 +80,7 @@ def follow_failures(page: Page, kill: Callable[[], None], touch: Callable[[str],
     expect(page.locator(".log")).to_contain_text(f"rank 0 prints {HTML}\n")
     for count, inject in enumerate((lambda: touch("fail"), kill), start=1):
         inject()
-        expect(page.locator(".outcome", has_text="from a surviving rank's memory")).to_have_count(count)
+        expect(page.locator(".outcome", has_text="from a snapshot in memory")).to_have_count(count)
     touch("finish")
     expect(page.locator(".heading .pill")).to_have_text("Succeeded")
 

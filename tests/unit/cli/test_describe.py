@@ -128,12 +128,12 @@ def test_command_recovery_omits_steps(recovered: FakeApi, cli: Cli) -> None:
 
 
 def test_starting_over_is_not_called_a_recovery(recovered: FakeApi, cli: Cli) -> None:
-    last = LAST | {"restoredStep": 0, "source": "none", "lostSteps": 35, "fallback": "no surviving rank is left"}
+    last = LAST | {"restoredStep": 0, "source": "none", "lostSteps": 35, "fallback": "no snapshot is left"}
     attached = {"integration": "Trainer", "recovery": "Checkpoint", "message": "FSDP shards the state"}
     recovered.status("mnist", recovery={"count": 1, "last": last}, instrumentation=attached)
     output = " ".join(cli("describe", "mnist").out.split())
     assert "started over from step 0, 35 steps lost" in output and "recovered" not in output
-    assert "methods that were given up: no surviving rank is left" in output
+    assert "methods that were given up: no snapshot is left" in output
     assert "Trainer: all ranks restart from the newest verified checkpoint after a failure; FSDP shards" in output
 
 
@@ -209,3 +209,10 @@ def test_next_steps(described: Job, expected: str) -> None:
 def test_deleted_job_points_to_its_files(cli: Cli) -> None:
     assert "disttrain ls gone" in cli("describe", "gone").err
     assert "--storage" in cli("ls", "gone").err
+
+
+@pytest.mark.parametrize(("interval", "text"), [({"everySteps": 5}, "5 steps"), ({"everySeconds": 2.5}, "2.5 s")])
+def test_snapshot_is_shown(recovered: FakeApi, cli: Cli, interval: dict[str, float], text: str) -> None:
+    recovered.status("mnist", recovery={"snapshot": {"step": 40, "pauseSeconds": 0.025, "bytes": 2**30, **interval}})
+    output = " ".join(cli("describe", "mnist").out.split())
+    assert "snapshot step 40, 1" in output and f"taken every {text}, and each pauses training for 0.025 s" in output

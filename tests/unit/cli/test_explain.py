@@ -68,7 +68,7 @@ def test_storage_warning(explained: Callable[..., str], checkpoint: dict[str, An
 @pytest.mark.parametrize(
     ("spec", "expected"),
     [
-        ({"recovery": {"snapshotEverySteps": 5}}, "every rank already holds the full model"),
+        ({"recovery": {"snapshotEverySteps": 5, "fromMemory": False}}, "turns snapshots off"),
         (
             {"strategy": {"parallelism": {"pipeline": {"stages": 3}, "shard": "hybrid"}}, "workers": 2},
             "pipeline.stages must divide workers",

@@ -14,7 +14,7 @@ from dev.demo.watcher import DemoOutcome, JobWatcher
 from disttrain.sdk import Client, Job, JobDeleted, JobUpdated
 from support.api_objects import condition, job
 
-RECOVERY = {"count": 1, "last": {"restoredStep": 180, "source": "survivor", "lostSteps": 0, "recoverSeconds": 1.5}}
+RECOVERY = {"count": 1, "last": {"restoredStep": 180, "source": "memory", "lostSteps": 0, "recoverSeconds": 1.5}}
 
 
 def make_job(
@@ -42,7 +42,7 @@ def test_manifest_has_demo_image_and_epochs() -> None:
 def test_recovered_job_passes_and_shows_figures(capsys: pytest.CaptureFixture[str]) -> None:
     assert print_report(make_outcome(make_succeeded_job()), "demo") is True
     output = capsys.readouterr().out
-    for figure in ("0.9800", "450", "digits-2 at step 181", "step 180 (survivor)", "0 (repeated)", "1.5 s (operator)"):
+    for figure in ("0.9800", "450", "digits-2 at step 181", "step 180 (memory)", "0 (repeated)", "1.5 s (operator)"):
         assert figure in output
     assert "disttrain describe digits -n demo" in output
     assert "was not tested" not in output

@@ -371,6 +371,8 @@ class App:
         if self._agent.is_standby and not before.is_standby:
             self._evictor.leave_group()
             self._prepare_standby()
+        if before.live and not self._agent.live and not self._is_stopping():
+            self._update_preflight()
         if self._agent != before:
             self._schedule_tick()
             self._notify_operator()
@@ -406,8 +408,10 @@ class App:
                     self._exit_code.set_result(code)
 
     def _update_preflight(self) -> None:
-        if self._agent.assignment is not None:
-            self._preflight.on_assignment(self._agent.assignment, has_ranks=bool(self._agent.live))
+        """Run a requested check once the old ranks have released their devices."""
+        assignment = self._agent.assignment
+        if assignment is not None and (assignment.preflight is None or not self._agent.live):
+            self._preflight.on_assignment(assignment, has_snapshot=self._snapshot_memory.has_snapshot)
 
     def _schedule_tick(self) -> None:
         if self._timer is not None:

@@ -1,7 +1,7 @@
 """Runs the rounds of the preflight check that the operator assigns to this pod, and keeps their results.
 
 A round runs in one new process per device. These are not ranks, so the state machine and the watchdog see only a pod
-that waits for its group, and surviving ranks keep waiting with their state.
+that waits for its group.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ logger = logging.getLogger(__name__)
 PREFLIGHT_MODULE = "disttrain_runtime.preflight"
 CPU_PROCESS_BYTES = 512 << 20
 GPU_PROCESS_BYTES = 2 << 30
-"""The host memory that a process may need. Exceeding the pod's limit would kill the surviving ranks too."""
+"""The host memory that a process may need. Exceeding the pod's limit would lose the pod's snapshot."""
 _LOGGED_LINES = 40
 
 
@@ -64,7 +64,7 @@ class PreflightRunner:
         self._task: asyncio.Task[None] | None = None
         self._port_lock: socket.socket | None = None
 
-    def on_assignment(self, assignment: Assignment, *, has_ranks: bool) -> None:
+    def on_assignment(self, assignment: Assignment, *, has_snapshot: bool) -> None:
         """Start the requested round. One that is running continues while the operator only tells the pod to wait."""
         request = assignment.preflight
         if request == self._request or (request is None and assignment.membership is None):
@@ -77,7 +77,7 @@ class PreflightRunner:
             return
         if self.report is None or self.report.check != request.check:
             self.report = PreflightReport(check=request.check, port=self._reserve_port(), devices=self._gpus or 1)
-        self._task = asyncio.create_task(self._record_round(request, self.report, has_ranks=has_ranks))
+        self._task = asyncio.create_task(self._record_round(request, self.report, has_snapshot=has_snapshot))
 
     def _reserve_port(self) -> int:
         """Return a port that the kernel gives to no other pod on a host network, but on which TCPStore can listen."""
@@ -85,14 +85,13 @@ class PreflightRunner:
             self._port_lock = bind_port(0, reuse_address=True)
         return int(self._port_lock.getsockname()[1])
 
-    async def _record_round(self, request: PreflightRequest, report: PreflightReport, *, has_ranks: bool) -> None:
+    async def _record_round(self, request: PreflightRequest, report: PreflightReport, *, has_snapshot: bool) -> None:
         limit = self._memory.limit_bytes()
         needed = self._gpus * GPU_PROCESS_BYTES or CPU_PROCESS_BYTES
-        if has_ranks and not request.address and limit and self._memory.unreclaimable_bytes() + needed > limit:
+        if has_snapshot and not request.address and limit and self._memory.unreclaimable_bytes() + needed > limit:
             result = PreflightResult(outcome=PreflightOutcome.SKIPPED, message="the pod is close to its memory limit")
         else:
-            # Surviving ranks can cause many errors, for example by holding a GPU that is in exclusive mode.
-            result = await self._run_round(request, report, excuses_errors=has_ranks and not request.address)
+            result = await self._run_round(request, report)
         detail = result.message or f"{result.seconds * 1000:.2f} ms"
         logger.info(
             "preflight check of the %s: %s, %s", "link" if request.address else "devices", result.outcome, detail
@@ -100,9 +99,7 @@ class PreflightRunner:
         self.report = replace(report, results=(*report.results, replace(result, round=request.round)))
         self._on_change()
 
-    async def _run_round(
-        self, request: PreflightRequest, report: PreflightReport, *, excuses_errors: bool
-    ) -> PreflightResult:
+    async def _run_round(self, request: PreflightRequest, report: PreflightReport) -> PreflightResult:
         members = Membership(
             incarnation=request.round + 1,
             workers=2 if request.address else 1,
@@ -127,9 +124,7 @@ class PreflightRunner:
         finally:
             for task in tasks:
                 task.cancel()
-        worst = find_worst(results)
-        is_excused = excuses_errors and worst.outcome is PreflightOutcome.FAILED
-        return replace(worst, outcome=PreflightOutcome.SKIPPED) if is_excused else worst
+        return find_worst(results)
 
     async def _run_process(self, position: Mapping[str, str]) -> PreflightResult:
         output = await _read_output([self._interpreter, "-m", PREFLIGHT_MODULE], {**self._environment, **position})

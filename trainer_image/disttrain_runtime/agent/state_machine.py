@@ -28,6 +28,8 @@ ABANDON_SECONDS = 2.0
 
 It lets a nearly finished checkpoint, snapshot or traceback complete.
 """
+LONG_STEP_SECONDS = 120.0
+"""The least time that a resize gives ranks to reach their last snapshot, as after a long step or an evaluation."""
 HANDOVER_REPLY_SECONDS = 0.5
 """How long SIGTERM is held back if the operator neither announces a replacement nor tells the pod to stop."""
 MIN_SAVE_BYTES_PER_SECOND = 100_000
@@ -353,6 +355,8 @@ def _reconcile(config: AgentConfig, agent: AgentSnapshot, now: float) -> Transit
         return agent, ()
     if assignment.incarnation > agent.incarnation:
         if agent.live and assignment.planned:
+            if agent.snapshot_ranks:
+                agent = _begin_stop(agent, StopReason.ABANDON, now + LONG_STEP_SECONDS)
             return _stop_ranks_gracefully(config, agent, StopReason.ABANDON, now)
         if agent.live:
             return _abandon_ranks(agent, StopReason.ABANDON, now)

@@ -9,7 +9,7 @@ import pytest
 from disttrain_contract.messages import FileWarning, RemoteCopy
 from disttrain_operator.core import failure, fallback, relocation
 from disttrain_operator.core.conditions import ConditionType
-from disttrain_operator.core.model import ClaimSpec, ContainerExit, JobSnapshot, Pod
+from disttrain_operator.core.model import ClaimSpec, ContainerExit, JobSnapshot, Pod, SnapshotUse
 from support.snapshots import (
     REPLICATED_TASK,
     CommandJob,
@@ -79,7 +79,7 @@ def test_first_download_and_last_upload_have_no_timeout() -> None:
 
 def test_recovery_timeout_starts_after_outage() -> None:
     job = CommandJob(is_remote_only=True)
-    job.job = replace(job.job, status=replace(job.status, joins_survivors=True))
+    job.job = replace(job.job, status=replace(job.status, snapshot_use=SnapshotUse.EXPECTED))
     job.plan(1000, active(0), report_copy(1, OUTAGE))
     pods = (active(0), report_copy(1, None))
     job.plan(2000, *pods)

@@ -44,9 +44,9 @@ def test_final_commit_before_suspend_clears_problem() -> None:
 def test_steps_recovered_from_memory_are_lost_if_never_saved(began: int, source: str, lost: int) -> None:
     """The job has committed nothing, so only an earlier job's checkpoint counts as saved."""
     status = plan_with_report(running(), make_report(step=501, restore=Restore(step=began, source=source))).status
-    survived = make_report(2, step=503, restore=Restore(step=501, source="survivor"))
+    survived = make_report(2, step=503, restore=Restore(step=501, source="memory"))
     status = plan_with_report(replace(status, incarnation=2), survived).status
-    assert condition(plan_with_report(status, survived), ConditionType.RESTORE_SOURCE_VALID).reason == "FromSurvivor"
+    assert condition(plan_with_report(status, survived), ConditionType.RESTORE_SOURCE_VALID).reason == "FromMemory"
     suspended = run_plan(make_job(workers=1, status=status, claim=ClaimSpec(name="data"), suspend=True))
     assert suspended.status.lost_steps == lost
     assert f"suspended at step 503, {lost} steps lost: set" in condition(suspended, ConditionType.SUSPENDED).message

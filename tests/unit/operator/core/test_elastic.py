@@ -21,7 +21,6 @@ from support.snapshots import (
     created_indices,
     dead,
     done,
-    failed,
     get_assignments,
     idle,
     later,
@@ -32,7 +31,7 @@ from support.snapshots import (
     run_plan,
     running,
     starting,
-    with_survivor,
+    with_snapshot,
 )
 
 GROW_TIME, PARTIAL_GROW_TIME = (
@@ -112,7 +111,7 @@ def test_restart_waits_when_all_members_are_saving() -> None:
     gone = dead(3, 143, deleting=True)
     assert run_plan(job, active(0, deleting=True), gone, *rest).status.incarnation == 1
     assert run_plan(job, dead(0, 143, deleting=True), gone, *rest).status.members == (1, 2)
-    assert run_plan(job, active(0), gone, *rest).status.incarnation == 2, "a survivor has the state"
+    assert run_plan(job, active(0), gone, *rest).status.incarnation == 2, "another pod has the state"
     given_up = active(0, deleting=True, lost="termination not confirmed")
     assert run_plan(job, given_up, gone, *rest).status.incarnation == 2, "a lost pod is not awaited"
 
@@ -132,22 +131,19 @@ def test_scale_down_keeps_ready_members() -> None:
     assert run_plan(job, make_pod(0, waiting=("Unschedulable", "")), idle(1, 2)).status.members == (1,)
 
 
-def test_drained_member_is_not_awaited_if_state_is_replicated() -> None:
-    """Rank 0 writes the checkpoint, and a large one would take its whole grace period."""
-    peer = failed("rank 0 was asked to stop", FailureClass.NETWORK, code=143, ago=0.3)
-    pods = active(0, deleting=True, disrupted="drained"), *(with_survivor(crashed(i, failure=peer)) for i in (1, 2))
-    smaller = run_plan(make_elastic_job(running()), *pods).status
+def test_drained_member_is_awaited_only_until_its_ranks_have_stopped() -> None:
+    """The kubelet reports the exit of its container a second or more later."""
+    saving, stopped = (
+        make_pod(0, make_report(1, state, terminating=True), deleting=True, disrupted="drained")
+        for state in (AgentState.RUNNING, AgentState.STOPPED)
+    )
+    job, others = make_elastic_job(running()), [with_snapshot(idle(index, 1)) for index in (1, 2)]
+    assert run_plan(job, saving, *others).status.incarnation == 1
+    smaller = run_plan(job, stopped, *others).status
     assert (smaller.members, smaller.attempts, smaller.last_recovery.cause) == ((1, 2), 0, "drained")
-    assert run_plan(make_job(standby=1, status=running()), *pods, idle(3, 1)).status.members == (3, 1, 2)
-    also = replace(pods[1], deleting=True)
-    drained = run_plan(make_elastic_job(running(), min_workers=1), pods[0], also, pods[2]).status
-    assert (drained.members, drained.attempts, drained.last_recovery.cause) == ((2,), 0, "drained"), (
-        "a secondary failure is not the cause"
-    )
-    assert run_plan(make_job(status=running()), *pods).status.incarnation == 1, "its name is needed for the replacement"
-    assert run_plan(make_elastic_job(running(), resize_needs_checkpoint=True), *pods).status.incarnation == 1, (
-        "it has the only copy of its shard"
-    )
+    assert run_plan(make_job(standby=1, status=running()), stopped, *others, idle(3, 1)).status.members == (3, 1, 2)
+    assert run_plan(make_job(status=running()), stopped, *others).status.incarnation == 1, "its name is needed"
+    assert run_plan(job, stopped, idle(1, 1), idle(2, 1)).status.incarnation == 1, "the others have no snapshot"
 
 
 def test_standby_is_preferred_to_shrinking() -> None:
@@ -275,7 +271,7 @@ def test_rank_failure_does_not_shrink_group() -> None:
 
 
 def test_group_grows_after_minimum_run_time() -> None:
-    pods = with_survivor(active(0, 2, step=1)), idle(1, 2), with_survivor(active(2, 2, step=1))
+    pods = with_snapshot(active(0, 2, step=1)), idle(1, 2), with_snapshot(active(2, 2, step=1))
     early = run_plan(small(), *pods, now=later(3))
     assert (early.status.incarnation, early.requeue_at, early.actions) == (2, GROW_TIME, ())
     grown = run_plan(small(), *pods, now=GROW_TIME)
@@ -283,7 +279,7 @@ def test_group_grows_after_minimum_run_time() -> None:
     assert grown.status.state == "Resizing" and [e.reason for e in grown.events if not e.warning] == ["Resized"]
     after = run_plan(replace(small(), status=grown.status), *pods, now=GROW_TIME)
     assert [(a.group_rank, a.membership.workers) for a in get_assignments(after).values()] == [(0, 3), (1, 3), (2, 3)]
-    assert all(a.planned and a.joins_survivors for a in get_assignments(after).values())
+    assert all(a.planned for a in get_assignments(after).values())
 
 
 def test_late_growth_does_not_trigger_startup_deadline() -> None:
@@ -372,7 +368,7 @@ def test_steps_repeated_after_resize_are_reported() -> None:
 
 def test_resize_from_memory_loses_no_steps() -> None:
     grown = run_plan(small(), active(0, 2, step=9), idle(1, 2), active(2, 2), now=GROW_TIME).status
-    first = make_pod(0, make_report(3, step=10, restore=Restore(step=9, source="survivor")))
+    first = make_pod(0, make_report(3, step=10, restore=Restore(step=9, source="memory")))
     after = run_plan(replace(small(), status=grown), first, active(1, 3), active(2, 3), now=later(20)).status
     assert (after.lost_steps, after.resized_at_step, after.goodput.current) == (None, None, TimeBucket.PRODUCTIVE)
 

@@ -27,7 +27,7 @@ from disttrain_runtime.agent.reports import RankReports
 from support.snapshots import NOW, make_checkpoint, make_job, make_pod, make_report, run_plan, running
 
 FRESH = Restore(step=0, source="none")
-RESTORE = Restore(step=7, source="survivor")
+RESTORE = Restore(step=7, source="memory")
 EXACT = RecoveryReport(step=7, checked=("weights and buffers", "replicas"))
 PASSED = ("True", "ChecksPassed")
 PENDING = ("Unknown", "ChecksPending")
@@ -63,7 +63,7 @@ def get_outcome(decision: Plan) -> tuple[str, str] | None:
         (2, RESTORE, EXACT, PASSED),
         (2, None, EXACT, PASSED),
         (2, RESTORE, RecoveryReport(step=7), NOT_CHECKED),
-        (2, Restore(step=0, source="survivor"), None, NOT_CHECKED),
+        (2, Restore(step=0, source="memory"), None, NOT_CHECKED),
         (2, replace(FRESH, call=2), EXACT, PASSED),
         (2, Restore(step=3, source="volume", call=2), EXACT, PENDING),
     ],
@@ -99,7 +99,7 @@ def test_interrupted_recovery_counts_only_if_it_saved_new_steps() -> None:
         assert get_outcome(plan_report(restart(first), restore=RESTORE, recovery=EXACT)) == expected
 
 
-def test_unreported_recovery_counts_if_survivors_keep_its_steps() -> None:
+def test_unreported_recovery_counts_if_a_snapshot_keeps_its_steps() -> None:
     first = plan_report(running(2), restore=RESTORE)
     second = plan_report(restart(first), restore=replace(RESTORE, step=8), recovery=replace(EXACT, step=8))
     assert get_outcome(second) == NOT_CHECKED

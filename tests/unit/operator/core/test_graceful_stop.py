@@ -24,7 +24,7 @@ from support.snapshots import (
     make_report,
     run_plan,
     running,
-    with_survivor,
+    with_snapshot,
 )
 
 PEER_CLOSED = failed("Connection closed by peer", FailureClass.NETWORK, ago=9.0)
@@ -57,11 +57,12 @@ def test_terminating_pod_stops_other_pods(peer: Pod, deleting: bool) -> None:
     assert (decision.status.incarnation, decision.status.attempts) == (1, 0)
 
 
-def test_survivors_are_not_stopped_or_awaited() -> None:
-    job, survivor = make_job(workers=2, standby=1, status=running()), with_survivor(active(0))
-    assert not get_assignments(run_plan(job, survivor, make_terminating_pod(1, deleting=True), idle(2, 1)))
-    job = restart(job, survivor, EVICTED, idle(2, 1))
-    assert list_started(run_plan(job, survivor, idle(2, 1))) == ["uid-0", "uid-2"]
+def test_ranks_take_their_last_snapshot_together() -> None:
+    job, peer = make_job(workers=2, standby=1, status=running()), with_snapshot(active(0))
+    assert get_assignments(run_plan(job, peer, make_terminating_pod(1, deleting=True), idle(2, 1)))["uid-0"].stop_ranks
+    job = restart(job, peer, EVICTED, idle(2, 1))
+    assert list_started(run_plan(job, peer, idle(2, 1))) == []
+    assert list_started(run_plan(job, with_snapshot(idle(0, 1)), idle(2, 1))) == ["uid-0", "uid-2"]
 
 
 def test_evicted_standby_stops_nobody() -> None:

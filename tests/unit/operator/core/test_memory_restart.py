@@ -1,7 +1,8 @@
-"""Tests the restart of all ranks from the memory of the surviving pods, and the methods that follow it."""
+"""Tests the restart of all ranks from a snapshot, and the methods that follow it."""
 
 from __future__ import annotations
 
+import json
 import re
 from dataclasses import replace
 from typing import Any
@@ -9,9 +10,20 @@ from typing import Any
 import pytest
 
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import AgentState, Instrumentation, RecoveryMode, Restore
+from disttrain_contract.messages import (
+    AgentState,
+    Failure,
+    Instrumentation,
+    Progress,
+    RecoveryMode,
+    Restore,
+    SnapshotReport,
+    decode_report,
+)
 from disttrain_operator.core.actions import DeletePod, Plan
-from disttrain_operator.core.model import Pod
+from disttrain_operator.core.model import Pod, SnapshotUse
+from disttrain_operator.manifests.pacing import PROGRESS_INTERVAL, next_write_time
+from disttrain_operator.manifests.status import from_wire, to_wire
 from support.snapshots import (
     CommandJob,
     crashed,
@@ -20,6 +32,7 @@ from support.snapshots import (
     failed,
     get_assignments,
     idle,
+    later,
     make_job,
     make_pod,
     make_report,
@@ -30,15 +43,13 @@ from support.snapshots import (
 REPLICATED = Instrumentation(integration="Trainer", recovery=RecoveryMode.MEMORY)
 SHARDED = replace(REPLICATED, can_resize=False)
 KILLED = failed("killed by SIGKILL", FailureClass.SIGNAL, 137, rank=1)
-FROM_MEMORY = Restore(step=25, source="survivor", call=1)
-MODELS = pytest.mark.parametrize(
-    ("attached", "has_survivors"), [(REPLICATED, True), (SHARDED, False)], ids=["replicated", "sharded"]
-)
+FROM_MEMORY = Restore(step=25, source="memory", call=1)
+MODELS = pytest.mark.parametrize("attached", [REPLICATED, SHARDED], ids=["replicated", "sharded"])
 
 
 def training(index: int, incarnation: int = 1, attached: Instrumentation = REPLICATED, **fields: Any) -> Pod:
-    counts: dict[str, Any] = {"surviving_ranks": int(attached.outlives_group), "ranks_with_state": 1}
-    return make_pod(index, make_report(incarnation, instrumentation=attached, **counts | fields))
+    defaults: dict[str, Any] = {"has_snapshot": True}
+    return make_pod(index, make_report(incarnation, instrumentation=attached, **defaults | fields))
 
 
 def starting(index: int, incarnation: int = 2, **fields: Any) -> Pod:
@@ -46,9 +57,9 @@ def starting(index: int, incarnation: int = 2, **fields: Any) -> Pod:
 
 
 def fail_rank_one(attached: Instrumentation = REPLICATED) -> CommandJob:
-    job, survivor = CommandJob(), training(0, 1, attached, step=25)
-    job.plan(10, survivor, training(1, 1, attached))
-    job.plan(20, survivor, crashed(1, failure=KILLED))
+    job, peer = CommandJob(), training(0, 1, attached, step=25)
+    job.plan(10, peer, training(1, 1, attached))
+    job.plan(20, peer, crashed(1, failure=KILLED))
     return job
 
 
@@ -59,9 +70,9 @@ def restart_ranks() -> CommandJob:
 
 
 @MODELS
-def test_failure_continues_from_survivors(attached: Instrumentation, has_survivors: bool) -> None:
+def test_failure_continues_from_snapshot(attached: Instrumentation) -> None:
     job = fail_rank_one(attached)
-    assert job.status.joins_survivors == has_survivors
+    assert job.status.snapshot_use is SnapshotUse.EXPECTED
     job.plan(21, idle(0, 2), idle(1, 2))
     job.plan(22, starting(0), starting(1))
     job.plan(23, training(0, 2, attached, step=26, restore=FROM_MEMORY), training(1, 2, attached))
@@ -70,19 +81,13 @@ def test_failure_continues_from_survivors(attached: Instrumentation, has_survivo
     assert last.recover_seconds == 3.0
 
 
-def test_waiting_survivor_gets_the_membership() -> None:
-    pods = training(0, 2, state=AgentState.IDLE), idle(1, 2)
-    assignments = get_assignments(fail_rank_one().plan(21, *pods)).values()
-    assert [(a.joins_survivors, a.membership is not None) for a in assignments] == [(True, True)] * 2
-
-
 def test_second_attempt_loads_the_same_memory() -> None:
     job = restart_ranks()
     job.plan(22, starting(0), crashed(1, 2, failed("first")))
     assignments = get_assignments(job.plan(23, idle(0, 3), idle(1, 3))).values()
-    assert [(a.joins_survivors, a.membership and a.membership.rejects_snapshots_since) for a in assignments] == [
-        (False, 0)
-    ] * 2
+    assert [
+        a.membership and (a.membership.expects_snapshot, a.membership.rejects_snapshots_since) for a in assignments
+    ] == [(False, 0)] * 2
     job.plan(24, training(0, 3, step=26, restore=FROM_MEMORY), training(1, 3))
     assert (job.recovery.method, job.recovery.lost_steps, job.status.attempts) == ("Memory", 0, 1)
     assert re.fullmatch("Memory: .*first", job.recovery.fallback or "")
@@ -109,17 +114,10 @@ def test_fallback_after_timeout() -> None:
     assert (job.recovery.fallback or "").startswith("Memory: the state was not restored within 140 s")
 
 
-@pytest.mark.parametrize(
-    ("restore", "method"),
-    [
-        (Restore(step=25, source="volume", survivor_incarnation=1), "SurvivorCheckpoint"),
-        (Restore(step=20, source="volume"), "Checkpoint"),
-    ],
-)
-def test_empty_memory_is_reported(restore: Restore, method: str) -> None:
+def test_empty_memory_is_reported() -> None:
     job = restart_ranks()
-    job.plan(22, training(0, 2, step=26, restore=restore), training(1, 2))
-    assert job.recovery.method == method
+    job.plan(22, training(0, 2, step=26, restore=Restore(step=20, source="volume")), training(1, 2))
+    assert job.recovery.method == "Checkpoint"
     assert (job.recovery.fallback or "").startswith("Memory: ")
 
 
@@ -133,37 +131,29 @@ def test_earlier_call_does_not_complete_recovery() -> None:
     assert (job.recovery.method, job.recovery.restored_step, job.recovery.fallback) == ("Memory", 25, None)
 
 
-@MODELS
-def test_resize_continues_from_survivors(attached: Instrumentation, has_survivors: bool) -> None:
-    job, pod = CommandJob(min_workers=1), training(0, 1, attached, step=25)
-    job.plan(10, pod, dead(1))
-    (assignment,) = get_assignments(job.plan(10, pod)).values()
-    assert (job.status.members, assignment.joins_survivors) == ((0,), has_survivors)
-
-
 def plan_without_volume(attached: Instrumentation, *pods: Pod, **fields: Any) -> Plan:
     job = make_job(workers=2, runs_task=False, status=running(members=(0, 1), instrumentation=attached))
     return run_plan(job, training(0, 1, attached, step=25), *pods, steps_per_second=1.0, **fields)
 
 
 @MODELS
-def test_evicted_worker_trains_while_replacement_starts(attached: Instrumentation, has_survivors: bool) -> None:
+def test_evicted_worker_trains_while_replacement_starts(attached: Instrumentation) -> None:
     pod = training(1, 1, attached, holds_sigterm=True)
     evicted = replace(pod, deleting=True, disrupted="evicted", grace_seconds=30)
     assignment = get_assignments(plan_without_volume(attached, evicted))["uid-1"]
-    assert (assignment.handover_seconds > 0, assignment.stop is None) == (has_survivors, has_survivors)
+    assert assignment.handover_seconds > 0 and assignment.stop is None
 
 
 @MODELS
-def test_worker_leaves_unhealthy_node_without_volume(attached: Instrumentation, has_survivors: bool) -> None:
+def test_worker_leaves_unhealthy_node_without_volume(attached: Instrumentation) -> None:
     pod, nodes = replace(training(1, 1, attached), node="bad"), {"bad": "the condition GPUMissing"}
-    assert created_indices(plan_without_volume(attached, pod, unhealthy_nodes=nodes)) == [2] * has_survivors
+    assert created_indices(plan_without_volume(attached, pod, unhealthy_nodes=nodes)) == [2]
     actions = plan_without_volume(attached, pod, idle(2), unhealthy_nodes=nodes).actions
-    assert (DeletePod(pod.name, pod.uid) in actions) == has_survivors
+    assert DeletePod(pod.name, pod.uid) in actions
 
 
 def test_worker_stays_until_all_ranks_have_state() -> None:
-    pod = replace(training(1, surviving_ranks=0), node="bad")
+    pod = replace(starting(1, 1), node="bad")
     decision = plan_without_volume(REPLICATED, pod, idle(2), unhealthy_nodes={"bad": "the condition GPUMissing"})
     assert DeletePod(pod.name, pod.uid) not in decision.actions
 
@@ -172,33 +162,25 @@ def test_restart_waits_for_pod_that_the_kubelet_stops() -> None:
     job = CommandJob()
     job.plan(10, training(0), training(1))
     stopped = replace(failed("rank 1 was asked to stop", FailureClass.NETWORK, rank=0), seconds_ago=5.0)
-    survivor = training(0, state=AgentState.FAILED, failure=stopped)
-    assert job.plan(20, survivor, training(1, terminating=True)).status.incarnation == 1
+    peer = training(0, state=AgentState.FAILED, failure=stopped)
+    assert job.plan(20, peer, training(1, terminating=True)).status.incarnation == 1
 
 
 @pytest.mark.parametrize("has_storage", [True, False])
 def test_oom_kill_clears_memory_only_with_storage(has_storage: bool) -> None:
-    job, survivor = CommandJob(is_remote_only=has_storage), training(0, step=25)
-    job.plan(10, survivor, training(1))
+    job, peer = CommandJob(is_remote_only=has_storage), training(0, step=25)
+    job.plan(10, peer, training(1))
     oom_killed = crashed(1, failure=failed("killed for lack of memory", FailureClass.OOM, 137, rank=1))
-    job.plan(20, survivor, oom_killed)
-    assignments = get_assignments(job.plan(40, survivor, oom_killed)).values()
+    job.plan(20, peer, oom_killed)
+    assignments = get_assignments(job.plan(40, peer, oom_killed)).values()
     assert [a.membership and a.membership.was_oom_killed for a in assignments] == [has_storage] * 2
-
-
-@pytest.mark.parametrize("has_storage", [True, False])
-def test_eviction_before_first_step_stops_others_only_with_storage(has_storage: bool) -> None:
-    job = make_job(workers=2, is_remote_only=has_storage, status=running(2, instrumentation=REPLICATED))
-    evicted = replace(starting(1, terminating=True), deleting=True)
-    assignments = get_assignments(run_plan(job, starting(0, restore=FROM_MEMORY), evicted))
-    assert [a.stop_ranks for a in assignments.values()] == [True] * has_storage
 
 
 def test_shrink_without_storage_waits_for_first_step() -> None:
     job = make_job(workers=1, min_workers=1, status=running(2, members=(0, 1), instrumentation=REPLICATED))
     assert run_plan(job, starting(0, restore=FROM_MEMORY), starting(1)).status.incarnation == 2
     status = run_plan(job, training(0, 2, step=26), training(1, 2)).status
-    assert (status.members, status.joins_survivors) == ((0,), True)
+    assert (status.members, status.snapshot_use) == ((0,), SnapshotUse.EXPECTED)
 
 
 def test_resize_after_oom_kill_saves_together() -> None:
@@ -208,10 +190,101 @@ def test_resize_after_oom_kill_saves_together() -> None:
     job.plan(100, *pods)
     job.job = replace(job.job, spec=replace(job.job.spec, workers=1))
     job.plan(101, *pods)
-    assert (job.status.members, job.status.joins_survivors) == ((0,), False)
+    assert (job.status.members, job.status.snapshot_use) == ((0,), None)
 
 
 def test_fully_sharded_resize_does_not_use_memory() -> None:
     job = CommandJob(min_workers=1, resize_needs_checkpoint=True)
     job.plan(10, training(0, step=25), dead(1))
-    assert (job.status.members, job.status.joins_survivors) == ((0,), False)
+    assert (job.status.members, job.status.snapshot_use) == ((0,), None)
+
+
+def fail_all_ranks(job: CommandJob, error: Failure, **fields: Any) -> SnapshotUse | None:
+    """Fail the current incarnation in pods that keep their snapshot, and return what the next one does with it."""
+    number = job.status.incarnation
+    pods = (training(index, number, state=AgentState.FAILED, failure=error, **fields) for index in range(2))
+    job.plan(1000 * number, *(replace(pod, uid=f"{pod.uid}-{number}", incarnation=number) for pod in pods))
+    return job.status.snapshot_use
+
+
+@pytest.mark.parametrize("error", [failed("refused", FailureClass.OUTAGE), KILLED], ids=["outage", "kill"])
+def test_external_faults_keep_the_snapshot(error: Failure) -> None:
+    job = restart_ranks()
+    uses = [fail_all_ranks(job, replace(error, step=25), restore=FROM_MEMORY) for _ in range(3)]
+    assert (uses, job.status.incarnation, job.recovery.fallback) == ([SnapshotUse.EXPECTED] * 3, 5, None)
+
+
+def test_lost_pod_in_second_attempt_keeps_the_snapshot() -> None:
+    job = restart_ranks()
+    fail_all_ranks(job, failed("first"))
+    job.plan(3000, training(0, 3, restore=FROM_MEMORY), replace(starting(1, 3), lost="the node is gone"))
+    assert (job.status.incarnation, job.status.snapshot_use) == (4, SnapshotUse.EXPECTED)
+
+
+@pytest.mark.parametrize(("step", "use"), [(None, SnapshotUse.EXPECTED), (25, SnapshotUse.REJECTED)])
+def test_crash_counts_against_the_snapshot_once_it_is_found(step: int | None, use: SnapshotUse) -> None:
+    job, crash = restart_ranks(), replace(failed("SIGSEGV", FailureClass.SIGNAL, 139), step=step)
+    assert [fail_all_ranks(job, crash) for _ in range(2)] == [SnapshotUse.RETRIED, use]
+
+
+def test_snapshot_that_fails_after_a_resize_is_given_up() -> None:
+    job = CommandJob()
+    job.plan(10, training(0, step=25), training(1))
+    job.job = replace(job.job, status=replace(job.status, incarnation=2, snapshot_use=SnapshotUse.EXPECTED))
+    uses = [fail_all_ranks(job, failed("cannot load", FailureClass.RECOVERY)) for _ in range(2)]
+    assert (uses, job.status.attempts) == ([SnapshotUse.RETRIED, SnapshotUse.REJECTED], 0)
+
+
+@pytest.mark.parametrize("restored_steps", [(20, 21), (29, 30), (30, 30)])
+def test_repeated_steps_are_no_progress(restored_steps: tuple[int, ...]) -> None:
+    job, error = CommandJob(), replace(failed("bad sample"), step=30)
+    fail_all_ranks(job, error, step=30)
+    for step in restored_steps:
+        assert job.status.state != "Failed"
+        fail_all_ranks(job, error, step=step + 1 if step < 30 else None, restore=replace(FROM_MEMORY, step=step))
+    assert (job.status.state, job.events[-1].reason, job.status.attempts) == ("Failed", "NoProgress", 3)
+
+
+def test_failure_at_a_new_step_is_progress() -> None:
+    job = restart_ranks()
+    fail_all_ranks(job, replace(KILLED, step=40), step=21, restore=replace(FROM_MEMORY, step=20))
+    assert (job.status.without_progress, job.status.restart_after) == (1, None)
+
+
+def test_recovery_ends_with_the_first_new_step() -> None:
+    job, restore = restart_ranks(), replace(FROM_MEMORY, step=20)
+    job.plan(22, training(0, 2, step=21, restore=restore), training(1, 2))
+    job.plan(5000, training(0, 2, step=25, restore=restore), training(1, 2))
+    assert (job.status.incarnation, job.recovery.recover_seconds) == (2, None)
+    job.plan(5020, training(0, 2, step=26, restore=restore), training(1, 2))
+    assert (job.recovery.lost_steps, job.recovery.fallback, job.recovery.recover_seconds) == (5, None, 5000)
+
+
+def test_status_shows_the_snapshot() -> None:
+    def report(step: int, attached: Instrumentation = REPLICATED) -> None:
+        taken = SnapshotReport(step=step, every_seconds=2.5, pause_seconds=0.025, bytes=64)
+        progress = Progress(step=step, snapshot=taken)
+        job.plan(10, make_pod(0, replace(make_report(instrumentation=attached), progress=progress)))
+
+    job = CommandJob(workers=1)
+    report(5)
+    before = job.status
+    report(9)
+    wire = to_wire(job.status)
+    assert wire["recovery"]["snapshot"] == {"step": 9, "everySeconds": 2.5, "pauseSeconds": 0.025, "bytes": 64}
+    assert from_wire(wire).snapshot == job.status.snapshot
+    assert next_write_time(before, job.status, later(10), later(10)) == later(10) + PROGRESS_INTERVAL
+    report(12, replace(REPLICATED, recovery=RecoveryMode.CHECKPOINT, message="snapshots are off"))
+    assert job.status.snapshot is None
+
+
+def test_report_and_status_of_version_0_3_are_understood() -> None:
+    attached = {"integration": "Trainer", "recovery": "SurvivorCheckpoint"}
+    restore = {"step": 25, "source": "survivor", "survivor_incarnation": 0}
+    old = {"incarnation": 2, "state": "running", "instrumentation": attached, "restore": restore, "surviving_ranks": 1}
+    job = restart_ranks()
+    wire = to_wire(job.status) | {"instrumentation": attached}
+    wire["recovery"] |= {"joinsSurvivors": True, "snapshotUse": None}
+    job.job = replace(job.job, status=from_wire(wire))
+    job.plan(22, make_pod(0, decode_report(json.dumps(old | {"progress": {"step": 26}}))), starting(1))
+    assert (job.status.incarnation, job.recovery.method, job.recovery.lost_steps) == (2, "Memory", 0)

@@ -32,10 +32,17 @@ from support.snapshots import (
 )
 
 SINGLE_NODE_CLAIM = ClaimSpec(name="data", access_modes=("ReadWriteOnce",))
-MEMBERS = [make_pod(i, make_report(step=5, surviving_ranks=1), node=node) for i, node in enumerate(["good", "bad"])]
+MEMBERS = [
+    make_pod(i, make_report(step=5, instrumentation=REPLICATED_TASK), node=node)
+    for i, node in enumerate(["good", "bad"])
+]
 IMPORTING = make_pod(2, make_report(0, AgentState.IDLE, is_importing=True))
 EVICTED = make_pod(
-    1, make_report(step=5, surviving_ranks=1, holds_sigterm=True), deleting=True, disrupted="evicted", grace_seconds=30
+    1,
+    make_report(step=5, instrumentation=REPLICATED_TASK, holds_sigterm=True),
+    deleting=True,
+    disrupted="evicted",
+    grace_seconds=30,
 )
 
 

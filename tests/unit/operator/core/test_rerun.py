@@ -78,7 +78,7 @@ def test_zero_steps_with_resume_always_warn_about_other_arguments() -> None:
 
 
 def test_zero_steps_are_reported_after_a_recovery_from_memory() -> None:
-    decision = finish_job(running(2, inherited_step=60, inherited_path=PATH), 60, Restore(step=60, source="survivor"))
+    decision = finish_job(running(2, inherited_step=60, inherited_path=PATH), 60, Restore(step=60, source="memory"))
     assert condition(decision, ConditionType.SUCCEEDED).reason == "NothingToTrain"
 
 

@@ -36,9 +36,9 @@ OTHER = "sha256:" + "b" * 64
         (replace(SAME, step=5, digest=OTHER, skipped=("step 10: torn",)), True, "SkippedCorrupt"),
         (Restore(step=0, source="none"), False, "CommittedMissing"),
         (Restore(step=0, source="none", skipped=("step 10: torn",)), False, "NothingVerified"),
-        (Restore(step=12, source="survivor"), True, "FromSurvivor"),
-        (Restore(step=11, source="buddy"), True, "FromBuddy"),
-        (Restore(step=9, source="survivor"), True, "FromSurvivor"),
+        (Restore(step=12, source="memory"), True, "FromMemory"),
+        (Restore(step=11, source="memory"), True, "FromMemory"),
+        (Restore(step=9, source="memory"), True, "FromMemory"),
     ],
 )
 def test_restore_is_compared_with_commit(start: Restore, value: bool, reason: str) -> None:

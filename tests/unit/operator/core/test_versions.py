@@ -10,7 +10,7 @@ import pytest
 from disttrain_contract.messages import AgentState, Instrumentation, RecoveryMode
 from disttrain_operator.core.actions import Plan
 from disttrain_operator.core.conditions import ConditionType
-from disttrain_operator.core.model import ClaimSpec, Pod
+from disttrain_operator.core.model import ClaimSpec, Pod, SnapshotUse
 from support.snapshots import CommandJob, condition, failed, get_assignments, later, make_pod, make_report
 
 CLAIM = ClaimSpec(name="claim")
@@ -18,8 +18,7 @@ TRAINING: dict[str, Any] = {
     "state": AgentState.RUNNING,
     "step": 25,
     "instrumentation": Instrumentation(integration="Trainer", recovery=RecoveryMode.MEMORY),
-    "surviving_ranks": 1,
-    "ranks_with_state": 1,
+    "has_snapshot": True,
 }
 Build = tuple[str, str]
 """A digest and an image."""
@@ -41,14 +40,13 @@ def starts_ranks(decision: Plan) -> bool:
 )
 def test_older_pod_saves_and_is_replaced(old: Build, new: Build) -> None:
     job = CommandJob(claim=CLAIM)
-    survivor, replacement = pod(0, old, **TRAINING), pod(1, new, 21)
-    job.plan(20, survivor)
-    assert job.status.joins_survivors
+    older, replacement = pod(0, old, **TRAINING), pod(1, new, 21)
+    job.plan(20, older)
     for seconds in (22, 23, 24):
-        assert not starts_ranks(job.plan(seconds, survivor, replacement))
-        assert (job.status.incarnation, job.status.joins_survivors, job.status.replacing) == (3, False, ())
-    assert not job.plan(25, pod(0, old, incarnation=3), replacement).actions
-    assert job.status.replacing == (survivor.uid,)
+        assert not starts_ranks(job.plan(seconds, older, replacement))
+        assert (job.status.incarnation, job.status.replacing) == (2, ())
+    assert not job.plan(25, pod(0, old, incarnation=2), replacement).actions
+    assert (job.status.replacing, job.status.snapshot_use) == ((older.uid,), None)
     assert starts_ranks(job.plan(30, pod(0, new, 26), replacement))
     assert job.status.recoveries == 1
 
@@ -73,13 +71,13 @@ def test_old_group_restarts_beside_new_standby() -> None:
     job = CommandJob(claim=CLAIM, standby=1)
     pods = pod(0, OLD, **TRAINING), pod(1, OLD, state=AgentState.FAILED, failure=failed(rank=1)), pod(2, NEW, 10)
     job.plan(20, *pods)
-    assert starts_ranks(job.plan(30, *pods)) and job.status.joins_survivors
+    assert starts_ranks(job.plan(30, *pods)) and job.status.snapshot_use is SnapshotUse.EXPECTED
 
 
 def test_standby_of_the_same_build_is_preferred() -> None:
     job = CommandJob(claim=CLAIM, standby=2)
     job.plan(20, pod(0, OLD, **TRAINING), pod(2, NEW, 10), pod(3, OLD))
-    assert (job.status.members, job.status.joins_survivors) == ((0, 3), True)
+    assert (job.status.members, job.status.snapshot_use) == ((0, 3), SnapshotUse.EXPECTED)
 
 
 def test_old_standby_is_replaced_with_the_members() -> None:
@@ -99,7 +97,7 @@ def grow(build: Build, **spec: Any) -> tuple[CommandJob, Plan]:
 def test_group_saves_before_it_grows_by_another_build() -> None:
     job, _ = grow(NEW, claim=CLAIM)
     stop = get_assignments(job.plan(101, pod(0, OLD, **TRAINING), pod(1, NEW, 50)))["0@0"]
-    assert (stop.planned, stop.joins_survivors, stop.membership) == (True, False, None)
+    assert (stop.planned, stop.membership) == (True, None)
     for seconds in (102, 103):
         job.plan(seconds, pod(0, OLD, incarnation=2), pod(1, NEW, 50))
     assert (job.status.members, job.status.replacing, job.status.recoveries) == ((0, 1), ("0@0",), 0)

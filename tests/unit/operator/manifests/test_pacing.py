@@ -80,7 +80,7 @@ RECOVERING = replace(with_message("0 of 3"), incarnation=2, last_recovery=FAILED
 
 
 def test_observations_during_recovery_are_deferred_a_second() -> None:
-    seen = replace(with_message("3 of 3", "Ready"), incarnation=2, last_recovery=replace(FAILED, source="survivor"))
+    seen = replace(with_message("3 of 3", "Ready"), incarnation=2, last_recovery=replace(FAILED, source="memory"))
     assert next_write_time(RECOVERING, seen, NOW, later(0.1)) == later(1)
     assert next_write_time(RECOVERING, seen, NOW, later(3)) == later(3)
 

@@ -265,12 +265,12 @@ def list_shards(step: int, ranks: int = 2) -> dict[str, str]:
 
 @pytest.mark.parametrize("is_uploaded", [False, True])
 def test_save_is_restored_whole_or_not_at_all(store: Store, is_uploaded: bool) -> None:
-    survivor, lost = start(1, Pod(store, "a"), Pod(store, "b"))
-    save_shards(1, survivor, lost)
-    synchronize(survivor, lost)
-    save_shards(2, survivor, lost)
-    synchronize(survivor, *[lost] * is_uploaded)
-    pods = start(2, survivor, Pod(store, "c"))
+    remaining, lost = start(1, Pod(store, "a"), Pod(store, "b"))
+    save_shards(1, remaining, lost)
+    synchronize(remaining, lost)
+    save_shards(2, remaining, lost)
+    synchronize(remaining, *[lost] * is_uploaded)
+    pods = start(2, remaining, Pod(store, "c"))
     assert [pod.read_outputs() for pod in pods] == [list_shards(1 + is_uploaded)] * 2
     assert finish(*pods) == ("" if is_uploaded else "FilesRolledBack")
     kept = read_bucket(store).get("previous/files-before-first-incarnation-2/latest-0.pt")
@@ -302,22 +302,22 @@ def test_random_losses_never_mix_steps(store: Store, seed: int) -> None:
 
 
 def test_save_without_a_later_step_is_left_out(store: Store) -> None:
-    survivor, lost = start(1, Pod(store, "a"), Pod(store, "b"))
-    save_shards(1, survivor, lost)
-    synchronize(survivor, lost)
-    save_shards(2, survivor)  # The other rank has not begun its part.
-    survivor.add_to_journal(0, "done")
-    synchronize(survivor, lost)
-    assert start(2, survivor, Pod(store, "c"))[1].read_outputs() == list_shards(1)
+    remaining, lost = start(1, Pod(store, "a"), Pod(store, "b"))
+    save_shards(1, remaining, lost)
+    synchronize(remaining, lost)
+    save_shards(2, remaining)  # The other rank has not begun its part.
+    remaining.add_to_journal(0, "done")
+    synchronize(remaining, lost)
+    assert start(2, remaining, Pod(store, "c"))[1].read_outputs() == list_shards(1)
 
 
 def test_only_writer_keeps_its_newest_save(store: Store) -> None:
-    survivor, lost = start(1, Pod(store, "a"), Pod(store, "b"))
-    survivor.write("best.pt", "old")
-    synchronize(survivor, lost)
-    survivor.write("best.pt", "new")
-    survivor.write("first.json", "This may be a part of a save.")
-    assert start(2, survivor, Pod(store, "c"))[1].read_outputs() == {"best.pt": "new"}
+    remaining, lost = start(1, Pod(store, "a"), Pod(store, "b"))
+    remaining.write("best.pt", "old")
+    synchronize(remaining, lost)
+    remaining.write("best.pt", "new")
+    remaining.write("first.json", "This may be a part of a save.")
+    assert start(2, remaining, Pod(store, "c"))[1].read_outputs() == {"best.pt": "new"}
 
 
 def test_logs_do_not_delay_or_follow_a_rollback(store: Store) -> None:

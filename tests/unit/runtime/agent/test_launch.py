@@ -72,12 +72,12 @@ def test_task_runs_worker_module() -> None:
     assert build_rank_specs(task, MEMBERS, 1, {})[0].argv == (sys.executable, "-m", "disttrain_runtime.worker")
 
 
-def test_nccl_abort_is_disabled_only_for_tasks() -> None:
+def test_nccl_error_handling_is_that_of_torchrun() -> None:
     task = replace(WORKER, run=RunConfig(entrypoint="digits:build"))
     name = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
-    assert build_rank_specs(task, MEMBERS, 1, {})[0].environment[name] == "0"
-    assert build_rank_specs(task, MEMBERS, 1, {name: "1"})[0].environment[name] == "1", "the user may override it"
-    assert name not in build_rank_specs(WORKER, MEMBERS, 1, {})[0].environment
+    assert build_rank_specs(task, MEMBERS, 1, {})[0].environment[name] == "1"
+    assert build_rank_specs(task, MEMBERS, 1, {name: "0"})[0].environment[name] == "0", "the user may override it"
+    assert build_rank_specs(WORKER, MEMBERS, 1, {})[0].environment[name] == "1"
 
 
 def test_real_torchrun_gets_rendezvous_options() -> None:

@@ -35,7 +35,7 @@ def test_progress_bars_are_collapsed() -> None:
     assert output.collapse_progress_bars(LineBuffer(10).feed(b"\r10%\r20%\r30%")) == [b"20%"]
 
 
-def test_survivor_is_not_blamed_and_debug_goes_to_file(
+def test_peer_is_not_blamed_and_debug_goes_to_file(
     tmp_path: Path, capfd: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Both fixtures restore what `capture_logging` changes.

@@ -64,3 +64,11 @@ def test_delayed_failure_is_not_reported() -> None:
     )
     report = build_report(agent, RankReports(), processes=2, now=10.5, waiting=True)
     assert (report.state, report.failure, report.waiting) == (AgentState.RUNNING, None, True)
+
+
+def test_speed_is_measured_between_reports() -> None:
+    reports, speeds = RankReports(), []
+    for step, now in ((1, 0.0), (11, 1.0), (31, 2.0), (111, 6.0), (1, 7.0), (26, 12.0)):
+        reports = reports.with_message(0, Progress(step=step)).with_speed(reports.progress, now)
+        speeds.append(reports.progress and reports.progress.steps_per_second)
+    assert speeds == [None, 10.0, 10.0, 20.0, 20.0, 5.0]

@@ -84,7 +84,7 @@ def test_repeated_step_has_one_event_per_tag(tmp_path: Path) -> None:
 def test_replaced_pod_adds_no_events(tmp_path: Path) -> None:
     stale, successor = make_writer(tmp_path), make_writer(tmp_path)
     write(stale, START, *make_messages(5))
-    write(successor, Restore(step=5, source="survivor"), *make_messages(10), incarnation=2)
+    write(successor, Restore(step=5, source="memory"), *make_messages(10), incarnation=2)
     write(stale, *make_messages(7))
     write(successor, *make_messages(15), incarnation=2)
     assert read_tensorboard(tmp_path) == make_scalars(5, 10, 15)

@@ -92,7 +92,7 @@ def test_occasional_phases_have_longer_limits(phase: Phase) -> None:
 
 
 @pytest.mark.parametrize("phase", [Phase.RENDEZVOUS, Phase.STATE_TRANSFER])
-@pytest.mark.parametrize("durations", [(), FAST], ids=["new", "survivor"])
+@pytest.mark.parametrize("durations", [(), FAST], ids=["new", "trained"])
 def test_rendezvous_stall_is_not_hang(phase: Phase, durations: tuple[float, ...]) -> None:
     """A peer may still be starting, so the operator acts only if all pods report the stall."""
     sample = RankSample(heartbeat=heartbeat(phase, durations=durations))
@@ -150,44 +150,12 @@ def test_cpu_use_is_ignored_with_gpu() -> None:
     assert stall is not None and stall.is_waiting and not is_hang(stall, policy)
 
 
-@pytest.mark.parametrize("step", [0.01, 3.0])
-def test_rank_ignoring_abort_is_hung(step: float) -> None:
-    """A thread holds the GIL, or gloo has missed the end of a collective. Long steps do not extend the limit."""
-    at = heartbeat(Phase.BACKWARD, durations=(step,) * 100)
-    waiting, notified = RankSample(heartbeat=at), RankSample(heartbeat=at, ignores_reconfigure=True)
-    timer = update_timer(None, waiting, 0.0)
-    verdicts = []
-    for sample in [waiting] * 20 + [notified] * 12:
-        timer = update_timer(timer, sample, POLL_SECONDS)
-        stall = detect_stall(DEFAULT, timer)
-        verdicts.append(stall is not None and is_hung(DEFAULT, stall))
-    assert verdicts.index(True) == 20 + 8, "within two seconds of the abort"
-
-
 def test_paused_output_is_excused_for_limited_time() -> None:
     sample, timer, stalls = RankSample(heartbeat=heartbeat(Phase.FORWARD), paused=True), None, []
     for _ in range(round((PAUSED_OUTPUT_SECONDS + 5) / POLL_SECONDS)):
         timer = update_timer(timer, sample, POLL_SECONDS)
         stalls.append(detect_stall(DEFAULT, timer) is not None)
     assert stalls.index(True) * POLL_SECONDS > PAUSED_OUTPUT_SECONDS
-
-
-def test_abort_does_not_shorten_limit_of_local_work() -> None:
-    """Closing its connections cannot interrupt local work."""
-    long = (30.0,) * 100
-    for phase, cpu in [
-        (Phase.BACKWARD, POLL_SECONDS),
-        (Phase.FORWARD, 0.0),
-        (Phase.STARTING, 0.0),
-        (Phase.STATE_TRANSFER, 0.0),
-    ]:
-        timer = None
-        for i in range(50):
-            sample = RankSample(
-                heartbeat=heartbeat(phase, durations=long), ignores_reconfigure=True, cpu_seconds=i * cpu
-            )
-            timer = update_timer(timer, sample, POLL_SECONDS)
-        assert timer is not None and detect_stall(DEFAULT, timer) is None
 
 
 def is_pod_waiting(*ranks: tuple[Phase, float, float]) -> bool | None:
@@ -339,17 +307,6 @@ def find_kill_time(policy: HangPolicy, samples: Iterable[RankSample]) -> int | N
         if (stall := detect_stall(policy, timer)) is not None and is_hung(policy, stall):
             return round(index * POLL_SECONDS)
     return None
-
-
-@pytest.mark.parametrize("phase", [Phase.FORWARD, Phase.BACKWARD])
-def test_gpu_rank_has_time_to_abort(phase: Phase) -> None:
-    assert find_kill_time(GPU, [RankSample(heartbeat=heartbeat(phase), ignores_reconfigure=True)] * 200) == 20
-
-
-def test_script_that_stays_stalled_after_abort_is_hung() -> None:
-    sample = RankSample(heartbeat=replace(heartbeat(), is_observed=True), ignores_reconfigure=True)
-    assert find_kill_time(GPU, [sample] * 200) is None
-    assert find_kill_time(GPU, [replace(sample, was_stalled=True)] * 200) == 20
 
 
 @pytest.mark.parametrize("phase", [Phase.RENDEZVOUS, Phase.STATE_TRANSFER, Phase.BACKWARD])

@@ -21,7 +21,7 @@ STACK = 'Stack (most recent call first):\n  File "train.py", line 9 in inner\n  
 class FakeRank:
     """A fake rank, without a process, that waits for its peers after step 7."""
 
-    ignores_reconfigure = paused = False
+    paused = False
     output_bytes = 0
     is_answer_pending = False
 
@@ -97,8 +97,7 @@ async def test_dump_is_stored_when_group_ends(pod: Pod, watchdog: monitor.Watchd
 async def test_dump_is_stored_when_group_fails_first(pod: Pod, watchdog: monitor.Watchdog) -> None:
     """The rank that they waited for hung in another pod, whose agent killed it."""
     await until(lambda: watchdog.stall)
-    for rank in pod.ranks:
-        rank.phase = Phase.RECONFIGURING
+    pod.ranks.clear()
     await until(lambda: watchdog.stall is None)
     watchdog.begin_incarnation()
     (text,) = pod.files
