@@ -7,8 +7,6 @@ from collections.abc import Callable, Sequence
 from threading import Thread
 
 _POLL_SECONDS = 0.1
-_CANCEL_SECONDS = 1.0
-"""How long threads get to notice that the group is gone. That takes milliseconds."""
 
 
 class BackgroundTransfer:
@@ -40,11 +38,10 @@ class BackgroundTransfer:
         if self._error is not None:
             raise self._error
 
-    def cancel(self) -> None:
-        """Give up after the group was destroyed."""
-        end = time.monotonic() + _CANCEL_SECONDS
+    def join(self) -> None:
+        """Wait for all functions after their connections were closed, and ignore their errors."""
         for thread in self._threads:
-            thread.join(max(0.0, end - time.monotonic()))
+            thread.join()
 
     def _run(self, part: Callable[[], None]) -> None:
         try:

@@ -233,8 +233,10 @@ class TrainingSession:
         self._heartbeat.enter(Phase.SAVING)
         self._checkpoints.finish()
         self._heartbeat.enter(Phase.REPORTING)
-        self.group.barrier()  # The snapshot stays until the result is stored.
-        self._snapshots.close()
+        has_no_result = self.group.is_rank_zero and self._checkpoints.committed_step != self.step
+        # Otherwise the script goes on, and may need the memory.
+        if not all(self.group.all_reduce_max([has_no_result, self._runtime.stop_requested])):
+            self._snapshots.close()
 
     def _are_equal(self, tensors: Sequence[Tensor]) -> bool:
         digest = digest_tensors(tensors)[0]
@@ -285,7 +287,7 @@ class TrainingSession:
         self._heartbeat.enter(Phase.BETWEEN_STEPS)
         self._connection.release()
         self._state.release()
-        if isinstance(self.group, LinkedGroup) and self._is_finished:  # Otherwise a snapshot may be on its way.
+        if isinstance(self.group, LinkedGroup) and not self._memory.is_inherited:  # Or its fetch may need them.
             self.group.links.retire_channels(self.group.channel_id)
 
     def _wait_for_writes(self) -> None:

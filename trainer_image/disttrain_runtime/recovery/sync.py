@@ -132,6 +132,8 @@ class SyncPoints:
         self._reviewer.compare_steps()
         if must_report:
             self._status.report(self.step, waits=False)
+            if self._is_snapshot_lent:  # The files may be written long before they are uploaded.
+                self.request_meeting()
             if self._snapshots.is_memory_short():
                 self.request(Request.SNAPSHOT)
         self._synced_step = self.step
@@ -188,6 +190,9 @@ class SyncPoints:
             self._complete_start()
         if must_stop and not is_last:  # Completing is better than stopping.
             self.stop()
+        if must_stop:
+            fixed |= Request.SNAPSHOT
+            agreed |= fixed
         if Request.SAVE in agreed and not (script_saves or is_last):
             self.save(SaveReason.PERIODIC)
         elif Request.SNAPSHOT in agreed and self._snapshots.is_enabled and not self._is_snapshot_lent:
@@ -218,6 +223,7 @@ class SyncPoints:
         with reuse_hashes():
             if not self._reviewer.review(self.client, self.step):
                 snapshots.postpone(began)
+                self._status.add_note("some weights have been NaN or infinite, and no snapshot is taken while they are")
             elif snapshots.is_enabled and not self._is_snapshot_lent:
                 snapshots.take(self.client, self.step, began, can_wait=can_wait, is_stop=is_stop)
                 self.announce()

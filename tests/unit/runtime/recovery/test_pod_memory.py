@@ -99,7 +99,7 @@ class Job:
                 self.train(group, memories[group.rank], snapshots)
             group.links.close()
             if (transfer := memories[group.rank]._transfer) is not None:
-                transfer.cancel()
+                transfer.join()
 
         with link_threads(size, self.layout.processes) as groups, patch.object(os, "pwrite", write_or_die):
             run_ranks(groups, run_rank)

@@ -17,6 +17,8 @@ START_FRACTION = 0.9
 """Snapshots are started if the expected peak stays below this fraction of each limit."""
 KEEP_FRACTION = 0.95
 """They are given up above this one. The gap keeps noise from ending them."""
+_NEGLIGIBLE_FRACTION = 0.002
+"""Giving up less than this fraction of a limit would not prevent an OOM kill."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +49,8 @@ def describe_shortage(ranks: Sequence[RankMemory], fraction: float) -> str:
         rank, limit = max(entries, key=lambda entry: entry[1].used)
         sharing = [ranks[member] for member, _ in entries]
         peak = limit.used + sum(max(0, each.wanted - each.allocated) + each.reserve for each in sharing)
-        if peak > fraction * limit.size:
+        is_negligible = 0 < sum(each.wanted for each in sharing) < _NEGLIGIBLE_FRACTION * limit.size
+        if peak > fraction * limit.size and not is_negligible:
             fix = choose_wording(cluster=" (spec.resources.limits.memory)", local="") if limit.is_container else ""
             return (
                 f"they take {format_quantity(sum(each.wanted for each in sharing))} in the "

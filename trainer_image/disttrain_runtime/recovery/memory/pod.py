@@ -24,6 +24,7 @@ from disttrain_runtime.checkpoint.memory_file import FILES_PER_RANK, NO_ROOM, PA
 from disttrain_runtime.checkpoint.stored_snapshots import SnapshotStore
 from disttrain_runtime.distributed.background import BackgroundTransfer
 from disttrain_runtime.distributed.group import Group
+from disttrain_runtime.distributed.linked_group import LinkedGroup
 from disttrain_runtime.errors import RecoveryError
 from disttrain_runtime.recovery.memory.placement import FetchPlan, Transfer, describe_loss, plan_fetch
 from disttrain_runtime.recovery.memory.state_file import StateFile
@@ -75,6 +76,7 @@ class PodMemory:
         self.group_id = self.loaded_bytes = 0
         self.version: Label | None = None
         self._world: Callable[[], object] = object
+        self._close_links: Callable[[], None] = lambda: None
         self._plan: FetchPlan | None = None
         self._transfer: BackgroundTransfer | None = None
         self._on_chunk: Callable[[], None] = lambda: None
@@ -95,8 +97,11 @@ class PodMemory:
             return
         self._world = weakref.ref(world) if world is not None else lambda: None
         if self._transfer is not None:  # The script has replaced its process group.
-            self._transfer.cancel()
+            self._close_links()
+            self._transfer.join()
             self._transfer = None
+        if isinstance(group, LinkedGroup):
+            self._close_links = group.links.close
         labels = [label for file in self._files if (label := file.label) and label.fits(group.world_size, num_shards)]
         own = {
             "has_files": bool(self._files),
@@ -171,6 +176,11 @@ class PodMemory:
         """Run each of some sends and receives in a thread. The previous ones must have ended."""
         self._transfer = BackgroundTransfer([partial(call, self._signal_chunk) for call in calls])
         return self._transfer
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether this rank still sends or receives a part."""
+        return self._transfer is not None and not self._transfer.is_done
 
     def _signal_chunk(self) -> None:
         self._on_chunk()

@@ -107,6 +107,8 @@ class Snapshots:
         self._state = state
         self._memory = memory
         memory.start_fetch(group, call.num_shards or 1)
+        if not memory.is_inherited:  # The script may have caught an error of the previous call.
+            memory.wait(lambda: None)
         self._signal_transfer = partial(runtime.heartbeat.enter, Phase.STATE_TRANSFER)
         self._writer = SnapshotWriter(group, memory, self._signal_transfer)
         self._is_wanted = runtime.config.run.recovers_from_memory and runtime.config.report_fd is not None
@@ -122,7 +124,7 @@ class Snapshots:
         self._taken_at = -math.inf
         self._allocation: BackgroundTransfer | None = None
         self._transfer: BackgroundTransfer | None = None
-        self._total_bytes = 0
+        self._total_bytes = self._wanted_bytes = 0
 
     def _identify_owner(self) -> int:
         """Return the number under which the previous processes knew this call. Collective.
@@ -222,7 +224,7 @@ class Snapshots:
 
     def is_due(self, at: float) -> bool:
         """Return whether the default interval asks for a snapshot at this reading of the clock."""
-        if not self.is_enabled or any(work and not work.is_done for work in (self._allocation, self._transfer)):
+        if not self.is_enabled or self._memory.is_busy or (self._allocation and not self._allocation.is_done):
             return False
         if self._transfer is not None:
             self._history = replace(self._history, transfer_seconds=self._transfer.seconds)
@@ -320,21 +322,20 @@ class Snapshots:
 
     # Memory
 
-    def _measure_memory(self, wanted: int = 0, allocated: int = 0, problem: str = "") -> RankMemory:
+    def _measure_memory(self, wanted: int, allocated: int, problem: str = "") -> RankMemory:
         # The process's peak includes the parts that it has loaded.
         reserve = max(read_bytes_below_peak() - self._memory.loaded_bytes, min(wanted, TRANSFER_BYTES))
         return RankMemory(wanted, allocated, reserve, tuple(read_memory_limits(self._cgroup)), problem)
 
     def is_memory_short(self) -> bool:
         """Return whether the next snapshot would find that they no longer fit, judging from this rank alone."""
-        return self.is_enabled and bool(
-            self._total_bytes and describe_shortage([self._measure_memory()], KEEP_FRACTION)
-        )
+        size = self._wanted_bytes
+        return self.is_enabled and bool(size and describe_shortage([self._measure_memory(size, size)], KEEP_FRACTION))
 
     def _check_memory(self, plan: WritePlan, problem: str) -> int:
         """Set `obstacle` if any rank has a problem or too little memory. Return the most bytes that one must add."""
         group = self._group
-        wanted = sum(size for _, size in plan.list_allocations())
+        wanted = self._wanted_bytes = sum(size for _, size in plan.list_allocations())
         allocated = sum(min(size, file.allocated_bytes) for file, size in plan.list_allocations())
         if os.environ.get(env.WAS_OOM_KILLED) == "1":
             problem = (

@@ -245,6 +245,8 @@ class CheckedState:
         assert self.optimizers is not None
         record = StateRecord.from_state_dict(packed["record"])
         self._weights = {}
+        if is_resized and not (record.are_replicas_equal and record.are_optimizers_equal):
+            self._checks.add_not_restored("each rank's own weights and optimizer state in a group of another size")
         self.optimizers.load_state_dict(packed["optimizers"])
         export = replace(record.export, checksums={}) if is_resized else record.export
         if allows_changes and record.job_uid != self._job_uid:
