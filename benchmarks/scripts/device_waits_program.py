@@ -1,6 +1,7 @@
 """The program of `device_waits`. It writes where each step has waited for the simulated GPU into `waits-RANK.json`.
 
-Every loop has BatchNorm, a constant buffer, a moving average, logged metrics and a `GradScaler`.
+The model has BatchNorm and a constant buffer. The scripts add a moving average, logged metrics and a `GradScaler`.
+`loop_without_waits` has no scaler, whose wait in each step would also complete the copies that disttrain has started.
 """
 
 from __future__ import annotations
@@ -10,18 +11,21 @@ import json
 import os
 import sys
 from collections import Counter
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, TensorDataset
 
-from disttrain_runtime import ignore_state, log_metrics, resumable
+from disttrain_runtime import Task, ignore_state, log_metrics, resumable
+from disttrain_runtime.recovery.memory.snapshots import Snapshots
 
 BATCH_SIZE = 4
 _counts: list[Counter[str]] = []
+_snapshots: list[int] = []
 
 
 class Net(nn.Module):
@@ -32,9 +36,10 @@ class Net(nn.Module):
         self.layers = nn.Sequential(nn.Linear(160, 128), nn.BatchNorm1d(128), nn.Dropout(0.1), nn.Linear(128, 1))
         self.table = nn.Buffer(torch.ones(160))
 
-    def forward(self, x: Tensor, labels: Tensor) -> dict[str, Tensor]:
+    def forward(self, x: Tensor, labels: Tensor | None = None) -> Any:
         _counts.append(torch.get_device_module().host_waits.copy())
-        return {"loss": nn.functional.mse_loss(self.layers(x * self.table), labels)}
+        outputs = self.layers(x * self.table)
+        return outputs if labels is None else {"loss": nn.functional.mse_loss(outputs, labels)}
 
 
 class Average:
@@ -100,17 +105,17 @@ def _run_lightning(net: Net, rows: Any, device: torch.device) -> None:
     ).fit(Module(), DataLoader(rows, BATCH_SIZE))  # fmt: skip
 
 
-def _run_own_loop(net: Net, rows: Any, device: torch.device) -> None:
+def _run_own_loop(net: Net, rows: Any, device: torch.device, *, waits: bool = True) -> None:
     torch.accelerator.set_device_index(device.index)
     dist.init_process_group("nccl")
     optimizer = torch.optim.AdamW(net.to(device).parameters())
-    scaler = torch.GradScaler(device.type)
+    scaler = torch.GradScaler(device.type, enabled=waits)
     average = Average(net)
     loader = DataLoader(rows[device.index :: 2], BATCH_SIZE)
     ddp = nn.parallel.DistributedDataParallel(net)
     for batch in resumable(loader):
         optimizer.zero_grad()
-        loss = ddp(batch["x"].to(device), batch["labels"].to(device))["loss"]
+        loss = ddp(**{name: value.to(device, non_blocking=not waits) for name, value in batch.items()})["loss"]
         scaler.scale(loss).backward()
         scaler.step(optimizer)
         scaler.update()
@@ -119,16 +124,54 @@ def _run_own_loop(net: Net, rows: Any, device: torch.device) -> None:
     dist.destroy_process_group()
 
 
+def build_task(steps: int, folder: str) -> Task:
+    """Return the model as a `Task`."""
+    _start_recording()
+    inputs = torch.randn(2 * BATCH_SIZE * (steps + 1), 160)
+    return Task(
+        model=Net(),
+        train_data=TensorDataset(inputs, inputs[:, :1]),
+        batch_size=2 * BATCH_SIZE,
+        steps=steps + 1,
+        loss=nn.functional.mse_loss,
+        optimizer=torch.optim.AdamW,
+        on_end=lambda _: _write_waits(steps, folder),
+    )
+
+
+def _start_recording() -> None:
+    ignore_state(_counts)
+    ignore_state(_snapshots)
+    take = Snapshots.take
+
+    def record_and_take(self: Snapshots, client: Any, step: int, *args: Any, **kwargs: Any) -> None:
+        _snapshots.append(step)
+        take(self, client, step, *args, **kwargs)
+
+    Snapshots.take = record_and_take  # type: ignore[method-assign]
+
+
+def _write_waits(steps: int, folder: str) -> None:
+    waits = [after - before for before, after in itertools.pairwise(_counts)]
+    result = {"waits": waits[-steps:], "snapshots": [step for step in _snapshots if step <= steps]}
+    Path(folder, f"waits-{os.environ['RANK']}.json").write_text(json.dumps(result))
+
+
 def main() -> None:
     """Train with two ranks. The arguments are the kind of loop, the number of steps and the output directory."""
     loop, steps, folder = sys.argv[1:]
-    ignore_state(_counts)
+    _start_recording()
     torch.manual_seed(0)
     rows = [{"x": x, "labels": x[:1]} for x in torch.randn(2 * BATCH_SIZE * (int(steps) + 1), 160)]
     device = torch.device(int(os.environ["LOCAL_RANK"]))
-    {"trainer": _run_trainer, "lightning": _run_lightning, "own_loop": _run_own_loop}[loop](Net(), rows, device)
-    waits = [after - before for before, after in itertools.pairwise(_counts)]
-    Path(folder, f"waits-{device.index}.json").write_text(json.dumps(waits[-int(steps) :]))
+    loops: dict[str, Any] = {
+        "trainer": _run_trainer,
+        "lightning": _run_lightning,
+        "own_loop": _run_own_loop,
+        "loop_without_waits": partial(_run_own_loop, waits=False),
+    }
+    loops[loop](Net(), rows, device)
+    _write_waits(int(steps), folder)
 
 
 if __name__ == "__main__":

@@ -77,10 +77,10 @@ def test_slow_link_is_replaced(tmp_path, network):
         ("task", "wrong", "GPU 0"),
     ],
 )
-def test_survivor_keeps_state_during_checks(gpus, tmp_path, program, fault, finding):
+def test_snapshot_is_kept_during_checks(gpus, tmp_path, program, fault, finding):
     env = with_node_faults(build_gpu_environment(), tmp_path, f"none {fault} none")
     recovery = {"timeoutSeconds": 45, "hangTimeoutSeconds": 45}  # Shorter than two rounds that hang.
     with gpus.start(program, "ecc", env=env, preflight={"timeoutSeconds": 25}, recovery=recovery) as run:
         assert_replaced(run, finding)
-    assert run.status["recovery"]["last"]["source"] == "survivor"
+    assert run.status["recovery"]["last"]["source"] == "memory"
     assert parse_results(run.log) == parse_results(gpus.run_undisturbed(program))

@@ -16,18 +16,18 @@ pytestmark = pytest.mark.torch
 PROGRAMS = ["own_loop", "task", "hf_trainer", "lightning_fit"]
 
 
-def assert_exact_recovery(run, undisturbed: str, source: str = "survivor") -> None:
+def assert_exact_recovery(run, undisturbed: str) -> None:
     assert parse_results(run.log) == parse_results(undisturbed)
     assert parse_evaluations(run.log) == parse_evaluations(undisturbed) != set()
-    assert run.status["recovery"]["last"]["source"] == source
+    assert run.status["recovery"]["last"]["source"] == "memory"
     assert run.condition("RecoveryExact")["status"] == "True", run.condition("RecoveryExact")
 
 
 @pytest.mark.parametrize("program", chosen(PROGRAMS, "hf_trainer"))
 def test_killed_rank_recovers_exactly(gpus, program):
-    run = gpus.run(program, "kill", **ONE_POD)
+    run = gpus.run(program, "kill:1:7", recovery={"snapshotEverySteps": 3}, **ONE_POD)
     assert_exact_recovery(run, gpus.run_undisturbed(program))
-    assert run.status["attempts"] == 1
+    assert (run.status["attempts"], run.status["recovery"]["last"]["restoredStep"]) == (1, 6)
 
 
 @pytest.mark.more
@@ -49,7 +49,7 @@ def test_two_ranks_per_pod_recover_exactly(gpus, program):
 def test_sharded_loop_restarts_from_memory(gpus):
     options = {"workers": 1, "processesPerWorker": 2, "recovery": {"snapshotEverySteps": 5}}
     run = gpus.run("own_loop", "fsdp kill:1:27", **options)
-    assert_exact_recovery(run, gpus.run_undisturbed("own_loop", "fsdp", **options), "buddy")
+    assert_exact_recovery(run, gpus.run_undisturbed("own_loop", "fsdp", **options))
     assert run.status["recovery"]["last"]["lostSteps"] == 2
 
 
@@ -64,7 +64,7 @@ def test_shrinking_and_growing_keeps_result(gpus):
         (run.job_dir / "fast").touch()
         assert run.wait()["status"]["state"] == "Succeeded"
 
-    assert run.status["recovery"]["last"]["source"] == "survivor"
+    assert run.status["recovery"]["last"]["source"] == "memory"
     results = parse_results(run.log)
     assert results[0] == results[1] == results[2]
     (actual,) = parse_evaluations(run.log)

@@ -16,8 +16,7 @@ from torch import nn
 from torch.distributed import checkpoint
 from torch.distributed.fsdp import fully_shard
 
-from disttrain_runtime.distributed.results import RESULTS
-from disttrain_runtime.errors import PeerGoneError
+from disttrain_runtime.distributed.group import find_backend_error
 from support.harness.gloo_ranks import DEADLINE, MP_CONTEXT
 from tests.support.gpu.jobs import simulator_only
 
@@ -131,26 +130,42 @@ def check_lost_peer_blocks_and_leaves_arbitrary_data():
     os._exit(0)
 
 
-def check_abort_by_torch_is_not_confirmed():
+def check_event_completes_after_a_wait_or_many_kernels():
+    stream = torch.simgpu.current_stream()
+    first, second = stream.record_event(), stream.record_event()
+    waits = torch.simgpu.host_waits.total()
+    assert not first.query()
+    first.synchronize()
+    assert first.query() and not second.query()
+    launch_many_kernels()
+    assert second.query()
+    assert torch.simgpu.host_waits.total() == waits + 1
+
+
+def launch_many_kernels():
+    x = torch.ones(1, device=GPU)
+    for _ in range(1024):
+        x.neg_()
+
+
+def check_failed_collective_blocks_events_and_is_recorded():
     if dist.get_rank() == 1:
         os._exit(0)
-    result = torch.ones(1, device=GPU)
-    with RESULTS.protect(lambda: True, bool):
-        dist.all_reduce(result)
-        dist.group.WORLD.abort()  # As torch's watchdog does.
-        with pytest.raises(PeerGoneError, match="COMM_ERROR"):
-            RESULTS.confirm(result.device)
+    dist.all_reduce(torch.ones(1, device=GPU))
+    event = torch.simgpu.current_stream().record_event()
+    launch_many_kernels()
+    assert not event.query()
+    dist.group.WORLD.abort()  # As torch's watchdog does.
+    assert event.query()
+    assert "COMM_ERROR" in find_backend_error()
     os._exit(0)
 
 
-def check_connect_and_abort_take_configured_time():
-    os.environ.update(SIMGPU_CONNECT_SECONDS="35", SIMGPU_ABORT_SECONDS="3")
+def check_connect_takes_configured_time():
+    os.environ["SIMGPU_CONNECT_SECONDS"] = "35"
     with mock.patch("time.sleep") as sleep:
-        group = dist.new_group()
+        dist.new_group()
         sleep.assert_any_call(35)
-        dist.barrier()
-        group.abort()
-        sleep.assert_any_call(3)
 
 
 def run_rank(rank, check, folder):

@@ -12,14 +12,11 @@ pytestmark = pytest.mark.torch
 
 
 @pytest.mark.more
-def test_custom_state_returns_to_its_device(gpus):
-    """It is loaded from a survivor, and then from a checkpoint."""
-    run = gpus.run(
-        "own_loop",
-        "average kill:1:7 kill:0:27 kill:1:27",
-        checkpoint={"everySteps": 5, "volume": {"size": "1Gi"}},
-    )
-    assert run.status["recovery"]["last"]["source"] == "volume"
+@pytest.mark.parametrize("source", ["memory", "volume"])
+def test_custom_state_returns_to_its_device(gpus, source):
+    spec = {"checkpoint": {"everySteps": 5}, "recovery": {"fromMemory": source == "memory"}}
+    run = gpus.run("own_loop", "average kill:1:27", **spec)
+    assert run.status["recovery"]["last"]["source"] == source
     assert parse_results(run.log) == parse_results(gpus.run_undisturbed("own_loop", "average"))
 
 
@@ -28,9 +25,8 @@ def test_custom_state_returns_to_its_device(gpus):
 def test_replaced_pod_receives_one_copy(gpus, program):
     """After a restart from memory, all ranks of a pod read the same copy."""
     run = gpus.run(program, "transfers ecc:3:6", processesPerWorker=2)
-    pairs = set(re.findall(r"CHUNK destination (\d) peer (\d) on cpu", run.log))
-    assert re.fullmatch("2:[01]", " ".join(sorted(map(":".join, pairs))))
-    assert "UNMONITORED" not in run.log, "the death of the peer would not abort the transfer"
+    parts = re.findall(r"FETCHED part (\S+) to [23] from [01]", run.log)
+    assert len(set(parts)) == run.log.count("FETCHED") > 2
     assert parse_results(run.log) == parse_results(gpus.run_undisturbed(program, processesPerWorker=2))
 
 

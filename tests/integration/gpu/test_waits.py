@@ -1,19 +1,19 @@
-"""A step waits for the GPU only once more than under torchrun, or twice in a resumable loop."""
+"""A step without a snapshot or a save adds no wait for the GPU."""
 
 from __future__ import annotations
 
-import statistics
-
 import pytest
 
-from benchmarks.scripts.device_waits import LOOPS, count_added_waits
+from benchmarks.scripts.device_waits import LOOPS, find_added_waits, select_ordinary
+from tests.support.cases import chosen
 from tests.support.gpu.jobs import simulator_only
 
-pytestmark = [pytest.mark.torch, pytest.mark.more, simulator_only]
+pytestmark = [pytest.mark.torch, simulator_only]
 
 
-@pytest.mark.parametrize("loop", LOOPS)
-def test_added_waits_of_an_ordinary_step(tmp_path, loop):
-    for waits in count_added_waits(loop, 30, tmp_path):
-        # Lightning's broadcast of SIGTERM, which disttrain replaces, has two waits.
-        assert statistics.median(waits) == {"trainer": 1, "lightning": -1, "own_loop": 2}[loop], waits
+@pytest.mark.parametrize("loop", chosen(LOOPS, "loop_without_waits"))
+def test_ordinary_step_adds_no_wait(tmp_path, loop):
+    for waits, snapshots in find_added_waits(loop, 30, tmp_path, snapshot_every_steps=12):
+        assert snapshots == [12, 24, 30]
+        assert all(waits[step - 1] for step in snapshots)
+        assert select_ordinary(waits, snapshots) == [{}] * 23

@@ -51,7 +51,7 @@ def test_lightning_cli(tmp_path):
 @pytest.mark.parametrize("schedule", ["cosine", "mixed"])
 def test_lightning_cli_schedule(tmp_path, schedule):
     run = run_exactly(tmp_path, ALL_RANKS, 17, CLI, "--schedule", schedule)
-    assert run.status["recovery"]["last"]["restoredStep"] == 12
+    assert run.status["recovery"]["last"]["restoredStep"] == 13, "the step after the script's save"
 
 
 def test_wrong_schedule_is_not_exact(tmp_path):
@@ -79,7 +79,7 @@ def test_cross_encoder(tmp_path):
     run_exactly(tmp_path, 0, 13, "hf_cross_encoder.py", overlay="libraries")
 
 
-def run_with_handle(folder: Path, script: str, updates: int = 14, **spec) -> LocalRun:
+def run_with_handle(folder: Path, script: str, updates: int = 17, **spec) -> LocalRun:
     """Kill all ranks of a script that fails once its tracked state is restored."""
     python, *arguments = with_fault("kill", ALL_RANKS, updates, script)
     with LocalRun(folder, [python, SCRIPTS / "with_handle.py", *arguments], env=SLOW_STEPS, **ONE_POD, **spec) as run:
@@ -88,14 +88,15 @@ def run_with_handle(folder: Path, script: str, updates: int = 14, **spec) -> Loc
 
 
 @pytest.mark.parametrize(
-    ("script", "updates", "steps"), [("hf_muon_with_adamw.py", 42, 20), ("lightning_batch_norm.py", 14, 24)]
+    ("script", "updates", "steps", "saved"),
+    [("hf_muon_with_adamw.py", 42, 20, 10), ("lightning_batch_norm.py", 17, 24, 13)],
 )
-def test_plain_resume(tmp_path, script, updates, steps):
+def test_plain_resume(tmp_path, script, updates, steps, saved):
     run = run_with_handle(tmp_path, script, updates)
     status = run.status
     assert (status["state"], status["recovery"]["count"], status["progress"]["step"]) == ("Succeeded", 1, steps)
     last = status["recovery"]["last"]
-    assert (last["method"], last["restoredStep"]) == ("Checkpoint", steps // 2)
+    assert (last["method"], last["restoredStep"]) == ("Checkpoint", saved)
     assert "only the framework's own resume" in last["fallback"] and "another process" in last["fallback"]
     assert run.condition("RecoveryExact")["status"] == "False"
 

@@ -43,7 +43,8 @@ def test_repeated_tuner_does_not_count_as_starting_over(tmp_path: Path) -> None:
     command = with_fault("kill", 1, 70, "lightning_tuner.py")
     with LocalRun(tmp_path, command, env={"STEP_SECONDS": "0.03"}, **ONE_POD) as run:
         last = run.wait()["status"]["recovery"]["last"]
-    assert (last["method"], last["lostSteps"], list_warnings(run)) == ("Memory", 0, ["Signal"])
+    assert (last["method"], list_warnings(run)) == ("Memory", ["Signal"])
+    assert last["lostSteps"] <= 1, "the other rank may have completed the interrupted step"
 
 
 @pytest.mark.more

@@ -1,7 +1,7 @@
 """Runs the programs in `programs/` as local jobs on simulated or real GPUs. Tests use the fixture `gpus`.
 
 Example:
-    run = gpus.run("own_loop", "tracker kill", env={"SIMGPU_ABORT_SECONDS": "3"})
+    run = gpus.run("own_loop", "kill", env={"SIMGPU_CONNECT_SECONDS": "3"})
     assert parse_results(run.log) == parse_results(gpus.run_undisturbed("own_loop"))
 
     with gpus.start("own_loop", "die-on-sigterm") as run:
@@ -55,8 +55,13 @@ def parse_results(log: str) -> dict[int, str]:
 
 
 def parse_evaluations(log: str) -> set[str]:
-    """Return every evaluation result that the program has seen on any rank, including those that were rolled back."""
+    """Return every evaluation result that the program has seen on any rank, also before a failure."""
     return set(re.findall(r"EVALUATION (.*)", log))
+
+
+def list_restored_snapshots(log: str) -> list[int]:
+    """Return the step of each start from memory."""
+    return [int(step) for step in re.findall(r"resuming at step (\d+) from a snapshot in memory", log)]
 
 
 @dataclass(frozen=True)
@@ -80,7 +85,7 @@ class GpuJobs:
         Args:
             program: The name of a module in `programs/`, or the path of a script.
             cases: Faults and options, separated by spaces. See `programs/common.py`.
-            env: Further variables, such as SIMGPU_CONNECT_SECONDS and SIMGPU_ABORT_SECONDS.
+            env: Further variables, such as SIMGPU_CONNECT_SECONDS.
             devices: The GPUs of the machine. The default is one per rank.
             spec: Fields of the job's spec.
         """

@@ -241,13 +241,17 @@ class SecondOrder(pl.LightningModule):
         return torch.optim.LBFGS(self.parameters(), lr=0.05, max_iter=2, history_size=3)
 
 
-class ScaleDuringBatch(pl.Callback):
-    def on_train_batch_start(self, trainer, module, *_):
-        self.handle = module.net[4].register_forward_hook(lambda _, __, output: output * 0.9)
+class LockDuringBatch(pl.Callback):
+    """Fails if one of its hooks runs without the other."""
+
+    def __init__(self):
+        self.lock = threading.Lock()
+
+    def on_train_batch_start(self, *_):
+        assert self.lock.acquire(blocking=False)
 
     def on_train_batch_end(self, *_):
-        self.handle.remove()
-        del self.handle
+        self.lock.release()
 
 
 class SavedByRankZero(pl.Callback):
@@ -330,7 +334,7 @@ def train_swa():
 
 
 def train_hooked():
-    callbacks = [SavedByRankZero(), ScaleDuringBatch()]
+    callbacks = [SavedByRankZero(), LockDuringBatch()]
     return fit(Classifier(), make_loader(80, shuffle=True), max_epochs=2, callbacks=callbacks), []
 
 

@@ -17,8 +17,9 @@ import torch
 import torch.distributed as dist
 
 from disttrain_runtime.distributed.linked_group import LinkedGroup
-from disttrain_runtime.distributed.results import RESULTS
 from disttrain_runtime.recovery.dtensors import get_local_tensor
+from disttrain_runtime.recovery.memory.snapshots import Snapshots
+from disttrain_runtime.recovery.memory.state_file import StateFile
 
 CASES = os.environ.get("TEST_CASES", "").split()
 JOB = Path(os.environ["DISTTRAIN_JOB_DIR"])
@@ -45,31 +46,46 @@ def kill_in_collective(model, skipped="0"):
 
 
 def kill_in_transfer(model, side="destination"):
-    """Die now, and make one side of the state transfer to the replacement die too."""
+    """Lose this pod now, and make one side of the state transfer to its replacement die too."""
     (JOB / f"kill-{side}").touch()
-    kill(model)
+    lose_pod(model)
+
+
+def lose_pod(model):
+    (JOB / f"broken-pod-{os.getppid()}").touch()
 
 
 def inject_into_transfers():
-    """Print the peer and the device of each chunk, and die after starting one if `kill_in_transfer` asks for it."""
+    """Print each part that a restore fetches, and die after starting a chunk if `kill_in_transfer` asks for it."""
+    has_trained = threading.Event()  # Later transfers go to the buddies.
+    begin_training = Snapshots.begin_training
+    receive = StateFile.receive
+
+    def receive_and_print(file, group, peer, *args):
+        receive(file, group, peer, *args)
+        if not has_trained.is_set():
+            print(f"FETCHED part {file.label.part} to {group.rank} from {peer}\n", end="", flush=True)
 
     def wrap(start, side):
         def start_and_inject(group, tensor, peer):
             work = start(group, tensor, peer)
-            if not (tensor.is_cpu or RESULTS.has_unconfirmed()):
-                print("UNMONITORED chunk\n", end="", flush=True)
-            print(f"CHUNK {side} {group.rank} peer {peer} on {tensor.device.type}\n", end="", flush=True)
-            # A fetch between the pods' memory runs in a thread, and starts with a label of a few numbers.
-            is_fetch = threading.current_thread() is not threading.main_thread() and tensor.numel() > 100
-            if is_fetch and (JOB / f"kill-{side}").exists():
+            if not has_trained.is_set() and (JOB / f"kill-{side}").exists():
                 (JOB / f"kill-{side}").unlink()
                 kill(None)
             return work
 
         return start_and_inject
 
+    Snapshots.begin_training = lambda snapshots: (has_trained.set(), begin_training(snapshots))
+    StateFile.receive = receive_and_print
     LinkedGroup.start_send = wrap(LinkedGroup.start_send, "source")
     LinkedGroup.start_receive = wrap(LinkedGroup.start_receive, "destination")
+
+
+def wait_for_message(model):
+    """Wait for a peer that sends nothing, and that itself waits for this rank's gradients."""
+    dist.recv(message := next(model.parameters()).new_zeros(1), 1 - dist.get_rank())
+    message.item()
 
 
 def freeze(model):
@@ -101,8 +117,10 @@ FAULTS = {
     "stuck-device": ("forward", block_backward),
     "block-connect": ("forward", lambda _: (JOB / f"block-{dist.get_rank()}").touch()),
     "link-error": ("validation", break_link),
+    "failed-gradients": ("forward", break_link),
+    "deadlock": ("forward", wait_for_message),
     "die-on-sigterm": ("forward", die_on_sigterm),
-    "ecc": ("forward", lambda _: (JOB / f"broken-pod-{os.getppid()}").touch()),
+    "ecc": ("forward", lose_pod),
     "nccl-error": ("forward", lambda _: (JOB / f"broken-process-{os.getpid()}").touch()),
 }
 """The place and the action of each fault."""

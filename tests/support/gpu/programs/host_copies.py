@@ -9,11 +9,14 @@ import xxhash
 
 from disttrain_runtime.checkpoint.task.snapshot import SnapshotBuffers
 from disttrain_runtime.recovery.data.digests import BatchDigests
+from disttrain_runtime.recovery.memory.state_file import StateFile
 from disttrain_runtime.recovery.rank_state import to_bytes
-from disttrain_runtime.recovery.snapshot.watchers import compute_checksum_as_on, compute_checksums
+from disttrain_runtime.recovery.snapshot.watchers import compute_checksum_as_on, compute_checksums, hash_contents
 from disttrain_runtime.recovery.weights import digest_tensors
 from disttrain_runtime.serialization.digests import digest_tensor, split_into_chunks
 from disttrain_runtime.serialization.host_copy import HostCopy
+from disttrain_runtime.serialization.packed import PackedState
+from disttrain_runtime.serialization.structure import restore_layouts
 from disttrain_runtime.task.data import load_items
 
 DEVICE = torch.device(0)
@@ -31,6 +34,28 @@ def check_checksums():
         assert digest_tensor(remote) == digest_tensor(copy) == xxhash.xxh3_64_hexdigest(to_bytes(tensor))
         assert compute_checksums([[remote]]) == [compute_checksum_as_on(DEVICE, [tensor.contiguous()])]
         assert compute_checksums([[tensor]]) == [compute_checksum_as_on(tensor.device, [remote])]
+
+
+def check_snapshot():
+    dtypes = (torch.bool, torch.uint8, torch.bfloat16, torch.float32, torch.int64)
+    tensors = [(torch.rand(50_002) * 9).to(DEVICE, dtype)[1:] for dtype in dtypes]
+    tensors += [torch.rand(shape, device=DEVICE) for shape in ((), (1025,), (4096,))]
+    tensors += [torch.rand(2, 2100, 2100, device=DEVICE).transpose(1, 2), torch.rand(9000, device=DEVICE)[::2]]
+    assert hash_contents(tensors) == hash_contents([tensor.clone() for tensor in tensors])
+
+    values = torch.rand(10_000, device=DEVICE)
+    variants = [values]
+    for first, second in ((0, 1), (0, 2), (5, 4101), (9998, 9999)):
+        swapped, negated = values.clone(), values.clone()
+        swapped[[first, second]] = values[[second, first]]
+        negated[[first, second]] *= -1
+        variants += [swapped, negated]
+    assert len(set(hash_contents(variants))) == len(variants)
+
+    tensors += [torch.ones(0, device=DEVICE), torch.rand(3)]
+    file = StateFile()
+    file.write(PackedState({"state": {"tensors": tensors}}))
+    torch.testing.assert_close(restore_layouts(file.read()["state"])["tensors"], tensors, rtol=0, atol=0)
 
 
 def check_unpinned():

@@ -1,11 +1,10 @@
 """A resumable loop that validates every 15 steps.
 
-The option `tracker` opens a TCP connection after the group has formed, and `average` keeps a moving average.
-`fsdp` shards the model.
+The option `average` keeps a moving average, `fsdp` shards the model, and `short-timeout` limits the collectives.
 """
 
 import os
-import socket
+from datetime import timedelta
 
 import torch
 import torch.distributed as dist
@@ -19,7 +18,8 @@ accelerator = torch.accelerator.current_accelerator(check_available=True)
 device = torch.device(accelerator.type, int(os.environ["LOCAL_RANK"])) if accelerator else torch.device("cpu")
 if accelerator:
     torch.accelerator.set_device_index(device.index)
-dist.init_process_group("nccl" if accelerator else "gloo")
+timeout = timedelta(seconds=15) if "short-timeout" in CASES else None
+dist.init_process_group("nccl" if accelerator else "gloo", timeout=timeout)
 torch.manual_seed(0)
 model = nn.Sequential(nn.Linear(8, 16), nn.Dropout(0.1), nn.Linear(16, 1)).to(device)
 if "fsdp" in CASES:
@@ -49,9 +49,6 @@ def validate(step, epoch):
 print_start(0, model)
 ddp = model if "fsdp" in CASES else nn.parallel.DistributedDataParallel(model)
 average = model[0].weight.detach().clone() if "average" in CASES else None
-if "tracker" in CASES:
-    server = socket.create_server(("127.0.0.1", 0))
-    tracker = socket.create_connection(server.getsockname())
 step = 0
 for epoch in resumable(range(get_steps(45) // len(data))):
     for inputs, targets in resumable(data):
@@ -64,8 +61,6 @@ for epoch in resumable(range(get_steps(45) // len(data))):
         step += 1
         if average is not None:
             average.lerp_(model[0].weight.detach(), 0.1)
-        if "tracker" in CASES:
-            tracker.sendall(b".")
     validate(step, epoch)
 print_result(model, *([] if average is None else [average.sum().item()]))
 dist.destroy_process_group()

@@ -35,14 +35,11 @@ def build(dropout: float = 0.1, print_weights: bool = True) -> Task:
             print(f"training with {torch.distributed.get_world_size()} ranks", flush=True)
             time.sleep(0.5)
         inject("start", event.step, model)
-        if "in-loss" in CASES:
-            os.environ["TEST_STEP"] = str(event.step)
-        else:
-            inject("forward", event.step, model)
+        os.environ["TEST_STEP"] = str(event.step)  # A variable would be restored.
         inject("validation", event.step, model)
 
     def compute_loss(outputs, targets):
-        if "TEST_STEP" in os.environ:  # Unlike `on_step`, this comes before the update and can be rolled back.
+        if "TEST_STEP" in os.environ and model.training:
             inject("forward", int(os.environ["TEST_STEP"]), model)
         return nn.functional.cross_entropy(outputs, targets)
 
@@ -57,7 +54,7 @@ def build(dropout: float = 0.1, print_weights: bool = True) -> Task:
         eval_data=data,
         batch_size=16,
         steps=get_steps(8),
-        loss=compute_loss if "in-loss" in CASES else nn.functional.cross_entropy,
+        loss=compute_loss if CASES else nn.functional.cross_entropy,
         optimizer=partial(torch.optim.AdamW, lr=0.003),
         tensor_plan={"*.up_proj": "colwise", "*.down_proj": "rowwise"},
         on_step=on_step,

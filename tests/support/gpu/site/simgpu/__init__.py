@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import torch
 
 NAME = "simgpu"
-stuck = set()
+_stuck = set()
 """The communicators with a collective that will never end. Waits for the device block until they are aborted."""
 host_waits = collections.Counter()
 """How often each line outside torch has made the host wait for the device."""
@@ -21,14 +21,19 @@ _deferred = []
 
 @ctypes.CFUNCTYPE(None)
 def _wait_for_device():
-    """Count one wait, and block as CUDA would behind a failed collective. device.cpp calls this too."""
+    """Count one wait, and block as CUDA would behind a failed collective. device.cpp calls this."""
     frame = sys._getframe()
     while frame and frame.f_globals.get("__name__", "").partition(".")[0] in ("torch", NAME):
         frame = frame.f_back
     if frame:
         host_waits[f"{frame.f_globals.get('__name__')}:{frame.f_lineno}"] += 1
-    while stuck:
+    while _stuck:
         time.sleep(0.01)
+
+
+def set_stuck(communicator, is_stuck):
+    (_stuck.add if is_stuck else _stuck.discard)(communicator)
+    _library.simgpu_set_blocked(bool(_stuck))
 
 
 def device_count():
@@ -86,7 +91,7 @@ def current_stream(device=None):
 
 
 def synchronize(device=None):
-    _wait_for_device()
+    current_stream(device).synchronize()
 
 
 def mem_get_info(device=None):
@@ -152,7 +157,8 @@ get_amp_supported_dtype = _constant([torch.float16, torch.bfloat16])
 cudart = _constant(SimpleNamespace(cudaHostRegister=_register_host_memory, cudaHostUnregister=_constant(0)))
 
 torch.utils.rename_privateuse1_backend(NAME)
-ctypes.CDLL(os.environ["SIMGPU_HOME"] + "/device.so").simgpu_start(device_count(), _wait_for_device)
+_library = ctypes.CDLL(os.environ["SIMGPU_HOME"] + "/device.so")
+_library.simgpu_start(device_count(), _wait_for_device)
 torch._register_device_module(NAME, sys.modules[__name__])
 torch.utils.generate_methods_for_privateuse1_backend(for_storage=True)
 _generator = torch.ops.simgpu.default_generator()

@@ -3,9 +3,11 @@
 - Its constructor connects and binds the device of LOCAL_RANK, as in torch 2.15. Tensors must be dense and on it.
 - Operations run in order. Tags are ignored, and a send waits for its receive unless they are batched.
 - A failed operation raises nothing and leaves arbitrary data. The next wait for the device blocks until `abort`.
-- Unless TORCH_NCCL_ASYNC_ERROR_HANDLING is 0, a failure ends the process. After `abort`, new operations raise.
+- Unless TORCH_NCCL_ASYNC_ERROR_HANDLING is 0, a watchdog then aborts the communicator, and later ends the process.
+  In between, the program can read that data, and new operations raise.
 
-SIMGPU_CONNECT_SECONDS and SIMGPU_ABORT_SECONDS make connecting and aborting slow.
+SIMGPU_CONNECT_SECONDS makes connecting slow. SIMGPU_WATCHDOG_SECONDS is the time from a failure to the abort, and
+SIMGPU_TEARDOWN_SECONDS the time from there to the end of the process.
 """
 
 import atexit
@@ -23,6 +25,12 @@ from torch.utils._pytree import tree_leaves, tree_map
 
 import simgpu
 
+_TERMINATION = (
+    "terminate called after throwing an instance of 'c10::DistBackendError'\n"
+    "  what():  Process group watchdog thread terminated with exception: "
+)
+_TIMEOUT_ERROR = "Watchdog caught collective operation timeout"
+_REMOTE_ERROR = "NCCL error: remote process exited or there was a network error"
 operation_hooks = []
 """Functions that are called while each operation is under way, so that a test can inject a fault there."""
 
@@ -100,7 +108,7 @@ class StrictBackend(c10d.Backend):
         self._count = 0
         self._batch = None
         self._queue = queue.SimpleQueue()
-        self._exits = os.environ.get("TORCH_NCCL_ASYNC_ERROR_HANDLING") != "0"
+        self._has_watchdog = os.environ.get("TORCH_NCCL_ASYNC_ERROR_HANDLING") != "0"
         # NCCL does not notice a peer that dies while it connects. A file can ask a later process for that too.
         if (folder := os.environ.get("SIMGPU_BLOCK_CONNECT")) and (request := Path(folder, f"block-{rank}")).exists():
             request.unlink()
@@ -171,16 +179,23 @@ class StrictBackend(c10d.Backend):
         with _lock:
             self._has_failed = True
             if not self.aborted:
-                if self._exits:
-                    os._exit(134)  # torch's watchdog would end the process with SIGABRT.
-                simgpu.stuck.add(self)
+                simgpu.set_stuck(self, True)
+                if self._has_watchdog:
+                    threading.Thread(target=self._tear_down, args=(reason,), daemon=True).start()
+
+    def _tear_down(self, reason):
+        time.sleep(float(os.environ.get("SIMGPU_WATCHDOG_SECONDS", 0.1)))
+        if seconds := float(os.environ.get("SIMGPU_TEARDOWN_SECONDS", 0)):
+            self.abort()
+            time.sleep(seconds)
+        error = _TIMEOUT_ERROR if "Timed out" in reason else _REMOTE_ERROR
+        os.write(2, f"{_TERMINATION}{error}\n".encode())
+        os._exit(134)  # The code of SIGABRT, without a core dump.
 
     def abort(self):
-        if not self.aborted:
-            time.sleep(float(os.environ.get("SIMGPU_ABORT_SECONDS", 0)))
         with _lock:
             self.aborted = True
-            simgpu.stuck.discard(self)
+            simgpu.set_stuck(self, False)
 
     def shutdown(self):
         self._queue.put(None)

@@ -1,0 +1,64 @@
+"""After NCCL has failed, the ranks restart from a snapshot that holds none of its undefined results."""
+
+from __future__ import annotations
+
+import signal
+
+import pytest
+
+from tests.support.cases import more
+from tests.support.gpu.jobs import list_restored_snapshots, parse_evaluations, parse_results, simulator_only
+from tests.support.harness.local_run import ONE_POD
+
+pytestmark = pytest.mark.torch
+
+
+@simulator_only
+@pytest.mark.parametrize("program", ["own_loop", *more("task", "hf_trainer")])
+def test_no_snapshot_follows_a_failed_collective(gpus, program):
+    """The watchdog releases both ranks long before it ends them, so they reach a sync point with wrong weights."""
+    env = {"SIMGPU_WATCHDOG_SECONDS": "3", "SIMGPU_TEARDOWN_SECONDS": "100"}
+    run = gpus.run(program, "failed-gradients:0:6 failed-gradients:1:6", env=env, **ONE_POD)
+    assert list_restored_snapshots(run.log) == [6]
+    assert parse_results(run.log) == parse_results(gpus.run_undisturbed(program))
+    assert "NCCL has reported COMM_ERROR" in run.log
+
+
+def test_ranks_that_the_watchdog_ends_recover_from_memory(gpus):
+    run = gpus.run("own_loop", "deadlock:1:27 short-timeout", recovery={"snapshotEverySteps": 5}, **ONE_POD)
+    assert "Watchdog caught collective operation timeout" in run.log
+    assert list_restored_snapshots(run.log) == [25]
+    assert parse_results(run.log) == parse_results(gpus.run_undisturbed("own_loop"))
+
+
+@pytest.mark.more
+@simulator_only
+@pytest.mark.parametrize(
+    ("program", "faults", "steps"),
+    [
+        ("own_loop", "kill-in-validation:1:15 kill-rank-zero:0:27 link-error:1:30", [14, 27, 29]),
+        ("hf_trainer", "kill-rank-zero:0:6 kill-in-validation:1:8 link-error:1:12", [6, 8, 12]),
+        ("lightning_fit", "link-error:1:4 kill-rank-zero:0:6 kill-in-validation:1:12", [4, 6, 12]),
+        ("task", "kill-rank-zero:0:2 link-error:1:5", [1, 4]),
+    ],
+    ids=["own_loop", "hf_trainer", "lightning_fit", "task"],
+)
+def test_buffers_and_metrics_are_intact(gpus, program, faults, steps):
+    run = gpus.run(program, faults)
+    expected = gpus.run_undisturbed(program)
+    assert parse_results(run.log) == parse_results(expected)
+    assert parse_evaluations(run.log) == parse_evaluations(expected)
+    assert list_restored_snapshots(run.log) == steps
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("program", ["own_loop", "hf_trainer", "lightning_fit", "task"])
+def test_snapshot_is_stored_if_peer_dies_during_stop(gpus, program):
+    with gpus.start(program, "die-on-sigterm:1:6") as run:
+        run.wait_for_log("waiting for SIGTERM")
+        run.process.send_signal(signal.SIGINT)
+        run.process.wait(120)
+    with gpus.start(program) as rerun:
+        rerun.wait()
+    assert "restored from step 6, which a pod has stored" in rerun.log
+    assert parse_results(rerun.log) == parse_results(gpus.run_undisturbed(program))
