@@ -220,7 +220,7 @@ CONFLICTS = (
         none_of(METHOD, ALL_REDUCE, PARAMETER_SERVER, MODEL_AVERAGING),
         because="privacy.unit sample reuses the noise of a step that is repeated after a failure, so the step must be "
         "reproducible, or the two results would reveal what the noise hides. With this synchronization.method "
-        "a failed rank loses state of its own, and steps are not reproducible. Choose modelAveraging, "
+        "each rank has state of its own, which a resize does not keep exactly. Choose modelAveraging, "
         "allReduce or parameterServer.",
     ),
     reject(

@@ -24,7 +24,7 @@ JOB = RunConfig(
     strategy=StrategyConfig(max_grad_norm=0.5),
     evaluation=EvaluationConfig(every_steps=4),
 )
-BUDDY_JOB = replace(
+SNAPSHOT_JOB = replace(
     JOB, args=(*JOB.args, "--dropout=0.2", "--planned=true"), snapshot_every_steps=3, evaluation=EvaluationConfig()
 )
 """A job with dropout that takes snapshots after steps 3, 5 (with the checkpoint) and 6."""

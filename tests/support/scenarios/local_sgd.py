@@ -52,7 +52,7 @@ def weights(folder: Path, name: str, step: int = STEPS) -> Tensor:
 
 
 def kill_rank_before_step_13(folder: Path, config: RunConfig) -> Ranks:
-    """Start a job, kill rank 1 before step 13, and return once the survivors wait for a new group."""
+    """Start a job, and kill rank 1 before step 13."""
     gate = StepGate(folder, 13)
     ranks = Ranks(folder / "logs", with_pause(config, folder, 13), WORLD, job_dir=folder / "job", supervised=True)
     gate.wait_for_rank()

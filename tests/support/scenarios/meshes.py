@@ -300,7 +300,7 @@ def overflow_in_shard(join_group: JoinGroup, case: MeshCase, victim: int) -> tup
         between = deepcopy(strategy.state_dict())
         trainer.train(range(3, 4))
         scales.append(strategy.precision.scale)
-    trainer = RankTrainer(join_group, case.config, case.task(), state=(between, trainer.leave_state()[1]))
+    trainer = RankTrainer(join_group, case.config, case.task(), state=(between, trainer.copy_state()[1]))
     strategy = trainer.strategy
     scales.append(strategy.precision.scale)
     trainer.train(range(3, 4)).done()

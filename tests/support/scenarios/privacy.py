@@ -97,7 +97,7 @@ def assert_recovery_is_exact(
         kill_ranks(ranks, gate, victim)
         ranks.restart(incarnation=2)
         assert_succeeds(ranks)
-    assert ranks.reports.of(Restore)[-1] == Restore(step=back_to, source="survivor")
+    assert ranks.reports.of(Restore)[-1] == Restore(step=back_to, source="memory")
     assert_bitwise_equal(folder, steps)
     assert read_spans(folder) == read_spans(folder, "baseline")
     assert ranks.reports.progress.metrics["epsilon"] == pytest.approx(epsilon, rel=1e-9)

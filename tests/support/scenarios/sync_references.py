@@ -1,8 +1,7 @@
 """Single-process implementations of the formulas of the methods that exchange parameters.
 
 Each function returns the final weights of the task in `support.tasks.local_sgd` as one vector. `compress` simulates a
-lossy compressor: it maps a message to what its receiver decodes. `died` simulates the replacement of a rank after that
-many steps.
+lossy compressor: it maps a message to what its receiver decodes.
 """
 
 from __future__ import annotations
@@ -50,9 +49,7 @@ def simulate_diloco(
     fragments: int,
     rate: float,
     momentum: float,
-    died: int = 0,
     compress: Compress = lambda delta: delta,
-    victim: int = 1,
     **task_arguments: object,
 ) -> Tensor:
     """Exchange each fragment at its own offset, and all of them after the last step."""
@@ -83,13 +80,10 @@ def simulate_diloco(
                 values[span] = global_params[span]
                 group.put(rank, values)
             unsynced[f] = 0
-        if step + 1 == died:
-            group.replace_rank(victim, global_params)
-            unsynced[:, victim] = 0
     return global_params
 
 
-def simulate_round_robin(world: int, every: int, died: int = 0, compress: Compress = lambda delta: delta) -> Tensor:
+def simulate_round_robin(world: int, every: int, compress: Compress = lambda delta: delta) -> Tensor:
     """Add one replica's progress to the global parameters per turn, and that of all after the last step."""
     group = SimulatedReplicas(world)
     global_params = group.parameters(0)
@@ -107,8 +101,6 @@ def simulate_round_robin(world: int, every: int, died: int = 0, compress: Compre
             group.put(rank, global_params + progress[rank] - sent.get(rank, 0))
         for rank in senders:
             group.counts[rank] = 0
-        if finished == died:
-            group.replace_rank(1, global_params)
     return global_params
 
 

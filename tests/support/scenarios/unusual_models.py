@@ -100,7 +100,7 @@ def train_after_replacing_rank(join_group: JoinGroup, case: MeshCase) -> tuple[l
         return RankTrainer(join_group, case.config, task, state=state)
 
     trainer = start().train(range(3))
-    shared, rank_local = trainer.leave_state()
+    shared, rank_local = trainer.copy_state()
     strategy = start((shared, {} if trainer.group.rank == 1 else rank_local)).train(range(3, 5)).done().strategy
     unsharded = [p.tolist() for p in strategy.model.parameters() if not isinstance(p, DTensor)]
     return unsharded, bool((dict(strategy.model.named_buffers())["0.mask"] == -math.inf).all())

@@ -86,12 +86,6 @@ class SimulatedReplicas:
             self.schedules[rank].step()
             self.counts[rank] += share.num_samples, share.global_batch_size
 
-    def replace_rank(self, rank: int, values: Tensor) -> None:
-        """Simulate a replacement for a rank, with these parameters and a fresh optimizer."""
-        self.put(rank, values)
-        self.optimizers[rank].state.clear()
-        self.counts[rank] = 0
-
     def parameters(self, rank: int) -> Tensor:
         """Return a replica's parameters as one vector."""
         return nn.utils.parameters_to_vector(self.models[rank].parameters()).detach().double()

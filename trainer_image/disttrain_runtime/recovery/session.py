@@ -369,7 +369,7 @@ class TrainingSession:
         self._heartbeat.enter(Phase.COORDINATING, step)
         self._heartbeat.announce_step(step)
 
-    def sync(self, *, script_saves: bool = False, is_last: bool = False) -> None:
+    def sync(self, *, script_saves: bool = False, is_last: bool = False, needs_snapshot: bool = False) -> None:
         """Pass a point at which training could resume. Take a snapshot, save, report or stop there if that is due.
 
         Collective, but at most points it waits for neither a peer nor the device.
@@ -377,12 +377,13 @@ class TrainingSession:
         Args:
             script_saves: Whether `save_with_script` follows for this step, and takes the place of a periodic save.
             is_last: Whether training ends here, so that the result is saved next.
+            needs_snapshot: Whether something follows after which the steps so far should not be repeated.
 
         Raises:
             TrainingStopped: See `stop`.
             PeerStoppedError: Likewise.
         """
-        self._points.run(script_saves=script_saves, is_last=is_last)
+        self._points.run(script_saves=script_saves, is_last=is_last, needs_snapshot=needs_snapshot)
 
     def request_save(self, *, is_snapshot_enough: bool = False) -> None:
         """Ask for a checkpoint at one of the next sync points, after one of the script's. A single rank may do so."""

@@ -115,7 +115,7 @@ class SyncPoints:
         """Make the ranks meet at one of the next sync points. Any thread may call this."""
         self._meetings.request()
 
-    def run(self, *, script_saves: bool, is_last: bool) -> None:
+    def run(self, *, script_saves: bool, is_last: bool, needs_snapshot: bool = False) -> None:
         """Pass a sync point. See `TrainingSession.sync`."""
         runtime = self._runtime
         self.count += 1
@@ -125,7 +125,7 @@ class SyncPoints:
         must_meet = self._meetings.advance()
         must_report = self._reports.advance()
         fixed = Request.REVIEW if self.count in FIRST_REVIEWS or is_last else _NOTHING
-        if self._has_passed(self._snapshot_steps) or (is_last and self._snapshots.latest is not None):
+        if needs_snapshot or self._has_passed(self._snapshot_steps) or (is_last and self._snapshots.latest is not None):
             fixed |= Request.SNAPSHOT
         if must_meet or fixed or self._has_passed(self._save_steps):
             self._meet(fixed, script_saves=script_saves, is_last=is_last)

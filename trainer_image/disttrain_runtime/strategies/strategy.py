@@ -12,6 +12,7 @@ methods have them less often, and have no message in flight and no thread runnin
 from __future__ import annotations
 
 import logging
+import zlib
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
@@ -29,6 +30,7 @@ from disttrain_runtime.checkpoint.task.lazy import read_tensors
 from disttrain_runtime.config import WorkerConfig
 from disttrain_runtime.distributed.group import Group, new_p2p_group
 from disttrain_runtime.errors import TaskError
+from disttrain_runtime.serialization.digests import digest_state
 from disttrain_runtime.serialization.frozen import FrozenTensors, find_frozen_parameters
 from disttrain_runtime.serialization.structure import restore_layouts
 from disttrain_runtime.strategies.combined_optimizer import CombinedOptimizer
@@ -478,6 +480,13 @@ class Strategy:
         entries = state[MODEL].items()
         buffers = {n: t for n, t in entries if n not in parameters and n.rpartition(".")[0] not in norms}
         return {**state, MODEL: {name: value for name, value in entries if name in parameters}, "buffers": buffers}
+
+    def has_unequal_extra_state(self) -> bool:
+        """Return whether the extra state of the task or of the model differs between replicas. Collective."""
+        state = self.comparable_state()
+        digests = digest_state({key: state.get(key, {}) for key in ("buffers", EXTRA_STATE)})
+        rows = self.group.all_gather_int(zlib.crc32(repr(sorted(digests.items())).encode()))
+        return any(row != rows[rank % self.num_shards] for rank, row in enumerate(rows))
 
     @torch.no_grad()
     def load_state_dict(

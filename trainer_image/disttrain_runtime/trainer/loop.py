@@ -139,7 +139,15 @@ class TaskTrainer:
             self._task, strategy, self._order, runtime, self._callbacks, self._evaluations, session, state
         )
         session.status.extend = self.monitor.extend_progress
-        state.before_review = self.monitor.flush_history
+        state.before_review = self._prepare_review
+
+    def _prepare_review(self) -> None:
+        self.monitor.flush_history()
+        if self.strategy.privacy is not None and self.strategy.has_unequal_extra_state():
+            self._session.disable_snapshots(
+                "the extra state of the model or of the task differs between the ranks, so it may depend on their "
+                "data, and strategy.privacy adds no noise to it. Remove that state"
+            )
 
     def _restore(self, start: Start) -> None:
         session = self._session
@@ -197,7 +205,9 @@ class TaskTrainer:
             self._state.check_checkpoint()
         self._has_synced = True
         if not monitor.is_complete:
-            self._session.sync()
+            # Private steps whose evaluation is public must not be repeated, in case they would give another result.
+            is_published = self._evaluations.due_step is not None
+            self._session.sync(needs_snapshot=is_published and self.strategy.privacy is not None)
             monitor.evaluate_if_due()
         if monitor.is_complete:  # The evaluation may have ended training.
             self._session.sync(is_last=True)

@@ -1208,7 +1208,7 @@ spec:
                     && has(self.synchronization.maxStaleness) && !(self.synchronization.maxStaleness in [0]))'
                 - message: privacy.unit sample reuses the noise of a step that is repeated after a failure, so the step must
                     be reproducible, or the two results would reveal what the noise hides. With this synchronization.method
-                    a failed rank loses state of its own, and steps are not reproducible. Choose modelAveraging, allReduce
+                    each rank has state of its own, which a resize does not keep exactly. Choose modelAveraging, allReduce
                     or parameterServer.
                   rule: '!(has(self.privacy) && has(self.privacy.unit) && (self.privacy.unit in ["sample"])) || !(has(self.synchronization)
                     && has(self.synchronization.method) && !(self.synchronization.method in ["allReduce", "parameterServer",

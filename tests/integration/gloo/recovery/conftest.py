@@ -26,7 +26,7 @@ def start(tmp_path: Path) -> Iterator[StartAgent]:
         run = RunConfig(
             entrypoint="support.tasks.faulty:build", args=args, processes_per_worker=processes, grace_seconds=6.0,
             checkpoint=CheckpointConfig(every_steps=10_000), hang_timeout_seconds=timeout,
-            strategy=strategy or StrategyConfig(),
+            strategy=strategy or StrategyConfig(), snapshot_every_steps=5,
         )  # fmt: skip
         folder = tmp_path / worker
         folder.mkdir()

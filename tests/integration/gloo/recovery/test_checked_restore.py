@@ -17,7 +17,16 @@ from disttrain_contract.messages import Failure, RecoveryReport
 from disttrain_contract.strategy import Compression, Parallelism, StrategyConfig, Synchronization
 from support.cases import more
 from support.harness.gloo_ranks import Ranks, checkpoint_digests
-from support.scenarios.jobs import kill_and_recover, kill_ranks, load_state, run_job, start_paused, with_args
+from support.scenarios.jobs import (
+    assert_bitwise_equal,
+    kill_and_recover,
+    kill_ranks,
+    list_restores,
+    load_state,
+    run_job,
+    start_paused,
+    with_args,
+)
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
@@ -88,14 +97,15 @@ def test_replacement_refuses_wrong_state(tmp_path: Path, fault: str, strategy: S
 @pytest.mark.parametrize(
     ("strategy", "victim", "world", "not_restored", "unchecked"),
     [
-        (StrategyConfig(compression=Compression(method="topK")), 1, 2, "error feedback", ""),
+        (StrategyConfig(compression=Compression(method="topK")), 1, 2, "", ""),
         *more(
+            (StrategyConfig(compression=Compression(method="topK")), 1, 3, "error feedback", ""),
             (REPLICATED, 1, 2, "", ""),
             (SHARDED, 0, 2, "", ""),
             (REPLICATED, 0, 2, "", ""),
             (REPLICATED, 1, 1, "the number of ranks, which was 2 and is 1", ""),
             (SHARDED, 1, 3, "the number of ranks, which was 2 and is 3", "another layout"),
-            (StrategyConfig(synchronization=Synchronization(method="roundRobin")), 1, 2, "own optimizer state", ""),
+            (StrategyConfig(synchronization=Synchronization(method="roundRobin")), 1, 2, "", ""),
             (
                 StrategyConfig(synchronization=Synchronization(method="parameterServer", max_staleness=2)),
                 1,
@@ -128,9 +138,11 @@ def test_report_names_what_is_not_exact(
 
 
 @pytest.mark.more
-def test_buffers_that_rank_zero_gets_from_another_replica_are_reported(tmp_path: Path) -> None:
+def test_rank_zero_gets_its_own_buffers_back(tmp_path: Path) -> None:
     strategy = StrategyConfig(parallelism=Parallelism(shard="hybrid"))
     config = replace(LOSSY, entrypoint="support.tasks.basic:build", args=("--steps=8",), strategy=strategy)
     ranks, gate = start_paused(tmp_path, config, 4, 5, env={"LOCAL_WORLD_SIZE": "2"})
     kill_and_recover(ranks, gate, 0)
-    assert "running_mean" in ranks.reports.of(RecoveryReport)[-1].not_restored[0]
+    assert list_restores(ranks)[-1] == (6, "memory")
+    run_job(tmp_path, "baseline", config, 4, env={"LOCAL_WORLD_SIZE": "2"})
+    assert_bitwise_equal(tmp_path, 8)

@@ -28,13 +28,11 @@ async def test_early_exit_with_code_zero_is_a_failure(
     report = latest_report(rig, 1)
     assert report is not None and report.failure is not None and report.state is AgentState.FAILED
     assert report.failure.failure_class is blamed, report.failure
-    rig.hub.assign(UID, assignment(2, joins_survivors=True))
+    rig.hub.assign(UID, assignment(2))
     await until(lambda: (r := latest_report(rig, 2)) and r.restore, "the next group", seconds=60)
     report = latest_report(rig, 2)
     assert report is not None and report.restore is not None
-    assert (report.restore.source, report.restore.step, report.restore.digest) == ("survivor", 30, ""), (
-        "nothing is lost"
-    )
+    assert (report.restore.source, report.restore.step, report.restore.digest) == ("memory", 30, ""), "nothing is lost"
     await until(lambda: "exiting: " in agent.output, "the end", seconds=60)
     assert await agent.wait_for_exit() == 0, agent.output
 

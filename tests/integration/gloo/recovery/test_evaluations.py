@@ -20,6 +20,7 @@ from disttrain_contract.strategy import Parallelism, StrategyConfig
 from disttrain_runtime.agent.history import build_history_record
 from support.cases import more
 from support.harness.gloo_ranks import DEADLINE, RankMessages, Ranks, StepGate
+from support.scenarios.jobs import kill_and_recover, start_paused
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
@@ -98,7 +99,7 @@ def test_history_is_unchanged_by_restart_from_checkpoint(
 ) -> None:
     """With fault_step=12, a rank dies just after an evaluation. The latest checkpoint is of step 10."""
     first = run_until_failure(tmp_path, TASK, fault_step)
-    assert max(first.training_metrics) == fault_step
+    assert 10 < max(first.training_metrics) <= fault_step
     second = run(tmp_path, tmp_path / "job", incarnation=2).reports
     assert second.restores[0].step == 10
     assert build_history(first, second) == undisturbed
@@ -114,18 +115,12 @@ def test_missing_evaluation_is_repeated_after_restart(tmp_path: Path, undisturbe
     assert build_history(first, second) == undisturbed
 
 
-@pytest.mark.more
-def test_new_rank_zero_continues_history(tmp_path: Path, undisturbed: dict[str, list[Point]]) -> None:
-    """Rank 0 itself pauses, so that it has reported the previous step when it dies."""
-    gate = StepGate(tmp_path, 13)
-    config = replace(TASK, args=(*TASK.args, f"--gate_dir={tmp_path}", "--trigger_steps=[13]", "--rank=0"))
-    with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", supervised=True) as ranks:
-        gate.wait_for_rank()
-        ranks.kill(0)
-        gate.open()
-        ranks.restart(incarnation=2)
-        assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(0)
-    assert ranks.reports.of(Restore)[-1].source == "survivor"
+@pytest.mark.parametrize("step", [11, 12])
+def test_history_has_repeated_steps_once(tmp_path: Path, undisturbed: dict[str, list[Point]], step: int) -> None:
+    """Rank 0 is lost after step 14, and the evaluation of step 12 is repeated."""
+    ranks, gate = start_paused(tmp_path, replace(TASK, snapshot_every_steps=step), WORLD, 14, rank=0)
+    kill_and_recover(ranks, gate, 0)
+    assert ranks.reports.restores[-1] == Restore(step=step, source="memory")
     assert build_history(ranks.reports) == undisturbed
 
 
@@ -138,10 +133,9 @@ def test_kill_in_final_evaluation_loses_no_step_without_volume(
         wait_for_evaluation(ranks, trigger)
         ranks.kill(0)
         trigger.touch()
-        ranks.wait_for_abort(1)
         ranks.restart(incarnation=2)
         assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(0)
-    assert ranks.reports.restores[-1] == Restore(step=STEPS, source="survivor")
+    assert ranks.reports.restores[-1] == Restore(step=STEPS, source="memory")
     assert build_history(ranks.reports)["evalLoss"] == undisturbed["evalLoss"][-1:]
 
 
@@ -166,7 +160,7 @@ def test_final_evaluation_counts_after_job_is_extended(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("shard", "source"), [("none", "volume"), *more(("none", "survivor"), ("full", "volume"), ("full", "buddy"))]
+    ("shard", "source"), [("none", "volume"), *more(("none", "memory"), ("full", "volume"), ("full", "memory"))]
 )
 def test_early_stop_is_unchanged_by_recovery(tmp_path: Path, shard: str, source: str) -> None:
     """No later evaluation gains `min_delta`. The third is that of step 12, and rank 0 is lost before the fourth."""
@@ -174,7 +168,7 @@ def test_early_stop_is_unchanged_by_recovery(tmp_path: Path, shard: str, source:
         TASK,
         evaluation=EvaluationConfig(every_steps=4, metric="evalLoss", mode="max", patience=3, min_delta=100),
         strategy=StrategyConfig(parallelism=Parallelism(shard=shard)),
-        snapshot_every_steps=1,
+        snapshot_every_steps=11,
     )
     if source == "volume":
         first = run_until_failure(tmp_path, config, 14)
@@ -274,5 +268,5 @@ def test_change_in_on_end_is_not_recovered_as_the_result(tmp_path: Path) -> None
         trigger.touch()
         ranks.restart(incarnation=2)
         assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(0)
-    assert ranks.reports.restores[-1].source == "volume"
+    assert ranks.reports.restores[-1].source == "memory"
     assert re.findall(r"final weight (\S+)", ranks.output(0)) == ["4.00", "4.00"]

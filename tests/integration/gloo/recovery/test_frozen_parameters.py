@@ -101,7 +101,7 @@ def test_restart_from_memory_keeps_frozen_file(tmp_path: Path) -> None:
     run_job(tmp_path, "baseline", config, 2)
     ranks, gate = start_paused(tmp_path, config, 2, 7)
     kill_and_recover(ranks, gate, 0)
-    assert list_restores(ranks)[-1][1] == "survivor"
+    assert list_restores(ranks)[-1][1] == "memory"
     assert_equal(load_state(tmp_path, "job"), load_state(tmp_path, "baseline"))
     assert (get_step(tmp_path, 5) / "frozen-model.safetensors").samefile(
         get_step(tmp_path, STEPS) / "frozen-model.safetensors"
@@ -110,7 +110,7 @@ def test_restart_from_memory_keeps_frozen_file(tmp_path: Path) -> None:
 
 @pytest.mark.more
 def test_restart_from_memory_refuses_changed_frozen_parameters(tmp_path: Path) -> None:
-    """Survivors do not leave the parameters that each process builds, so only a checkpoint has the original ones."""
+    """A snapshot leaves out the parameters that each process builds, so only a checkpoint has the original ones."""
     ranks, gate = start_paused(tmp_path, make_config(tmp_path), 2, 7)
     with ranks:
         (tmp_path / "changed").touch()

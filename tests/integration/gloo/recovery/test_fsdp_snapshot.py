@@ -1,9 +1,8 @@
-"""The state in and around an FSDP2 model is rolled back without a group, and reaches a new process or is named."""
+"""The state in and around an FSDP2 model reaches a new process or is named."""
 
 from __future__ import annotations
 
 import copy
-import json
 
 import pytest
 import torch
@@ -14,20 +13,14 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
 
 from disttrain_runtime.distributed.group import SoloGroup
-from disttrain_runtime.errors import RecoveryError
 from disttrain_runtime.rank.checks import RecoveryChecks
 from disttrain_runtime.recovery.dtensors import clone_state
-from disttrain_runtime.recovery.rank_state import RankState
 from disttrain_runtime.recovery.snapshot.records import CheckedState
 from disttrain_runtime.recovery.snapshot.tracker import StateRoots
 from support.harness.gloo_group import run_on_ranks
 
 pytestmark = pytest.mark.torch
 CPU = torch.device("cpu")
-
-
-def interrupt(*_):
-    raise InterruptedError
 
 
 class Net(nn.Module):
@@ -43,10 +36,6 @@ class Net(nn.Module):
     def forward(self, x, fault=""):
         self.calls += 1
         hidden = self.body(x)
-        if fault == "forward":
-            interrupt()
-        if fault == "backward":
-            hidden.register_hook(interrupt)
         if fault == "view":
             self.view = self.head.weight.detach()
         return self.head(hidden).square().sum() / self.calls
@@ -85,17 +74,13 @@ class Loop:
         )
         self.state.track(self.roots, 2)
 
-    def train(self, group, steps, fault=""):
+    def train(self, steps, fault=""):
         for _ in range(steps):
             self.optimizer.zero_grad()
             (self.model(self.batch, fault) * self.averages.teacher(self.batch)).backward()
-            self.state.carried.check_step(world_size=2)
-            checksums = self.state.carried.checksums
-            first, second = map(json.loads, group.all_gather_bytes(json.dumps(checksums).encode()))
             self.optimizer.step()
             self.averages.update(self.weights)
-            self.state.carried.add_comparison(checksums, (key for key, _ in first.items() ^ second.items()))
-            self.state.capture()
+            self.state.pack()
         return self
 
     def evaluate(self):
@@ -124,46 +109,20 @@ class Loop:
         return [*self.report.not_restored, *self.report.unchecked]
 
 
-def roll_back(join_group):
-    group, _ = join_group()
-    loops = {fault: Loop().train(group, 3) for fault in ("forward", "backward", "evaluation")}
-    written, replaced = (Loop().train(group, 3) for _ in range(2))
-    expected = written.read()
-    loops["evaluation"].evaluate()
-    for fault in ("forward", "backward"):
-        with pytest.raises(InterruptedError):
-            loops[fault].train(group, 1, fault)
-    written.weights[0].data.mul_(2)
-    replaced.model.body[0].weight = nn.Parameter(replaced.weights[0] * 2)
-    group.barrier()
-    dist.destroy_process_group()
-
-    for loop in loops.values():
-        loop.averages.update(loop.weights)
-        loop.state.roll_back(0)
-        assert loop.read() == expected
-        assert loop.roots.list_weights()["model.head.weight"] is loop.weights[-2]
-        assert not loop.state.pack(RankState(b""), 0)["record"]["export"]["not_restored"]
-    for loop in (written, replaced):
-        with pytest.raises(RecoveryError, match=r"changed model\.body\.0\.weight"):
-            loop.state.roll_back(0)
-    join_group()
-
-
 def carry(join_group, folder):
     group, _ = join_group()
-    old = Loop().train(group, 3)
+    old = Loop().train(3)
     old.evaluate()
     old.model.train()
-    old.state.prepare_save(group, at_sync_point=False)(folder.joinpath)
+    old.state.prepare_save(group)(folder.joinpath)
     group.barrier()
     from_memory, from_checkpoint, from_other_rank = (old.create_replacement() for _ in range(3))
-    from_memory.state.load(clone_state(old.state.pack(RankState(b""), 0)), None, is_resized=False, can_refuse=True)
+    from_memory.state.load(clone_state(old.state.pack()[0]), is_resized=False, can_refuse=True)
     from_checkpoint.state.confirm_checkpoint(folder, group.rank, is_resized=False, allows_changes=False)
-    expected = old.train(group, 2).read()
+    expected = old.train(2).read()
     for new in (from_memory, from_checkpoint):
         assert not new.list_problems(), new.report
-        assert new.train(group, 2).read() == expected
+        assert new.train(2).read() == expected
 
     from_other_rank.state.track(from_other_rank.roots, 4)
     initial = from_other_rank.averages.in_place[0].to_local().clone()
@@ -173,12 +132,8 @@ def carry(join_group, folder):
     assert from_other_rank.averages.replaced[0].to_local().equal(initial)
 
     old.averages.norm = old.weights[0].detach().norm()
-    problems = old.train(group, 1, "view").state.pack(RankState(b""), 0)["record"]["export"]["not_restored"]
+    problems = old.train(1, "view").state.pack()[0]["record"]["export"]["not_restored"]
     assert [problem.split()[0] for problem in problems[:2]] == ["averages.norm", "model.view"], problems
-
-
-def test_interrupted_step_is_rolled_back_without_a_group():
-    run_on_ranks(2, roll_back)
 
 
 def test_shards_are_carried_or_named(tmp_path):

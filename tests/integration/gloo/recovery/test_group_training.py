@@ -86,7 +86,7 @@ def test_exception_blames_only_its_rank(tmp_path: Path) -> None:
         assert {ranks.reports.failure(rank).failure_class for rank in (0, 2)} == {"Network"}
 
 
-def test_survivors_report_network_failure(tmp_path: Path) -> None:
+def test_peers_report_network_failure(tmp_path: Path) -> None:
     gate = StepGate(tmp_path, step=3)
     with Ranks(
         tmp_path / "logs",

@@ -157,18 +157,18 @@ async def test_briefly_stopped_rank_continues(start: StartAgent) -> None:
 
 
 @pytest.mark.more
-async def test_group_recovers_from_survivors_after_hang(start: StartAgent, rig: Rig) -> None:
+async def test_group_recovers_from_memory_after_hang(start: StartAgent, rig: Rig) -> None:
     agent = start_connected(start, rig, "--fault=spin")
     await until(lambda: rig.hub.assign(UID, assignment(1)), "the agent")
     await until(lambda: (r := latest_report(rig, 1)) and r.failure, "the failure", seconds=90)
     report = latest_report(rig, 1)
     assert report is not None and report.failure is not None
     assert report.failure.failure_class is FailureClass.HANG and report.failure.rank == 1
-    rig.hub.assign(UID, assignment(2, joins_survivors=True))
+    rig.hub.assign(UID, assignment(2))
     await until(lambda: (r := latest_report(rig, 2)) and r.restore, "the next group", seconds=60)
     report = latest_report(rig, 2)
     assert report is not None and report.restore is not None
-    assert (report.restore.source, report.restore.step, report.restore.digest) == ("survivor", 30, "")
+    assert (report.restore.source, report.restore.step, report.restore.digest) == ("memory", 30, "")
     await until(lambda: "exiting: " in agent.output, "the end", seconds=60)
     assert await agent.wait_for_exit() == 0, agent.output
 
@@ -177,7 +177,7 @@ async def test_group_recovers_from_survivors_after_hang(start: StartAgent, rig: 
 async def test_stacks_of_waiting_pods_are_saved(start: StartAgent, rig: Rig, tmp_path: Path) -> None:
     """The hung rank is killed and the group fails before the other pod's agent sees a stall."""
     agents = {w: start_connected(start, rig, "--fault=sleep", processes=1, worker=w) for w in "ab"}
-    first, second = (assignment(n, workers=2, processes=1, joins_survivors=n > 1) for n in (1, 2))
+    first, second = (assignment(n, workers=2, processes=1) for n in (1, 2))
     await until(lambda: all([rig.hub.assign(pod(w).uid, first) for w in agents]), "both agents")
     await until(lambda: (r := latest_report(rig, 1, "b")) and r.failure, "the failure", seconds=90)
     await until(lambda: (r := latest_report(rig, 1, "a")) and r.failure, "its victim")
@@ -194,7 +194,7 @@ async def test_rank_that_ignores_abort_is_blamed(start: StartAgent, rig: Rig) ->
     """All three seem to wait in their backward pass, but one does not react to the abort."""
     agent = start_connected(start, rig, "--fault=backward_deadlock")
     assert (await wait_for_stall(rig)).step == 30
-    rig.hub.assign(UID, assignment(2, joins_survivors=True))
+    rig.hub.assign(UID, assignment(2))
     await until(lambda: latest_report(rig, 2), "the next incarnation")
     report = latest_report(rig, 2)
     assert report is not None and report.stall is None and not report.waiting, "the stall belonged to the old group"
@@ -202,7 +202,7 @@ async def test_rank_that_ignores_abort_is_blamed(start: StartAgent, rig: Rig) ->
     report = latest_report(rig, 2)
     assert report is not None and report.failure is not None
     assert report.failure.failure_class is FailureClass.HANG and report.failure.rank == 1
-    rig.hub.assign(UID, assignment(3, joins_survivors=True))
+    rig.hub.assign(UID, assignment(3))
     await until(lambda: "exiting: " in agent.output, "the end", seconds=60)
     assert await agent.wait_for_exit() == 0, agent.output
 
@@ -221,11 +221,11 @@ async def test_deadlocked_ranks_are_dumped_and_recover(
     assert "backward" in stall.traceback
     assert stall.collective.startswith("gloo:all_")
     assert (stall.rank if stall.is_absent else None) == blamed
-    rig.hub.assign(UID, assignment(2, joins_survivors=True))
+    rig.hub.assign(UID, assignment(2))
     await until(lambda: (r := latest_report(rig, 2)) and r.restore, "the next group", seconds=60)
     report = latest_report(rig, 2)
     assert report is not None and report.restore is not None
-    assert (report.restore.source, report.restore.step, report.restore.digest) == ("survivor", 30, "")
+    assert (report.restore.source, report.restore.step, report.restore.digest) == ("memory", 30, "")
     text = read_stacks(tmp_path)
     assert text.count("---- rank ") == 3 and len(re.findall(frame, text)) == 1, (
         "one rank receives while the other two all-reduce"

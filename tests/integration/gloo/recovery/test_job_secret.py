@@ -23,11 +23,11 @@ def test_replacement_with_wrong_secret_gets_no_state(tmp_path: Path, victim: int
     """As rank 0, the stranger also hosts the store."""
     config, gate = replace(TASK, args=(*TASK.args, "--norm=false")), StepGate(tmp_path, 13)
     paused = replace(config, args=(*config.args, f"--gate_dir={tmp_path}", "--trigger_steps=[13]", f"--rank={victim}"))
-    survivors, secret = set(range(WORLD)) - {victim}, {JOB_SECRET: "secret"}
+    peers, secret = set(range(WORLD)) - {victim}, {JOB_SECRET: "secret"}
     with Ranks(tmp_path / "logs", paused, WORLD, job_dir=tmp_path / "job", supervised=True, env=secret) as ranks:
         gate.wait_for_rank()
         ranks.kill(victim)
-        ranks.wait_for_abort(*survivors)
+        ranks.wait_for_failure(*peers)
         restores = ranks.reports.restores
 
         start = ranks._start
@@ -37,8 +37,8 @@ def test_replacement_with_wrong_secret_gets_no_state(tmp_path: Path, victim: int
         while len(refusals) < WORLD:
             failure = ranks.wait_for(lambda _, body: isinstance(body, Failure))
             refusals[failure.rank] = failure
-        # A survivor that is slower may see only that the other one has left.
-        assert any(f"rank {victim} does not have the job's secret" in refusals[rank].message for rank in survivors)
+        # A peer that is slower may see only that the other one has left.
+        assert any(f"rank {victim} does not have the job's secret" in refusals[rank].message for rank in peers)
         assert refusals[victim].step is None and ranks.reports.restores == restores
         assert not any(Path(path).stat().st_blocks for path in ranks._memory[victim].get_paths(1).split(":"))
 
@@ -46,5 +46,5 @@ def test_replacement_with_wrong_secret_gets_no_state(tmp_path: Path, victim: int
         ranks._start = start
         ranks.restart(incarnation=3)
         assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(0)
-    assert ranks.reports.restores[-1] == Restore(step=13, source="survivor")
+    assert ranks.reports.restores[-1] == Restore(step=13, source="memory")
     assert checkpoint_digests(tmp_path / "job", STEPS) == run_undisturbed(tmp_path, config)

@@ -61,7 +61,7 @@ TO, FROM = ((0, 2), (1, 2)), ((2, 0), (2, 1))
 def test_group_continues_without_partitioned_rank(
     tmp_path: Path, network: FaultyNetwork, directions: tuple[tuple[int, int], ...]
 ) -> None:
-    """No connection closes, so only the agent's message ends the wait. The others lose no step."""
+    """No connection closes, so only the agents end the wait."""
     gate = StepGate(tmp_path, 7)
     config = replace(
         TASK, entrypoint="support.tasks.basic:build_ledger", args=(f"--gate_dir={tmp_path}", "--trigger_steps=[7]")
@@ -72,7 +72,7 @@ def test_group_continues_without_partitioned_rank(
         gate.open()
         gate.remove()
         ranks.restart(incarnation=2, members=(0, 1))
-        ranks.wait_for(lambda _, body: isinstance(body, Restore) and body == Restore(step=7, source="survivor"))
+        ranks.wait_for(lambda _, body: isinstance(body, Restore) and body == Restore(step=7, source="memory"))
         ranks.processes[0].join(60)
         assert ranks.processes[0].exitcode == 0, ranks.output(0)
         assert ranks.processes[2].is_alive(), "it waits for a group that is gone"
@@ -97,14 +97,13 @@ def test_partitioned_rank_zero_rejoins_as_another_rank(tmp_path: Path, network: 
         ranks.restart(incarnation=2, members=(1, 2))
         gate.wait_for_rank()  # They have trained in the meantime.
         network.partition()
-        ranks.wait_for_abort(0)
-        ranks.announce_incarnation(incarnation=3)
-        gate.open()
+        ranks.wait_for_failure(0)
+        gate.remove()
         ranks.restart(incarnation=3, members=(1, 2, 0))
         assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(1)
     none, second, third = ranks.reports.restores
-    assert (none.source, second) == ("none", Restore(step=7, source="survivor"))
-    assert third.source == "survivor" and third.step in (14, 15, 16)
+    assert (none.source, second) == ("none", Restore(step=7, source="memory"))
+    assert third.source == "memory" and third.step == 14
     assert [(c.step, c.incarnation) for c in ranks.reports.checkpoints] == [(18, 3)]
     seen = load_file(tmp_path / "job" / "checkpoints" / "step-00000018" / "model.safetensors")["seen"]
     assert abs(seen - expected_ledger(44, 8, 18).numpy()).max() < 1e-5

@@ -35,14 +35,14 @@ async def test_recovery_without_memfd_and_pidfd(rig: Rig, tmp_path: Path) -> Non
     site = tmp_path / "site"
     site.mkdir()
     (site / "sitecustomize.py").write_text(SITECUSTOMIZE)
-    # Without buddy copies, the shard of the killed rank can only come from a checkpoint.
+    # Without snapshots, the shard of the killed rank can only come from a checkpoint.
     run = RunConfig(
         entrypoint="support.tasks.parallel:build",
         args=("--steps=1000000", "--blocks=1"),
         processes_per_worker=2,
         strategy=StrategyConfig(parallelism=Parallelism(shard="full")),
         checkpoint=CheckpointConfig(every_steps=10),
-        snapshot_every_steps=0,
+        recovers_from_memory=False,
     )
     with closing(PlannerLoop(rig, tmp_path, run)) as loop:
         loop.start(

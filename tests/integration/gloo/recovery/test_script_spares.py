@@ -55,5 +55,5 @@ def test_spare_waits_before_side_effect_and_replaces_its_rank(tmp_path: Path) ->
         run.wait_for_log(f"train: rank 1 pid {pid}")
         assert pid in spares and (tmp_path / "starts-1").read_text().split()[1:] == [str(pid)]
         assert any("waited before open starts-1" in log.read_text() for log in run.job_dir.glob("logs/*/rank-*.log"))
-        assert run.wait_until(lambda: run.status.get("recovery", {}).get("last", {}).get("source")) == "survivor"
+        assert run.wait_until(lambda: run.status.get("recovery", {}).get("last", {}).get("source")) == "memory"
         assert {int(start) for start in (tmp_path / "starts-0").read_text().split()[1:]} == spares - {pid}

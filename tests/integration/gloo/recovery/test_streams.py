@@ -75,9 +75,9 @@ def list_offsets(ranks: Ranks, rank: int) -> list[int]:
     return [int(offset) for offset in re.findall(r"opened at (\d+)", ranks.output(rank))]
 
 
-def test_replacement_continues_from_survivors_state(tmp_path: Path) -> None:
+def test_replacement_continues_from_state_of_stream(tmp_path: Path) -> None:
     ranks = run_with_failure(tmp_path, make_job("stateful"), sample=22 * BATCH_SIZE, victim=0)
-    assert list_restores(ranks)[-1] == (22, "survivor")
+    assert list_restores(ranks)[-1] == (22, "memory")
     assert list_offsets(ranks, 0)[-1] == list_offsets(ranks, 1)[-1] == 15 * BATCH_SIZE
     assert_trained_on(tmp_path, cut(range(200)))
 
@@ -98,20 +98,24 @@ def test_inexact_state_is_not_trusted(tmp_path: Path) -> None:
 
 
 @pytest.mark.more
-@pytest.mark.parametrize(("snapshot_every_steps", "source"), [(0, "checkpoint"), (3, "buddy")])
-def test_sharded_model_rolls_stream_back(tmp_path: Path, snapshot_every_steps: int, source: str) -> None:
-    job = replace(with_parallelism(make_job("stateful"), shard="full"), snapshot_every_steps=snapshot_every_steps)
+@pytest.mark.parametrize(("step", "source"), [(10, "volume"), (15, "memory")])
+def test_sharded_model_rewinds_stream(tmp_path: Path, step: int, source: str) -> None:
+    job = replace(
+        with_parallelism(make_job("stateful"), shard="full"),
+        snapshot_every_steps=3,
+        recovers_from_memory=source == "memory",
+    )
     ranks = run_with_failure(tmp_path, job, sample=17 * BATCH_SIZE, victim=0)
-    assert (list_restores(ranks)[-1][1] == "buddy") == (source == "buddy")
+    assert list_restores(ranks)[-1] == (step, source)
     assert_trained_on(tmp_path, cut(range(200)))
 
 
 @pytest.mark.more
-def test_local_steps_roll_stream_back(tmp_path: Path) -> None:
+def test_local_steps_rewind_stream(tmp_path: Path) -> None:
     """The gradients do not depend on the weights, so the average of the replicas is the result of one process."""
     job = with_strategy(make_job("stateful"), synchronization=Synchronization(method="modelAveraging", every_steps=7))
     ranks = run_with_failure(tmp_path, job, sample=26 * BATCH_SIZE, victim=0)
-    assert list_restores(ranks)[-1] == (21, "survivor")
+    assert list_restores(ranks)[-1] == (21, "memory")
     assert_trained_on(tmp_path, cut(range(200)))
 
 

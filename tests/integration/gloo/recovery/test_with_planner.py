@@ -67,7 +67,7 @@ async def test_resize_without_volume_loses_no_step(rig: Rig, tmp_path: Path, str
         for size in (workers // 2, workers):
             step = (await loop.run_until(lambda s: s.progress)).progress.step
             restore = await loop.resize(size)
-            assert restore.source in ("survivor", "buddy") and restore.step >= step
+            assert restore.source == "memory" and restore.step >= step
     assert (loop.status.recoveries, loop.status.lost_steps) == (0, None)
 
 

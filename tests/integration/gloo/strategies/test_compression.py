@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +18,6 @@ from disttrain_contract.messages import Restore
 from disttrain_contract.strategy import Compression, StrategyConfig
 from disttrain_runtime.distributed.group import SMALL_MESSAGE_BYTES, all_reduce_sum
 from disttrain_runtime.strategies.compression import CODECS
-from disttrain_runtime.task.rng import RngStream, reseed
 from disttrain_runtime.task.sampler import SampleOrder
 from support.cases import more
 from support.harness.gloo_group import run_on_ranks
@@ -27,7 +25,6 @@ from support.harness.gloo_ranks import Ranks, StepGate, checkpoint_digests
 from support.scenarios.jobs import (
     assert_bitwise_equal,
     kill_and_recover,
-    load_checkpoint,
     run_job,
     start_paused,
     with_gates,
@@ -39,9 +36,8 @@ from support.scenarios.strategies import (
     overflow_one_step,
     run_each,
     train_and_get_weights,
-    train_with_aborted_step,
+    train_with_restart,
 )
-from support.tasks.basic import build
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
@@ -175,8 +171,8 @@ def test_top_k_matches_reference(world: int) -> None:
             torch.testing.assert_close(torch.tensor(weights), expected, rtol=1e-5, atol=1e-6)
 
 
-def test_aborted_step_leaves_residual_unchanged() -> None:
-    for by_method in run_on_ranks(2, run_each, make_configs(), train_with_aborted_step, 5, 9):
+def test_restart_keeps_residual() -> None:
+    for by_method in run_on_ranks(2, run_each, make_configs(), train_with_restart, 5, 9):
         for method, (expected, actual) in by_method.items():
             assert actual == expected, method
 
@@ -205,30 +201,21 @@ def run_with_and_without_failure(folder: Path, config: RunConfig) -> None:
     """Run "job", in which rank 1 of 3 is replaced in step 13, and an undisturbed "baseline"."""
     ranks, gate = start_paused(folder, config, 3, 13, rank=1)
     kill_and_recover(ranks, gate, 1)
-    assert ranks.reports.restores[-1] == Restore(step=13, source="survivor")
+    assert ranks.reports.restores[-1] == Restore(step=13, source="memory")
     run_job(folder, "baseline", config, 3)
 
 
 def test_recovery_without_error_feedback_is_exact(tmp_path: Path) -> None:
-    """The replacement receives PowerSGD's warm start from a survivor."""
+    """The replacement receives PowerSGD's warm start from the snapshot."""
     run_with_and_without_failure(tmp_path, make_job("powerSGD", 24, error_feedback=False))
     assert_bitwise_equal(tmp_path, 24)
 
 
 @pytest.mark.more
 @pytest.mark.parametrize("method", METHODS)
-def test_lost_residual_barely_changes_final_weights(tmp_path: Path, method: str) -> None:
+def test_residual_outlives_its_pod(tmp_path: Path, method: str) -> None:
     run_with_and_without_failure(tmp_path, make_job(method, 24))
-    reseed(0, RngStream.BUILD, 0, 0)
-    initial = flatten_parameters(build().model.state_dict())
-    actual, expected = (
-        flatten_parameters(load_checkpoint(tmp_path, name, 24)["model"]) for name in ("job", "baseline")
-    )
-    assert (actual - expected).norm() < 0.1 * (expected - initial).norm()
-
-
-def flatten_parameters(state: Mapping[str, Tensor]) -> Tensor:
-    return torch.cat([value.flatten() for name, value in sorted(state.items()) if name.endswith(("weight", "bias"))])
+    assert_bitwise_equal(tmp_path, 24)
 
 
 def draw_values(rank: int, numel: int) -> Tensor:

@@ -11,6 +11,7 @@ pytest.importorskip("torch")
 import torch
 
 from support.cases import more
+from support.scenarios.jobs import list_restores
 from support.scenarios.local_sgd import WORLD, config, kill_rank_before_step_13, run, weights
 from support.scenarios.sync_references import simulate_diloco
 
@@ -32,10 +33,11 @@ def test_matches_formula(
 
 
 @pytest.mark.more
-def test_killed_rank_loses_only_its_unsynced_fragments(tmp_path: Path) -> None:
-    """All ranks roll back to step 12, where the second fragment was exchanged. The first was exchanged at step 10."""
+def test_killed_rank_keeps_its_unsynced_fragments(tmp_path: Path) -> None:
+    """All ranks return to step 12, where the second fragment was exchanged. The first was exchanged at step 10."""
     with kill_rank_before_step_13(tmp_path, config("diLoCo", every_steps=4, fragments=2)) as ranks:
         ranks.restart(incarnation=2)
         assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(0)
-    expected = simulate_diloco(WORLD, 4, 2, 0.7, 0.9, died=12)
+    assert list_restores(ranks)[-1] == (12, "memory")
+    expected = simulate_diloco(WORLD, 4, 2, 0.7, 0.9)
     torch.testing.assert_close(weights(tmp_path, "job"), expected, rtol=1e-4, atol=2e-5)

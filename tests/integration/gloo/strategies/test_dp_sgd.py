@@ -28,7 +28,15 @@ from disttrain_runtime.task import Task
 from disttrain_runtime.task.rng import RngStream, reseed
 from support.cases import more
 from support.harness.gloo_ranks import Ranks, checkpoint_digests
-from support.scenarios.jobs import assert_bitwise_equal, run_job, with_args, with_strategy
+from support.scenarios.jobs import (
+    assert_bitwise_equal,
+    assert_succeeds,
+    kill_ranks,
+    list_restores,
+    run_job,
+    with_args,
+    with_strategy,
+)
 from support.scenarios.privacy import (
     SECRET,
     assert_recovery_is_exact,
@@ -185,7 +193,7 @@ def test_model_averaging_matches_reference(tmp_path: Path, world: int) -> None:
 @pytest.mark.parametrize(
     ("synchronization", "steps", "fault_step", "back_to"),
     [
-        (Synchronization(), STEPS, 7, 7),
+        (Synchronization(), STEPS, 9, 8),
         *more((AVERAGING, STEPS, 8, 5), (Synchronization(method="parameterServer"), 24, 19, 16)),
     ],
     ids=["allReduce", "modelAveraging", "parameterServer"],
@@ -194,10 +202,55 @@ def test_repeated_steps_are_the_same_releases(
     tmp_path: Path, synchronization: Synchronization, steps: int, fault_step: int, back_to: int
 ) -> None:
     config = with_strategy(with_args(JOB, f"--steps={steps}"), synchronization=synchronization)
+    config = replace(config, snapshot_every_steps=4)
     epsilon = compute_epsilon(steps)
     assert_recovery_is_exact(
         tmp_path, config, 2, victim=1, fault_step=fault_step, back_to=back_to, steps=steps, epsilon=epsilon
     )
+
+
+def recover_in_step_9(folder: Path, config: RunConfig, world: int = 2) -> Ranks:
+    """Lose rank 1 of two. The only periodic snapshot is that of step 5."""
+    config, gate = with_gate(replace(config, snapshot_every_steps=5), folder, 8)
+    with start_private_job(folder, config, 2, supervised=True) as ranks:
+        gate.wait_for_rank()
+        kill_ranks(ranks, gate, 1)
+        ranks.restart(incarnation=2, world=world)
+        assert_succeeds(ranks)
+    return ranks
+
+
+def with_own_state(kind: str) -> RunConfig:
+    return replace(JOB, entrypoint="support.tasks.private:build_with_own_state", args=(f"--kind={kind}",))
+
+
+@pytest.mark.parametrize(("config", "world", "rate"), [(with_own_state("generator"), 2, 0.2), *more((JOB, 3, 1 / 6))])
+def test_repeated_steps_that_may_differ_count_twice(tmp_path: Path, config: RunConfig, world: int, rate: float) -> None:
+    ranks = recover_in_step_9(tmp_path, config, world)
+    assert list_restores(ranks)[-1] == (5, "memory")
+    (_, _, reserved), repeated = list_spans(tmp_path)
+    assert reserved in (8, 9) and repeated == (world, 5, STEPS)
+    expected = compute_opacus_epsilon(PRIVACY, rate, reserved + STEPS - 5)
+    assert ranks.reports.progress.metrics["epsilon"] == pytest.approx(expected, rel=1e-9)
+
+
+def test_evaluated_steps_are_not_repeated(tmp_path: Path) -> None:
+    ranks = recover_in_step_9(tmp_path, replace(JOB, evaluation=EvaluationConfig(every_steps=7)))
+    assert list_restores(ranks)[-1] == (7, "memory")
+    assert list_spans(tmp_path) == [(2, 0, STEPS)]
+
+
+@pytest.mark.parametrize("kind", ["attribute", "extra_state"])
+def test_snapshot_has_no_sample(tmp_path: Path, kind: str) -> None:
+    config, gate = with_gate(with_own_state(kind), tmp_path, 3)
+    with start_private_job(tmp_path, config, 2, supervised=True) as ranks:
+        with gate:
+            paths = [path for pod in ranks._memory.values() for path in pod.get_paths(1).split(":")]
+            memory = b"".join(Path(path).read_bytes() for path in paths)
+        assert_succeeds(ranks)
+    assert not any(point.numpy().tobytes() in memory for point in private.make_random_labels(is_member=True)[0])
+    assert (b"lineage" in memory) == (kind == "attribute")
+    assert ("snapshots are off" in ranks.output(0)) == (kind == "extra_state")
 
 
 @pytest.mark.more

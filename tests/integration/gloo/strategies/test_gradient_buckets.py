@@ -20,7 +20,7 @@ from support.scenarios.strategies import (
     build_deterministic_task,
     run_each,
     train_and_get_weights,
-    train_with_aborted_step,
+    train_with_restart,
 )
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
@@ -57,8 +57,8 @@ def test_static_graph_is_bitwise_equal(fields: dict[str, Any]) -> None:
         assert results["static"] == results["plain"]
 
 
-def test_static_graph_survives_aborted_step() -> None:
-    for expected, weights in run_on_ranks(3, train_with_aborted_step, static(), 5, 9):
+def test_static_graph_is_exact_after_restart() -> None:
+    for expected, weights in run_on_ranks(3, train_with_restart, static(), 5, 9):
         assert weights == expected
 
 
@@ -72,6 +72,6 @@ def test_static_graph_recovers_from_killed_rank(tmp_path: Path) -> None:
     )
     ranks, gate = start_paused(tmp_path, replace(config, strategy=static()), 3, 15, rank=1)
     kill_and_recover(ranks, gate, 1)
-    assert list_restores(ranks)[-1] == (14, "survivor")
+    assert list_restores(ranks)[-1] == (14, "memory")
     run_job(tmp_path, "baseline", replace(config, strategy=static()), 3)
     assert_bitwise_equal(tmp_path, 24)

@@ -12,7 +12,7 @@ import pytest
 pytest.importorskip("torch")
 
 from disttrain_contract.env import RunConfig
-from disttrain_contract.messages import GroupAborted, Restore
+from disttrain_contract.messages import Restore
 from support.cases import chosen, more
 from support.harness.gloo_ranks import Ranks, StepGate, checkpoint_digests
 from support.scenarios.local_sgd import SLOW_RING, STEPS, WORLD, config, kill_rank_before_step_13, run, with_pause
@@ -38,30 +38,32 @@ def make_job(method: str, *args: str, save: int = 100, **overrides: Any) -> RunC
 @pytest.mark.matrix
 @pytest.mark.parametrize(
     ("method", "overrides"),
-    [("modelAveraging", {}), ("asyncRing", {}), *more(("diLoCo", {"fragments": 1}), ("gossip", {}))],
+    [
+        ("modelAveraging", {}),
+        ("asyncRing", {}),
+        *more(("diLoCo", {"fragments": 1}), ("diLoCo", {}), ("gossip", {}), ("roundRobin", {})),
+    ],
 )
-def test_recovery_is_bit_exact_without_rank_local_state(tmp_path: Path, method: str, overrides: dict[str, Any]) -> None:
-    """Plain SGD has no moments. Model averaging shares its moments, so it can use AdamW."""
-    job = make_job(method, "--optimizer=adamw" if method == "modelAveraging" else "--optimizer=sgd", **overrides)
+def test_recovery_is_bit_exact(tmp_path: Path, method: str, overrides: dict[str, Any]) -> None:
+    job = make_job(method, "--optimizer=adamw", **overrides)
     run(tmp_path, "undisturbed", job)
     with kill_rank_before_step_13(tmp_path, job) as ranks:
         ranks.restart(incarnation=2)
         assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(0)
-    assert ranks.reports.restores[-1] == Restore(step=12, source="survivor")
+    assert ranks.reports.restores[-1] == Restore(step=12, source="memory")
     assert checkpoint_digests(tmp_path / "job", STEPS) == checkpoint_digests(tmp_path / "undisturbed", STEPS)
 
 
 @pytest.mark.more
 @pytest.mark.parametrize("method", ["roundRobin", "diLoCo", "gossip"])
-@pytest.mark.parametrize("world", [WORLD, *more(2)])
-def test_training_continues_without_dead_ranks_local_state(tmp_path: Path, method: str, world: int) -> None:
-    """The dead rank is either replaced, or the group shrinks."""
+@pytest.mark.parametrize("world", [2, 4])
+def test_training_continues_with_other_number_of_replicas(tmp_path: Path, method: str, world: int) -> None:
     with kill_rank_before_step_13(tmp_path, make_job(method)) as ranks:
         if world < WORLD:
             ranks.kill(2)
         ranks.restart(incarnation=2, world=world)
         assert ranks.wait_for_exit()[:world] == [0] * world, ranks.output(0)
-    assert ranks.reports.restores[-1] == Restore(step=12, source="survivor")
+    assert ranks.reports.restores[-1] == Restore(step=12, source="memory")
     assert ranks.reports.progress.metrics["accuracy"] > 0.6
 
 
@@ -84,7 +86,7 @@ def test_restore_from_checkpoint_is_bit_exact(tmp_path: Path, method: str) -> No
 @pytest.mark.parametrize("method", chosen(METHODS, "roundRobin", "gossip"))
 def test_checkpoint_loads_into_other_world_size(tmp_path: Path, method: str) -> None:
     """Three ranks stop at a sync point after SIGTERM in step 13. Two ranks continue, and then four."""
-    # The ranks may already have exchanged the control flags of the next sync point.
+    # The ranks may agree only on the sync point after the next.
     steps = STEPS + 4
     job = replace(make_job(method), args=(f"--steps={steps}",))
     gate = StepGate(tmp_path, 13)
@@ -109,21 +111,6 @@ def test_checkpoint_of_other_method_is_rejected(tmp_path: Path) -> None:
     with Ranks(tmp_path / "logs", make_job("diLoCo"), 2, job_dir=tmp_path / "job", incarnation=2) as ranks:
         assert 0 not in ranks.wait_for_exit()
         assert ranks.reports.all_failed_with("in diLoCo")
-
-
-def test_rank_notices_abort_between_sync_points(tmp_path: Path) -> None:
-    """No collective fails between sync points, and the next one may be far away."""
-    job = with_pause(
-        config("modelAveraging", "--steps=3000", every_steps=3000, synchronous_steps=1), tmp_path, 5, rank=0
-    )
-    job = replace(job, args=tuple(a for a in job.args if a != f"--steps={STEPS}"))
-    gate = StepGate(tmp_path, 5)
-    with Ranks(tmp_path / "logs", job, 2, job_dir=tmp_path / "job", supervised=True) as ranks:
-        gate.wait_for_rank()
-        ranks.announce_incarnation(incarnation=2)
-        gate.open()
-        aborted = ranks.wait_for(lambda rank, body: rank == 0 and isinstance(body, GroupAborted))
-        assert 6 <= aborted.failure.step < 3000
 
 
 @pytest.mark.parametrize(

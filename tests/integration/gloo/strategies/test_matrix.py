@@ -6,7 +6,7 @@ Each section is one table of cases and one test:
    equivalent to one. A local SGD method is compared with the same method on unsharded replicas, which the method's own
    test file compares with its formula.
 2. A whole job also ends with the same optimizer state, loss and evaluation metrics as a single process.
-3. A job recovers when ranks are killed, or when all restart.
+3. A job recovers when ranks are killed, and repeats the steps since its snapshot.
 4. A job resumes from a checkpoint.
 """
 
@@ -29,7 +29,7 @@ import torch
 from torch import Tensor
 
 from disttrain_contract.env import CheckpointConfig, RunConfig
-from disttrain_contract.messages import Progress
+from disttrain_contract.messages import Progress, RecoveryReport
 from disttrain_contract.strategy import Compression, Parallelism, StrategyConfig, Synchronization
 from disttrain_runtime.strategies.parallel.pipeline.partition import VIRTUAL_STAGES_PER_RANK
 from disttrain_runtime.strategies.sync.parameter_server.synchronizer import SYNC_EVERY_STEPS
@@ -37,19 +37,16 @@ from support.harness.gloo_group import run_on_ranks
 from support.harness.gloo_ranks import Ranks, StepGate, wait_for_checkpoint
 from support.scenarios import local_sgd
 from support.scenarios.jobs import (
-    BUDDY_JOB,
     JOB,
+    SNAPSHOT_JOB,
     STEPS,
     TRANSFORMER_JOB,
     TWO_PER_WORKER,
     assert_bitwise_equal,
     assert_state_close,
-    assert_succeeds,
-    interrupt,
     kill_and_recover,
     list_restores,
     load_state,
-    open_for_good,
     run_job,
     start_paused,
     with_args,
@@ -441,9 +438,9 @@ class Failure:
 
     Attributes:
         call: See `with_gates`.
-        steps: The steps from which the job may continue.
+        step: The step from which the job must continue.
         source: Where the state comes from.
-        exact: Whether the last checkpoint, after `last_step`, must equal that of an undisturbed job bit for bit.
+        last_step: That of the checkpoint which must equal that of an undisturbed job bit for bit.
         gate_rank: The rank that waits. See `start_paused` for the default.
     """
 
@@ -451,22 +448,21 @@ class Failure:
     world: int
     victims: tuple[int, ...]
     call: int
-    steps: tuple[int, ...]
-    source: str = "survivor"
-    exact: bool = True
+    step: int
+    source: str = "memory"
     last_step: int = STEPS
     gate_rank: int | None = None
     env: dict[str, str] = field(default_factory=TWO_PER_WORKER.copy)
 
 
-def buddy_job(*names: str) -> RunConfig:
-    return replace(BUDDY_JOB, strategy=compose(*names))
+def snapshot_job(*names: str) -> RunConfig:
+    return replace(SNAPSHOT_JOB, strategy=compose(*names))
 
 
 def stale_server_job(plan: str, compressor: str = "none") -> RunConfig:
     """Return a job of 22 steps with AdamW that is checkpointed at its first sync point."""
     config = local_sgd.config("parameterServer", save=SYNC_EVERY_STEPS)
-    return replace(config, strategy=compose(plan, "staleness2", compressor))
+    return replace(config, strategy=compose(plan, "staleness2", compressor), snapshot_every_steps=5)
 
 
 def server_job(compression: Compression = COMPRESSORS["none"], save: int = 100) -> RunConfig:
@@ -477,77 +473,74 @@ def server_job(compression: Compression = COMPRESSORS["none"], save: int = 100) 
         args=("--steps=24", "--norm=false"),
         checkpoint=CheckpointConfig(every_steps=save, asynchronous=False),
         strategy=StrategyConfig(synchronization=synchronization, compression=compression),
+        snapshot_every_steps=5,
     )
 
 
-def from_buddy(config: RunConfig, world: int, victim: int, call: int, **fields: Any) -> Failure:
-    return Failure(config, world, (victim,), call, (6,), "buddy", **{"env": {}, **fields})
+def from_snapshot(config: RunConfig, world: int, victim: int, call: int, **fields: Any) -> Failure:
+    return Failure(config, world, (victim,), call, 6, **{"env": {}, **fields})
 
 
-def from_sync_point(plan: str, sync: str, compressor: str = "none", *, exact: bool = False) -> Failure:
-    return Failure(buddy_job(plan, sync, compressor), 4, (1,), 7 * 4 if plan == "pipeline" else 7, (6,), exact=exact)
-
-
-def with_residual(plan: str, compressor: str) -> Failure:
-    """The replacement starts without a residual, so the result is not exact."""
-    call = 7 * 4 if plan == "pipeline" else 7
-    return Failure(buddy_job(plan, "allReduce", compressor), 4, (3,), call, (8,), exact=False)
+def from_sync_point(plan: str, sync: str, compressor: str = "none") -> Failure:
+    return Failure(snapshot_job(plan, sync, compressor), 4, (1,), 7 * 4 if plan == "pipeline" else 7, 6)
 
 
 def from_servers(victim: int, method: str = "none") -> Failure:
-    config, exact = server_job(Compression(method=method)), method == "none"
-    return Failure(config, 3, (victim,), 20, (SYNC_EVERY_STEPS,), exact=exact, last_step=24, gate_rank=victim, env={})
+    config = server_job(Compression(method=method))
+    return Failure(config, 3, (victim,), 20, SYNC_EVERY_STEPS, last_step=24, gate_rank=victim, env={})
 
 
-FULL_JOB = with_parallelism(BUDDY_JOB, shard="full")
-DROPOUT_JOB = with_args(JOB, "--dropout=0.2")
+FULL_JOB = with_parallelism(SNAPSHOT_JOB, shard="full")
+DROPOUT_JOB = replace(with_args(JOB, "--dropout=0.2"), snapshot_every_steps=3)
 FAILURES = {
-    # No other rank has the lost shard, so all ranks roll back to the buddy copies.
-    "full": from_buddy(FULL_JOB, 3, 1, 7),
-    "full-rank-0": from_buddy(FULL_JOB, 3, 0, 7),
-    "tensor": from_buddy(with_parallelism(BUDDY_JOB, tensor=2), 2, 1, 7),
-    "full+tensor": from_buddy(with_parallelism(BUDDY_JOB, shard="full", tensor=2), 4, 2, 7),
+    # No other rank has the lost shard, so it comes from a buddy.
+    "full": from_snapshot(FULL_JOB, 3, 1, 7),
+    "full-rank-0": from_snapshot(FULL_JOB, 3, 0, 7),
+    "tensor": from_snapshot(with_parallelism(SNAPSHOT_JOB, tensor=2), 2, 1, 7),
+    "full+tensor": from_snapshot(with_parallelism(SNAPSHOT_JOB, shard="full", tensor=2), 4, 2, 7),
     **{
-        schedule: from_buddy(with_pipeline(BUDDY_JOB, schedule), 2, int(schedule == "zeroBubble"), 8 * 4)
+        schedule: from_snapshot(with_pipeline(SNAPSHOT_JOB, schedule), 2, int(schedule == "zeroBubble"), 8 * 4)
         for schedule in VIRTUAL_STAGES_PER_RANK
     },
-    "pipeline+tensor": from_buddy(with_pipeline(BUDDY_JOB, tensor=2), 4, 2, 8 * 4),
-    "pipeline+full": from_buddy(with_pipeline(BUDDY_JOB, shard="full"), 4, 2, 7 * 4),
-    "pipeline+hybrid": from_buddy(
-        with_pipeline(BUDDY_JOB, microbatches=2, shard="hybrid"), 4, 1, 7 * 2 - 1, env=TWO_PER_WORKER
+    "pipeline+tensor": from_snapshot(with_pipeline(SNAPSHOT_JOB, tensor=2), 4, 2, 8 * 4),
+    "pipeline+full": from_snapshot(with_pipeline(SNAPSHOT_JOB, shard="full"), 4, 2, 7 * 4),
+    "pipeline+hybrid": from_snapshot(
+        with_pipeline(SNAPSHOT_JOB, microbatches=2, shard="hybrid"), 4, 1, 7 * 2 - 1, env=TWO_PER_WORKER
     ),
-    "sequence": from_buddy(
-        with_parallelism(replace(TRANSFORMER_JOB, snapshot_every_steps=BUDDY_JOB.snapshot_every_steps), **SEQUENCE), 2, 1, 7
+    "sequence": from_snapshot(
+        with_parallelism(replace(TRANSFORMER_JOB, snapshot_every_steps=SNAPSHOT_JOB.snapshot_every_steps), **SEQUENCE),
+        2,
+        1,
+        7,
     ),
-    # There is no buddy copy either, so all ranks load the checkpoint.
-    "full-no-buddies": Failure(
-        replace(with_parallelism(DROPOUT_JOB, shard="full"), snapshot_every_steps=0),
+    # There is no complete snapshot, so all ranks load the checkpoint.
+    "full-no-snapshots": Failure(
+        replace(with_parallelism(DROPOUT_JOB, shard="full"), recovers_from_memory=False),
         3,
         (1,),
         8,
-        (5,),
+        5,
         "volume",
         gate_rank=1,
     ),
-    "full-rank-and-buddy": Failure(FULL_JOB, 3, (0, 1), 7, (5,), "volume", env={}),
-    # Another replica has the lost shard, so no step is lost. A new rank 0 must keep the measured pipeline partition.
-    "hybrid-worker": Failure(with_parallelism(BUDDY_JOB, shard="hybrid"), 4, (2, 3), 7, (8,)),
+    "full-rank-and-buddies": Failure(FULL_JOB, 4, (0, 1, 2), 7, 5, "volume", env={}),
+    # Another replica has the lost shard. A new rank 0 must keep the measured pipeline partition.
+    "hybrid-worker": Failure(with_parallelism(SNAPSHOT_JOB, shard="hybrid"), 4, (2, 3), 7, 6),
     **{
         f"pipeline-replica-rank-{victim}": Failure(
-            checkpointed(with_pipeline(DROPOUT_JOB)), 4, (victim,), 8 * 4, (8,), gate_rank=1, env={}
+            checkpointed(with_pipeline(DROPOUT_JOB)), 4, (victim,), 8 * 4, 6, gate_rank=1, env={}
         )
         for victim in (3, 0)
     },
-    "3d-tensor": Failure(with_pipeline(BUDDY_JOB, microbatches=2, tensor=2), 8, (2,), 7 * 2 - 1, (7, 8)),
-    "3d-hybrid": Failure(with_pipeline(BUDDY_JOB, microbatches=2, shard="hybrid"), 8, (2,), 7 * 2 - 1, (7, 8)),
-    "tensor-powerSGD": with_residual("tensor", "rank1"),
-    "tensor-topK": with_residual("tensor", "top10%"),
-    "hybrid-topK": with_residual("hybrid", "top10%"),
-    "pipeline-topK": with_residual("pipeline", "top10%"),
-    # All ranks roll back to the last sync point, and exchanges that were in flight are discarded.
-    **{f"{plan}-modelAveraging": from_sync_point(plan, "modelAveraging", exact=True) for plan in SHARDED},
-    # The only replica gets its moments back from the buddy copy.
-    "tensor-diLoCo-one-replica": from_buddy(buddy_job("tensor", "diLoCo"), 2, 1, 7),
+    "3d-tensor": Failure(with_pipeline(SNAPSHOT_JOB, microbatches=2, tensor=2), 8, (2,), 7 * 2 - 1, 6),
+    "3d-hybrid": Failure(with_pipeline(SNAPSHOT_JOB, microbatches=2, shard="hybrid"), 8, (2,), 7 * 2 - 1, 6),
+    "tensor-powerSGD": from_sync_point("tensor", "allReduce", "rank1"),
+    "tensor-topK": from_sync_point("tensor", "allReduce", "top10%"),
+    "hybrid-topK": from_sync_point("hybrid", "allReduce", "top10%"),
+    "pipeline-topK": from_sync_point("pipeline", "allReduce", "top10%"),
+    # All ranks return to a sync point, and exchanges that were in flight are discarded.
+    **{f"{plan}-modelAveraging": from_sync_point(plan, "modelAveraging") for plan in SHARDED},
+    "tensor-diLoCo-one-replica": from_snapshot(snapshot_job("tensor", "diLoCo"), 2, 1, 7),
     "tensor-gossip": from_sync_point("tensor", "gossip"),
     "hybrid-asyncRing": from_sync_point("hybrid", "asyncRing"),
     "pipeline-roundRobin": from_sync_point("pipeline", "roundRobin"),
@@ -555,7 +548,7 @@ FAILURES = {
     **{f"parameterServer-rank-{victim}": from_servers(victim) for victim in range(3)},
     **{f"parameterServer-{method}": from_servers(2, method) for method in ("topK", "powerSGD")},
     **{
-        f"{plan}-parameterServer": Failure(stale_server_job(plan), 4, (1,), call, (SYNC_EVERY_STEPS,), last_step=22)
+        f"{plan}-parameterServer": Failure(stale_server_job(plan), 4, (1,), call, SYNC_EVERY_STEPS, last_step=22)
         for plan, call in (("tensor", 18), ("hybrid", 18), ("pipeline2", 32))
     },
 }
@@ -568,36 +561,33 @@ def test_job_recovers_from_killed_ranks(tmp_path: Path, failure: Failure) -> Non
     kill_and_recover(ranks, gate, *failure.victims)
     first, (step, source) = list_restores(ranks)
     assert first == (0, "none")
-    assert step in failure.steps and source == failure.source
-    if failure.exact:
+    assert (step, source) == (failure.step, failure.source)
+    assert not ranks.reports.of(RecoveryReport)[-1].not_restored
+    if config.strategy.synchronization.method != "asyncRing":  # Its result depends on timing.
         run_job(tmp_path, "baseline", config, world, env=env)
         assert_bitwise_equal(tmp_path, failure.last_step)
 
 
 OWN_STATES = {
-    "topK": (buddy_job("replicated", "allReduce", "top10%"), 2, 8, 8),
-    "fragments-topK": (buddy_job("replicated", "fragments", "top10%"), 2, 7, 6),
-    "roundRobin": (buddy_job("replicated", "roundRobin"), 2, 7, 6),
-    "tensor-powerSGD": (buddy_job("tensor", "allReduce", "rank1"), 4, 7, 8),
-    "hybrid-gossip": (buddy_job("hybrid", "gossip"), 4, 7, 6),
+    "topK": (snapshot_job("replicated", "allReduce", "top10%"), 2, 8, 6),
+    "fragments-topK": (snapshot_job("replicated", "fragments", "top10%"), 2, 7, 6),
+    "roundRobin": (snapshot_job("replicated", "roundRobin"), 2, 7, 6),
+    "tensor-powerSGD": (snapshot_job("tensor", "allReduce", "rank1"), 4, 7, 6),
+    "hybrid-gossip": (snapshot_job("hybrid", "gossip"), 4, 7, 6),
     "parameterServer-topK": (server_job(COMPRESSORS["top10%"]), 3, 20, SYNC_EVERY_STEPS),
 }
 """Job whose ranks have their own residuals or moments, world size, the interrupted call, and the restored step."""
 
 
 @pytest.mark.parametrize("job", select(OWN_STATES, "topK", "fragments-topK"))
-def test_survivors_keep_their_own_state(tmp_path: Path, job: tuple[RunConfig, int, int, int]) -> None:
-    """All ranks restart, but none is lost."""
+def test_ranks_keep_their_own_state(tmp_path: Path, job: tuple[RunConfig, int, int, int]) -> None:
+    """Rank 0 is lost together with its memory."""
     config, world, call, step = job
     env = TWO_PER_WORKER if world == 4 else {}
     last_step = run_job(tmp_path, "baseline", config, world, env=env).reports.progress.step
     ranks, gate = start_paused(tmp_path, config, world, call, rank=1, env=env)
-    with ranks:
-        interrupt(ranks, paused_rank=1, incarnation=2)
-        open_for_good(gate)
-        ranks.restart(incarnation=2)
-        assert_succeeds(ranks)
-    assert list_restores(ranks) == [(0, "none"), (step, "survivor")]
+    kill_and_recover(ranks, gate, 0)
+    assert list_restores(ranks) == [(0, "none"), (step, "memory")]
     assert_bitwise_equal(tmp_path, last_step)
 
 
@@ -617,10 +607,10 @@ RESUMES = {
         10,
         12,
     ),
-    "tensor-powerSGD": (buddy_job("tensor", "allReduce", "rank1"), 4, 2, 5, STEPS),
-    "tensor-topK": (buddy_job("tensor", "allReduce", "top10%"), 4, 2, 5, STEPS),
-    "hybrid-topK": (buddy_job("hybrid", "allReduce", "top10%"), 4, 2, 5, STEPS),
-    "pipeline-topK": (buddy_job("pipeline", "allReduce", "top10%"), 4, 2, 5, STEPS),
+    "tensor-powerSGD": (snapshot_job("tensor", "allReduce", "rank1"), 4, 2, 5, STEPS),
+    "tensor-topK": (snapshot_job("tensor", "allReduce", "top10%"), 4, 2, 5, STEPS),
+    "hybrid-topK": (snapshot_job("hybrid", "allReduce", "top10%"), 4, 2, 5, STEPS),
+    "pipeline-topK": (snapshot_job("pipeline", "allReduce", "top10%"), 4, 2, 5, STEPS),
     "parameterServer-topK": (server_job(COMPRESSORS["top10%"], SYNC_EVERY_STEPS), 3, 1, SYNC_EVERY_STEPS, 24),
 }
 """Job, world size, ranks per worker, the step of the checkpoint to resume from, and the last step."""

@@ -183,16 +183,14 @@ def test_sharded_scenario_matches_plain_loop(scenario: Any) -> None:
     [(True, 2, 2, "volume"), (True, 100, 2, "none"), (False, 100, 1, "none")],
     ids=["checkpoint", "initializer", "built-weights"],
 )
-def test_survivor_recovers_without_buddy(
-    tmp_path: Path, meta: bool, every_steps: int, world: int, restored: str
-) -> None:
+def test_recovery_without_snapshots(tmp_path: Path, meta: bool, every_steps: int, world: int, restored: str) -> None:
     gate = StepGate(tmp_path / "gates", 6)
     config = RunConfig(
         entrypoint=f"{__name__}:build_task",
         args=(f"--meta={str(meta).lower()}", "--steps=8", f"--gate_dir={gate.path.parent}", "--trigger_step=6"),
         strategy=FULL,
         checkpoint=CheckpointConfig(every_steps=every_steps, asynchronous=False),
-        snapshot_every_steps=0,
+        recovers_from_memory=False,
     )
     with Ranks(tmp_path / "logs", config, 2, job_dir=tmp_path / "job", supervised=True) as ranks:
         gate.wait_for_rank()
@@ -207,7 +205,7 @@ def test_survivor_recovers_without_buddy(
 def measure_memory(folder: Path, strategy: StrategyConfig, world: int, *args: str, saves: bool = False) -> Any:
     """Return the highest resident and peak memory in model sizes at each pass, and the restored step."""
     config = RunConfig(
-        entrypoint="support.tasks.large_model:build", args=args, strategy=strategy, snapshot_every_steps=0,
+        entrypoint="support.tasks.large_model:build", args=args, strategy=strategy, recovers_from_memory=False,
         checkpoint=CheckpointConfig(every_steps=100 if saves else None, resume="Always"),
     )  # fmt: skip
     logs = folder / f"logs-{len(list(folder.iterdir()))}"

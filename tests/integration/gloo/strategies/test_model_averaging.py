@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from copy import deepcopy
 from pathlib import Path
-from unittest.mock import Mock
 
 import pytest
 
@@ -13,12 +11,8 @@ pytest.importorskip("torch")
 import torch
 
 from disttrain_contract.messages import Failure
-from disttrain_contract.strategy import StrategyConfig, Synchronization
-from disttrain_runtime.strategies import StrategyHooks
 from support.cases import more
-from support.harness.gloo_group import run_on_ranks
 from support.scenarios.local_sgd import config, run, weights
-from support.scenarios.strategies import JoinGroup, RankTrainer, build_deterministic_task
 from support.scenarios.sync_references import simulate_model_averaging
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
@@ -55,29 +49,3 @@ def test_batch_statistics_are_averaged(tmp_path: Path) -> None:
     resumed = run(tmp_path, "job", norm, world=1, incarnation=2)
     assert not resumed.reports.of(Failure)
     assert resumed.reports.progress.metrics["evalLoss"] == pytest.approx(first.metrics["evalLoss"], rel=1e-5)
-
-
-def test_snapshot_survives_aborted_average() -> None:
-    assert run_on_ranks(2, abort_sync_point, 8) == [True, True]
-
-
-def abort_sync_point(join_group: JoinGroup, finished: int) -> bool:
-    """Abort the sync point after `finished` steps, when the averages have been computed.
-
-    Assert that the state is that of the previous sync point, and return whether the snapshots alternated buffers.
-    """
-    before_update = Mock()
-    options = StrategyConfig(synchronization=Synchronization(method="modelAveraging", every_steps=2))
-    trainer = RankTrainer(
-        join_group, options, build_deterministic_task(), hooks=StrategyHooks(before_update=before_update)
-    )
-    addresses = []
-    for first in range(0, finished - 2, 2):
-        addresses.append(trainer.train(range(first, first + 2)).strategy.state_dict()["model"]["0.weight"].data_ptr())
-    synced = deepcopy([trainer.strategy.model.state_dict(), trainer.strategy.optimizer.state_dict()["state"]])
-    before_update.side_effect = ConnectionError
-    with pytest.raises(ConnectionError):
-        trainer.train(range(finished - 2, finished))
-    state, _ = trainer.leave_state()
-    torch.testing.assert_close([state["model"], state["optimizer"]["state"]], synced, rtol=0, atol=0)
-    return addresses[-1] != addresses[-2]

@@ -134,7 +134,7 @@ def test_slow_rank_raises_staleness_up_to_bound(bound: int) -> None:
 def test_stale_server_is_replaced_between_sync_points(tmp_path: Path) -> None:
     ranks, gate = start_paused(tmp_path, replace(JOB, strategy=with_servers(1, 2)), 3, 20, rank=0)
     kill_and_recover(ranks, gate, 0)
-    assert list_restores(ranks)[-1] == (SYNC_EVERY_STEPS, "survivor")
+    assert list_restores(ranks)[-1] == (SYNC_EVERY_STEPS, "memory")
     assert ranks.reports.progress.metrics["stalenessMax"] <= 2
     *_, last = ranks.reports.training_metrics.values()
     assert set(last) == {"loss", "lr", "stalenessMean", "stalenessMax"}
@@ -155,27 +155,25 @@ def test_checkpoint_of_three_servers_resumes_with_one(tmp_path: Path) -> None:
 
 
 @pytest.mark.more
-def test_replica_drops_residuals_when_one_rank_loses_its_own(tmp_path: Path) -> None:
+def test_residuals_of_a_replica_stay_equal_after_a_failure(tmp_path: Path) -> None:
     """Otherwise the tensor-parallel ranks would send different gradients for the last layer, which both hold."""
     config = local_sgd.config("parameterServer", save=SYNC_EVERY_STEPS, max_staleness=2)
     config = with_strategy(config, parallelism=Parallelism(tensor=2), compression=Compression(method="topK", ratio=0.1))
     ranks, gate = start_paused(tmp_path, config, 4, 18)
     kill_and_recover(ranks, gate, 1)
-    assert list_restores(ranks) == [(0, "none"), (SYNC_EVERY_STEPS, "survivor")]
+    assert list_restores(ranks) == [(0, "none"), (SYNC_EVERY_STEPS, "memory")]
     checkpoint = load_checkpoint(tmp_path, "job", 22)
-    survivor, replacement = (checkpoint[f"{RANK_KEY_PREFIX}{rank}"][RESIDUAL]["4.weight"] for rank in (0, 1))
-    assert survivor.any() and torch.equal(survivor, replacement)
+    kept, replacement = (checkpoint[f"{RANK_KEY_PREFIX}{rank}"][RESIDUAL]["4.weight"] for rank in (0, 1))
+    assert kept.any() and torch.equal(kept, replacement)
 
 
 def is_snapshot_unchanged_by_updates(join_group: JoinGroup) -> bool:
     trainer = RankTrainer(join_group, with_servers(), build_deterministic_task()).train(range(SYNC_EVERY_STEPS))
-    trainer = RankTrainer(join_group, with_servers(), build_deterministic_task(), state=trainer.leave_state())
-    strategy = trainer.strategy
-    before = deepcopy(strategy.state_dict())
-    trainer.train(range(SYNC_EVERY_STEPS, SYNC_EVERY_STEPS + 2))
-    unchanged = all(map(torch.equal, collect_tensors(before), collect_tensors(strategy.state_dict())))
-    trainer.train(range(SYNC_EVERY_STEPS + 2, 2 * SYNC_EVERY_STEPS))
-    return unchanged
+    state = trainer.copy_state()
+    before = deepcopy(state[0])
+    trainer = RankTrainer(join_group, with_servers(), build_deterministic_task(), state=state)
+    trainer.train(range(SYNC_EVERY_STEPS, 2 * SYNC_EVERY_STEPS))
+    return all(map(torch.equal, collect_tensors(before), collect_tensors(state[0])))
 
 
 def test_updates_after_restore_do_not_change_snapshot() -> None:

@@ -64,8 +64,8 @@ def test_zero_bubble_with_activation_checkpointing_is_bitwise_equal(tmp_path: Pa
 
 
 @pytest.mark.more
-def test_survivors_restart_from_initial_model_without_any_copy(tmp_path: Path) -> None:
-    config = replace(TWO_STAGES, snapshot_every_steps=0)
+def test_ranks_restart_from_initial_model_without_any_copy(tmp_path: Path) -> None:
+    config = replace(TWO_STAGES, recovers_from_memory=False)
     run_job(tmp_path, "baseline", config, 2)
     kill_and_recover(*start_paused(tmp_path, config, 2, 3 * 4), 1)
     assert_bitwise_equal(tmp_path)

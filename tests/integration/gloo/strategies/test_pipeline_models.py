@@ -18,7 +18,7 @@ from disttrain_contract.checkpoint_files import StoredCheckpoint
 from disttrain_contract.strategy import Synchronization
 from support.harness.gloo_group import run_on_ranks
 from support.scenarios.jobs import (
-    BUDDY_JOB,
+    SNAPSHOT_JOB,
     assert_bitwise_equal,
     kill_and_recover,
     list_restores,
@@ -147,9 +147,13 @@ def test_tied_embeddings_combine_with_other_parallelism() -> None:
 
 
 @pytest.mark.more
-@pytest.mark.parametrize(("buddy_steps", "restore"), [(3, (6, "buddy")), (0, (5, "volume"))], ids=["buddy", "volume"])
-def test_tied_weights_recover_bitwise(tmp_path: Path, buddy_steps: int, restore: tuple[int, str]) -> None:
-    job = replace(BUDDY_JOB, entrypoint="support.tasks.hub_pipelines:build_job", args=(), snapshot_every_steps=buddy_steps)
+@pytest.mark.parametrize(
+    ("from_memory", "restore"), [(True, (6, "memory")), (False, (5, "volume"))], ids=["memory", "volume"]
+)
+def test_tied_weights_recover_bitwise(tmp_path: Path, from_memory: bool, restore: tuple[int, str]) -> None:
+    job = replace(
+        SNAPSHOT_JOB, entrypoint="support.tasks.hub_pipelines:build_job", args=(), recovers_from_memory=from_memory
+    )
     config = with_pipeline(job, microbatches=2, split=("transformer.h.1",))
     ranks, gate = start_paused(tmp_path, config, 2, 7 * 2)
     kill_and_recover(ranks, gate, 1)

@@ -120,12 +120,13 @@ def test_recipe_resumes_under_any_strategy(tmp_path: Path, first: str, second: s
 
 
 @pytest.mark.more
-@pytest.mark.parametrize(("strategy", "call", "source"), [("allReduce", 9, "survivor"), ("shard", 8, "buddy")])
-def test_recipe_recovers_from_killed_rank(tmp_path: Path, strategy: str, call: int, source: str) -> None:
+@pytest.mark.parametrize(("strategy", "call", "step"), [("allReduce", 9, 8), ("allReduce", 7, 6), ("shard", 8, 8)])
+def test_recipe_recovers_from_killed_rank(tmp_path: Path, strategy: str, call: int, step: int) -> None:
+    """The evaluation of step 6 or 9 is repeated, and the schedules must see it once."""
     averages = strategy == "allReduce"
     ranks, gate = start_paused(tmp_path, make_job(strategy, averages=averages), 2, call)
     kill_and_recover(ranks, gate, 1)
-    assert list_restores(ranks)[-1][1] == source
+    assert list_restores(ranks)[-1] == (step, "memory")
     assert_matches(tmp_path, train_reference(), averages=averages)
 
 

@@ -12,6 +12,7 @@ import torch
 
 from disttrain_contract.strategy import StrategyConfig, Synchronization
 from disttrain_runtime.strategies import make_strategy
+from support.scenarios.jobs import list_restores
 from support.scenarios.local_sgd import WORLD, config, kill_rank_before_step_13, run, weights
 from support.scenarios.strategies import build_deterministic_task
 from support.scenarios.sync_references import simulate_round_robin
@@ -27,12 +28,13 @@ def test_matches_formula(tmp_path: Path, world: int, every: int, accumulate: int
     torch.testing.assert_close(weights(tmp_path, "job"), simulate_round_robin(world, every), rtol=1e-4, atol=1e-5)
 
 
-def test_killed_rank_loses_only_progress_since_its_turn(tmp_path: Path) -> None:
-    """All ranks roll back to step 12. The killed rank's last turn was after step 10."""
+def test_killed_rank_keeps_progress_since_its_turn(tmp_path: Path) -> None:
+    """All ranks return to step 12. The killed rank's last turn was after step 10."""
     with kill_rank_before_step_13(tmp_path, config("roundRobin", every_steps=2)) as ranks:
         ranks.restart(incarnation=2)
         assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(0)
-    torch.testing.assert_close(weights(tmp_path, "job"), simulate_round_robin(WORLD, 2, died=12), rtol=1e-4, atol=1e-5)
+    assert list_restores(ranks)[-1] == (12, "memory")
+    torch.testing.assert_close(weights(tmp_path, "job"), simulate_round_robin(WORLD, 2), rtol=1e-4, atol=1e-5)
 
 
 def test_single_rank_equals_plain_training(tmp_path: Path) -> None:

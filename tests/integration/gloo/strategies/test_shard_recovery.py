@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import signal
 from dataclasses import replace
 from pathlib import Path
 
@@ -13,18 +12,15 @@ pytest.importorskip("torch")
 import torch
 
 from disttrain_contract.env import CheckpointConfig, EvaluationConfig
-from disttrain_contract.strategy import Parallelism, StrategyConfig
-from support.harness.gloo_group import run_on_ranks
 from support.harness.gloo_ranks import Ranks, StepGate
 from support.scenarios import local_sgd
 from support.scenarios.jobs import (
-    BUDDY_JOB,
     JOB,
+    SNAPSHOT_JOB,
     STEPS,
     assert_bitwise_equal,
     assert_state_close,
     assert_succeeds,
-    interrupt,
     kill_and_recover,
     kill_ranks,
     list_restores,
@@ -32,31 +28,16 @@ from support.scenarios.jobs import (
     open_for_good,
     run_job,
     start_paused,
+    stop_ranks,
     with_gates,
     with_parallelism,
     with_pipeline,
 )
-from support.scenarios.parallel import is_buddy_copy_due_with_mixed_settings
 from support.scenarios.sync_references import simulate_diloco
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
-FULL = with_parallelism(BUDDY_JOB, shard="full")
-
-
-@pytest.mark.more
-def test_single_pipeline_returns_to_buddy_copies(tmp_path: Path) -> None:
-    """No rank dies. The copies are made at exactly the configured steps."""
-    strategy = StrategyConfig(parallelism=Parallelism(stages=2, microbatches=4))
-    config = replace(BUDDY_JOB, entrypoint="support.tasks.interrupted:build_pipeline", args=(), strategy=strategy)
-    run_job(tmp_path, "baseline", config, 2)
-    config = replace(config, args=("--trigger_step=7",))
-    with Ranks(tmp_path / "logs", config, 2, job_dir=tmp_path / "job", supervised=True) as ranks:
-        ranks.wait_for_abort(0, 1)
-        ranks.restart(incarnation=2)
-        assert_succeeds(ranks)
-    assert list_restores(ranks) == [(0, "none"), (6, "buddy")]
-    assert_bitwise_equal(tmp_path)
+FULL = with_parallelism(SNAPSHOT_JOB, shard="full")
 
 
 RESIZED = with_pipeline(
@@ -76,32 +57,30 @@ def assert_ends_like_single_process(folder: Path, ranks: Ranks) -> None:
 def test_pipeline_with_replicas_grows_and_shrinks_without_volume(tmp_path: Path) -> None:
     """Two replicas become three after four steps, and one after four more."""
     gate = StepGate(tmp_path, 4 * 2)
-    with Ranks(tmp_path / "logs", with_gates(RESIZED, tmp_path, [4 * 2], 1), 4, supervised=True) as ranks:
-        with gate:
-            interrupt(ranks, paused_rank=1, incarnation=2)
+    config = with_gates(replace(RESIZED, snapshot_every_steps=4), tmp_path, [4 * 2], 1)
+    with Ranks(tmp_path / "logs", config, 4, supervised=True) as ranks:
+        gate.wait_for_rank()
+        ranks.kill(1)
+        gate.open()
         ranks.restart(incarnation=2, world=6)
         gate.wait_for_rank()
         kill_ranks(ranks, gate, 2, 3, 4, 5)
         ranks.restart(incarnation=3, world=2)
         assert ranks.wait_for_exit()[:2] == [0, 0], ranks.output(0)
-    assert list_restores(ranks) == [(0, "none"), (4, "survivor"), (8, "survivor")]
+    assert list_restores(ranks) == [(0, "none"), (4, "memory"), (8, "memory")]
     assert_ends_like_single_process(tmp_path, ranks)
 
 
-def test_stopped_pipeline_grows_from_buddy_copies(tmp_path: Path) -> None:
-    """There is no volume, and the only other copy is that of step 1."""
+def test_stopped_pipeline_grows_from_snapshots(tmp_path: Path) -> None:
+    """There is no volume, and no periodic snapshot is due."""
     gate = StepGate(tmp_path, 4 * 2)
     with Ranks(tmp_path / "logs", with_gates(RESIZED, tmp_path, [4 * 2], 1), 2, supervised=True) as ranks:
         gate.wait_for_rank()
-        for rank in range(2):
-            ranks.kill(rank, signal.SIGTERM)
-        open_for_good(gate)
-        assert ranks.wait_for_exit() == [143, 143], ranks.output(0)
-        last_step = ranks.reports.progress.step
+        last_step = stop_ranks(ranks, gate)
         ranks.restart(incarnation=2, world=4)
         assert_succeeds(ranks)
     assert 4 < last_step < STEPS
-    assert list_restores(ranks) == [(0, "none"), (last_step, "buddy")]
+    assert list_restores(ranks) == [(0, "none"), (last_step, "memory")]
     assert_ends_like_single_process(tmp_path, ranks)
 
 
@@ -109,7 +88,7 @@ def test_stopped_pipeline_grows_from_buddy_copies(tmp_path: Path) -> None:
 def test_renumbered_ranks_swap_shards(tmp_path: Path) -> None:
     """Ranks 1 and 2 become ranks 0 and 1, so each holds the stage that the other needs."""
     # Without dropout, whose masks depend on the number of replicas.
-    config = with_pipeline(replace(BUDDY_JOB, args=JOB.args))
+    config = with_pipeline(replace(SNAPSHOT_JOB, args=JOB.args))
     run_job(tmp_path, "baseline", config, 2)
     ranks, gate = start_paused(tmp_path, config, 4, 7 * 4)
     with ranks:
@@ -117,24 +96,24 @@ def test_renumbered_ranks_swap_shards(tmp_path: Path) -> None:
         ranks.kill(3)
         ranks.restart(incarnation=2, members=(1, 2))
         assert ranks.wait_for_exit()[1:3] == [0, 0], ranks.output(1)
-    assert list_restores(ranks)[1] == (8, "survivor")
+    assert list_restores(ranks)[1] == (6, "memory")
     assert_state_close(load_state(tmp_path, "job"), load_state(tmp_path, "baseline"))
 
 
 @pytest.mark.more
 def test_tensor_parallel_replica_leaves_and_rejoins(tmp_path: Path) -> None:
-    ranks, gate = start_paused(tmp_path, with_parallelism(BUDDY_JOB, tensor=2), 4, 7)
+    ranks, gate = start_paused(tmp_path, with_parallelism(SNAPSHOT_JOB, tensor=2), 4, 7)
     with ranks:
         kill_ranks(ranks, gate, 0, 1)
         ranks.restart(incarnation=2, members=(2, 3))
-        ranks.wait_for(lambda _, body: getattr(body, "source", "") == "survivor")
+        ranks.wait_for(lambda _, body: getattr(body, "source", "") == "memory")
         ranks.restart(incarnation=3, members=(2, 3, 0, 1))
         assert_succeeds(ranks)
-    assert [source for _, source in list_restores(ranks)] == ["none", "survivor", "survivor"]
+    assert [source for _, source in list_restores(ranks)] == ["none", "memory", "memory"]
 
 
 @pytest.mark.more
-def test_buddy_copies_of_another_layout_are_ignored(tmp_path: Path) -> None:
+def test_snapshots_of_another_layout_are_ignored(tmp_path: Path) -> None:
     ranks, gate = start_paused(tmp_path, FULL, 3, 7)
     with ranks:
         kill_ranks(ranks, gate, 2)
@@ -144,7 +123,7 @@ def test_buddy_copies_of_another_layout_are_ignored(tmp_path: Path) -> None:
 
 
 @pytest.mark.more
-def test_second_failure_before_new_buddy_copies(tmp_path: Path) -> None:
+def test_second_failure_before_new_snapshots(tmp_path: Path) -> None:
     """The replacement dies right after it has received its shard, of which its buddy still has the copy."""
     run_job(tmp_path, "baseline", FULL, 3)
     first_step = StepGate(tmp_path, -1)
@@ -160,21 +139,16 @@ def test_second_failure_before_new_buddy_copies(tmp_path: Path) -> None:
         open_for_good(first_step)
         ranks.restart(incarnation=3)
         assert_succeeds(ranks)
-    assert list_restores(ranks) == [(0, "none"), (6, "buddy"), (6, "buddy")]
+    assert list_restores(ranks) == [(0, "none"), (6, "memory"), (6, "memory")]
     assert_bitwise_equal(tmp_path)
 
 
 @pytest.mark.more
-def test_only_the_failed_diloco_replica_resets_to_global_parameters(tmp_path: Path) -> None:
+def test_failed_diloco_replica_keeps_its_progress(tmp_path: Path) -> None:
     """One fragment is synchronized after step 12, and the other was after step 10."""
     config = local_sgd.config("diLoCo", "--optimizer=sgd", every_steps=4, fragments=2)
     ranks, gate = start_paused(tmp_path, with_parallelism(config, tensor=2), 4, 12)
     kill_and_recover(ranks, gate, 1)
-    assert list_restores(ranks) == [(0, "none"), (12, "survivor")]
-    expected = simulate_diloco(2, 4, 2, 0.7, 0.9, died=12, victim=0, optimizer="sgd")
+    assert list_restores(ranks) == [(0, "none"), (12, "memory")]
+    expected = simulate_diloco(2, 4, 2, 0.7, 0.9, optimizer="sgd")
     torch.testing.assert_close(local_sgd.weights(tmp_path, "job"), expected, rtol=1e-4, atol=2e-5)
-
-
-def test_mixed_buddy_settings_disable_copies() -> None:
-    """This happens if `snapshotEverySteps` is set to 0 between the creation of two pods."""
-    assert run_on_ranks(2, is_buddy_copy_due_with_mixed_settings) == [False, False]

@@ -15,7 +15,7 @@ from safetensors.torch import load_file
 from disttrain_contract.env import EvaluationConfig, RunConfig
 from support.harness.gloo_ranks import Ranks, StepGate, checkpoint_files
 from support.scenarios.jobs import (
-    BUDDY_JOB,
+    SNAPSHOT_JOB,
     STEPS,
     assert_bitwise_equal,
     assert_succeeds,
@@ -31,7 +31,7 @@ from support.tasks.parallel import build
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
-ASYNCHRONOUS = replace(BUDDY_JOB, checkpoint=replace(BUDDY_JOB.checkpoint, asynchronous=True))
+ASYNCHRONOUS = replace(SNAPSHOT_JOB, checkpoint=replace(SNAPSHOT_JOB.checkpoint, asynchronous=True))
 FULL = with_parallelism(ASYNCHRONOUS, shard="full")
 
 
@@ -61,9 +61,9 @@ def test_only_first_replica_writes(tmp_path: Path) -> None:
     assert list_file_stems(tmp_path / "job") == {"structure_0", "structure_1", "part_0", "part_1"}
 
 
-def test_checkpoint_from_buddy_copy_equals_one_from_live_tensors(tmp_path: Path) -> None:
-    """Training goes on while rank 1 has not read the copy of step 5, and another copy is due after step 6."""
-    run_job(tmp_path, "baseline", replace(FULL, snapshot_every_steps=0), 2)
+def test_checkpoint_from_snapshot_equals_one_from_live_tensors(tmp_path: Path) -> None:
+    """Training goes on while rank 1 has not read the snapshot of step 5, and another one is due after step 6."""
+    run_job(tmp_path, "baseline", replace(FULL, recovers_from_memory=False), 2)
     config, write_gate = with_slow_write(FULL, tmp_path)
     ranks, gate = start_paused(tmp_path, config, 2, 7)
     with ranks:
@@ -82,7 +82,7 @@ def test_failure_during_shard_write_loses_only_that_checkpoint(tmp_path: Path) -
     config, _ = with_slow_write(FULL, tmp_path)
     ranks, gate = start_paused(tmp_path, config, 3, 7)
     kill_and_recover(ranks, gate, 1)
-    assert list_restores(ranks) == [(0, "none"), (5, "buddy")]  # The copy of step 6 waits for the write.
+    assert list_restores(ranks) == [(0, "none"), (5, "memory")]  # The snapshot of step 6 waits for the write.
     assert [commit.step for commit in ranks.reports.checkpoints] == [6, 10, STEPS]
     assert_bitwise_equal(tmp_path)
 

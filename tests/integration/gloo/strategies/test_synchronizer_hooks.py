@@ -20,11 +20,11 @@ from support.scenarios.strategies import JoinGroup
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
-HOOKS = {"before_forward", "before_optimizer_step", "exchange", "merge_replicas", "commit", "rollback", "reset"}
+HOOKS = {"before_forward", "before_optimizer_step", "exchange", "merge_replicas", "commit", "reset"}
 
 
 def train_with_writing_hooks(join_group: JoinGroup) -> set[str]:
-    """Replace each hook with an in-place write, take a step and roll back. Return the hooks that ran."""
+    """Replace each hook with an in-place write, and take a step. Return the hooks that ran."""
     called = set[str]()
 
     def write(sync: ModelAveraging, *_: object, name: str, **__: object) -> None:
@@ -36,7 +36,6 @@ def train_with_writing_hooks(join_group: JoinGroup) -> set[str]:
             stack.enter_context(patch.object(ModelAveraging, name, partialmethod(write, name=name)))
         config = StrategyConfig(synchronization=Synchronization(method="modelAveraging", every_steps=1))
         trainer = start_case(join_group, MeshCase(1, config)).train(range(1))
-        trainer.strategy.rollback()
         trainer.done()
     assert torch.is_grad_enabled()
     return called

@@ -137,7 +137,7 @@ def read_losses(reports: RankMessages) -> dict[int, float]:
 def test_recovers_from_failure_before_token_count_is_exchanged(tmp_path: Path) -> None:
     ranks, gate = start_paused(tmp_path, TASK, 3, 13, rank=1)
     kill_and_recover(ranks, gate, 1)
-    assert list_restores(ranks)[-1] == (13, "survivor")
+    assert list_restores(ranks)[-1] == (13, "memory")
     run_job(tmp_path, "baseline", TASK, 3)
     assert_bitwise_equal(tmp_path, 24)
 

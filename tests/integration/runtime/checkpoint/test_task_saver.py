@@ -17,6 +17,7 @@ from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.rendezvous import single_rank_group
 from disttrain_runtime.rank.heartbeat import Heartbeat
 from disttrain_runtime.rank.runtime import RankRuntime
+from disttrain_runtime.recovery.client import SaveReason
 from disttrain_runtime.trainer import checkpointing
 from disttrain_runtime.trainer.loop import TaskTrainer
 from support.checkpoints import CheckpointDir, block_commits
@@ -42,21 +43,21 @@ def trainer(job: CheckpointDir) -> Iterator[TaskTrainer]:
 
 
 def save_best(trainer: TaskTrainer, *ranking: int) -> None:
-    trainer._session.steps.step = ranking[0]
-    trainer._session.checkpoints.protect_best(ranking, ranking[0])
-    trainer._saver.save_best()
+    trainer._session.end_step(ranking[0])
+    trainer._state.checkpoints.protect_best(ranking, ranking[0])
+    trainer._session.save(SaveReason.BEST)
 
 
 def test_best_evaluation_waits_for_slow_disk(job: CheckpointDir, trainer: TaskTrainer) -> None:
     """The second save must not overwrite the memory from which the first one is being written."""
     before = {name: value.clone() for name, value in trainer.strategy.state_dict()["model"].items()}
     with WriterFault(at=1, fault="slow").injected():
-        trainer._session.steps.step = 1
-        trainer._saver.save()
+        trainer._session.end_step(1)
+        trainer._session.save(SaveReason.PERIODIC)
         for parameter in trainer.strategy.replicated_tensors():
             parameter.data.add_(1.0)
         save_best(trainer, 2, 1)
-        trainer._session.saver.wait()
+        trainer._state.checkpoints.wait()
     assert job.volume.steps() == (2, 1)
     torch.testing.assert_close(load_file(job.volume.path(1) / "model.safetensors"), before, rtol=0, atol=0)
 
@@ -68,9 +69,9 @@ def test_best_evaluation_skips_hanging_disk(
     with block_commits(job):
         save_best(trainer, 1)
         save_best(trainer, 2, 1)
-        assert "the best evaluation so far (step 2) has no checkpoint" in caplog.messages[-1]
-    trainer._session.saver.wait()
+        assert "the best evaluation so far has no checkpoint" in caplog.messages[-1]
+    trainer._state.checkpoints.wait()
     save_best(trainer, 3, 2, 1)
-    trainer._session.saver.wait()
+    trainer._state.checkpoints.wait()
     assert job.volume.steps() == (3, 1)
-    assert [step for step in (1, 2, 3) if trainer._session.checkpoints.has_checkpoint(step)] == [1, 3]
+    assert [step for step in (1, 2, 3) if trainer._state.checkpoints.has_checkpoint(step)] == [1, 3]

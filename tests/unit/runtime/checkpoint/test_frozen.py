@@ -28,7 +28,6 @@ from disttrain_runtime.checkpoint.remote.store import Store
 from disttrain_runtime.checkpoint.sharing import FileWriter, SnapshotFile
 from disttrain_runtime.checkpoint.task.snapshot import SnapshotBuffers, make_static_files
 from disttrain_runtime.errors import StorageError
-from disttrain_runtime.strategies.snapshot import StateSnapshot
 from support.checkpoints import SAMPLING, CheckpointDir, flip_last_bit
 from support.remote_checkpoints import memory_store, new_volume
 from support.task_checkpoints import SavingRank, load_state, start_rank
@@ -157,14 +156,6 @@ def test_only_equal_model_replaces_damaged_file(job: CheckpointDir) -> None:
         restore(job, other)
     assert restore(job, make_model()).step == 1
     assert load(job.volume.path(1))["base"] == make_model()["base"].tolist()
-
-
-def test_snapshot_follows_ties() -> None:
-    snapshot, model = StateSnapshot(), make_model()
-    snapshot.save(model)
-    assert snapshot.view()["base"] is snapshot.view()["head"]
-    snapshot.save(model | {"head": -model["base"]})
-    assert (snapshot.view()["base"][1], snapshot.view()["head"][1]) == (1, -1)
 
 
 def record_uploads(store: Store, monkeypatch: pytest.MonkeyPatch) -> list[str]:

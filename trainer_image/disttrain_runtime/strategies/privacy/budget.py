@@ -181,6 +181,7 @@ def open_budget(
     step: int,
     lineage: Lineage,
     layout: Mapping[str, Any] | None,
+    processors: str | None,
 ) -> tuple[PrivacyBudget, Lineage]:
     """Open the ledger for a new group and work out what remains of the budget. Collective.
 
@@ -192,6 +193,7 @@ def open_budget(
         step: Number of steps that the model has been trained for.
         lineage: The model's lineage so far.
         layout: How the model is sharded; None if it is not.
+        processors: See `make_run_name`.
 
     Returns:
         The budget, and the model's lineage from now on.
@@ -200,7 +202,7 @@ def open_budget(
         EntrypointError: There is no volume, or the ledger cannot account for this model and configuration.
     """
     ledger, state = open_ledger(worker, group, step)
-    run = make_run_name(worker, group.device, state.opening, layout)
+    run = make_run_name(worker, processors, state.opening, layout)
     extended = extend_lineage(lineage, run, schedule.world_size, step)
     first = schedule.count_releases(step)
     span = Span(

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Mapping
+from hashlib import blake2b
 from typing import Any
 
+import torch
 from typing_extensions import override
 
 from disttrain_contract.strategy import Privacy
 from disttrain_runtime.config import WorkerConfig
+from disttrain_runtime.distributed.group import Group
+from disttrain_runtime.recovery.data.attributes import LoaderAttributes
 from disttrain_runtime.strategies.privacy.budget import PrivacyBudget, ReleaseSchedule, open_budget
 from disttrain_runtime.strategies.privacy.lineage import Lineage
 from disttrain_runtime.strategies.privacy.mechanism import PrivacyMechanism, StepLimit
@@ -49,6 +53,7 @@ class GaussianMechanism(PrivacyMechanism):
             step=step,
             lineage=self._lineage,
             layout=shard.layout if shard.is_sharded else None,
+            processors=describe_processors(self.task, self.plan.group),
         )
         last_step = self.budget.find_last_step(step, self.sync.is_sync_step)
         if last_step is None:
@@ -66,3 +71,17 @@ class GaussianMechanism(PrivacyMechanism):
     @override
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         self._lineage = state.get(LINEAGE_KEY, ())
+
+
+def describe_processors(task: Task, group: Group) -> str | None:
+    """Return a name for how the ranks round, or None if a step that they repeat may give another result. Collective.
+
+    On an accelerator, a repeated step may differ in its last bits, and later steps amplify the difference. On a CPU,
+    the kernels depend on the version of torch, the instruction set and the number of threads.
+    """
+    attributes = LoaderAttributes()
+    attributes.find([task.train_data, task.collate])
+    is_deterministic = group.device.type == "cpu" and torch.are_deterministic_algorithms_enabled()
+    own = f"{torch.__version__} {torch.backends.cpu.get_cpu_capability()} {torch.get_num_threads()}"
+    rows = group.all_gather_bytes(own.encode() if is_deterministic and not attributes.has_generators else b"")
+    return blake2b(b"/".join(rows), digest_size=12).hexdigest() if all(rows) else None

@@ -5,7 +5,7 @@ all earlier steps. The lineage and the step together therefore identify a releas
 If a job returns to an earlier world size with different weights, it draws new noise. Reusing the old noise would let an
 observer subtract the two results and obtain a difference of gradients without any noise.
 
-The lineage is part of the training state, so it is in every checkpoint and every state transfer.
+The lineage is part of the training state, so it is in every checkpoint and every snapshot.
 """
 
 from __future__ import annotations
@@ -15,8 +15,6 @@ from collections.abc import Callable, Mapping
 from dataclasses import asdict, replace
 from hashlib import blake2b
 from typing import Any
-
-import torch
 
 from disttrain_runtime.config import WorkerConfig
 from disttrain_runtime.errors import EntrypointError
@@ -29,14 +27,14 @@ _OPENING_SEPARATOR = "/opening "
 
 
 def make_run_name(
-    config: WorkerConfig, device: torch.device, opening: int, layout: Mapping[str, Any] | None = None
+    config: WorkerConfig, processors: str | None, opening: int, layout: Mapping[str, Any] | None = None
 ) -> str:
     """Return a name for everything, except the world size and the weights, that determines what a step computes.
 
     Args:
         config: The job's identity and configuration.
-        device: On an accelerator, a repeated step may differ in its last bits, and later steps amplify the difference.
-            Each group therefore counts as a separate run there, with its own noise.
+        processors: What the rounding depends on, or None if a repeated step may differ even so. Each group then counts
+            as a separate run, with its own noise.
         opening: The number that the ledger drew for this group. The incarnation would not be unique, because a run
             that is restarted by hand always has the first one.
         layout: How the model is sharded, which affects rounding; None if it is not.
@@ -45,8 +43,7 @@ def make_run_name(
     run = replace(config.run, hang_timeout_seconds=None, snapshot_every_steps=None, elastic=False)
     text = f"{config.identity.job_uid}/{NOISE_SCHEME}/{json.dumps(asdict(run), sort_keys=True)}"
     name = blake2b(text.encode(), digest_size=12).hexdigest()
-    if device.type != "cpu":
-        name = f"{name}{_OPENING_SEPARATOR}{opening}"
+    name = f"{name}{_OPENING_SEPARATOR}{opening if processors is None else processors}"
     return name if layout is None else f"{name}/{json.dumps(layout, sort_keys=True)}"
 
 

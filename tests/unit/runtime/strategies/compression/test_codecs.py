@@ -21,7 +21,7 @@ pytestmark = pytest.mark.torch
 
 
 def test_top_k_tolerates_garbage_indices() -> None:
-    """An aborted collective on a GPU can leave anything in the payload."""
+    """A failed collective on a GPU can leave anything in the payload."""
     codec = TopKCodec(ratio=0.5)
     segments = make_segments([("weight", torch.Size([8]))])
     payload = torch.full((codec.payload_size(segments, torch.float32),), 0x7F, dtype=torch.uint8)

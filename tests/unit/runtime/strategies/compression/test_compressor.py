@@ -1,4 +1,4 @@
-"""How the compressor commits, rolls back and restores its error-feedback residual."""
+"""How the compressor commits, discards and restores its error-feedback residual."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def test_residual_changes_only_on_commit() -> None:
     compressor.commit()
     compressor.encode(0, torch.tensor([5.0, 2.0]))
     assert get_residuals(compressor) == {"a": [0.0, 1.0]}
-    compressor.rollback()
+    compressor.discard()
     compressor.commit()
     assert get_residuals(compressor) == {"a": [0.0, 1.0]}
 
@@ -57,7 +57,7 @@ def test_commit_of_one_bucket_keeps_the_other_intact() -> None:
         compressor.encode(bucket, torch.tensor([9.0, 1.0]))
         compressor.commit()
     compressor.encode(0, torch.tensor([9.0, 4.0]))
-    compressor.rollback()
+    compressor.discard()
     assert get_residuals(compressor) == {"a": [0.0, 2.0], "b": [0.0, 1.0]}
 
 

@@ -12,11 +12,12 @@ pytest.importorskip("opacus")
 import torch
 
 from disttrain_runtime.config import WorkerConfig, from_command_line
-from disttrain_runtime.distributed.group import Group
+from disttrain_runtime.distributed.group import Group, SoloGroup
 from disttrain_runtime.distributed.rendezvous import single_rank_group
 from disttrain_runtime.errors import EntrypointError
 from disttrain_runtime.strategies.privacy.accountant import merge_spans
 from disttrain_runtime.strategies.privacy.budget import open_ledger
+from disttrain_runtime.strategies.privacy.gaussian import describe_processors
 from disttrain_runtime.strategies.privacy.lineage import (
     Lineage,
     add_lineage_releases,
@@ -25,6 +26,7 @@ from disttrain_runtime.strategies.privacy.lineage import (
     make_run_name,
 )
 from support.scenarios.privacy import make_span
+from support.tasks.private import build
 
 pytestmark = pytest.mark.torch
 
@@ -34,6 +36,11 @@ CPU = torch.device("cpu")
 @pytest.fixture
 def config(tmp_path: Path) -> WorkerConfig:
     return from_command_line(["--entrypoint", "a:b", "--checkpoints", str(tmp_path)], {})
+
+
+@pytest.fixture(autouse=True)
+def deterministic_kernels(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(torch, "are_deterministic_algorithms_enabled", lambda: True)
 
 
 def build_lineage(*entries: tuple[str, int, int]) -> Lineage:
@@ -68,22 +75,32 @@ def test_each_group_on_an_accelerator_is_a_new_run(config: WorkerConfig) -> None
     def open_twice(device: str) -> set[str]:
         with single_rank_group():
             states = [open_ledger(config, Group(0, 1, CPU), 0)[1] for _ in range(2)]
-        return {make_run_name(config, torch.device(device), state.opening) for state in states}
+            processors = describe_processors(build(), Group(0, 1, torch.device(device)))
+        return {make_run_name(config, processors, state.opening) for state in states}
 
     assert (len(open_twice("cpu")), len(open_twice("cuda"))) == (1, 2)
     assert not open_twice("cuda") & open_twice("cuda")
 
 
+def test_other_kernels_on_a_cpu_are_a_new_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    task, group = build(), SoloGroup(0, 1, CPU)
+    before = describe_processors(task, group)
+    monkeypatch.setattr(torch, "get_num_threads", lambda: 99)
+    assert describe_processors(task, group) not in (before, None)
+    monkeypatch.setattr(torch, "are_deterministic_algorithms_enabled", lambda: False)
+    assert describe_processors(task, group) is None
+
+
 def test_run_name_ignores_editable_fields(config: WorkerConfig) -> None:
     """A recreated pod has the edited values and the others do not, but all must draw the same samples."""
-    edited = replace(config, run=replace(config.run, hang_timeout_seconds=60.0, snapshot_every_steps=0, elastic=True))
+    edited = replace(config, run=replace(config.run, hang_timeout_seconds=60.0, snapshot_every_steps=3, elastic=True))
     reseeded = replace(config, run=replace(config.run, seed=9))
-    assert make_run_name(config, CPU, 0) == make_run_name(edited, CPU, 0) != make_run_name(reseeded, CPU, 0)
+    assert make_run_name(config, "cpu", 0) == make_run_name(edited, "cpu", 0) != make_run_name(reseeded, "cpu", 0)
 
 
 def test_run_name_depends_on_layout(config: WorkerConfig) -> None:
     layouts = (None, {"bounds": [[0, 1], [1, 3]]}, {"bounds": [[0, 2], [2, 3]]})
-    assert len({make_run_name(config, CPU, 0, layout) for layout in layouts}) == 3
+    assert len({make_run_name(config, "cpu", 0, layout) for layout in layouts}) == 3
 
 
 def test_outdated_ledger_is_completed_from_lineage() -> None:

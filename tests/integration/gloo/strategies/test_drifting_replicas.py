@@ -1,9 +1,8 @@
-"""The state of methods whose replicas differ at sync points, when an exchange is interrupted."""
+"""The state of methods whose replicas differ at sync points, across restarts and evaluations."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
 from copy import deepcopy
 from typing import Any
 
@@ -18,7 +17,6 @@ from disttrain_contract.strategy import StrategyConfig, Synchronization
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.rendezvous import single_rank_group
 from disttrain_runtime.strategies import Strategy, make_strategy
-from disttrain_runtime.strategies.sync.synchronizer import StepInfo
 from disttrain_runtime.task.data import Batch, training_batches
 from disttrain_runtime.task.sampler import SampleOrder
 from support.tasks.local_sgd import build
@@ -76,43 +74,26 @@ def are_equal(first: list[Tensor], second: list[Tensor]) -> bool:
     return all(torch.equal(a, b) for a, b in zip(first, second, strict=True))
 
 
-@contextmanager
-def failing_after_exchange(strategy: Strategy, finished: int) -> Iterator[None]:
-    """Fail once the exchange after this many steps has changed the state, as an aborted GPU collective does."""
-    synchronize = strategy.sync.synchronize
-
-    def fail(step: StepInfo) -> None:
-        synchronize(step)
-        if step.finished == finished:
-            raise ConnectionError
-
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(strategy.sync, "synchronize", fail)
-        yield
-
-
 @pytest.mark.parametrize("case", CASES)
-def test_restart_from_any_step_is_exact(case: str) -> None:
-    """With fragments, the last step exchanges every one a second time."""
+def test_restart_from_any_sync_point_is_exact(case: str) -> None:
+    """With fragments, the last step exchanges every one a second time. An evaluation must not affect the state."""
     batches = load_batches(12)
     expected = train(start(case, 12), batches)
-    for failed_step in range(12):
-        old, new = start(case, 12), start(case, 12)
-        with failing_after_exchange(old, failed_step + 1), suppress(ConnectionError):
-            train(old, batches[: failed_step + 1])
-        old.rollback()
+    for step in filter(expected.is_sync_step, range(1, 12)):
+        old, new = train(start(case, 12), batches[:step]), start(case, 12)
+        old.evaluation_model()
         new.load_state_dict(old.state_dict(), old.rank_local_state())
-        train(new, batches[old.state_dict()["steps"] :])
-        assert are_equal(copy_tensors(expected), copy_tensors(new)), failed_step
+        train(new, batches[step:])
+        assert are_equal(copy_tensors(expected), copy_tensors(new)), step
         assert copy_unsynced(new) == copy_unsynced(expected)
 
 
 @pytest.mark.parametrize("case", CASES)
 def test_new_rank_starts_from_global_parameters(case: str) -> None:
     old, new = train(start(case), load_batches(4)), start(case)
-    new.load_state_dict(old.state_dict(), {})
+    new.load_state_dict(old.state_dict(), old.rank_local_state(), is_added=True)
     assert are_equal(list(old.replicated_tensors()), list(new.model.parameters()))
-    assert not new.optimizer.state
+    torch.testing.assert_close(new.optimizer.state_dict()["state"], old.optimizer.state_dict()["state"])
     assert new.learning_rate == old.learning_rate != 0.01
 
 
