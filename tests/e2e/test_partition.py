@@ -53,7 +53,7 @@ def create_elastic_job(cluster: Cluster, name: str) -> Job:
     anti_affinity = {"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 100, "podAffinityTerm": same_job}]}
     train = create_endless_job(
         cluster, name, {"affinity": {"podAntiAffinity": anti_affinity}},
-        workers=2, elastic={"minWorkers": 1, "maxWorkers": 2},
+        workers=2, elastic={"minWorkers": 1, "maxWorkers": 2}, recovery={"snapshotEverySteps": 1},
         checkpoint={"volume": {"size": "256Mi"}, "everySteps": 10, "keep": 1000},  # Keep every checkpoint.
     )  # fmt: skip
     train.wait_checkpoint(10)

@@ -224,7 +224,8 @@ def train(cluster: Cluster, name: str, case: Case) -> Wire:
     cluster.apply(
         job(
             name, entrypoint=case.workload.entrypoint, args=case.workload.args, strategy=case.strategy,
-            workers=case.workers, processesPerWorker=case.processes, recovery=SLOW_HANG_DETECTION | {"snapshotEverySteps": 1},
+            workers=case.workers, processesPerWorker=case.processes,
+            recovery=SLOW_HANG_DETECTION | {"snapshotEverySteps": 1},
             checkpoint={"volume": {"size": "64Mi"}, "everySteps": SAVED_EVERY},
         )
     )  # fmt: skip

@@ -277,9 +277,11 @@ def test_group_grows_after_minimum_run_time() -> None:
     grown = run_plan(small(), *pods, now=GROW_TIME)
     assert (grown.status.incarnation, grown.status.members, grown.actions) == (3, (0, 2, 1), ())
     assert grown.status.state == "Resizing" and [e.reason for e in grown.events if not e.warning] == ["Resized"]
-    after = run_plan(replace(small(), status=grown.status), *pods, now=GROW_TIME)
+    job = replace(small(), status=grown.status)
+    stops = get_assignments(run_plan(job, *pods, now=GROW_TIME)).values()
+    assert [(a.planned, a.membership) for a in stops] == [(True, None)] * 3
+    after = run_plan(job, *(idle(index, 3) for index in range(3)), now=GROW_TIME)
     assert [(a.group_rank, a.membership.workers) for a in get_assignments(after).values()] == [(0, 3), (1, 3), (2, 3)]
-    assert all(a.planned for a in get_assignments(after).values())
 
 
 def test_late_growth_does_not_trigger_startup_deadline() -> None:

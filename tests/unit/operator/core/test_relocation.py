@@ -128,9 +128,7 @@ def test_target_replaces_worker_that_is_already_gone() -> None:
     assert plan_move(MEMBERS[0], idle(2)).status.members == (0, 2)
 
 
-@pytest.mark.parametrize(
-    "spec", [{"claim": SINGLE_NODE_CLAIM}, {"runs_task": False}, {"resize_needs_checkpoint": True}]
-)
+@pytest.mark.parametrize("spec", [{"claim": SINGLE_NODE_CLAIM}, {"runs_task": False}])
 def test_worker_stays_if_move_would_harm_job(spec: dict[str, Any]) -> None:
     decision = plan_move(*MEMBERS, **spec)
     assert not decision.actions
@@ -159,7 +157,6 @@ def test_evicted_worker_trains_while_replacement_starts(target: list[Pod]) -> No
         ([EVICTED], {"pod_create_error": "exceeded quota"}),
         ([EVICTED], {"save": 12}),
         ([EVICTED], {"steps_per_second": 0.05}),
-        ([EVICTED], {"save": 0, "spec": {"resize_needs_checkpoint": True, "claim": ClaimSpec(name="data")}}),
         ([EVICTED], {"spec": {"claim": SINGLE_NODE_CLAIM}}),
         ([EVICTED, IMPORTING], {"spec": {"suspend": True}}),
         ([replace(EVICTED, grace_seconds=5)], {}),
@@ -169,6 +166,13 @@ def test_evicted_worker_trains_while_replacement_starts(target: list[Pod]) -> No
 )
 def test_evicted_worker_stops(pods: list[Pod], fields: dict[str, Any]) -> None:
     assert get_assignments(plan_eviction(MEMBERS[0], *pods, **fields))["uid-1"].stop
+
+
+def test_worker_without_snapshots_stops_if_its_save_is_not_measured() -> None:
+    job = make_job(workers=2, status=running(members=(0, 1)), claim=ClaimSpec(name="data"))
+    evicted = make_pod(1, make_report(step=5, holds_sigterm=True), deleting=True, disrupted="evicted", grace_seconds=30)
+    decision = run_plan(job, make_pod(0, make_report(step=5)), evicted, steps_per_second=1.0)
+    assert get_assignments(decision)["uid-1"].stop
 
 
 def test_preemption_of_all_pods_stops_them() -> None:
