@@ -38,7 +38,7 @@ class SaveReporter(Reporter):
 
 
 class SavingRank(TaskCheckpoints):
-    """The checkpoints of one process. Call `restore` or `resume` first, unless it saves without its group."""
+    """The checkpoints of one process. Call `restore` or `resume` first."""
 
     def __init__(
         self,
@@ -46,12 +46,15 @@ class SavingRank(TaskCheckpoints):
         incarnation: int = 1,
         *,
         keep: int = 2,
+        rejects_snapshots_since: int = 0,
         expected: ExpectedCheckpoint | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         config = WorkerConfig(
             rank_info=RankInfo(),
-            identity=JobIdentity(job="mnist", job_uid="uid", incarnation=incarnation),
+            identity=JobIdentity(
+                job="mnist", job_uid="uid", incarnation=incarnation, rejects_snapshots_since=rejects_snapshots_since
+            ),
             run=RunConfig(entrypoint="a:b", checkpoint=CheckpointConfig(every_seconds=1.0, keep=keep)),
             job_dir=job.volume.job_dir,
         )

@@ -1,4 +1,4 @@
-"""Tests how `CheckpointManager` saves in its background thread, takes over a volume, and saves without a group."""
+"""Tests how `CheckpointManager` saves in its background thread and takes over a volume."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ pytest.importorskip("torch")
 import torch
 
 from disttrain_contract.messages import Checkpoint, CheckpointProblem
-from disttrain_runtime.checkpoint.fence import LOCK, Fence, FenceHolder, read_holder
+from disttrain_runtime.checkpoint.fence import LOCK, FenceHolder, read_holder
 from disttrain_runtime.checkpoint.interval import MAX_SAVE_FRACTION
 from disttrain_runtime.checkpoint.manager import SLOW_SAVE_SECONDS
 from disttrain_runtime.checkpoint.read_back import is_verified
@@ -21,7 +21,7 @@ from disttrain_runtime.checkpoint.store import open_volume
 from disttrain_runtime.checkpoint.task.restore import verify
 from disttrain_runtime.checkpoint.volume import REPLACING
 from disttrain_runtime.errors import FencedError, StorageError
-from support.checkpoints import CheckpointDir, block_commits, capture, state_of
+from support.checkpoints import CheckpointDir, block_commits, capture
 from support.faulty_writer import WriterFault
 from support.task_checkpoints import SavingRank, load_state, start_rank
 
@@ -184,41 +184,3 @@ def test_volume_without_rename_prevents_start(tmp_path: Path, monkeypatch: pytes
     with pytest.raises(StorageError, match=r"cannot be renamed there.*checkpoint\.remote"):
         open_volume(tmp_path / "job", FenceHolder("uid", 1))
     assert not any((tmp_path / "job" / "checkpoints").iterdir())
-
-
-def save_alone(job: CheckpointDir, step: int, incarnation: int = 1) -> list[Checkpoint | CheckpointProblem]:
-    rank = SavingRank(job, incarnation, keep=1)
-
-    def write(draft: Path) -> None:
-        rank.commit(draft, step, written=rank.write_files(draft, capture(state_of(step))).result)
-
-    rank.save_without_group(step, write)
-    return rank.events
-
-
-def test_survivors_save_once_and_leave_rank_zero_alone(job: CheckpointDir) -> None:
-    for step in (1, 2):
-        job.save(step)
-    draft = job.volume.create_draft(8)
-    (event,) = save_alone(job, 7)
-    assert isinstance(event, Checkpoint) and (event.step, event.incarnation) == (7, 1)
-    assert load_state(job.volume.path(7), job.expected)["model"]["w"].tolist() == [7.0] * 64
-    assert save_alone(job, 7) == []
-    job.save(8)
-    assert draft.exists() and job.volume.steps() == (8, 7, 2, 1)
-
-
-@pytest.mark.parametrize("newer", [FenceHolder("uid", 2), FenceHolder("another of the same name", 1)])
-def test_survivor_saves_nothing_if_newer_group_continues(job: CheckpointDir, newer: FenceHolder) -> None:
-    Fence(job.volume.job_dir, newer).claim()
-    with pytest.raises(FencedError):
-        save_alone(job, 7)
-    assert job.volume.steps() == ()
-
-
-def test_survivor_replaces_checkpoint_of_older_incarnation(job: CheckpointDir) -> None:
-    """That checkpoint may be corrupt, which would be why this group started from an earlier step."""
-    job.save(7)
-    Fence(job.volume.job_dir, FenceHolder("uid", 2)).claim()
-    (event,) = save_alone(job, 7, 2)
-    assert isinstance(event, Checkpoint) and event.incarnation == 2

@@ -278,7 +278,7 @@ def test_record_follows_edit_of_suspended_job(tmp_path: Path) -> None:
     assert read_record(tmp_path) == edited
 
 
-def test_stored_copy_of_a_task_counts_as_a_checkpoint(tmp_path: Path) -> None:
-    (start(tmp_path, OLD).volume.checkpoints / "memory-00000007-0.abc").touch()
+def test_stored_snapshot_of_a_task_counts_as_a_checkpoint(tmp_path: Path) -> None:
+    (start(tmp_path, OLD).volume.checkpoints / "snapshot-00000007-abc").mkdir()
     with pytest.raises(RunChangedError):
         start(tmp_path, CHANGED)
