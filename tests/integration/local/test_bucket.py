@@ -27,8 +27,6 @@ APPENDING_LOOP = """
 import os, time, torch
 from disttrain_runtime import resumable
 
-if os.environ.get("WITHOUT_MEMORY"):
-    del os.environ["DISTTRAIN_SHARD_FILES"]
 torch.distributed.init_process_group("gloo")
 rank = torch.distributed.get_rank()
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
@@ -272,17 +270,6 @@ def test_pod_losses_never_mix_steps(bucket: Bucket, form: str) -> None:
     assert steps == sorted(steps) and len(set(steps)) > 3, steps
     assert status["state"] == "Succeeded"
     assert run.digests == reference_digests("sharded_saves.py", *arguments)
-
-
-def test_survivor_uploads_its_checkpoint(bucket: Bucket) -> None:
-    (bucket.folder / "slow").touch()
-    with bucket.start_script(APPENDING_LOOP, env={"WITHOUT_MEMORY": "1"}) as run:
-        run.wait_for_step(5)
-        run.kill_worker(0)
-        run.wait_until(lambda: run.status["incarnation"] > 1)
-        (bucket.folder / "slow").unlink()
-        last = run.wait()["status"]["recovery"]["last"]
-    assert (last["method"], last["lostSteps"]) == ("SurvivorCheckpoint", 0)
 
 
 def test_sharded_task_survives_the_loss_of_all_pods(bucket: Bucket) -> None:

@@ -44,6 +44,12 @@ for step in resumable(range(20)):
     optimizer.step()
 print(f"weight={model.weight.item()}", flush=True)
 """
+LOSE_FIRST_RESULT = """
+    print(f"second={step};", flush=True)
+    if (os.environ["DISTTRAIN_INCARNATION"], dist.get_rank(), step) == ("1", 1, 7):
+        os.system("rm -r $DISTTRAIN_JOB_DIR/checkpoints/call-0001/step-00000020")
+        inject("kill")
+"""
 DISTURB_RECOVERY = """
 import os, runpy, sys, time
 import torch
@@ -71,12 +77,18 @@ def start(folder: Path, faults: Faults, groups: str = "one-group", **spec: Any) 
     return LocalRun(folder, ["python", str(folder / "train.py"), encoded, groups], **spec)
 
 
-def wait_for_recoveries(run: LocalRun) -> list[dict[str, Any]]:
-    """Check that the job ends with the undisturbed weight, and return its recoveries, oldest first."""
+def wait_for_result(run: LocalRun) -> dict[str, Any]:
+    """Check that the job ends with the undisturbed weight, and return its status."""
     status = run.wait()["status"]
     assert status["state"] == "Succeeded"
     expected = -sum(3.0 * step * (2 - 0.5 ** (19 - step)) for step in range(20))
     assert {float(weight) for weight in re.findall(r"weight=(\S+)", run.log)} == {expected}
+    return status
+
+
+def wait_for_recoveries(run: LocalRun) -> list[dict[str, Any]]:
+    """Check the result, and return the recoveries, oldest first."""
+    status = wait_for_result(run)
     return [*status["recovery"].get("history", ()), status["recovery"]["last"]]
 
 
@@ -101,7 +113,7 @@ def test_stall_restarts_from_memory_again(tmp_path: Path) -> None:
 
 
 @pytest.mark.more
-def test_survivors_in_another_group_are_woken(tmp_path: Path) -> None:
+def test_ranks_that_wait_in_another_group_are_restarted(tmp_path: Path) -> None:
     faults = {(1, 0, 7): "receive", (1, 1, 7): "receive", (1, 2, 7): "kill", (2, 0, 13): "kill"}
     with start(tmp_path, faults, "extra-group", workers=1, processesPerWorker=3) as run:
         recoveries = wait_for_recoveries(run)
@@ -148,7 +160,7 @@ def test_long_set_up_is_no_deadlock(tmp_path: Path) -> None:
 
 @pytest.mark.more
 def test_task_restarts_after_failed_checks(tmp_path: Path) -> None:
-    """Rank 1 loads every step after the fourth wrongly, from a survivor and from a checkpoint."""
+    """Rank 1 loads every step after the fourth wrongly, from a snapshot and from a checkpoint."""
     gate = StepGate(tmp_path, 6)
     args = ["--fault=weights", f"--gate-dir={tmp_path}", "--trigger-steps=[6]"]
     spec = {"workers": 1, "processesPerWorker": 2, "checkpoint": {"everySteps": 4, "async": False}}
@@ -160,3 +172,25 @@ def test_task_restarts_after_failed_checks(tmp_path: Path) -> None:
     last = status["recovery"]["last"]
     assert (status["state"], last["class"], last["restoredStep"]) == ("Succeeded", "Signal", 4)
     assert re.fullmatch("Memory: .*weight.*; Memory: .*", last["fallback"])
+
+
+def test_next_job_continues_from_the_snapshot_of_a_failed_one(tmp_path: Path) -> None:
+    with start(tmp_path, {(1, 1, 7): "raise"}, recovery={"budget": {"failures": 0}}, **ONE_POD) as run:
+        assert run.wait()["status"]["state"] == "Failed"
+    with start(tmp_path, {}, checkpoint={"resume": "Always"}, **ONE_POD) as run:
+        wait_for_result(run)
+    assert "resumed from step 7" in run.condition("RestoreSourceValid")["message"]
+    assert not list(run.job_dir.glob("checkpoints/*/snapshot-*"))
+
+
+@pytest.mark.more
+def test_snapshot_is_stored_when_an_earlier_call_trains_again(tmp_path: Path) -> None:
+    set_up, training = SCRIPT.split("model = ", 1)
+    second = training.replace("    optimizer.zero_grad()", f"{LOSE_FIRST_RESULT}    optimizer.zero_grad()")
+    (tmp_path / "train.py").write_text(f"{set_up}model = {training}model = {second}")
+    with LocalRun(
+        tmp_path, ["python", "train.py", "{}", "one-group"], checkpoint={"everySteps": 100}, **ONE_POD
+    ) as run:
+        wait_for_result(run)
+    assert "snapshot of step 7 are stored" in run.log
+    assert run.log.count("second=6;") == 2

@@ -265,7 +265,7 @@ def test_stop_during_restart_stores_the_snapshot(tmp_path):
     with LocalRun(tmp_path, command, workers=2, launch="PerRank") as rerun:
         rerun.wait()
     assert list_restores(rerun) == ["checkpoint 24"]
-    assert not list(rerun.job_dir.glob("checkpoints/*/memory-*"))
+    assert not list(rerun.job_dir.glob("checkpoints/*/snapshot-*"))
     assert rerun.digests == expect_plain_digests()
 
 

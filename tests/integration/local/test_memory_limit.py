@@ -88,7 +88,7 @@ def test_status_reports_disabled_snapshots(tmp_path: Path, spec: dict[str, Any])
         assert_snapshots_are_off(run.wait()["status"])
 
 
-@pytest.mark.parametrize(("scenario", "kills"), [("set-up", 0), more("later-set-up", 1)])
+@pytest.mark.parametrize(("scenario", "kills"), [("set-up", 0), *more(("later-set-up", 1))])
 def test_snapshot_is_stored_if_set_up_does_not_fit(tmp_path: Path, scenario: str, kills: int) -> None:
     """A child process of rank 0 needs almost all memory, in every start or only in a restart."""
     script = tmp_path / "train.py"

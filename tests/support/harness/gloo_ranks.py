@@ -40,7 +40,9 @@ from disttrain_contract.messages import (
 )
 from disttrain_contract.paths import CHECKPOINTS, MANIFEST
 from disttrain_runtime.agent.snapshot_memory import SnapshotMemory
-from disttrain_runtime.checkpoint.fence import LOCK
+from disttrain_runtime.checkpoint.fence import LOCK, FenceHolder
+from disttrain_runtime.checkpoint.stored_snapshots import SnapshotStore
+from disttrain_runtime.config import from_env
 from support.harness import faulty_network
 from support.harness.faulty_network import FaultyNetwork
 
@@ -161,6 +163,17 @@ class Ranks:
         """Wait until these ranks have reported a failure, in any incarnation."""
         while not all(self.reports.of(Failure, rank) for rank in ranks):
             self.wait_for(lambda _, body: isinstance(body, Failure))
+
+    @property
+    def snapshot_bytes(self) -> int:
+        """The memory that the snapshots of all pods use."""
+        return sum(memory.allocated_bytes for memory in self._memory.values())
+
+    def store_snapshot(self, number: int, job_dir: Path) -> bool:
+        """Store the parts of a pod, as its agent does when it exits."""
+        identity = from_env(self._environment(number, number, leader=0)).identity
+        store = SnapshotStore(job_dir, identity.job, FenceHolder(identity.job_uid, identity.incarnation))
+        return store.store(self._memory[number].files)
 
     def request_stop(self) -> None:
         """Send SIGTERM to all ranks, as the agents do before a planned restart."""

@@ -19,11 +19,11 @@ class Cgroup:
     """A control group for one test."""
 
     def __init__(self, name: str) -> None:
-        self._name = name
+        self.name = name
         self._at = {root.name: root / name for root in cgroups.hierarchies()}
 
     def enter(self, pid: int) -> None:
-        cgroups.enter(self._name, pid)
+        cgroups.enter(self.name, pid)
 
     def no_more_processes(self) -> None:
         """Forbid new processes and threads. Existing ones keep running."""

@@ -149,7 +149,7 @@ async def test_trainer_runs_until_replacement_has_imported(
         )
         status = job.job.status
         assert (status.members, status.incarnation, status.attempts) == ((2, 1), 2, 0)
-        assert (status.last_recovery.source, status.last_recovery.lost_steps) == ("survivor", 0)
+        assert (status.last_recovery.source, status.last_recovery.lost_steps) == ("memory", 0)
         await until(lambda: not any(is_alive(agent.pid) for agent in job.agents.values()), "the end", seconds=100)
         assert parse_digests("".join(agent.output for agent in job.agents.values())) == expected
     finally:

@@ -45,10 +45,11 @@ def block_saves(folder: Path, config: RunConfig) -> Iterator[tuple[Ranks, StepGa
 def test_next_group_repeats_interrupted_save(tmp_path: Path, victim: int, number: int) -> None:
     """The group trains on and recovers while the save of step 10 waits. The next one does not wait for step 20."""
     dying, volume = StepGate(tmp_path, 13), Volume(tmp_path / "job")
-    with block_saves(tmp_path, with_gates(SAVING, tmp_path, [1, 13], rank=1)) as (ranks, gate, lock):
+    config = replace(SAVING, grace_seconds=4) if number == signal.SIGTERM else SAVING
+    with block_saves(tmp_path, with_gates(config, tmp_path, [1, 13], rank=1)) as (ranks, gate, lock):
         with dying:
             ranks.kill(victim, number)
-        ranks.wait_for_abort(*({0, 1, 2} - {victim}))
+        ranks.wait_for_failure(2)
         ranks.restart(incarnation=2)
         with gate:
             assert volume.list_drafts() and not volume.steps()
@@ -62,7 +63,7 @@ def test_next_group_repeats_interrupted_save(tmp_path: Path, victim: int, number
                 assert not volume.list_drafts()
         assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(0)
     steps = (13,) if number == signal.SIGKILL else (14, 15)
-    assert list_restores(ranks)[-1] in ((step, "survivor") for step in steps)
+    assert list_restores(ranks)[-1] in ((step, "memory") for step in steps)
     assert ranks.reports.of(CheckpointProblem) == []
     assert {c.incarnation for c in ranks.reports.checkpoints} == {2} and ranks.reports.checkpoints[0].step < 20
     assert checkpoint_digests(tmp_path / "job", STEPS) == run_undisturbed(tmp_path, SAVING)
@@ -74,6 +75,5 @@ def test_error_is_reported_before_save_ends(tmp_path: Path) -> None:
     with block_saves(tmp_path, config) as (ranks, _, lock):
         failure = ranks.wait_for(lambda rank, body: rank == 0 and isinstance(body, Failure))
         assert (failure.failure_class, failure.step) == (FailureClass.CODE, 13)
-        ranks.wait_for_abort(1, 2)
         lock.close()
         ranks.wait_for(lambda _, body: isinstance(body, Checkpoint) and body.step == 10)

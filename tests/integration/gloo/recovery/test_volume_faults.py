@@ -155,12 +155,11 @@ def test_new_rank_zero_continues_on_unwritable_volume(tmp_path: Path, disk: Smal
         with death:
             ranks.kill(0)
         death.remove()
-        ranks.wait_for_abort(1)
         ranks.restart(incarnation=2)
         with gate:  # The new processes are in step 16.
             disk.make_room() if trouble == "full" else disk.writable()
         assert ranks.wait_for_exit() == [0, 0], ranks.output()
-    assert ranks.reports.restores[-1] == Restore(step=9, source="survivor")
+    assert ranks.reports.restores[-1] == Restore(step=9, source="memory")
     assert [c.step for c in ranks.reports.checkpoints] == [5, 20, 24]
     assert ranks.reports.checkpoints[-1].incarnation == 2
 

@@ -109,7 +109,6 @@ def test_recovery_does_not_wait_for_hanging_volume(tmp_path: Path, disk: Hanging
         with second:
             ranks.kill(1)
         second.remove()
-        ranks.wait_for_abort(0)
         ranks.restart(incarnation=2)
         with (gate := StepGate(tmp_path, step=7)):
             wait_until_blocked(ranks)
@@ -122,6 +121,6 @@ def test_recovery_does_not_wait_for_hanging_volume(tmp_path: Path, disk: Hanging
         gate.remove()
         ranks.restart(incarnation=3)
         assert ranks.wait_for_exit() == [0, 0], ranks.output(1)
-    assert list_restores(ranks)[1:] == [(9, "survivor"), (16, "survivor")]
+    assert list_restores(ranks)[1:] == [(9, "memory"), (16, "memory")]
     assert [c.step for c in ranks.reports.checkpoints][-1] == 24
     assert list(ranks.reports.training_metrics) == list(range(1, 25))

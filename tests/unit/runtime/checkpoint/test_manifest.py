@@ -146,3 +146,8 @@ def test_world_size_uid_and_incarnation_may_differ() -> None:
 def test_renamed_directory_is_rejected() -> None:
     with pytest.raises(RejectedError, match="renamed or copied"):
         check(MANIFEST, EXPECTED, step=50)
+
+
+def test_removed_field_of_an_older_version_is_ignored() -> None:
+    body = asdict(MANIFEST) | {"is_from_survivor": True}
+    assert decode(json.dumps(body | {"digest": digest_manifest(body)}).encode())[0] == MANIFEST

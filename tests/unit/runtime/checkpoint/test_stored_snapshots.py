@@ -8,6 +8,7 @@ import tempfile
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -20,7 +21,6 @@ from disttrain_runtime.checkpoint.store import open_volume
 from disttrain_runtime.checkpoint.stored_snapshots import SnapshotStore, get_part_path, list_stored, read_version
 from disttrain_runtime.errors import ForeignCheckpointError
 from support.checkpoints import CheckpointDir
-from support.faulty_writer import WriterFault
 from support.task_checkpoints import SavingRank, start_rank
 
 pytestmark = pytest.mark.torch
@@ -66,7 +66,7 @@ def test_pods_complete_each_other_without_writing_a_part_twice(job: CheckpointDi
     assert store(job, only_completes=True) and not list_steps(job)
     store(job, SHARED)
     path = get_part_path(find_directory(job), SHARED.part)
-    with WriterFault(at=1, fault=str(errno.EIO), calls=("write",), persistent=True).injected():
+    with patch("os.write", side_effect=OSError(errno.EIO, "")):
         assert store(job, SHARED)
     assert store(job, OWN, only_completes=True) and path.read_bytes().endswith(b"data")
     assert restore(job) == 7
@@ -123,7 +123,7 @@ def test_draft_of_a_dead_pod_does_not_block(job: CheckpointDir, keeps_lock: bool
 
 
 def test_full_volume_leaves_no_part(job: CheckpointDir) -> None:
-    with WriterFault(at=1, fault=str(errno.ENOSPC), calls=("write",), persistent=True).injected():
+    with patch("os.write", side_effect=OSError(errno.ENOSPC, "")):
         assert not store(job)
     assert not list(find_directory(job).glob("*/state"))
 
