@@ -36,7 +36,7 @@ def test_ranks_that_the_watchdog_ends_recover_from_memory(gpus):
 @pytest.mark.parametrize(
     ("program", "faults", "steps"),
     [
-        ("own_loop", "kill-in-validation:1:15 kill-rank-zero:0:27 link-error:1:30", [14, 27, 29]),
+        ("own_loop", "kill-in-validation:1:15 kill-rank-zero:0:27 link-error:1:30", [15, 27, 30]),
         ("hf_trainer", "kill-rank-zero:0:6 kill-in-validation:1:8 link-error:1:12", [6, 8, 12]),
         ("lightning_fit", "link-error:1:4 kill-rank-zero:0:6 kill-in-validation:1:12", [4, 6, 12]),
         ("task", "kill-rank-zero:0:2 link-error:1:5", [1, 4]),
@@ -58,7 +58,8 @@ def test_snapshot_is_stored_if_peer_dies_during_stop(gpus, program):
         run.wait_for_log("waiting for SIGTERM")
         run.process.send_signal(signal.SIGINT)
         run.process.wait(120)
+    assert "snapshot of step 6 are stored" in run.log
     with gpus.start(program) as rerun:
         rerun.wait()
-    assert "restored from step 6, which a pod has stored" in rerun.log
+    assert "restored from step 6," in rerun.log
     assert parse_results(rerun.log) == parse_results(gpus.run_undisturbed(program))

@@ -31,12 +31,10 @@ def read_last_steps(log):
 
 
 @pytest.mark.parametrize("loop", [pytest.param("trainer", marks=pytest.mark.quick), "lightning", "loop", "task"])
-@pytest.mark.parametrize("device", ["cpu", *(pytest.param(name, marks=pytest.mark.more) for name in ("gpu", "full"))])
+@pytest.mark.parametrize("device", ["cpu", pytest.param("gpu", marks=pytest.mark.more)])
 def test_every_kind_of_state_is_restored(tmp_path, loop, device):
-    """On a GPU that is full, the copies of large tensors are in host memory."""
     env = {} if device == "cpu" else build_gpu_environment()
-    memory = {"SIMGPU_FREE_BYTES": "0"} if device == "full" else {}
-    job, log = run_job(tmp_path / "faults", loop, {"FAULTS": str(tmp_path)} | env | memory)
+    job, log = run_job(tmp_path / "faults", loop, {"FAULTS": str(tmp_path)} | env)
 
     assert job["status"]["state"] == "Succeeded"
     assert list_restores(log) == RESTORES

@@ -6,7 +6,6 @@ import ctypes
 import os
 import sys
 import time
-from types import SimpleNamespace
 
 import torch
 
@@ -94,14 +93,6 @@ def synchronize(device=None):
     current_stream(device).synchronize()
 
 
-def mem_get_info(device=None):
-    return int(os.environ.get("SIMGPU_FREE_BYTES", 2**36)), 2**36
-
-
-def _register_host_memory(*_):
-    return 2 if "SIMGPU_NO_PINNING" in os.environ else 0
-
-
 def manual_seed(seed):
     _generator.manual_seed(seed)
 
@@ -148,13 +139,13 @@ set_stream = _constant(None)
 reset_peak_memory_stats = _constant(None)
 memory_allocated = _constant(0)
 max_memory_allocated = _constant(0)
+mem_get_info = _constant((2**36, 2**36))
 memory_reserved = _constant(0)
 is_current_stream_capturing = _constant(False)
 is_bf16_supported = _constant(True)
 get_device_name = _constant(NAME)
 get_device_capability = _constant((7, 0))
 get_amp_supported_dtype = _constant([torch.float16, torch.bfloat16])
-cudart = _constant(SimpleNamespace(cudaHostRegister=_register_host_memory, cudaHostUnregister=_constant(0)))
 
 torch.utils.rename_privateuse1_backend(NAME)
 _library = ctypes.CDLL(os.environ["SIMGPU_HOME"] + "/device.so")
