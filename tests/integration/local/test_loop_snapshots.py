@@ -63,9 +63,9 @@ def test_unseeded_frozen_layer_is_copied(tmp_path):
 
 @pytest.mark.more
 def test_unseeded_frozen_layer_of_one_rank_falls_back_once(tmp_path):
-    faults = "kill@9 kill@17 kill@17 kill@17"  # The attempts that are refused count as incarnations too.
-    run = run_loop(tmp_path, "frozen", faults, 5, workers=1, checkpoint={"everySteps": 6, "async": False})
-    assert ("volume", 6) in list_restores(run) and list_restores(run)[-1] == ("memory", 15)
+    run = run_loop(tmp_path, "frozen", "kill@9", 5, workers=1, checkpoint={"everySteps": 6, "async": False})
+    assert list_restores(run)[-1] == ("volume", 6) and "frozen weights" in run.status["recovery"]["last"]["fallback"]
+    assert run.status["recovery"]["snapshot"]["bytes"] > 4 * 2100 * 2100, "later snapshots copy the layer"
     assert_exact(run, "frozen", ranks=1)
 
 
@@ -103,7 +103,9 @@ FAILS_IN_SYNC = """
 import os, torch, torch.distributed as dist
 from disttrain_runtime.recovery.session import TrainingSession
 
-def fail_once(session, sync=TrainingSession.sync):
+sync = TrainingSession.sync
+
+def fail_once(session):
     if (session.step, os.environ["RANK"], os.environ["DISTTRAIN_INCARNATION"]) == (10, "1", "1"):
         raise ArithmeticError("a planned error")
     sync(session)

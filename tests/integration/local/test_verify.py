@@ -42,6 +42,17 @@ def test_forgotten_average_is_found(tmp_path: Path) -> None:
 
 
 @pytest.mark.more
+def test_loop_with_own_resume_is_identical(tmp_path: Path) -> None:
+    """The script saves step 12, between the checkpoint of step 11 and the kill of all ranks."""
+    shutil.copy(SCRIPTS / "loop_snapshots.py", tmp_path / "train.py")
+    command = ("python", "train.py", "--output-dir=out", "own_resume")
+    arguments = ("--processes-per-worker=2", "--resume-loops", "-o", "json", "--", *command)
+    rows = json.loads(run_verify(tmp_path, *arguments, code=0).stdout)["faults"]
+    assert [(row["method"], row["lostSteps"]) for row in rows[:3]] == [("Memory", 2), ("Memory", 2), ("Checkpoint", 2)]
+    assert {row["recoveryExact"] for row in rows} == {"True"} and rows[3]["lostSteps"] == 0
+
+
+@pytest.mark.more
 def test_long_task_is_stopped_and_identical(tmp_path: Path) -> None:
     shutil.copytree(ROOT / "examples/digits", tmp_path / "digits")
     arguments = ("--steps=8", "-o", "json", "--entrypoint=digits.task:build", "--", "--epochs=100000", "--width=4")
