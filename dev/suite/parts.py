@@ -150,7 +150,7 @@ _LOCAL_FILES = _assign_files(
         "storage": find_files("integration/local", "bucket remote_storage full_volume file_sets rejected_checkpoints"),
         "verify": find_files("integration/local", "verify"),
         "scripts": find_files("integration/local"),
-        "gpu-recovery": find_files("integration/gpu", "recovery transfer abort"),
+        "gpu-recovery": find_files("integration/gpu", "recovery transfer failed_collectives"),
         "gpu": find_files("integration/gpu"),
     }
 )
@@ -158,7 +158,7 @@ _IMAGE_FILES = find_files("e2e", "images run")
 _STRATEGY_FILES = find_files("e2e", "strategies")
 _TORCH_FILES = (
     find_files("integration/gloo/strategies")
-    | find_files("integration/gloo/recovery", "reconfigure timeouts")
+    | find_files("integration/gloo/recovery", "restart_from_memory timeouts")
     | find_files("unit/runtime/distributed")
 )
 _FRAMEWORK_KILLS = Selection(_LOCAL_FILES["frameworks"], options=("-k", "test_version_restarts_from_memory and locked"))

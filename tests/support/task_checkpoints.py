@@ -46,14 +46,14 @@ class SavingRank(TaskCheckpoints):
         incarnation: int = 1,
         *,
         keep: int = 2,
-        rejects_snapshots_since: int = 0,
+        rejects_snapshot: bool = False,
         expected: ExpectedCheckpoint | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         config = WorkerConfig(
             rank_info=RankInfo(),
             identity=JobIdentity(
-                job="mnist", job_uid="uid", incarnation=incarnation, rejects_snapshots_since=rejects_snapshots_since
+                job="mnist", job_uid="uid", incarnation=incarnation, rejects_snapshot=rejects_snapshot
             ),
             run=RunConfig(entrypoint="a:b", checkpoint=CheckpointConfig(every_seconds=1.0, keep=keep)),
             job_dir=job.volume.job_dir,

@@ -495,8 +495,8 @@ class Membership:
     """The ranks should find a snapshot, so a script's spare may be used, and the command need not start again."""
     completed_launches: int = 0
     """The number of launchers in the command that precede the one whose ranks form this group."""
-    rejects_snapshots_since: int = 0
-    """If not 0, the ranks drop the snapshot in memory, and skip stored ones of this incarnation or a later one."""
+    rejects_snapshot: bool = False
+    """Whether the snapshot has been given up, so that it is dropped from memory and skipped on the volume."""
     uses_plain_resume: bool = False
     """Whether the ranks hand their checkpoint to the framework's own resume, and restore nothing else."""
     was_oom_killed: bool = False

@@ -55,8 +55,8 @@ class JobIdentity:
     job: str = LOCAL_JOB
     job_uid: str = LOCAL_JOB
     incarnation: int = 1
-    rejects_snapshots_since: int = 0
-    """See `Membership.rejects_snapshots_since`."""
+    rejects_snapshot: bool = False
+    """See `Membership.rejects_snapshot`."""
     uses_plain_resume: bool = False
     """Whether a framework's checkpoint is handed to its own resume, and nothing else is restored."""
     record: RunRecord | None = field(default=None, compare=False)
@@ -98,7 +98,7 @@ def from_env(env: Mapping[str, str]) -> WorkerConfig:
             job=env.get(contract.PREFIX + "JOB", LOCAL_JOB),
             job_uid=job_uid,
             incarnation=int(env.get(contract.INCARNATION, "1")),
-            rejects_snapshots_since=int(env.get(contract.REJECTS_SNAPSHOTS_SINCE, "0")),
+            rejects_snapshot=env.get(contract.REJECTS_SNAPSHOT) == "1",
             uses_plain_resume=env.get(contract.PLAIN_RESUME) == "1",
             record=build_record(job_uid, run, env),
         ),

@@ -297,7 +297,7 @@ def build_membership(snapshot: JobSnapshot, completed_launches: int = 0) -> Memb
         master_port=topology.master_port(job.status.incarnation, master.report.port_block if master.report else None),
         image_digest=(master.image_digest or "") if records_run else "",
         expects_snapshot=job.status.snapshot_use is SnapshotUse.EXPECTED,
-        rejects_snapshots_since=int(job.status.snapshot_use is SnapshotUse.REJECTED),
+        rejects_snapshot=job.status.snapshot_use is SnapshotUse.REJECTED,
         uses_plain_resume=job.status.last_recovery is not None and job.status.last_recovery.uses_plain_resume,
         was_oom_killed=drops_memory(job),
     )

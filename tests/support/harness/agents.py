@@ -27,7 +27,7 @@ def start_connected(start: StartAgent, rig: Rig, *args: str, **options: Any) -> 
     return start("--steps=60", "--pause=0.01", *args, url=url, ca=rig.certificates.ca, **options)
 
 
-def assignment(incarnation: int, workers: int = 1, processes: int = 3, joins_survivors: bool = False) -> Assignment:
+def assignment(incarnation: int, workers: int = 1, processes: int = 3, expects_snapshot: bool = False) -> Assignment:
     """Return an assignment whose group uses a new port."""
     members = Membership(
         incarnation=incarnation,
@@ -35,9 +35,9 @@ def assignment(incarnation: int, workers: int = 1, processes: int = 3, joins_sur
         processes_per_worker=processes,
         master_addr="127.0.0.1",
         master_port=allocate_port(),
-        joins_survivors=joins_survivors,
+        expects_snapshot=expects_snapshot,
     )
-    return Assignment(job_uid="job-uid", incarnation=incarnation, membership=members, joins_survivors=joins_survivors)
+    return Assignment(job_uid="job-uid", incarnation=incarnation, membership=members)
 
 
 def latest_report(rig: Rig, incarnation: int, worker: str = "a") -> Report | None:

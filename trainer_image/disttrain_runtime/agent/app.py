@@ -532,7 +532,7 @@ class App:
         if (directory := get_job_directory(worker)) is not None and self._file_sync is None:
             holder = FenceHolder(worker.job_uid, members.incarnation)
             self._evictor.store = SnapshotStore(Path(directory), worker.job, holder)
-        if members.rejects_snapshots_since:  # The ranks would drop it only after a part of their set-up.
+        if members.rejects_snapshot:  # The ranks would drop it only after a part of their set-up.
             self._snapshot_memory.clear()
         return self._evictor.make_room(self._peak.bytes, was_oom_killed=members.was_oom_killed)
 

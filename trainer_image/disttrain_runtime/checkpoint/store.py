@@ -266,7 +266,7 @@ class CheckpointStore:
         """Record a load before it begins, because it may end the process. Raises RejectedError after too many."""
         path = snapshot / self._locate_rejection("").name
         with path.open("ab") as file:  # Its size is the count, which needs no room on a full volume.
-            count = MAX_SNAPSHOT_LOADS if self._identity.rejects_snapshots_since else file.tell()
+            count = MAX_SNAPSHOT_LOADS if self._identity.rejects_snapshot else file.tell()
             file.truncate(count + 1)
         if count >= MAX_SNAPSHOT_LOADS:
             raise RejectedError("the ranks made no new step from it")

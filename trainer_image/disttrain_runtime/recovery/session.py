@@ -140,7 +140,7 @@ class TrainingSession:
             adds_optimizers=not call.saves_optimizers,
             num_shards=call.num_shards or 1,
             # A snapshot may have been given up because the set-up has built other frozen weights.
-            omits_frozen=not runtime.config.identity.rejects_snapshots_since,
+            omits_frozen=not runtime.config.identity.rejects_snapshot,
         )
         memory = self._memory = get_pod_memory(runtime)
         snapshots = self._snapshots = Snapshots(runtime, group, call, checkpoints, state, memory)

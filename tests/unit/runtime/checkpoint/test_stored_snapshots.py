@@ -157,7 +157,7 @@ def test_snapshot_is_loaded_twice_without_a_new_step(job: CheckpointDir) -> None
 
 def test_rejection_by_the_operator_lasts(job: CheckpointDir) -> None:
     store(job)
-    assert [restore(job, rejects_snapshots_since=1), restore(job)] == [0, 0]
+    assert [restore(job, rejects_snapshot=True), restore(job)] == [0, 0]
 
 
 def test_snapshot_of_another_task_prevents_a_start_at_zero(job: CheckpointDir) -> None:

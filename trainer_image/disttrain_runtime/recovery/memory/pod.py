@@ -236,7 +236,7 @@ class PodMemory:
 def get_pod_memory(runtime: RankRuntime) -> PodMemory:
     """Return the memory of this rank's pod."""
     config = runtime.config
-    is_rejected = config.identity.rejects_snapshots_since > 0
+    is_rejected = config.identity.rejects_snapshot
     store = None
     if config.job_dir is not None and not config.run.checkpoint.is_remote_only:
         job_dir = Path(str(config.job_dir).removesuffix(config.run.stage))
