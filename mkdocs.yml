@@ -84,6 +84,7 @@ nav:
           - Prometheus and Grafana: guides/monitoring.md
       - Recover:
           - Failure recovery: guides/recovery.md
+          - Snapshots: guides/snapshots.md
           - Verify your script: guides/verify.md
           - Tested libraries: compatibility.md
           - Preflight checks: guides/preflight.md

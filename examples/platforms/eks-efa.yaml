@@ -25,7 +25,6 @@ spec:
           env:
             - {name: FI_PROVIDER, value: efa}
             - {name: NCCL_SOCKET_IFNAME, value: ^lo}
-            - {name: TORCH_NCCL_ASYNC_ERROR_HANDLING, value: "1"}
           resources:
             limits: {nvidia.com/gpu: 8, vpc.amazonaws.com/efa: 32, hugepages-2Mi: 5120Mi, memory: 1800Gi}
           volumeMounts:
