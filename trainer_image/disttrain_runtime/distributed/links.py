@@ -5,7 +5,7 @@ with the job. Collectives go up and down a tree, which takes logarithmic time an
 Threads forward them, so a rank can start one, compute, and collect the result later. When a connection of the tree
 closes, each rank closes its others, and so all ranks learn of a death.
 
-Both ends of a connection prove the job's secret in a `handshake`. See docs/design/0065-constant-cost-per-rank.md.
+Both ends of a connection prove the job's secret in a `handshake`. See docs/design/0069-snapshots.md.
 """
 
 from __future__ import annotations
