@@ -30,7 +30,7 @@ NOT_REASONS = {
     "All", "Always", "Fail", "Ignore", "None", "RestartGroup", "ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod",
     # Values of other status fields.
     "Failed", "Resizing", "Stuck", "Succeeded", "Task", "Trainer", "Lightning",
-    "Loop", "Script",
+    "Loop", "Script", "Expected", "Retried", "Rejected",
     # Words in the status of claims and pods.
     "Bound", "Mi", "StorageClass", "ContainerCannotRun", "OOMKilled", "StartError",
     # Reasons in the status of Kueue's Workloads.
