@@ -163,7 +163,7 @@ class SnapshotEvictor:
         self._snapshots.clear()
         write_label(self._snapshots.files[0], NO_ROOM)
 
-    def leave_group(self) -> None:
+    def leave_group(self) -> asyncio.Task[None]:
         """Store and drop the snapshot of a pod that becomes a standby. It would be out of date when the pod rejoins."""
 
         async def leave(earlier: asyncio.Task[None] | None) -> None:
@@ -171,6 +171,7 @@ class SnapshotEvictor:
             self._snapshots.clear()
 
         self._eviction = asyncio.create_task(leave(self._pending))
+        return self._eviction
 
     async def save(self, seconds: float | None = None) -> bool:
         """Return whether the volume has the state after at most `seconds`, which by default follow from its size."""
