@@ -33,7 +33,7 @@ def find_ddp(model: nn.Module | None) -> DistributedDataParallel | None:
 def read_bucket_layout(ddp: DistributedDataParallel) -> BucketLayout | None:
     """Return the buckets of all later steps, or None if they never change. Collective.
 
-    Call this between the first backward pass and the optimizer step. It rebuilds the buckets, as the next forward pass
+    Call this between the first backward pass and the next step. It rebuilds the buckets, as the next forward pass
     would, and briefly needs memory for one more copy of the gradients.
     """
     if ddp.find_unused_parameters or ddp.static_graph or ddp._use_python_reducer:
