@@ -267,7 +267,7 @@ def _apply_method(status: Status, last: Recovery) -> Recovery:
     if last.source == "memory":
         return replace(last, method=RecoveryMode.MEMORY.value)
     if program.takes_snapshots(status.instrumentation) and last.fallback is None and last.lost_steps:
-        last = last.add_fallback(RecoveryMode.MEMORY, "the pods had no complete snapshot that the ranks could use")
+        last = last.add_fallback(RecoveryMode.MEMORY, "the pods had no complete snapshot in their memory")
     method = RecoveryMode.CHECKPOINT if last.source in _STORAGE_SOURCES else RecoveryMode.RESTART
     return replace(last, method=method.value)
 

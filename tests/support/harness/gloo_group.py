@@ -42,9 +42,9 @@ def run_on_ranks(world: int, scenario: Scenario, *args: Any) -> list[Any]:
 
 def _rank(results: Any, ports: list[Any], rank: int, world: int, scenario: Scenario, args: tuple[Any, ...]) -> None:
     from disttrain_runtime.config import RankInfo
-    from disttrain_runtime.distributed.traffic import GroupSockets
     from disttrain_runtime.distributed.group import Group
     from disttrain_runtime.distributed.rendezvous import form_group
+    from disttrain_runtime.distributed.traffic import GroupSockets
     from disttrain_runtime.worker import make_deterministic
 
     groups: list[Group] = []

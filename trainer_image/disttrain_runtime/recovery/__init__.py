@@ -3,7 +3,7 @@
 `session` is the entry point, and `client` says what a training loop must provide. In the order of events:
 
 1. `sync`: now and then, between two steps, the ranks take a snapshot (`memory`) or write a checkpoint (`save`).
-   `agreement` chooses that step in the background, and `check` tests there that a recovery would work.
+   `coordinator` chooses that step in the background, and `check` tests there that a recovery would work.
 2. After a failure, the agents end all ranks and start them again.
 3. `find`: the new processes choose the newest complete state, in memory or in a checkpoint.
 4. `load`: each takes its part, and compares it with what was live. `history` compares the steps that are repeated.

@@ -189,7 +189,7 @@ class TrainingSession:
             cleanup.callback(self._release)
             cleanup.enter_context(_defer_sigterm_handler(runtime))
             cleanup.callback(self._wait_for_writes)
-            cleanup.enter_context(patch_attribute(runtime, "on_stop", self._points.request_meeting))
+            cleanup.enter_context(patch_attribute(runtime, "on_stop", self._points.request_barrier))
             try:
                 runtime.handle_sigterm()
                 self._points.announce()

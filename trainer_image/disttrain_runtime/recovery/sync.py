@@ -1,7 +1,7 @@
 """`SyncPoints`: what happens between two steps, and in which order.
 
-At most sync points, a rank only compares counters and reads the clock. The ranks meet at the first ones of a process,
-at fixed intervals of steps, and where a `StepAgreement` has chosen one. There they review their state, take a snapshot,
+At most sync points, a rank only compares counters and reads the clock. The ranks have a barrier at their first ones,
+at fixed intervals of steps, and where a `StepCoordinator` has chosen one. There they review their state, take a snapshot,
 write a checkpoint and stop, as far as any rank asks for that. No checkpoint is newer than the last snapshot.
 """
 
@@ -20,9 +20,9 @@ from disttrain_runtime.checkpoint.manager import CheckpointManager
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import PeerStoppedError, TrainingStopped, WorkerError
 from disttrain_runtime.rank.runtime import RankRuntime
-from disttrain_runtime.recovery.agreement import StepAgreement
 from disttrain_runtime.recovery.check import Reviewer
 from disttrain_runtime.recovery.client import SaveReason, SaveRequest, SessionClient
+from disttrain_runtime.recovery.coordinator import StepCoordinator
 from disttrain_runtime.recovery.memory.snapshots import Snapshots
 from disttrain_runtime.recovery.save import CheckpointSaver, Draft
 from disttrain_runtime.recovery.snapshot.watchers import reuse_hashes
@@ -35,7 +35,7 @@ FIRST_REVIEWS = (1, 2, 4, 8)
 
 
 class Request(IntFlag):
-    """What a rank asks for, or tells the others, where they meet."""
+    """What a rank asks for, or tells the others, at a barrier."""
 
     REVIEW = auto()
     SNAPSHOT = auto()
@@ -77,8 +77,8 @@ class SyncPoints:
         self._saver = saver
         self._reviewer = reviewer
         self._status = status
-        self._meetings = StepAgreement(group)
-        self._reports = StepAgreement(group)
+        self._barriers = StepCoordinator(group)
+        self._reports = StepCoordinator(group)
         run = runtime.config.run
         intervals = [run.snapshot_every_steps or 0, run.checkpoint.every_steps or 0]
         # Pods that were created at different times may have different settings.
@@ -109,11 +109,11 @@ class SyncPoints:
     def request(self, request: Request) -> None:
         """Ask for something at one of the next sync points. This does not wait for other ranks."""
         self._requests |= request
-        self.request_meeting()
+        self.request_barrier()
 
-    def request_meeting(self) -> None:
-        """Make the ranks meet at one of the next sync points. Any thread may call this."""
-        self._meetings.request()
+    def request_barrier(self) -> None:
+        """Ask for a barrier at one of the next sync points. Any thread may call this."""
+        self._barriers.request()
 
     def run(self, *, script_saves: bool, is_last: bool, needs_snapshot: bool = False) -> None:
         """Pass a sync point. See `TrainingSession.sync`."""
@@ -121,19 +121,19 @@ class SyncPoints:
         self.count += 1
         step_seconds = runtime.clock() - self._synced_at if self.count > 1 else 0.0
         if runtime.stop_requested:
-            self.request_meeting()
-        must_meet = self._meetings.advance()
+            self.request_barrier()
+        has_barrier = self._barriers.advance()
         must_report = self._reports.advance()
         fixed = Request.REVIEW if self.count in FIRST_REVIEWS or is_last else _NOTHING
         if needs_snapshot or self._has_passed(self._snapshot_steps) or (is_last and self._snapshots.latest is not None):
             fixed |= Request.SNAPSHOT
-        if must_meet or fixed or self._has_passed(self._save_steps):
-            self._meet(fixed, script_saves=script_saves, is_last=is_last)
+        if has_barrier or fixed or self._has_passed(self._save_steps):
+            self._run_barrier(fixed, script_saves=script_saves, is_last=is_last)
         self._reviewer.compare_steps()
         if must_report:
             self._status.report(self.step, waits=False)
             if self._is_snapshot_lent:  # The files may be written long before they are uploaded.
-                self.request_meeting()
+                self.request_barrier()
             if self._snapshots.is_memory_short():
                 self.request(Request.SNAPSHOT)
         self._synced_step = self.step
@@ -151,13 +151,13 @@ class SyncPoints:
             self.request(Request.REVIEW)
         if self._saver.has_shards and not self._is_commit_requested and not self._saver.poll_shards():
             self._is_commit_requested = True
-            self.request_meeting()
+            self.request_barrier()
         if not self._group.is_rank_zero:
             return
         if self._status.progress.is_report_due(self.step + 1, at):
             self._reports.request()
         if self._checkpoints.is_due(self.step) and not script_saves:
-            self.request_meeting()
+            self.request_barrier()
         if self._is_snapshot_due(at) and not script_saves:
             self.request(Request.SNAPSHOT)
         elif not self._snapshots.is_enabled and self._reviewer.is_due(at):
@@ -166,7 +166,7 @@ class SyncPoints:
     def _is_snapshot_due(self, at: float) -> bool:
         return not self._snapshot_steps and not self._is_snapshot_lent and self._snapshots.is_due(at)
 
-    def _agree(self, own: Request) -> tuple[Request, bool]:
+    def _reduce_requests(self, own: Request) -> tuple[Request, bool]:
         """Return what any rank asks for, and whether any must stop."""
         own, self._requests = own | self._requests, _NOTHING
         if self._saver.poll_shards():
@@ -180,9 +180,9 @@ class SyncPoints:
         must_stop, *bits = self._group.all_reduce_max([self._runtime.stop_requested, *(own & bit for bit in Request)])
         return Request(sum(bits)), bool(must_stop)
 
-    def _meet(self, fixed: Request, *, script_saves: bool, is_last: bool) -> None:
+    def _run_barrier(self, fixed: Request, *, script_saves: bool, is_last: bool) -> None:
         self._runtime.heartbeat.enter(Phase.COORDINATING)
-        agreed, must_stop = self._agree(fixed)
+        agreed, must_stop = self._reduce_requests(fixed)
         self._is_snapshot_lent = Request.READING in agreed
         if Request.UPLOADING not in agreed:
             self._saver.commit_shards()

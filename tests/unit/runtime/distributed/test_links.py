@@ -13,8 +13,8 @@ import torch
 from disttrain_runtime.distributed import links as module
 from disttrain_runtime.distributed.linked_group import LinkedGroup
 from disttrain_runtime.errors import PeerGoneError
-from disttrain_runtime.recovery.agreement import StepAgreement
 from disttrain_runtime.recovery.comparison import Comparison, start_comparison
+from disttrain_runtime.recovery.coordinator import StepCoordinator
 from support.harness.linked_ranks import link_threads, run_ranks
 
 pytestmark = pytest.mark.torch
@@ -71,7 +71,7 @@ def test_tensor_reaches_its_receiver() -> None:
 
 
 @pytest.mark.parametrize("num_shards", [1, 2, 6])
-def test_agreement_compares_only_replicas(num_shards: int) -> None:
+def test_comparison_covers_only_replicas(num_shards: int) -> None:
     def run(group: LinkedGroup) -> Comparison:
         rank = group.rank
         checksums = {"equal": "a", "shard": rank % 2, "last": rank == 5} | ({"missing": 1} if rank != 3 else {})
@@ -109,7 +109,7 @@ def test_result_arrives_although_peers_exit(attempt: int) -> None:
 
 
 def measure_step(size: int, monkeypatch: pytest.MonkeyPatch) -> tuple[int, int]:
-    """Return the most connections that a rank has, and the most bytes that one sends where the ranks meet."""
+    """Return the most connections that a rank has, and the most bytes that one sends at a barrier."""
     sent: list[tuple[socket.socket, int]] = []
     send_all = module.send_all
 
@@ -117,17 +117,17 @@ def measure_step(size: int, monkeypatch: pytest.MonkeyPatch) -> tuple[int, int]:
         sent.append((connection, len(data)))
         send_all(connection, data)
 
-    def meet(group: LinkedGroup) -> None:
+    def run_barrier(group: LinkedGroup) -> None:
         if group.is_rank_zero:
-            agreements[0].request()
+            coordinators[0].request()
         group.barrier()
-        assert agreements[group.rank].advance()
+        assert coordinators[group.rank].advance()
         start_comparison(group, [0] * 9, {"": "0123456789abcdef"})()
 
     with link_threads(size, 2) as groups, monkeypatch.context() as patches:
-        agreements = list(map(StepAgreement, groups))
+        coordinators = list(map(StepCoordinator, groups))
         patches.setattr(module, "send_all", count)
-        run_ranks(groups, meet)
+        run_ranks(groups, run_barrier)
         sockets = [group.links._sockets for group in groups]
         return max(map(len, sockets)), max(sum(n for used, n in sent if used in own) for own in sockets)
 

@@ -587,6 +587,8 @@ class TrainerCall(SessionClient):
     def _can_use_script_checkpoints(self) -> bool:
         """Whether the script's checkpoints are complete, and rank zero can read all of their large files."""
         args = self._trainer.args
+        if self._has_code_around_save() and not self._is_sharded:  # It may put averaged weights in place meanwhile.
+            return False
         return not args.save_only_model and (not self._is_sharded or self._is_on_volume(Path(args.output_dir)))
 
     def _is_on_volume(self, path: Path) -> bool:
@@ -628,7 +630,7 @@ class TrainerCall(SessionClient):
             self._share_rotation()
         else:
             save()
-            session.request_save(is_snapshot_enough=True)
+            session.request_save(is_snapshot_enough=not self._has_code_around_save())
         self._keep_best_checkpoint(source, is_best=is_best())
 
     def _add_to_script_files(self, draft: Draft, source: Path) -> None:

@@ -1,4 +1,4 @@
-"""`StepAgreement`: lets any rank ask for a sync point at which all ranks act, at no cost to the other steps.
+"""`StepCoordinator`: lets any rank ask for a sync point at which all ranks act, at no cost to the other steps.
 
 A request goes to all ranks in the background. There, a thread answers with the next sync point that its rank has not
 passed yet, and the latest of the answers is chosen. A rank needs that result only at the point that it has named, which
@@ -14,7 +14,7 @@ from collections.abc import Callable
 from disttrain_runtime.distributed.group import Group
 
 
-class StepAgreement:
+class StepCoordinator:
     """One rank's side. All ranks must create it in the same order, and pass a barrier before the first request."""
 
     def __init__(self, group: Group) -> None:
