@@ -87,7 +87,8 @@ def has_progressed(spec: Spec, status: Status, now: datetime, step: int | None =
         return True
     if not program.has_resumed(spec, status):
         # The first report has a repeated step, and the ranks may fail at a new one before the next report.
-        return last.source == "memory" and (step or 0) > max(last.step or 0, last.restored_step or 0) + 1
+        is_restored = last.source in ("memory", "volume", "remote")
+        return is_restored and (step or 0) > max(last.step or 0, last.restored_step or 0) + 1
     if program.is_managed(spec, status):
         return True
     # The recovery of a script ends with its first step, which may be far behind the step of the failure.

@@ -1,8 +1,8 @@
 """`SyncPoints`: what happens between two steps, and in which order.
 
 At most sync points, a rank only compares counters and reads the clock. The ranks have a barrier at their first ones,
-at fixed intervals of steps, and where a `StepCoordinator` has chosen one. There they review their state, take a snapshot,
-write a checkpoint and stop, as far as any rank asks for that. No checkpoint is newer than the last snapshot.
+at fixed intervals of steps, and where a `StepCoordinator` has chosen one. There they review their state, take a
+snapshot, write a checkpoint and stop, as far as any rank asks for that. No checkpoint is newer than the snapshot.
 """
 
 from __future__ import annotations
