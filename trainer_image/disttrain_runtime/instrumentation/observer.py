@@ -130,6 +130,7 @@ class ScriptObserver:
 
     def __init__(self, connection: AgentConnection, monitor: WeightMonitor, step_records: StepRecords) -> None:
         self.connection = connection
+        connection.on_review = self._check_periodically
         self.update_count = 0
         self._monitor = monitor
         self._records = step_records
@@ -177,7 +178,7 @@ class ScriptObserver:
             if self._reported is None:  # The first step marks the end of a recovery.
                 self.report_progress()
             self._heartbeat.announce_step(self._counted_step)
-        if time.monotonic() >= self._check_at:
+        if not self.connection.is_taken_over:  # The check waits for the device, as only a session's review may.
             self._check_periodically()
 
     @guarded(WEIGHTS)
@@ -273,9 +274,10 @@ class ScriptObserver:
             restore = replace(restore, skipped=repair.describe_repairs(), kept=RECORDER.describe_later_saves() or "")
             self.connection.reporter.report_observation(replace(restore, training=identify_training(sys.argv)))
 
-    def _check_periodically(self) -> None:
-        self._check_at = math.inf  # It stays so if the check fails.
-        self._check_and_schedule()
+    def _check_periodically(self, is_urgent: bool = False) -> None:
+        if time.monotonic() >= self._check_at or is_urgent:
+            self._check_at = math.inf  # It stays so if the check fails.
+            self._check_and_schedule()
 
     @guarded(WEIGHTS)
     def _check_and_schedule(self) -> None:

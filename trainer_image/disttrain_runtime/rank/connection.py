@@ -12,7 +12,7 @@ import os
 import threading
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import cached_property
 from typing import TYPE_CHECKING
@@ -37,6 +37,7 @@ class Connection(ABC):
         instrumentation: What was last announced.
         is_taken_over: Whether an integration reports the steps, so that the optimizer hooks stay quiet.
         is_repeating_call: Whether the current `train()` or `fit()` call had finished in an earlier incarnation.
+        on_review: Called in each review of a session, with whether it has found weights that are not finite.
     """
 
     def __init__(self, heartbeat: Heartbeat, reporter: Reporter) -> None:
@@ -45,6 +46,7 @@ class Connection(ABC):
         self.is_taken_over = False
         self.is_repeating_call = False
         self.instrumentation = SCRIPT
+        self.on_review: Callable[[bool], None] = lambda _: None
 
     @property
     @abstractmethod

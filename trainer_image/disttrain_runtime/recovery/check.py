@@ -155,6 +155,7 @@ class Reviewer:
             are_replicas_equal=not names,
         )
         client.check_weights(review)
+        self._status.report_weights(is_finite=is_finite)
         state.are_optimizers_equal &= _OPTIMIZER not in agreed.differing
         if names:
             checks.remove_passed(Check.REPLICAS)

@@ -60,6 +60,10 @@ class CallStatus:
         """Tell the agent what this rank is doing, which also counts as progress."""
         self._connection.heartbeat.enter(phase)
 
+    def report_weights(self, *, is_finite: bool) -> None:
+        """Let the observer of a script name weights that are NaN or infinite, and apply the job's rule for them."""
+        self._connection.on_review(not is_finite)
+
     def add_problem(self, lost: str, fix: str) -> None:
         """Record state that a recovery would not restore, as a noun phrase, and a sentence that says what to do."""
         self.problems[f"{lost} would be lost. {fix}"] = None
