@@ -8,6 +8,7 @@ from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import replace
 from datetime import UTC, datetime
+from itertools import count
 from pathlib import Path
 
 from dev.ports import allocate_port
@@ -24,20 +25,30 @@ from tests.support.harness.agent_server import Rig, pod
 
 
 class PlannerLoop:
-    """A job whose pods are local agents. Assignments are delivered; pods are never created or deleted."""
+    """A job whose pods are local agents. Assignments are delivered; only `resize` adds or deletes pods."""
 
     def __init__(self, rig: Rig, folder: Path, run: RunConfig, workers: int = 1, *, has_volume: bool = True) -> None:
         self.job = make_job(workers=workers, status=starting(members=tuple(range(workers))))
         self.agents: list[AgentProcess] = []
         self._rig = rig
         self._ports: dict[int, int] = defaultdict(allocate_port)
-        volume = folder / "volume" if has_volume else None
-        for index in range(workers):
-            (folder / str(index)).mkdir()
-            url = f"wss://localhost:{rig.port}"
-            agent = AgentProcess(folder / str(index), run, url, rig.certificates.ca, volume=volume)
-            agent.write_token(f"token-of-{index}")
-            self.agents.append(agent.configure(worker_index=index, workers=workers))
+        self._folder = folder
+        self._run = run
+        self._volume = folder / "volume" if has_volume else None
+        self._names: list[str] = []
+        self._numbers = count()
+        for _ in range(workers):
+            self._add_pod()
+
+    def _add_pod(self) -> AgentProcess:
+        name = str(next(self._numbers))
+        (self._folder / name).mkdir()
+        url = f"wss://localhost:{self._rig.port}"
+        agent = AgentProcess(self._folder / name, self._run, url, self._rig.certificates.ca, volume=self._volume)
+        agent.write_token(f"token-of-{name}")
+        self.agents.append(agent.configure(worker_index=len(self.agents), workers=self.job.spec.workers))
+        self._names.append(name)
+        return agent
 
     @property
     def status(self) -> Status:
@@ -71,10 +82,12 @@ class PlannerLoop:
     async def resize(self, workers: int) -> Restore:
         """Change the number of workers, and return what the new group has restored, once it has made a step."""
         self.job = replace(self.job, spec=replace(self.job.spec, workers=workers, min_workers=1))
+        while len(self.agents) < workers:
+            self._add_pod().start()
         await self.run_until(lambda s: len(s.members) == workers)
 
         def find_restore() -> Restore | None:
-            report = self._rig.view(str(self.status.members[0])).report
+            report = self._rig.view(self._names[self.status.members[0]]).report
             return (
                 report.restore if report and report.incarnation == self.status.incarnation and report.progress else None
             )
@@ -82,17 +95,20 @@ class PlannerLoop:
         await self.run_until(lambda _: find_restore())
         restore = find_restore()
         assert restore is not None
+        while len(self.agents) > workers:
+            self.agents.pop().cleanup()
+            self._names.pop()
         return restore
 
     def _reconcile(self) -> Status:
         pods = tuple(
             make_pod(
                 index,
-                uid=pod(str(index)).uid,
+                uid=pod(name).uid,
                 ip="127.0.0.1",
-                agent=observe_agent.build_agent_view(self._rig.view(str(index))),
+                agent=observe_agent.build_agent_view(self._rig.view(name)),
             )
-            for index in range(len(self.agents))
+            for index, name in enumerate(self._names)
         )
         snapshot = JobSnapshot(job=self.job, pods=pods, service_exists=True)
         decided = plan(snapshot, datetime.now(UTC))  # noqa: TID251

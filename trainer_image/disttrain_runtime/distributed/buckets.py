@@ -137,11 +137,9 @@ def weighted_sum(
 @torch.no_grad()
 def average_(
     tensors: Sequence[Tensor], weight: float, pool: BufferPool | None = None, group: dist.ProcessGroup | None = None
-) -> list[Tensor]:
-    """Replace tensors with their `weighted_sum`, and return a second copy of it that lives in the pool. Collective."""
-    means = weighted_sum(tensors, weight, pool, group=group)
-    copy_all(means, tensors)
-    return means
+) -> None:
+    """Replace tensors with their `weighted_sum`. Collective."""
+    copy_all(weighted_sum(tensors, weight, pool, group=group), tensors)
 
 
 @torch.no_grad()

@@ -16,7 +16,6 @@ get_shard: Callable[[Tensor], Tensor] = attrgetter("_local_tensor")
 LOCAL_TENSOR = "_local_tensor"
 
 foreach_add_ = torch._foreach_add_
-foreach_copy_ = torch._foreach_copy_
 foreach_mul_ = torch._foreach_mul_
 flatten_dense_tensors = _utils._flatten_dense_tensors
 unflatten_dense_tensors = _utils._unflatten_dense_tensors

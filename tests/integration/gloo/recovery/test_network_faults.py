@@ -75,7 +75,10 @@ def test_group_continues_without_partitioned_rank(
         ranks.wait_for(lambda _, body: isinstance(body, Restore) and body == Restore(step=7, source="memory"))
         ranks.processes[0].join(60)
         assert ranks.processes[0].exitcode == 0, ranks.output(0)
-        assert ranks.processes[2].is_alive(), "it waits for a group that is gone"
+        if directions == FROM:  # It sees the others close their connections.
+            ranks.wait_for_failure(2)
+        else:
+            assert ranks.processes[2].is_alive(), "it waits for a group that is gone"
     seen = load_file(tmp_path / "job" / "checkpoints" / "step-00000018" / "model.safetensors")["seen"]
     assert abs(seen - expected_ledger(44, 8, 18).numpy()).max() < 1e-5
 

@@ -1,7 +1,7 @@
 """Privacy accounting: which releases a job has made, and the epsilon that they add up to. Pure.
 
 A *release* is one use of the Gaussian mechanism: a step of DP-SGD, or a sync point of DP-FedAvg. Its samples, its noise
-and all other random numbers are determined by the run, the world size and the release's index. A step that is aborted
+and all other random numbers are determined by the run, the world size and the release's index. A step that is lost
 and repeated is therefore the same release and counts once. Anything that could change what a step computes (another
 job, other arguments, another world size, now or at an earlier step) gives it new samples and new noise, and it then
 counts separately.
