@@ -35,17 +35,20 @@ def test_standby_replaces_deleted_pod(cluster: Cluster) -> None:
     train.wait_checkpoint(10)
     train.wait("StandbyReady")
     before = train.uids()
-    force_delete(cluster, "spared-1")
+    start = train.status  # The standby may have taken the place of a worker that was slow to start.
+    kept, lost = start.get("members", [0, 1])
+    (standby,) = {0, 1, 2} - {kept, lost}
+    force_delete(cluster, f"spared-{lost}")
     cluster.until("recovered", lambda: train.status.get("recovery", {}).get("last", {}).get("recoverSeconds"))
     status = train.status
-    assert status["members"] == [0, 2] and status.get("attempts", 0) == 0
+    assert status["members"] == [kept, standby] and status.get("attempts", 0) == 0
     last = status["recovery"]["last"]
     assert last["class"] == "PodLost" and last["source"] == "memory" and last["lostSteps"] <= SNAPSHOT_STEPS
     train.wait_step(status["progress"]["step"] + 10)
-    new = cluster.until("a new standby", lambda: (u := train.uids()).get("spared-1") and u)
-    assert new["spared-2"] == before["spared-2"] and new["spared-1"] != before["spared-1"]
+    new = cluster.until("a new standby", lambda: (u := train.uids()).get(f"spared-{lost}") and u)
+    assert [name for name in before if new[name] != before[name]] == [f"spared-{lost}"]
     train.wait("StandbyReady")
-    assert train.status["recovery"]["count"] == 1 and train.status["incarnation"] == 2, (
+    assert train.status["recovery"]["count"] == 1 and train.status["incarnation"] == start["incarnation"] + 1, (
         "the new standby does not interrupt training"
     )
     cluster.kubectl("delete", "dtj", "spared", "--wait=false")

@@ -103,6 +103,12 @@ def test_kill_while_weights_are_perturbed(tmp_path):
     assert list_recoveries(status) == [("Memory", 10, 2)]
 
 
+@pytest.mark.more
+def test_weights_around_a_save_are_not_restored(tmp_path):
+    _, status = run_recipe(tmp_path, "wrapped-save", "0:on_step_begin:9", workers=1, recovery=EVERY_FIVE)
+    assert list_recoveries(status) == [("Memory", 7, 2)]
+
+
 def test_single_rank_recovers_with_default_interval(tmp_path):
     command = with_fault("kill", 0, 25, "hf_trainer.py", "--save-steps", "1000")
     with LocalRun(tmp_path, command, workers=1, recovery={"snapshotEverySteps": None}) as run:

@@ -354,6 +354,7 @@ RECIPES = {
     "evaluation": train_with_evaluation,
     "epochs": partial(train_with_evaluation, strategy="epoch"),
     "model-only": partial(train_with_evaluation, save_only_model=True),
+    "wrapped-save": train_with_wrapped_save,
     "adversarial": train_adversarially,
     "workers": train_with_workers,
     "adapter": train_adapter,

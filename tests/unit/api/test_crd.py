@@ -108,7 +108,7 @@ PRIVACY = {"unit": "sample", "noiseMultiplier": 1.0, "maxGradNorm": 1.0, "delta"
     [
         ({}, None),
         ({"synchronization": {"method": "allReduce"}, "precision": "fp32", "accumulate": 2}, None),
-        ({"synchronization": {"method": "gossip"}}, "steps are not reproducible"),
+        ({"synchronization": {"method": "gossip"}}, "the step must be reproducible"),
         ({"synchronization": {"method": "parameterServer", "maxStaleness": 0}}, None),
         ({"synchronization": {"method": "parameterServer", "maxStaleness": 1}}, "its result depends on timing"),
         ({"synchronization": {"method": "modelAveraging"}, "precision": "bf16"}, None),

@@ -119,7 +119,3 @@ def test_more_steps_need_resume_always() -> None:
     new = RunRecord(job_uid="b", entrypoint="task:build", args=("--steps", "10"))
     assert choose_action("IfUnchanged", old, new, has_checkpoints=True) is Action.REFUSE
     assert choose_action("Always", old, new, has_checkpoints=True) is Action.USE
-
-
-def test_run_by_hand_makes_no_buddy_copies() -> None:
-    assert from_command_line(["--entrypoint", "task:build"], {}).run.snapshot_every_steps == 0

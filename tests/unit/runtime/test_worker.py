@@ -21,6 +21,7 @@ from disttrain_contract.env import RunConfig
 from disttrain_contract.messages import Failure, decode_rank_message
 from disttrain_contract.strategy import Compression, StrategyConfig, Synchronization
 from disttrain_runtime.distributed import rendezvous
+from disttrain_runtime.distributed.group import leave_group
 from disttrain_runtime.errors import NoGpuError
 from disttrain_runtime.worker import main
 
@@ -55,6 +56,7 @@ def run_worker(run: RunConfig, tmp_path: Path) -> tuple[int, list[Any]]:
     code = main(
         [], {contract.RUN: json.dumps(asdict(run)), contract.REPORT_FD: str(writer), contract.JOB_DIR: str(tmp_path)}
     )
+    leave_group()  # A worker that has failed simply exits.
     os.close(writer)
     with os.fdopen(reader, "rb") as lines:
         return code, [decode_rank_message(line)[1] for line in lines]

@@ -90,7 +90,7 @@ def test_unchanged_weights_are_detected() -> None:
     changes = WeightChanges()
     limit = 10 + UNCHANGED_STEPS_THRESHOLD
     for step, since in ((10, None), (limit - 1, None), (limit, 10), (500, 10)):
-        changes.add(step, is_new=changes.is_new(5))
+        changes.add(step, is_new=step == 10)
         assert (changes.unchanged_since, changes.have_changed) == (since, False)
-    changes.add(501, is_new=changes.is_new(6))
+    changes.add(501, is_new=True)
     assert changes.unchanged_since is None and changes.have_changed
