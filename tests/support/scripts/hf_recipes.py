@@ -207,6 +207,23 @@ def train_adversarially(output_dir):
     return trainer, []
 
 
+def train_with_wrapped_save(output_dir):
+    """Puts other weights in place around each save, as for an average."""
+
+    class SwappingTrainer(Trainer):
+        def _maybe_log_save_evaluate(self, *args, **kwargs):
+            self.model.classifier.weight.data.neg_()
+            super()._maybe_log_save_evaluate(*args, **kwargs)
+            self.model.classifier.weight.data.neg_()
+
+    model = transformers.BertForSequenceClassification(transformers.BertConfig(**SIZES))
+    rows = [{"input_ids": ids, "labels": int(ids[0] % 2)} for ids in torch.randint(1, 30000, (200, 8))]
+    arguments = make_arguments(output_dir, max_steps=16, save_strategy="steps", save_steps=6)
+    trainer = SwappingTrainer(model, arguments, None, rows, callbacks=[Faults()])
+    trainer.train()
+    return trainer, []
+
+
 def train_folds(output_dir):
     """Two folds with the same settings, and then a second phase of the last model."""
     results = []
