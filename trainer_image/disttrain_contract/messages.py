@@ -262,6 +262,8 @@ class Restore:
     """Where `resume: Never` moved the previous run."""
     call: int = 0
     """The number of the script's `train()` or `fit()` call, each of which counts steps from 0. 0 if it is unknown."""
+    is_stored_snapshot: bool = False
+    """Whether the state on the volume is a snapshot, and not a checkpoint."""
     is_earlier_call: bool = False
     """Whether the call had finished, and the state of a later one is in memory."""
     training: Training | None = None

@@ -86,6 +86,9 @@ def find_failed_method(snapshot: JobSnapshot, status: Status, cause: MemberFailu
         has_attempts = status.incarnation - last.incarnation < MAX_ATTEMPTS
         return method if has_attempts and last.failure_class is not FailureClass.RECOVERY else None
     if method is RecoveryMode.CHECKPOINT and cause.failure_class is FailureClass.CODE:
+        report = _get_first_report(snapshot)
+        if report is not None and report.restore is not None and report.restore.is_stored_snapshot:
+            return RecoveryMode.MEMORY  # It gets two attempts as well, and the checkpoints are not at fault.
         return method if _has_loaded_additions(status) and not snapshot.job.run.require_exact else None
     if _precedes_second_load(snapshot, status, cause.step):
         return None

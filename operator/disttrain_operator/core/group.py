@@ -317,8 +317,9 @@ def reconcile_pods(snapshot: JobSnapshot, now: datetime) -> Iterator[CreatePod |
     desired = frozenset(desired_indices(snapshot))
     backing_off = timing.is_backing_off(job.status, now)
     target = desired_indices(snapshot)[-1] if _needs_move_target(snapshot) else None
+    stopping = {pod.uid for pod in _find_stopping_surplus(snapshot)}
     for pod in snapshot.pods:
-        if pod.foreign or (pod.deleting and not is_unreachable(pod)):
+        if pod.foreign or pod.uid in stopping or (pod.deleting and not is_unreachable(pod)):
             continue
         if backing_off and pod.is_dead and pod.lost is None:
             continue
@@ -336,6 +337,17 @@ def reconcile_pods(snapshot: JobSnapshot, now: datetime) -> Iterator[CreatePod |
         if index in members or not timing.is_standby_backing_off(job.status, now):
             excluded = tuple(sorted(snapshot.unhealthy_nodes)) if index == target else ()
             yield CreatePod(index, job.status.incarnation, avoid, excluded=excluded)
+
+
+def _find_stopping_surplus(snapshot: JobSnapshot) -> list[Pod]:
+    """Return the pods that a resize removes, while their ranks run. The last snapshot may outlast a grace period."""
+    status = snapshot.job.status
+    if not is_resizing(status):
+        return []
+    desired = frozenset(desired_indices(snapshot))
+    pods = (pod for pod in snapshot.pods if not pod.foreign and pod.lost is None and is_ready(pod))
+    removed = (pod for pod in pods if pod.index not in desired or pod.uid in status.replacing)
+    return [pod for pod in removed if pod.report is not None and pod.report.state is AgentState.RUNNING]
 
 
 def _is_leaving_shared_node(snapshot: JobSnapshot) -> bool:
@@ -360,7 +372,7 @@ def assign_agents(snapshot: JobSnapshot, membership: Membership | None) -> Itera
     for group_rank, pod in member_pods(snapshot).items():
         if is_ready(pod) and not is_active(pod, wait.incarnation):
             yield Assign(pod.uid, replace(wait, group_rank=group_rank, membership=membership))
-    for pod in ready_standbys(snapshot):
+    for pod in (*ready_standbys(snapshot), *_find_stopping_surplus(snapshot)):
         if not has_state(pod, wait.incarnation, AgentState.IDLE):
             yield Assign(pod.uid, wait)
 

@@ -27,7 +27,9 @@ def takes_snapshots(pod: Pod) -> bool:
 def choose_snapshot_use(
     snapshot: JobSnapshot, status: Status, members: tuple[int, ...], pods_to_replace: tuple[str, ...] = ()
 ) -> SnapshotUse | None:
-    """Return EXPECTED if a group of `members` should be able to continue from a snapshot, and otherwise None."""
+    """Return EXPECTED if a group of `members` should be able to continue from a snapshot, unless it is rejected."""
+    if is_rejection_pending(snapshot):
+        return SnapshotUse.REJECTED
     job = snapshot.job
     attached = status.instrumentation
     if attached is None or not program.takes_snapshots(attached) or group.drops_memory(replace(job, status=status)):
@@ -36,6 +38,16 @@ def choose_snapshot_use(
         return None
     pods = (p for p in group.member_pods(snapshot).values() if p.index in members and p.uid not in pods_to_replace)
     return SnapshotUse.EXPECTED if any(map(_may_have_snapshot, pods)) else None
+
+
+def is_rejection_pending(snapshot: JobSnapshot) -> bool:
+    """Return whether the pods may still hold a rejected snapshot, which they drop only when their ranks start."""
+    status = snapshot.job.status
+    if status.snapshot_use is not SnapshotUse.REJECTED or not group.is_reforming(status):
+        return False
+    # The ranks may have trained while no operator was watching.
+    reports = (pod.report for pod in snapshot.pods if pod.report is not None and pod.report.has_snapshot)
+    return not any(r.incarnation == status.incarnation and r.state is not AgentState.IDLE for r in reports)
 
 
 def _may_have_snapshot(pod: Pod) -> bool:

@@ -17,6 +17,8 @@ from disttrain_operator.core.model import JobSnapshot, Pod, Status
 
 SHORTEST_NOTICE_SECONDS = 30
 """A spot node may be gone this soon after its pods are evicted, whatever their grace period is."""
+MAX_REPEATED_SECONDS = 30
+"""How much training a handover may put at risk by lasting longer than that."""
 STOP_MARGIN_SECONDS = 2
 UNMEASURED_SHARE = 0.25
 """The share of the grace period that is kept for a save or a step of unknown length, if others have the state too."""
@@ -64,11 +66,22 @@ def compute_handover_seconds(snapshot: JobSnapshot, status: Status, pod: Pod) ->
     if spec.syncs_periodically or not (is_measured or is_replicated):
         return 0
     grace = min(spec.grace_seconds, pod.grace_seconds)
-    available = compute_stop_seconds(grace if is_replicated else min(grace, SHORTEST_NOTICE_SECONDS))
+    # The last snapshot needs this pod. If its node goes early, the job returns to the one that the others hold.
+    may_lose_pod = is_replicated and _has_frequent_snapshots(status, speed)
+    available = compute_stop_seconds(grace if may_lose_pod else min(grace, SHORTEST_NOTICE_SECONDS))
     # An earlier save may be in progress, and the ranks may agree on the stop only in the next step.
     needed = 2 * save_seconds + (2 / speed if speed > 0 else 0) + STOP_MARGIN_SECONDS
     needed += 0 if is_measured else UNMEASURED_SHARE * available
     return int(available - needed) if 0 < needed < available else 0
+
+
+def _has_frequent_snapshots(status: Status, steps_per_second: float) -> bool:
+    """Return whether a lost pod would repeat at most `MAX_REPEATED_SECONDS` of training."""
+    if (newest := status.snapshot) is None:
+        return False
+    if newest.every_steps is not None:
+        return newest.every_steps <= max(1, MAX_REPEATED_SECONDS * steps_per_second)
+    return newest.every_seconds is not None and newest.every_seconds <= MAX_REPEATED_SECONDS
 
 
 def _is_state_replicated(snapshot: JobSnapshot) -> bool:

@@ -240,8 +240,8 @@ def _start_next_incarnation(
     message += f"{membership.describe_change(snapshot, members)}; incarnation {incarnation} starts{when}"
     use = memory.choose_snapshot_use(snapshot, status, members, pods_to_replace)
     if failure_class is FailureClass.RECOVERY:  # Without one in memory, the ranks may have loaded a stored snapshot.
-        use = SnapshotUse.RETRIED if use is not None else SnapshotUse.REJECTED
-    elif failure_class is FailureClass.NON_FINITE and status.without_progress > 1 and status.checkpoint is not None:
+        use = SnapshotUse.RETRIED if use is SnapshotUse.EXPECTED else SnapshotUse.REJECTED
+    elif failure_class is FailureClass.NON_FINITE and _has_diverged_again(status):
         use = SnapshotUse.REJECTED  # Its weights are finite, but they may have begun to diverge.
     if failure_class is FailureClass.HARDWARE:
         status = replace(status, conditions=remove_condition(status.conditions, ConditionType.PREFLIGHT_PASSED))
@@ -257,6 +257,14 @@ def _start_next_incarnation(
         restart_after=now + delay if delay else None,
     )
     return Plan(status=status, requeue_at=now, reason=message)
+
+
+def _has_diverged_again(status: Status) -> bool:
+    """Return whether there is a checkpoint, and it has not passed an earlier NaN, which may be noticed later now."""
+    if status.checkpoint is None:
+        return False
+    earlier = [each for each in status.earlier_recoveries if each.failure_class is FailureClass.NON_FINITE]
+    return status.without_progress > 1 or (bool(earlier) and status.checkpoint.step <= (earlier[-1].step or 0))
 
 
 def _build_recovery(status: Status, cause: MemberFailure, now: datetime) -> Recovery:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import replace
 from datetime import datetime
 
-from disttrain_operator.core import graceful_stop, group, progress, versions
+from disttrain_operator.core import graceful_stop, group, memory, progress, versions
 from disttrain_operator.core.actions import Event, Plan
 from disttrain_operator.core.conditions import ConditionType, find, remove_condition
 from disttrain_operator.core.model import JobSnapshot, Pod
@@ -28,7 +28,8 @@ def replace_older_pods(snapshot: JobSnapshot, now: datetime) -> Plan | None:
     status = progress.apply_reports(snapshot, now)
     # The wait for the workers begins again, or an elastic group would start without the replacements at once.
     conditions = remove_condition(status.conditions, ConditionType.WORKERS_READY)
-    status = replace(status, replacing=(*status.replacing, *older), conditions=conditions, snapshot_use=None)
+    use = status.snapshot_use if memory.is_rejection_pending(snapshot) else None
+    status = replace(status, replacing=(*status.replacing, *older), conditions=conditions, snapshot_use=use)
     message = f"replacing {format_count(len(older), 'pod')} with another version of disttrain than pod {newest.name}"
     return Plan(status=status, events=(Event("VersionChanged", message),), requeue_at=now, reason=message)
 

@@ -167,6 +167,7 @@ class App:
         interpreter = find_interpreter(self._command.program.worker.run)
         self._preflight = PreflightRunner(interpreter, environment, self._memory, self._notify_operator)
         self._stop_deadline = 0.0
+        self._early_save: asyncio.Task[None] | None = None
         self._peak = PeakMonitor(self._memory, self._measure_added_memory, self._is_setting_up)
         self._evictor = SnapshotEvictor(self._snapshot_memory, self._memory, has_bucket=self._file_sync is not None)
         self._spares = SparePool(self._supervisor, self._memory, self._is_stopping, self._estimate_peak)
@@ -364,6 +365,9 @@ class App:
         self._supervisor.wait_for_descendants = self._agent.graceful and not self._runs_task
         if self._agent.graceful and not self._agent.killed and self._agent.stop_reason is sm.StopReason.STOP:
             self._stop_deadline = self._agent.kill_at or 0.0
+            if self._early_save is None:
+                seconds = self._stop_deadline - self._loop.time()
+                self._early_save = self._loop.create_task(self._evictor.save_during_stop(seconds, self._is_stop_late))
         if before.stop_reason is None and self._agent.stop_reason is not None:
             self._watchdog.end_group()
         for action in actions:
@@ -428,6 +432,9 @@ class App:
 
     def _is_stopping(self) -> bool:
         return self._agent.exit_code is not None or self._agent.stop_reason is not None
+
+    def _is_stop_late(self) -> bool:
+        return bool(self._agent.live) and not self._supervisor.saving_ranks
 
     def _is_running(self) -> bool:
         return self._agent.state is AgentState.RUNNING and not self._is_stopping()

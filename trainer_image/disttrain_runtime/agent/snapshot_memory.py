@@ -95,7 +95,7 @@ class PeakMonitor:
 
 
 class SnapshotEvictor:
-    """Stores and drops the pod's snapshot while no rank runs. Runs on the event loop.
+    """Stores the pod's snapshot, and drops it while no rank runs. Runs on the event loop.
 
     Args:
         snapshots: The files.
@@ -172,6 +172,21 @@ class SnapshotEvictor:
 
         self._eviction = asyncio.create_task(leave(self._pending))
         return self._eviction
+
+    async def save_during_stop(self, seconds: float, is_late: Callable[[], bool]) -> None:
+        """Store the snapshot in the second half of the `seconds` until SIGKILL, after which little time is left.
+
+        Args:
+            seconds: The time that the ranks have left.
+            is_late: Returns whether ranks still run and do not save. A part that they overwrite is not committed.
+        """
+        deadline = self._loop.time() + seconds
+        await asyncio.sleep(seconds / 2)
+        while not is_late():
+            if self._loop.time() >= deadline:
+                return
+            await asyncio.sleep(POLL_SECONDS)
+        await self.save()
 
     async def save(self, seconds: float | None = None) -> bool:
         """Return whether the volume has the state after at most `seconds`, which by default follow from its size."""

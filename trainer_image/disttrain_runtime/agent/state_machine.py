@@ -404,6 +404,8 @@ def _stop_ranks_gracefully(config: AgentConfig, agent: AgentSnapshot, reason: St
     agent, actions = _terminate_ranks(_begin_stop(agent, reason, deadline))
     if not agent.graceful and not agent.killed:
         agent = replace(agent, graceful=True, kill_at=max(deadline, agent.kill_at or deadline))
+    if reason is StopReason.STOP and not agent.killed:  # A resize may have granted more time than the kubelet does.
+        agent = replace(agent, kill_at=min(deadline, agent.kill_at or deadline))
     return agent, actions
 
 

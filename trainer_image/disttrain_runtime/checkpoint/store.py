@@ -259,14 +259,15 @@ class CheckpointStore:
             else:
                 inherited = str(path) if manifest.job_uid != self._identity.job_uid else ""
                 message = replace(message, step=version.step, source="volume", digest=digest, inherited_path=inherited)
-                return (path, version), message
+                return (path, version), replace(message, is_stored_snapshot=True)
         return None, message
 
     def _count_load(self, snapshot: Path) -> None:
         """Record a load before it begins, because it may end the process. Raises RejectedError after too many."""
         path = snapshot / self._locate_rejection("").name
         with path.open("ab") as file:  # Its size is the count, which needs no room on a full volume.
-            count = MAX_SNAPSHOT_LOADS if self._identity.rejects_snapshot else file.tell()
+            # A load that has failed once gets its second attempt. Without one, the operator has other reasons.
+            count = file.tell() or (MAX_SNAPSHOT_LOADS if self._identity.rejects_snapshot else 0)
             file.truncate(count + 1)
         if count >= MAX_SNAPSHOT_LOADS:
             raise RejectedError("the ranks made no new step from it")

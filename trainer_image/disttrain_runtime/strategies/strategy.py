@@ -215,7 +215,9 @@ class Strategy:
         """
         self._finished = step
         self.plan.verify()
-        return None if self.privacy is None else self.privacy.begin(config, step)
+        return (
+            None if self.privacy is None else self.privacy.begin(config, step, has_extra_state=bool(self.extra_state))
+        )
 
     def reapply_hyperparameters(self, finished: int) -> None:
         """Make the learning rate follow the task's current arguments after a checkpoint of this step was loaded."""

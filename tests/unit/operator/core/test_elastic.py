@@ -457,7 +457,9 @@ def test_scale_down_shrinks_immediately() -> None:
     first = run_plan(job, *pods)
     assert (first.status.incarnation, first.status.members, first.status.recoveries) == (2, (0, 1), 0)
     second = run_plan(replace(job, status=first.status), *pods)
-    assert DeletePod("mnist-2", "uid-2") in second.actions and set(get_assignments(second)) == {"uid-0", "uid-1"}
+    assert set(get_assignments(second)) == {"uid-0", "uid-1", "uid-2"}
+    third = run_plan(replace(job, status=second.status), active(0), active(1), idle(2, 2))
+    assert DeletePod("mnist-2", "uid-2") in third.actions
 
 
 def test_removed_member_becomes_standby() -> None:

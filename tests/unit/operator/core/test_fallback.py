@@ -10,6 +10,7 @@ import pytest
 
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import AgentState, Instrumentation, RecoveryMode, RecoveryReport, Restore
+from disttrain_operator.core.actions import DeletePod
 from disttrain_operator.core.conditions import ConditionType
 from disttrain_operator.core.model import ClaimSpec, Pod, Rule, RuleAction, SnapshotUse
 from support.snapshots import (
@@ -263,3 +264,46 @@ def test_oom_kill_is_passed_to_later_groups(cause: str, expected: bool) -> None:
     job.plan(110, training(0, 2, step=30, restore=FROM_MEMORY), crashed(1, 2, KILLED))
     assignments = get_assignments(job.plan(200, training(0, 3, AgentState.IDLE), idle(1, 3))).values()
     assert [a.membership and a.membership.was_oom_killed for a in assignments] == [expected] * 2
+
+
+def diverge_twice(saved_step: int) -> CommandJob:
+    job, error = CommandJob(claim=ClaimSpec(name="claim")), failed("NaN", FailureClass.NON_FINITE)
+    job.plan(5, training(0, step=25), training(1))
+    job.plan(10, training(0, step=30, checkpoint=make_checkpoint(10)), crashed(1, failure=replace(error, step=30)))
+    first = training(0, 2, step=35, restore=FROM_MEMORY, checkpoint=make_checkpoint(saved_step))
+    job.plan(20, first, crashed(1, 2, replace(error, step=36)))
+    return job
+
+
+@pytest.mark.parametrize(("saved_step", "use"), [(10, SnapshotUse.REJECTED), (33, SnapshotUse.EXPECTED)])
+def test_later_nan_is_new_only_after_a_checkpoint(saved_step: int, use: SnapshotUse) -> None:
+    assert diverge_twice(saved_step).status.snapshot_use is use
+
+
+@pytest.mark.parametrize(
+    ("state", "use"), [(AgentState.IDLE, SnapshotUse.REJECTED), (AgentState.RUNNING, SnapshotUse.EXPECTED)]
+)
+def test_rejection_lasts_until_the_ranks_start(state: AgentState, use: SnapshotUse) -> None:
+    job = diverge_twice(10)
+    job.plan(30, training(0, 3, state), replace(idle(1, 3), lost="the node is gone"))
+    assert (job.status.incarnation, job.status.snapshot_use) == (4, use)
+
+
+def test_stored_snapshot_gets_two_attempts() -> None:
+    job, stored = CommandJob(workers=1), Restore(step=25, source="volume", is_stored_snapshot=True)
+    job.plan(10, training(0, step=25))
+    job.plan(20, crashed(0, failure=KILLED))
+    for number, use in ((2, SnapshotUse.RETRIED), (3, SnapshotUse.REJECTED)):
+        job.plan(20 + number, training(0, number, AgentState.FAILED, restore=stored, failure=failed("transient")))
+        assert job.status.snapshot_use is use and not job.recovery.uses_plain_resume
+
+
+def test_shrink_deletes_a_pod_after_its_ranks_exit() -> None:
+    job, pods = CommandJob(min_workers=1), (training(0, step=25), training(1))
+    job.plan(10, *pods)
+    status = replace(job.status, members=(0, 1))
+    job.job = replace(job.job, spec=replace(job.job.spec, workers=1), status=status)
+    job.plan(11, *pods)
+    decision, deletion = job.plan(12, *pods), DeletePod(pods[1].name, pods[1].uid)
+    assert deletion not in decision.actions and get_assignments(decision)[pods[1].uid].planned
+    assert deletion in job.plan(13, idle(0, 2), idle(1, 2)).actions

@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import AgentState, Checkpoint
-from disttrain_operator.core import node_health
+from disttrain_contract.messages import AgentState, Checkpoint, SnapshotReport
+from disttrain_operator.core import node_health, relocation
 from disttrain_operator.core.actions import DeletePod, Plan
 from disttrain_operator.core.conditions import ConditionType
-from disttrain_operator.core.model import ClaimSpec, NodeFailure, Pod
+from disttrain_operator.core.model import ClaimSpec, JobSnapshot, NodeFailure, Pod
 from support.snapshots import (
     NOW,
     REPLICATED_TASK,
@@ -184,3 +184,21 @@ def test_preemption_of_all_pods_stops_them() -> None:
 @pytest.mark.parametrize(("node", "members"), [("good", (0, 2)), (None, (0, 1))])
 def test_late_replacement_is_kept_if_it_has_a_node(node: str | None, members: tuple[int, ...]) -> None:
     assert plan_eviction(MEMBERS[0], make_pod(2, node=node)).status.members == members
+
+
+@pytest.mark.parametrize(
+    ("interval", "is_long"),
+    [
+        ({}, False),
+        ({"every_steps": 1}, True),
+        ({"every_steps": 500}, False),
+        ({"every_seconds": 20}, True),
+        ({"every_seconds": 300}, False),
+    ],
+)
+def test_long_handover_needs_frequent_snapshots(interval: dict[str, int], is_long: bool) -> None:
+    newest = SnapshotReport(step=4, pause_seconds=0.1, bytes=1, **interval) if interval else None
+    status = running(members=(0, 1), instrumentation=REPLICATED_TASK, snapshot=newest)
+    snapshot = JobSnapshot(job=make_job(workers=2, status=status, grace_seconds=120), steps_per_second=1.0)
+    seconds = relocation.compute_handover_seconds(snapshot, status, replace(EVICTED, grace_seconds=120))
+    assert seconds == (83 if is_long else 16)

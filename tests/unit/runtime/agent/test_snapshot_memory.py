@@ -118,3 +118,11 @@ async def test_spare_needs_room_for_set_up_and_snapshots(
     spares.SparePool(supervisor, pod.memory, lambda: False, lambda: peak).maintain([Mock()])
     await asyncio.sleep(0.01)
     assert supervisor.start_spare.called == has_spare
+
+
+@pytest.mark.parametrize("is_late", [True, False])
+async def test_late_stop_stores_the_snapshot_and_keeps_it(pod: Pod, is_late: bool) -> None:
+    await pod.create_evictor("volume").save_during_stop(0, lambda: is_late)
+    assert pod.place == "memory"
+    pod.snapshots.clear()
+    assert pod.place == ("volume" if is_late else "nowhere")

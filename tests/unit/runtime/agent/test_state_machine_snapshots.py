@@ -252,3 +252,10 @@ def test_new_standby_stops_ranks() -> None:
     assert pod.send(standby) == (TerminateRanks(),)
     pod.send(RankExited(0, None))
     assert pod.send(RankExited(1, None)) == () and pod.state is AgentState.IDLE
+
+
+def test_sigterm_shortens_the_wait_of_a_resize() -> None:
+    pod = running()
+    pod.send(assign_resize(2))
+    pod.send(SigtermReceived(), after=1.0)
+    assert pod.agent.kill_at == pod.now + CONFIG.stop_seconds

@@ -177,3 +177,8 @@ def test_snapshot_goes_to_its_stage(job: CheckpointDir) -> None:
     volume, _ = open_volume(job.volume.job_dir / "stages/tune-1", FenceHolder("uid", 1))
     assert store(job, stage=identify_stage("stages/tune-1")) and not list_steps(job)
     assert read_version(list_stored(volume)[0][1], 1) is not None
+
+
+def test_failed_load_gets_a_second_attempt(job: CheckpointDir) -> None:
+    store(job)
+    assert [restore(job, rejects_snapshot=attempt > 0) for attempt in range(3)] == [7, 7, 0]

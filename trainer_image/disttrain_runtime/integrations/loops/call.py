@@ -6,7 +6,6 @@ that resumes by itself may be further by then. Its variables are put back, and t
 
 from __future__ import annotations
 
-import errno
 import json
 import math
 import time
@@ -36,6 +35,7 @@ from disttrain_runtime.instrumentation.records import get_incarnation
 from disttrain_runtime.instrumentation.saves.recorder import RECORDER
 from disttrain_runtime.integrations.frames import find_iteration, read_frame, write_frame
 from disttrain_runtime.integrations.loops import cursor, files, initial_values, pacing
+from disttrain_runtime.integrations.loops.conflicts import is_save_conflict
 from disttrain_runtime.integrations.loops.cursor import Cursor
 from disttrain_runtime.integrations.loops.entry import apply_hyperparameters, describe_entry, has_zero_rates
 from disttrain_runtime.integrations.loops.roots import LoopObjects, list_parameters
@@ -162,6 +162,7 @@ class LoopCall(SessionClient):
         """Set on the way back from the script's own, later state. See `initial_values.restore_values`."""
         self._script_step = 0
         """The step of that state, if it is known."""
+        self._has_own_resume = False
         self._follower = pacing.SaveFollower()
         self._num_written = RECORDER.num_written
         self._has_captured = self._has_saved = False
@@ -257,6 +258,7 @@ class LoopCall(SessionClient):
             report_fixed_workers(session.group.world_size // session.group.local_world_size)
             known = [max(own_step, RECORDER.loaded_step), self._entry.has_optimizer_state, *_read_intervals()]
             script_step, has_resumed, *self._intervals = session.group.all_reduce_max(known)
+            self._has_own_resume = bool(script_step or has_resumed)
             # With the same step, the script's state may still be the later one, as after the end of an epoch.
             if script_step >= start.step > 0 or (has_resumed and not script_step):
                 self._read_start(start, own_step)
@@ -360,10 +362,9 @@ class LoopCall(SessionClient):
 
     def _may_be_repeated_save(self, error: BaseException | None) -> bool:
         """Return whether an error may come from the files of an earlier attempt, so that it would recur each time."""
-        is_refusal = type(error) in (ValueError, AssertionError)  # Accelerate raises one if the folder exists.
-        is_conflict = is_refusal or isinstance(error, FileExistsError | FileNotFoundError)
-        is_conflict |= isinstance(error, OSError) and error.errno == errno.ENOTEMPTY
-        return is_conflict and bool(self._target) and self._session.step in RECORDER.earlier_steps.values()
+        saved = RECORDER.earlier_steps
+        is_repeated = bool(self._target) and self._session.step in saved.values()
+        return is_repeated and self._has_own_resume and is_save_conflict(error, saved)
 
     def _save_result(self, outermost: _OpenLoop) -> None:
         frames = [outermost.loop.frame]

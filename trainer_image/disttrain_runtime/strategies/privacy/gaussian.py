@@ -43,7 +43,7 @@ class GaussianMechanism(PrivacyMechanism):
         """Return the releases that the complete task makes in the current group."""
 
     @override
-    def begin(self, config: WorkerConfig, step: int) -> StepLimit | None:
+    def begin(self, config: WorkerConfig, step: int, *, has_extra_state: bool) -> StepLimit | None:
         shard = self.sync.shard
         self.budget, self._lineage = open_budget(
             self.config,
@@ -53,7 +53,7 @@ class GaussianMechanism(PrivacyMechanism):
             step=step,
             lineage=self._lineage,
             layout=shard.layout if shard.is_sharded else None,
-            processors=describe_processors(self.task, self.plan.group),
+            processors=describe_processors(self.task, self.plan.group, has_extra_state=has_extra_state),
         )
         last_step = self.budget.find_last_step(step, self.sync.is_sync_step)
         if last_step is None:
@@ -73,15 +73,19 @@ class GaussianMechanism(PrivacyMechanism):
         self._lineage = state.get(LINEAGE_KEY, ())
 
 
-def describe_processors(task: Task, group: Group) -> str | None:
+def describe_processors(task: Task, group: Group, *, has_extra_state: bool = False) -> str | None:
     """Return a name for how the ranks round, or None if a step that they repeat may give another result. Collective.
 
     On an accelerator, a repeated step may differ in its last bits, and later steps amplify the difference. On a CPU,
     the kernels depend on the version of torch, the instruction set and the number of threads.
+
+    All ranks load the extra state of the first replica, so they cannot tell whether their own was different.
     """
+    has_extra_state |= any(type(m).get_extra_state is not torch.nn.Module.get_extra_state for m in task.model.modules())
     attributes = LoaderAttributes()
     attributes.find([task.train_data, task.collate])
     is_deterministic = group.device.type == "cpu" and torch.are_deterministic_algorithms_enabled()
+    is_deterministic &= group.world_size == 1 or not has_extra_state
     own = f"{torch.__version__} {torch.backends.cpu.get_cpu_capability()} {torch.get_num_threads()}"
     rows = group.all_gather_bytes(own.encode() if is_deterministic and not attributes.has_generators else b"")
     return blake2b(b"/".join(rows), digest_size=12).hexdigest() if all(rows) else None

@@ -49,7 +49,7 @@ class PrivacyMechanism(metaclass=ABCMeta):
         self.plan.warm_up(batch)
 
     @abstractmethod
-    def begin(self, config: WorkerConfig, step: int) -> StepLimit | None:
+    def begin(self, config: WorkerConfig, step: int, *, has_extra_state: bool) -> StepLimit | None:
         """Open the privacy ledger once the state of this step is loaded. Collective.
 
         Returns:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -125,3 +126,16 @@ def test_releases_at_another_sync_interval_need_the_ledger() -> None:
     for spans in ((early,), ()):
         with pytest.raises(EntrypointError, match="older than the model"):
             add_lineage_releases(spans, lineage, 20, count_releases, "new")
+
+
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_extra_state_of_several_ranks_is_a_new_run(ranks: int) -> None:
+    class Counter(torch.nn.Module):
+        def get_extra_state(self) -> int:
+            return 0
+
+    task, group = build(), Mock(world_size=ranks, device=CPU, all_gather_bytes=lambda own: [own] * ranks)
+    assert describe_processors(task, group) is not None
+    assert (describe_processors(task, group, has_extra_state=True) is None) == (ranks > 1)
+    task.model.add_module("counter", Counter())
+    assert (describe_processors(task, group) is None) == (ranks > 1)
