@@ -21,7 +21,8 @@ def test_no_snapshot_follows_a_failed_collective(gpus, program):
     run = gpus.run(program, "failed-gradients:0:6 failed-gradients:1:6", env=env, **ONE_POD)
     assert list_restored_snapshots(run.log) == [6]
     assert parse_results(run.log) == parse_results(gpus.run_undisturbed(program))
-    assert "NCCL has reported COMM_ERROR" in run.log
+    # A task starts another collective before its snapshot, which raises.
+    assert ("NCCL communicator was aborted" if program == "task" else "NCCL has reported COMM_ERROR") in run.log
 
 
 def test_ranks_that_the_watchdog_ends_recover_from_memory(gpus):
