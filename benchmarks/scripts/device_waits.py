@@ -79,7 +79,8 @@ def summarize(samples: Sequence[Sample]) -> TargetResult:
         baseline="the same script under torchrun",
         n=1,
         note="The most in one step on the simulated GPU, for Trainer, Lightning, two loops and a Task. "
-        "Snapshots, saves and the reviews after steps 1, 2, 4 and 8 are excluded.",
+        "Snapshots, saves and the reviews after steps 1, 2, 4 and 8 are excluded. "
+        "Apart from its protection, a Task waits to check the divisor of a cross-entropy loss, or to call on_step.",
         command="make bench NAME=device-waits",
     )
 
