@@ -57,6 +57,8 @@ class _OptimizerEntry:
     reference: weakref.ref[Optimizer]
     masks: frozenset[int] | None = None
     """The IDs of its parameters that had infinite values from the start, or None if its weights are not checked."""
+    is_unread: bool = False
+    """Whether `masks` is left to the first check, so that its step does not wait for the device."""
     is_stepping: bool = False
     parts: PartialUpdates = field(default_factory=PartialUpdates)
 
@@ -243,8 +245,11 @@ class ScriptObserver:
     def _add_optimizer(self, optimizer: Optimizer) -> _OptimizerEntry:
         entry = self._entries[id(optimizer)] = _OptimizerEntry(self._optimizer_count, weakref.ref(optimizer))
         self._optimizer_count += 1
+        if self.connection.is_taken_over:
+            entry.is_unread = True
+            return entry
         fingerprint = self._read_initial_weights(optimizer, entry)
-        if entry.number == 0 and not self.connection.is_taken_over:
+        if entry.number == 0:
             self._report_restore(optimizer, fingerprint or "")
         return entry
 
@@ -291,6 +296,10 @@ class ScriptObserver:
         self._check_at = time.monotonic() + max(CHECK_SECONDS, seconds / MAX_CHECK_FRACTION)
 
     def _check_weights(self) -> list[str]:
+        for entry in list(self._entries.values()):
+            if entry.is_unread and (optimizer := entry.reference()) is not None:
+                entry.is_unread = False
+                self._read_initial_weights(optimizer, entry)
         entries = [(entry.reference(), entry.masks) for entry in list(self._entries.values())]
         optimizers = [(optimizer, masks) for optimizer, masks in entries if optimizer is not None and masks is not None]
         return self._monitor.check(optimizers) if self._can_check() else []
