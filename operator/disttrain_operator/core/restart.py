@@ -269,6 +269,8 @@ def _has_diverged_again(status: Status) -> bool:
 
 def _build_recovery(status: Status, cause: MemberFailure, now: datetime) -> Recovery:
     reported_step = status.progress.step if status.progress is not None else None
+    if (last := status.last_recovery) is not None and last.recover_seconds is None and last.lost_steps is None:
+        reported_step = max(reported_step or 0, last.step or 0) or reported_step  # Nothing has been restored since.
     since = status.goodput.since  # A failure cannot be older than the activity that it interrupted.
     max_age = max(now - since, MAX_FAILURE_AGE) if since is not None else MAX_FAILURE_AGE
     age = timedelta(seconds=min(cause.age_seconds, max_age.total_seconds()))

@@ -215,4 +215,4 @@ def test_deleted_job_points_to_its_files(cli: Cli) -> None:
 def test_snapshot_is_shown(recovered: FakeApi, cli: Cli, interval: dict[str, float], text: str) -> None:
     recovered.status("mnist", recovery={"snapshot": {"step": 40, "pauseSeconds": 0.025, "bytes": 2**30, **interval}})
     output = " ".join(cli("describe", "mnist").out.split())
-    assert "snapshot step 40, 1" in output and f"taken every {text}, and each pauses training for 0.025 s" in output
+    assert "snapshot 1" in output and f"taken every {text}, and each pauses training for 0.025 s" in output

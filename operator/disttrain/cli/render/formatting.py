@@ -142,7 +142,7 @@ def format_instrumentation(job: Job) -> str:
 
 
 def format_snapshot(job: Job) -> str:
-    """Format the newest snapshot with its interval and its cost, or return "" if there is none."""
+    """Format the size, the interval and the cost of snapshots, or return "" if there are none."""
     if job.status.recovery is None or (snapshot := job.status.recovery.snapshot) is None:
         return ""
     if snapshot.every_steps is not None:
@@ -150,7 +150,7 @@ def format_snapshot(job: Job) -> str:
     else:
         interval = f"{snapshot.every_seconds or 0:g} s"
     cost = f"each pauses training for {snapshot.pause_seconds or 0:g} s"
-    return f"step {snapshot.step}, {format_size(snapshot.size or 0)}; taken every {interval}, and {cost}"
+    return f"{format_size(snapshot.size or 0)}; taken every {interval}, and {cost}"
 
 
 def format_goodput(job: Job, now: datetime) -> str:

@@ -214,6 +214,15 @@ def test_external_faults_keep_the_snapshot(error: Failure) -> None:
     assert (uses, job.status.incarnation, job.recovery.fallback) == ([SnapshotUse.EXPECTED] * 3, 5, None)
 
 
+def test_interrupted_recovery_keeps_the_step_of_the_failure() -> None:
+    job, peer = CommandJob(), training(0, step=25)
+    job.plan(10, peer, training(1))
+    job.plan(20, peer, crashed(1, failure=replace(KILLED, step=27)))
+    job.plan(21, starting(0), starting(1))
+    job.plan(22, starting(0), replace(starting(1), lost="the node is gone"))
+    assert (job.recovery.incarnation, job.recovery.step) == (2, 27)
+
+
 def test_lost_pod_in_second_attempt_keeps_the_snapshot() -> None:
     job = restart_ranks()
     fail_all_ranks(job, failed("first"))
