@@ -26,6 +26,7 @@ from typing import Any
 from disttrain_contract import env
 from disttrain_contract.exits import ExitCode
 from disttrain_contract.paths import PACKAGES
+from disttrain_runtime.rank import audit
 from disttrain_runtime.rank.control import receive_environment
 from disttrain_runtime.rank.import_hooks import when_imported
 from disttrain_runtime.system.process import process_name, set_process_name
@@ -77,8 +78,8 @@ def install() -> None:
     # Without a volume, the pod gets the current files only when the ranks restart.
     job_dir = _resolve(os.environ[env.JOB_DIR]) if env.has_private_job_dir(os.environ) else None
 
-    def audit(event: str, arguments: tuple[Any, ...]) -> None:
-        if not _is_waiting:  # An audit hook cannot be removed.
+    def handle_event(event: str, arguments: tuple[Any, ...]) -> None:
+        if not _is_waiting:
             return
         if event == "tempfile.mkdtemp" and (path := _resolve(arguments[0])).parent == temporary_root.resolve():
             private.append(path)  # Libraries probe the file system in such a directory when they are imported.
@@ -104,7 +105,7 @@ def install() -> None:
     _initial.update(os.environ)
     os.environ.__class__ = Environment
     _is_waiting = True
-    sys.addaudithook(audit)
+    audit.add_handler({"open", "socket.bind", "tempfile.mkdtemp", *_FILE_EVENTS, *_EXTERNAL_EVENTS}, handle_event)
 
 
 class SharedMemoryRefused(BaseException):

@@ -13,6 +13,7 @@ from importlib.machinery import SourceFileLoader
 from types import CodeType
 from typing import Any
 
+from disttrain_runtime.rank import audit
 from disttrain_runtime.rank.features import guard
 
 FEATURE = "resuming loops"
@@ -108,9 +109,8 @@ def take_over_script() -> None:
     if not os.path.isfile(path) or (code := _compile_file(path)) is None:  # noqa: PTH113 - as above
         return
 
-    def run(event: str, _: object) -> None:
-        if event != "cpython.run_file":
-            return
+    def run(*_: object) -> None:
+        audit.set_traceable(False)
         namespace = vars(sys.modules["__main__"])
         namespace.update(__file__=path, __cached__=None, __loader__=SourceFileLoader("__main__", path))
         try:
@@ -120,5 +120,5 @@ def take_over_script() -> None:
             raise
         raise SystemExit
 
-    run.__cantrace__ = True  # type: ignore[attr-defined]  # Otherwise no profiler or debugger would see the script.
-    sys.addaudithook(run)
+    audit.set_traceable(True)  # Otherwise no profiler or debugger would see the script.
+    audit.add_handler(["cpython.run_file"], run)

@@ -24,6 +24,7 @@ from disttrain_contract import env
 from disttrain_runtime.instrumentation import records
 from disttrain_runtime.instrumentation.saves import backups, journal
 from disttrain_runtime.instrumentation.saves.journal import Action, get_kind, is_state
+from disttrain_runtime.rank import audit
 from disttrain_runtime.rank.features import guarded
 
 if TYPE_CHECKING:
@@ -94,15 +95,9 @@ class SaveRecorder:
 
     def listen(self) -> None:
         """Start to receive the audit events."""
-
-        # Hashing a tensor raises an event, so a step has thousands. Each would take three times as long with a method.
-        def audit(event: str, arguments: tuple[Any, ...]) -> None:
-            if event in _EVENTS:
-                self._handle_event(event, arguments, sys._getframe().f_back)
-
         if not self._is_listening:
             self._is_listening = True
-            sys.addaudithook(audit)
+            audit.add_handler(_EVENTS, self._handle_event)
 
     @guarded(journal.FEATURE)
     def begin(self, step: int | None, observer: ScriptObserver) -> None:
@@ -187,9 +182,9 @@ class SaveRecorder:
             self.loaded_step = max(self.loaded_step, self.earlier_steps.get(path, 0))
             self.on_read(path)
 
-    def _handle_event(self, event: str, arguments: tuple[Any, ...], caller: FrameType | None) -> None:
+    def _handle_event(self, event: str, arguments: tuple[Any, ...]) -> None:
         is_read = event == "open" and not arguments[2] & (os.O_WRONLY | os.O_TRUNC | os.O_EXCL)
-        if (not is_read or self.on_read is not None) and _is_script(caller):
+        if (not is_read or self.on_read is not None) and _is_script(sys._getframe(1).f_back):
             self.record_read(arguments[0]) if is_read else self._handle_change(event, arguments)
 
     @guarded(journal.FEATURE)
