@@ -37,6 +37,7 @@ from disttrain_runtime.instrumentation.steps import PartialUpdates, StepCounter
 from disttrain_runtime.rank.connection import AgentConnection, connect, get_connection
 from disttrain_runtime.rank.features import guarded
 from disttrain_runtime.rank.identity import identify_training
+from disttrain_runtime.torch_compat.autograd import is_capturing_graph
 from disttrain_runtime.torch_compat.compiler import disable_dynamo
 from disttrain_runtime.torch_compat.optimizers import INIT_OPTIMIZER_STATE
 
@@ -305,7 +306,7 @@ class ScriptObserver:
         return self._monitor.check(optimizers) if self._can_check() else []
 
     def _can_check(self) -> bool:
-        return not weights.is_capturing_graph()
+        return not is_capturing_graph()
 
 
 _observer: ScriptObserver | None = None

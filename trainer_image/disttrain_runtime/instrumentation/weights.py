@@ -64,11 +64,6 @@ def get_local_values(parameter: Tensor) -> Tensor | None:
     return values if is_readable else None
 
 
-def is_capturing_graph() -> bool:
-    """Return whether a CUDA graph is being captured, during which no value may be read."""
-    return torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()  # type: ignore[no-untyped-call]
-
-
 def wait_for_gpus(optimizers: Iterable[Optimizer]) -> None:
     """Wait for the work that is queued on the GPUs that hold the parameters of the optimizers.
 

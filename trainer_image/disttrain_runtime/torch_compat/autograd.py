@@ -2,9 +2,16 @@
 
 from __future__ import annotations
 
+import functools
+import sys
+from collections.abc import Callable
 from operator import attrgetter
+from typing import Any
 
 import torch
+from torch import Tensor
+
+from disttrain_runtime.torch_compat.compiler import disable_dynamo
 
 get_input_metadata = attrgetter("_input_metadata")
 get_saved_other = attrgetter("_saved_other")
@@ -12,6 +19,11 @@ get_saved_reduction = attrgetter("_saved_reduction")
 get_saved_self_sym_numel = attrgetter("_saved_self_sym_numel")
 get_saved_target = attrgetter("_saved_target")
 get_saved_total_weight = attrgetter("_saved_total_weight")
+
+BackwardListener = Callable[[object], None]
+"""Gets the first argument of `torch.autograd.backward`, in the thread that calls it."""
+
+_listeners: list[BackwardListener] = []
 
 
 def is_backward_running() -> bool:
@@ -22,3 +34,51 @@ def is_backward_running() -> bool:
 def is_transform_active() -> bool:
     """Return whether a transform of `torch.func`, such as `vmap`, is running."""
     return torch._C._are_functorch_transforms_active()
+
+
+def is_capturing_graph() -> bool:
+    """Return whether a CUDA graph is being captured, during which no value may be read."""
+    return torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()  # type: ignore[no-untyped-call]
+
+
+def add_backward_listener(listener: BackwardListener) -> Callable[[], None]:
+    """Call a function before each backward pass, and return one that ends this. torch has no such hook."""
+    _wrap_backward()
+    _listeners.append(listener)
+    return functools.partial(_listeners.remove, listener)
+
+
+def _notify_listeners(tensors: object) -> None:
+    for listener in _listeners:
+        listener(tensors)
+
+
+@functools.cache
+def _wrap_backward() -> None:
+    original = torch.autograd.backward
+    notify_uncompiled = disable_dynamo(_notify_listeners)
+
+    @functools.wraps(original)
+    def backward(tensors: Any, *args: Any, **kwargs: Any) -> None:
+        (notify_uncompiled if "torch._dynamo" in sys.modules else _notify_listeners)(tensors)
+        original(tensors, *args, **kwargs)
+
+    torch.autograd.backward = backward
+
+
+def has_reduced_precision(loss: Tensor) -> bool:
+    """Return whether any operation behind a tensor has fewer than 32 bits. This walks its graph."""
+    nodes: list[Any] = [loss.grad_fn] if loss.grad_fn is not None else []
+    seen = set(nodes)
+    while nodes:
+        node = nodes.pop()
+        # A compiled region is one node, whose types show only in what it has saved.
+        saved = [getattr(each, "data", None) for each in getattr(node, "_raw_saved_tensors", ())]
+        for value in (*getattr(node, "_input_metadata", ()), *saved):
+            dtype = getattr(value, "dtype", None)
+            if isinstance(dtype, torch.dtype) and dtype.is_floating_point and dtype.itemsize < torch.float32.itemsize:
+                return True
+        inputs = {each for each, _ in node.next_functions if each is not None} - seen
+        seen |= inputs
+        nodes += inputs
+    return False

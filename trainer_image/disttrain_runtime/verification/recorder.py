@@ -27,12 +27,11 @@ from disttrain_contract.messages import Progress
 from disttrain_contract.stall import Phase
 from disttrain_contract.verification import RecordKind, VerificationPlan
 from disttrain_runtime.instrumentation.records import get_incarnation, get_rank
-from disttrain_runtime.instrumentation.weights import is_capturing_graph
 from disttrain_runtime.rank.connection import get_connection
 from disttrain_runtime.rank.heartbeat import STEP_LISTENERS, Heartbeat
 from disttrain_runtime.rank.reporting import Reporter
 from disttrain_runtime.serialization.digests import digest_tensor, list_dense_parts
-from disttrain_runtime.torch_compat.autograd import is_backward_running
+from disttrain_runtime.torch_compat.autograd import is_backward_running, is_capturing_graph
 from disttrain_runtime.torch_compat.compiler import disable_dynamo
 from disttrain_runtime.torch_compat.modules import get_non_persistent_names
 from disttrain_runtime.verification.faults import FaultTrigger

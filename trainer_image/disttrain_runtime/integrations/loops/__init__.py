@@ -37,6 +37,7 @@ from disttrain_runtime.rank.connection import get_connection
 from disttrain_runtime.rank.features import guard, switch_off
 from disttrain_runtime.recovery import script_group
 from disttrain_runtime.recovery.session import connect_for_training
+from disttrain_runtime.torch_compat.autograd import add_backward_listener
 from disttrain_runtime.torch_compat.compiler import disable_dynamo
 from disttrain_runtime.torch_compat.groups import get_default_store
 
@@ -64,15 +65,12 @@ def install() -> None:
     script_group.install()
     register_optimizer_step_pre_hook(disable_dynamo(_before_step))
     register_optimizer_step_post_hook(disable_dynamo(_after_step))
-    backward = torch.autograd.backward
+    add_backward_listener(_count_backward)
 
-    @functools.wraps(backward)
-    def count_backward(*args: Any, **kwargs: Any) -> None:
-        if (call := _get_call()) is not None:
-            call.begin_backward()
-        backward(*args, **kwargs)
 
-    torch.autograd.backward = count_backward
+def _count_backward(_: object) -> None:
+    if (call := _get_call()) is not None:
+        call.begin_backward()
 
 
 def _record_metrics(values: Mapping[str, Any]) -> None:

@@ -1,0 +1,153 @@
+"""Compares repeated steps with their first attempt, and tells rounding from lost state.
+
+Kernels that sum in a varying order change the last bits of a loss, and training amplifies that difference with every
+step. So steps are compared for as long as they are identical, and for `ROUNDED_STEPS` steps after that. The tolerances
+come from the measurements in docs/benchmarks/repeated-steps.md.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from enum import IntEnum
+
+MIN_EQUAL_STEPS = 2
+"""How many repeated steps confirm a recovery. The first loss does not depend on the state of the optimizer."""
+ROUNDED_STEPS = 5
+"""How many steps are compared, counted from the first one that differs by rounding."""
+_SCALE_STEPS = 8
+"""A difference is relative to the largest loss within this many steps, because a single loss may be close to zero."""
+_RATE_TOLERANCE = 1e-6
+
+
+class Precision(IntEnum):
+    """How much two runs of the same step may differ."""
+
+    DETERMINISTIC = 0
+    """The program has asked torch for deterministic algorithms."""
+    FULL = 1
+    """All operations use float32 or float64."""
+    REDUCED = 2
+    """Some may use bfloat16, float16 or TF32."""
+
+
+TOLERANCES = {Precision.DETERMINISTIC: 0.0, Precision.FULL: 1e-5, Precision.REDUCED: 1e-2}
+"""The largest relative difference of a loss that counts as rounding."""
+
+
+@dataclass(frozen=True, slots=True)
+class StepOutcome:
+    """What one rank has computed in a step.
+
+    Attributes:
+        losses: The argument of each backward pass.
+        rates: The learning rate of each parameter group.
+    """
+
+    step: int
+    losses: tuple[float, ...]
+    rates: tuple[float, ...] = ()
+    precision: Precision = Precision.FULL
+
+
+@dataclass(frozen=True, slots=True)
+class Difference:
+    """A value of a repeated step that rounding does not explain.
+
+    Attributes:
+        quantity: "loss", "learning rate" or "number of backward passes".
+    """
+
+    step: int
+    quantity: str
+    earlier: float
+    repeated: float
+
+    def describe(self, rank: int) -> str:
+        """Return a clause with the step, the rank and the size of the difference."""
+        text = f"repeated step {self.step} on rank {rank} has the {self.quantity} {self.repeated:.7g}"
+        size = _measure(self.earlier, self.repeated, abs(self.earlier))
+        relative = f" (relative difference {size:.1e})" if math.isfinite(size) else ""
+        return f"{text} instead of {self.earlier:.7g}{relative}"
+
+
+class StepComparison:
+    """The comparison of one rank's steps after a recovery with those that had followed the same state before.
+
+    Attributes:
+        num_equal: How many steps had the same losses, up to rounding. Steps whose losses are all zero do not count.
+        rounding: The largest relative difference in these steps, which is 0 if they were identical.
+        difference: The first one that is larger than the tolerance.
+    """
+
+    def __init__(self, earlier: Iterable[StepOutcome]) -> None:
+        """Start with the consecutive steps that followed the restored state."""
+        self._earlier = {outcome.step: outcome for outcome in earlier}
+        self._first_step = min(self._earlier, default=0)
+        self._last_step = max(self._earlier, default=0)
+        self.num_equal = 0
+        self.rounding = 0.0
+        self.difference: Difference | None = None
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether no further step will be compared."""
+        return not self._earlier
+
+    def add(self, repeated: StepOutcome) -> None:
+        """Compare the next step."""
+        if (earlier := self._earlier.get(repeated.step)) is not None:
+            self.difference = self._compare_losses(earlier, repeated) or self._compare_rates(earlier, repeated)
+        if self.difference is not None or repeated.step >= self._last_step:
+            self._earlier = {}
+
+    def _compare_losses(self, earlier: StepOutcome, repeated: StepOutcome) -> Difference | None:
+        step = repeated.step
+        # The first step of a process may follow other backward passes, such as those of a warm-up.
+        if len(earlier.losses) != len(repeated.losses) and step != self._first_step:
+            if not self.rounding:
+                return Difference(step, "number of backward passes", len(earlier.losses), len(repeated.losses))
+            self._last_step = step  # A line search may end earlier because of rounding.
+            return None
+        tolerance = TOLERANCES[max(earlier.precision, repeated.precision)]
+        indices = range(-min(len(earlier.losses), len(repeated.losses)), 0)
+        for index in indices:
+            before, now = earlier.losses[index], repeated.losses[index]
+            if _is_same(before, now):
+                continue
+            if not math.isfinite(before):  # That may have been the fault itself.
+                self._last_step = step
+                return None
+            if (size := _measure(before, now, self._find_scale(step, index))) > tolerance:
+                return Difference(step, "loss", before, now)
+            self._last_step = min(self._last_step, step + ROUNDED_STEPS - 1)
+            self.rounding = max(self.rounding, size)
+        self.num_equal += bool(_find_largest([earlier.losses[index] for index in indices]))
+        return None
+
+    def _compare_rates(self, earlier: StepOutcome, repeated: StepOutcome) -> Difference | None:
+        if len(earlier.rates) != len(repeated.rates) or not all(map(math.isfinite, earlier.losses)):
+            return None
+        # A learning rate may be computed from the loss or the gradients.
+        tolerance = max(_RATE_TOLERANCE, TOLERANCES[repeated.precision] if self.rounding else 0.0)
+        for before, now in zip(earlier.rates, repeated.rates, strict=True):
+            if not _is_same(before, now) and _measure(before, now, abs(before)) > tolerance:
+                return Difference(repeated.step, "learning rate", before, now)
+        return None
+
+    def _find_scale(self, step: int, index: int) -> float:
+        nearby = (self._earlier.get(other) for other in range(step - _SCALE_STEPS, step + _SCALE_STEPS + 1))
+        return _find_largest([each.losses[index] for each in nearby if each and len(each.losses) >= -index])
+
+
+def _is_same(first: float, second: float) -> bool:
+    return first == second or (math.isnan(first) and math.isnan(second))
+
+
+def _find_largest(values: Sequence[float]) -> float:
+    return max(map(abs, filter(math.isfinite, values)), default=0.0)
+
+
+def _measure(earlier: float, repeated: float, scale: float) -> float:
+    return abs(repeated - earlier) / scale if scale and math.isfinite(repeated - earlier) else math.inf
