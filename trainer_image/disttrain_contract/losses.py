@@ -56,7 +56,7 @@ class Difference:
     """A value of a repeated step that rounding does not explain.
 
     Attributes:
-        quantity: "loss", "learning rate" or "number of backward passes".
+        quantity: "loss" or "learning rate".
     """
 
     step: int
@@ -84,7 +84,6 @@ class StepComparison:
     def __init__(self, earlier: Iterable[StepOutcome]) -> None:
         """Start with the consecutive steps that followed the restored state."""
         self._earlier = {outcome.step: outcome for outcome in earlier}
-        self._first_step = min(self._earlier, default=0)
         self._last_step = max(self._earlier, default=0)
         self.num_equal = 0
         self.rounding = 0.0
@@ -104,13 +103,11 @@ class StepComparison:
 
     def _compare_losses(self, earlier: StepOutcome, repeated: StepOutcome) -> Difference | None:
         step = repeated.step
-        # The first step of a process may follow other backward passes, such as those of a warm-up.
-        if len(earlier.losses) != len(repeated.losses) and step != self._first_step:
-            if not self.rounding:
-                return Difference(step, "number of backward passes", len(earlier.losses), len(repeated.losses))
+        if self.rounding and len(earlier.losses) != len(repeated.losses):
             self._last_step = step  # A line search may end earlier because of rounding.
             return None
         tolerance = TOLERANCES[max(earlier.precision, repeated.precision)]
+        # A step may begin with backward passes that are not repeated, such as those of a warm-up.
         indices = range(-min(len(earlier.losses), len(repeated.losses)), 0)
         for index in indices:
             before, now = earlier.losses[index], repeated.losses[index]

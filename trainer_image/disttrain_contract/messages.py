@@ -274,7 +274,7 @@ class Restore:
 class RecoveryReport:
     """What all ranks have verified after a restore.
 
-    Rank zero sends it when every rank has made a new step or has found none left to make, and again at the end.
+    Rank zero sends it when every rank has made a step or has found none left to make, and again with later results.
     """
 
     step: int
@@ -285,6 +285,18 @@ class RecoveryReport:
     """What differs from an undisturbed run."""
     unchecked: tuple[str, ...] = ()
     """What could not be compared."""
+    repeated_steps: int = 0
+    """How many repeated steps had the same losses as before, or 0 if they are too few to confirm anything."""
+    rounding: float = 0.0
+    """The largest relative difference in these steps."""
+    difference: str = ""
+    """Describes the first repeated step whose difference is larger than rounding."""
+
+
+REGISTER_STATE_FIX = (
+    "Find the state or the source of randomness that this step depends on, and pass it to "
+    "disttrain_runtime.register_state()"
+)
 
 
 def merge_findings(*lists: tuple[str, ...]) -> tuple[str, ...]:
@@ -716,6 +728,7 @@ def _truncate_recovery(recovery: RecoveryReport | None, findings: int) -> Recove
         recovery,
         checked=tuple(name[:MAX_METRIC_NAME] for name in recovery.checked[:MAX_FINDINGS]),
         not_restored=merge_findings(recovery.not_restored)[:findings],
+        difference=recovery.difference[:MAX_FINDING],
         unchecked=merge_findings(recovery.unchecked)[:findings],
     )
 

@@ -261,6 +261,14 @@ class RecoveryChecksStatus(ApiModel):
     unchecked: list[Text] | None = Field(
         None, max_length=16, description="State that any recovery of this job could not compare. The first 16 are kept."
     )
+    repeated_steps: int | None = Field(
+        None, description="How many repeated steps had the same losses and learning rates as before a failure."
+    )
+    last_repeated_steps: int | None = Field(None, description="How many of them followed the last recovery.")
+    rounding: float | None = Field(
+        None, description="The largest relative difference of a loss in these steps. Absent if they were identical."
+    )
+    difference: Text | None = Field(None, description="The first repeated step that differed by more than rounding.")
 
 
 class TrainingStatus(ApiModel):

@@ -159,7 +159,7 @@ def _get_level(condition: str, reason: str) -> str:
     if condition == "Admitted" and reason in ("Queued", "Preempted", "Evicted"):
         return "info" if reason == "Queued" else "warning"
     if condition == "RecoveryExact":
-        return "warning" if reason == "StateNotRestored" else "info"
+        return "warning" if reason in ("StateNotRestored", "StepsDiffer") else "info"
     if condition in ("Failed", "Admitted") or reason == "NonFiniteWeights":
         return "error"
     return "info" if condition in ("Succeeded", "Suspended") or reason in _ROUTINE_REASONS else "warning"

@@ -9,13 +9,17 @@ from __future__ import annotations
 from dataclasses import replace
 from datetime import datetime
 
-from disttrain_contract.messages import RecoveryReport, Restore, merge_findings
+from disttrain_contract.messages import REGISTER_STATE_FIX, RecoveryReport, Restore, merge_findings
 from disttrain_operator.core import finish, program, progress
 from disttrain_operator.core.conditions import ConditionType, remove_condition
 from disttrain_operator.core.model import CheckResults, JobSnapshot, Status
-from disttrain_operator.core.status import CHECKS_PENDING, set_job_condition
+from disttrain_operator.core.status import CHECKS_PENDING, NO_REPEATED_STEPS, set_job_condition
 
 SCRIPT_STATE = "the state that the program loaded with its own code"
+_NOT_CONFIRMED = (
+    "the restored state matches, but fewer than two repeated steps could be compared, which is normal after a planned "
+    "stop or just after a snapshot"
+)
 
 
 def update_exactness(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
@@ -37,6 +41,8 @@ def _merge_reports(snapshot: JobSnapshot, status: Status) -> CheckResults:
     is_first_start = incarnation == 1 and restore is not None and restore.step == 0
     if report is None and (restore is None or is_first_start):
         return checks
+    if checks.incarnation != incarnation:
+        checks = replace(checks, last_repeated_steps=None)
     checks = replace(checks, incarnation=incarnation, pending_step=None)
     if report is not None:
         checks = _apply_report(checks, report)
@@ -60,11 +66,17 @@ def _has_kept_unchecked_steps(status: Status, restore: Restore | None) -> bool:
 def _apply_report(checks: CheckResults, report: RecoveryReport) -> CheckResults:
     if not (report.checked or report.not_restored or report.unchecked):
         checks = _add_unchecked(checks, _describe_state(report.step))
+    earlier_steps = (checks.repeated_steps or 0) - (checks.last_repeated_steps or 0)
     return replace(
         checks,
-        checked=report.checked,
+        # What an earlier recovery has lost is still missing, whatever a later one finds.
+        checked=tuple(name for name in report.checked if name in checks.checked or not checks.not_restored),
         not_restored=merge_findings(checks.not_restored, report.not_restored),
         unchecked=merge_findings(checks.unchecked, report.unchecked),
+        repeated_steps=(earlier_steps + report.repeated_steps) or None,
+        last_repeated_steps=report.repeated_steps or None,
+        rounding=max(checks.rounding or 0.0, float(f"{report.rounding:.1e}")) or None,
+        difference=checks.difference or report.difference or None,
     )
 
 
@@ -92,12 +104,26 @@ def _describe_checks(status: Status) -> tuple[bool | None, str, str] | None:
     checks = status.checks
     lists = {"not restored": checks.not_restored, "not checked": checks.unchecked, "checked": checks.checked}
     message = "; ".join(f"{label}: {', '.join(items)}" for label, items in lists.items() if items)
+    if checks.difference:
+        causes = f"; not restored: {', '.join(checks.not_restored)}" if checks.not_restored else ""
+        return False, "StepsDiffer", f"{checks.difference}{causes}. {REGISTER_STATE_FIX}"
     if checks.not_restored:
         return False, "StateNotRestored", message
     if checks.unchecked:
-        return None, "StateNotChecked", message
+        return None, "StateNotChecked", "; ".join(filter(None, [message, _describe_repeated_steps(checks)]))
     is_restarted = status.incarnation > max(checks.incarnation, 1) and progress.has_run(status)
     if is_restarted or checks.pending_step is not None:
         reason = "StateNotChecked" if finish.is_finished(status) else CHECKS_PENDING
         return None, reason, f"incarnation {status.incarnation} has not reported any check of its state"
-    return (True, "ChecksPassed", message) if checks.checked else None
+    if not checks.checked:
+        return None
+    if not checks.repeated_steps:
+        return None, NO_REPEATED_STEPS, f"{_NOT_CONFIRMED}; {message}"
+    return True, "ChecksPassed", f"{_describe_repeated_steps(checks)}; {message}"
+
+
+def _describe_repeated_steps(checks: CheckResults) -> str:
+    if not checks.repeated_steps:
+        return ""
+    rounding = f", up to rounding (relative difference {checks.rounding:.1e})" if checks.rounding else ""
+    return f"{checks.repeated_steps} repeated steps had the same losses as before{rounding}"

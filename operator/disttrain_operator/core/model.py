@@ -272,6 +272,11 @@ class CheckResults:
     """From the latest report. The other two lists accumulate."""
     not_restored: tuple[str, ...] = ()
     unchecked: tuple[str, ...] = ()
+    repeated_steps: int | None = None
+    last_repeated_steps: int | None = None
+    """The part of `repeated_steps` that `incarnation` has reported."""
+    rounding: float | None = None
+    difference: str | None = None
 
 
 @dataclass(frozen=True, slots=True)

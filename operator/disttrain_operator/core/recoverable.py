@@ -31,5 +31,5 @@ def update_recoverable(snapshot: JobSnapshot, status: Status, now: datetime) -> 
         return set_job_condition(snapshot, status, kind, False, "StateNotCarried", message, now)
     if not program.has_state_source(snapshot.job.spec, status):  # The test has passed, but the job would start over.
         return replace(status, conditions=remove_condition(status.conditions, kind))
-    message = "the training state was saved and loaded in a test, and nothing was lost"
+    message = "the training state that was found has passed a test of saving and loading"
     return set_job_condition(snapshot, status, kind, True, "StateTested", message, now)

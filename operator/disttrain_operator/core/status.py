@@ -45,6 +45,7 @@ SCHEDULER_RESPONSE_TIME = timedelta(seconds=30)
 """How long a gang scheduler may say nothing about a job's pods before that is reported."""
 
 CHECKS_PENDING = "ChecksPending"
+NO_REPEATED_STEPS = "NoRepeatedSteps"
 PREFLIGHT_RUNNING = "PreflightRunning"
 STATUS_STALE = "StatusStale"
 STARTED_OVER = "StartedOver"
@@ -104,7 +105,7 @@ _ROUTINE_REASONS = frozenset(
     }
 )
 """Reasons of normal operation, which become neither an event nor the job's state."""
-_REASONS_WITHOUT_EVENT = _ROUTINE_REASONS | {"WaitingForVolume", "Preparing", CHECKS_PENDING}
+_REASONS_WITHOUT_EVENT = _ROUTINE_REASONS | {"WaitingForVolume", "Preparing", CHECKS_PENDING, NO_REPEATED_STEPS}
 _SUSPEND_REASONS = frozenset({"Suspended", "Suspending"})
 """Several conditions take these reasons, but only the Suspended condition causes an event."""
 

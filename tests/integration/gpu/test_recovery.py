@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.cases import chosen
 from tests.support.gpu.jobs import USES_REAL_GPUS, parse_evaluations, parse_results
-from tests.support.harness.local_run import ONE_POD, SCRIPTS, parse_digests
+from tests.support.harness.local_run import ONE_POD, SCRIPTS, assert_restored, parse_digests
 
 pytestmark = pytest.mark.torch
 
@@ -20,7 +20,7 @@ def assert_exact_recovery(run, undisturbed: str) -> None:
     assert parse_results(run.log) == parse_results(undisturbed)
     assert parse_evaluations(run.log) == parse_evaluations(undisturbed) != set()
     assert run.status["recovery"]["last"]["source"] == "memory"
-    assert run.condition("RecoveryExact")["status"] == "True", run.condition("RecoveryExact")
+    assert_restored(run.job)
 
 
 @pytest.mark.parametrize("program", chosen(PROGRAMS, "hf_trainer"))
@@ -110,4 +110,4 @@ def test_fsdp_trainer_restarts_from_memory(gpus):
     assert run.digests == parse_digests(gpus.run_undisturbed(script)) != {}
     last = run.status["recovery"]["last"]
     assert (last["method"], last["restoredStep"]) == ("Memory", 12)
-    assert run.condition("RecoveryExact")["status"] == "True"
+    assert_restored(run.job)

@@ -7,7 +7,7 @@ import re
 import pytest
 
 from tests.support.gpu.jobs import build_gpu_environment
-from tests.support.harness.local_run import SCRIPTS, LocalRun, find_condition, run_reference
+from tests.support.harness.local_run import SCRIPTS, LocalRun, assert_restored, run_reference
 
 pytestmark = pytest.mark.torch
 RESTORES = ["resuming at step 3", "resuming at step 6", "restored from step 9"]
@@ -46,7 +46,7 @@ def test_every_kind_of_state_is_restored(tmp_path, loop, device):
     assert read_last_steps(log) == read_last_steps(reference)
     if is_unchanged_script:
         assert job["status"]["instrumentation"]["integration"] == loop.capitalize()
-    assert find_condition(job, "RecoveryExact")["status"] == "True"
+    assert_restored(job)
 
 
 @pytest.mark.more
@@ -58,4 +58,4 @@ def test_state_of_an_fsdp_model_is_restored(tmp_path):
     # FSDP drops what a forward pass writes to a gathered parameter.
     assert [line.partition(" loss")[0] for line in read_last_steps(log).values()] == ["[12, 12, 1, 12]"] * 2
     assert read_last_steps(log) == read_last_steps(run_reference("forward_state.py", "fsdp"))
-    assert find_condition(job, "RecoveryExact")["status"] == "True"
+    assert_restored(job)

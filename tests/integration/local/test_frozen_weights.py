@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.harness.local_run import OUT, SCRIPTS, LocalRun, reference_digests
+from tests.support.harness.local_run import OUT, SCRIPTS, LocalRun, assert_restored, reference_digests
 
 pytestmark = pytest.mark.torch
 
@@ -36,7 +36,7 @@ def test_snapshot_leaves_out_frozen_base(tmp_path: Path, arguments: list[str], s
     run = run_job(tmp_path, "1@3 pod@9 0@11", *arguments, checkpoint={"everySteps": 7, "async": False})
     assert list_restores(run) == [("memory", 2), ("volume", 7), ("memory", 10)]
     assert run.digests == reference_digests(SCRIPT, *arguments)
-    assert run.condition("RecoveryExact")["status"] == "True"
+    assert_restored(run.job)
     assert 0 < run.status["recovery"]["snapshot"]["bytes"] < 0.05 * BASE_BYTES / shards
 
 

@@ -15,6 +15,7 @@ from tests.support.harness.local_run import (
     OUT,
     SCRIPTS,
     LocalRun,
+    assert_restored,
     build_environment,
     reference_digests,
     with_fault,
@@ -109,7 +110,7 @@ def test_version_restarts_from_memory(tmp_path, version):
     assert run.digests == reference_digests(VARIANTS, "--variant", "epochs", env=packages)
     assert list_restores(run) == ["memory 4", "memory 16"]
     assert status["recovery"]["last"]["method"] == "Memory"
-    assert run.condition("RecoveryExact")["status"] == "True", run.condition("RecoveryExact")
+    assert_restored(run.job)
 
 
 @pytest.mark.more

@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from tests.support.harness.local_run import ONE_POD, OUT, SCRIPTS, LocalRun, reference_digests
+from tests.support.harness.local_run import ONE_POD, OUT, SCRIPTS, LocalRun, assert_restored, reference_digests
 
 pytestmark = pytest.mark.torch
 SCRIPT = SCRIPTS / "loop_snapshots.py"
@@ -27,7 +27,7 @@ def list_restores(run):
 
 def assert_exact(run, kind, ranks=2):
     assert run.digests == reference_digests(SCRIPT, kind, ranks=ranks)
-    assert run.condition("RecoveryExact")["status"] == "True", run.condition("RecoveryExact")
+    assert_restored(run.job)
 
 
 def test_average_recovers_with_default_interval(tmp_path):

@@ -6,7 +6,15 @@ import re
 
 import pytest
 
-from tests.support.harness.local_run import ONE_POD, OUT, SCRIPTS, LocalRun, find_condition, reference_digests
+from tests.support.harness.local_run import (
+    ONE_POD,
+    OUT,
+    SCRIPTS,
+    LocalRun,
+    assert_restored,
+    find_condition,
+    reference_digests,
+)
 
 pytestmark = pytest.mark.torch
 more = pytest.mark.more
@@ -90,7 +98,7 @@ def test_loop_continues_exactly(tmp_path, kind, ranks, faults, restores):
     assert run.digests == reference_digests("own_loops.py", kind, ranks=ranks)
     assert list_restores(run) == restores
     assert find_condition(job, "Recoverable")["status"] == "True"
-    assert find_condition(job, "RecoveryExact")["status"] == "True"
+    assert_restored(job)
 
 
 MARKED = """
@@ -140,7 +148,7 @@ def test_marked_loop_saves_on_sigterm_and_is_not_repeated(tmp_path):
         job = run.wait()
     assert list_restores(run) == [f"checkpoint {saved}", "checkpoint 24"]
     assert run.digests == reference_digests(script)
-    assert find_condition(job, "RecoveryExact")["status"] == "True"
+    assert_restored(job)
     assert [step for step, _ in run.curves.logged["total"]][-1] == 24
 
 

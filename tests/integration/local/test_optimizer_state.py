@@ -119,7 +119,7 @@ def test_diverged_replicas_recover_as_shards(tmp_path):
 @pytest.mark.more
 @pytest.mark.parametrize(
     ("case", "ranks", "faults", "name"),
-    [("other_batch", 2, "1@13", "the batch"), ("other_rate", 4, "1,2,3@13", "the learning rate")],
+    [("other_batch", 2, "1@13", "the loss"), ("other_rate", 4, "1,2,3@13", "the learning rate")],
     ids=["batch", "learning-rate"],
 )
 def test_step_that_is_repeated_differently_is_named(tmp_path, case, ranks, faults, name):
@@ -128,7 +128,7 @@ def test_step_that_is_repeated_differently_is_named(tmp_path, case, ranks, fault
     assert digests != reference_digests(TOY, case, ranks=ranks)
     condition = find_condition(job, "RecoveryExact")
     assert condition["status"] == "False"
-    assert f"{name} in step" in condition["message"]
+    assert f"repeated step 11 on rank 0 has {name}" in condition["message"]
 
 
 @pytest.mark.more

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import torch
 
-from tests.support.harness.local_run import ONE_POD, SCRIPTS, LocalRun, find_condition
+from tests.support.harness.local_run import ONE_POD, SCRIPTS, LocalRun, assert_restored, find_condition
 
 pytestmark = pytest.mark.torch
 
@@ -66,7 +66,7 @@ def test_snapshot_wins_over_older_save(tmp_path: Path) -> None:
     recovery = job["status"]["recovery"]["last"]
     assert re.findall(r"rank 1 begins at step (\d+)", run.log)[-1] == "30"
     assert (recovery["restoredStep"], recovery["lostSteps"], job["status"]["progress"]["step"]) == (38, 0, 40)
-    assert find_condition(job, "RecoveryExact")["status"] == "True"
+    assert_restored(job)
 
 
 @pytest.mark.more

@@ -14,6 +14,7 @@ from tests.support.harness.local_run import (
     OUT,
     SCRIPTS,
     LocalRun,
+    assert_restored,
     build_environment,
     parse_digests,
     reference_digests,
@@ -48,7 +49,7 @@ def test_each_fold_gets_its_own_state(tmp_path, kind):
     run = submit(tmp_path, kind, "1@10 1@16")
     assert run.digests == reference_digests(SCRIPT, "folds-skipped")
     assert [step for step in list_steps(run.log) if step not in (10, 16)] == sorted({*range(1, 19)} - {10, 16})
-    assert run.condition("RecoveryExact")["status"] == "True"
+    assert_restored(run.job)
     assert "before its last save" not in run.log
 
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from support.harness.local_run import SCRIPTS, LocalRun, reference_digests
+from support.harness.local_run import SCRIPTS, LocalRun, assert_restored, reference_digests
 
 pytestmark = pytest.mark.torch
 
@@ -21,7 +21,7 @@ def recover(folder: Path, faults: str, *arguments: str, **spec: Any) -> list[tup
         status = run.wait(300)["status"]
     assert status["state"] == "Succeeded"
     assert run.digests == reference_digests(SCRIPT, *arguments, ranks=2 * spec.get("processesPerWorker", 1))
-    assert run.condition("RecoveryExact")["status"] == "True"
+    assert_restored(run.job)
     recoveries = [*status["recovery"].get("history", ()), status["recovery"]["last"]]
     return [(each["method"], each["source"], each["restoredStep"], each["lostSteps"]) for each in recoveries]
 

@@ -8,7 +8,15 @@ from pathlib import Path
 import pytest
 
 from dev.overlays import ensure_overlay
-from tests.support.harness.local_run import ONE_POD, SCRIPTS, LocalRun, build_environment, reference_digests, with_fault
+from tests.support.harness.local_run import (
+    ONE_POD,
+    SCRIPTS,
+    LocalRun,
+    assert_restored,
+    build_environment,
+    reference_digests,
+    with_fault,
+)
 
 pytestmark = [pytest.mark.torch, pytest.mark.more]
 
@@ -29,7 +37,7 @@ def run_exactly(folder: Path, rank: int, step: int, script: str, *arguments: str
         status = run.wait()["status"]
     assert status["state"] == "Succeeded"
     assert run.digests == reference_digests(script, *arguments, env=env)
-    assert run.condition("RecoveryExact")["status"] == "True", run.condition("RecoveryExact")
+    assert_restored(run.job)
     last = status["recovery"]["last"]
     assert status["recovery"]["count"] == 1
     if rank == ALL_RANKS:

@@ -18,6 +18,7 @@ from tests.support.harness.local_run import (
     OUT,
     SCRIPTS,
     LocalRun,
+    assert_restored,
     build_environment,
     find_condition,
     reference_digests,
@@ -61,7 +62,7 @@ def run_recipe(
     assert run.digests == reference_digests(
         RECIPES, recipe, ranks=workers * spec.get("processesPerWorker", 1), env=packages
     )
-    assert run.condition("RecoveryExact")["status"] == "True", run.condition("RecoveryExact")
+    assert_restored(run.job)
     return run, status
 
 
@@ -116,7 +117,7 @@ def test_single_rank_recovers_with_default_interval(tmp_path):
     assert recovery["last"]["source"] == "memory"
     assert 1 <= recovery["last"]["restoredStep"] <= 24
     assert run.digests == reference_digests("hf_trainer.py", ranks=1)
-    assert run.condition("RecoveryExact")["status"] == "True"
+    assert_restored(run.job)
     assert recovery["snapshot"]["everySeconds"] > 0
 
 
@@ -248,7 +249,7 @@ def test_pretrained_vit_resumes_exactly(tmp_path):
         run.kill_worker(0, 1, number=signal.SIGTERM)
         job = run.wait()
     assert list_restores(run)[-1].startswith("checkpoint")
-    assert find_condition(job, "RecoveryExact")["status"] == "True"
+    assert_restored(job)
     assert run.digests == reference_digests("hf_vit.py", model)
 
 
@@ -357,7 +358,7 @@ def finish_small(run: LocalRun, faults: str, *arguments: str) -> dict:
     assert status["state"] == "Succeeded"
     assert re.findall(r"fault: (\S+)", run.log) == faults.split()
     assert run.digests == reference_digests(SMALL, *arguments)
-    assert run.condition("RecoveryExact")["status"] == "True", run.condition("RecoveryExact")
+    assert_restored(run.job)
     return status
 
 

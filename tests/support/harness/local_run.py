@@ -68,6 +68,14 @@ def find_condition(job: Raw, kind: str) -> Raw:
     return next((c for c in job.get("status", {}).get("conditions", ()) if c["type"] == kind), {})
 
 
+def assert_restored(job: Raw) -> None:
+    """Assert that all state was restored and checked, and that no repeated step differed, if there were any."""
+    exact = find_condition(job, "RecoveryExact")
+    has_repeated = job["status"]["recovery"]["checks"].get("repeatedSteps")
+    expected = ("True", "ChecksPassed") if has_repeated else ("Unknown", "NoRepeatedSteps")
+    assert (exact["status"], exact["reason"]) == expected, exact
+
+
 def parse_digests(log: str) -> dict[int, str]:
     """Return each rank's digest from the lines `final rank=R world=W step=N digest=D`. The last line of a rank wins."""
     return {int(rank): digest for rank, digest in _FINAL_LINE.findall(log)}

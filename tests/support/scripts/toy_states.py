@@ -13,9 +13,7 @@ from planned_faults import count_restarts, reach
 class Client(toy.ToyClient):
     def train(self, start):
         def get_batch(step):
-            inputs, targets = toy.get_batch(step + 100 * count_restarts() * (case == "other_batch"))
-            self.session.record_batch("the batch", inputs.sum().item)
-            return inputs, targets
+            return toy.get_batch(step + 100 * count_restarts() * (case == "other_batch"))
 
         self.trainer.get_batch = get_batch
         super().train(start)

@@ -141,6 +141,10 @@ def _keep_findings(earlier: RecoveryReport | None, report: RecoveryReport) -> Re
         report,
         not_restored=merge_findings(earlier.not_restored, report.not_restored),
         unchecked=merge_findings(earlier.unchecked, report.unchecked),
+        checked=tuple(name for name in report.checked if name in earlier.checked or not earlier.not_restored),
+        repeated_steps=report.repeated_steps or earlier.repeated_steps,
+        rounding=max(earlier.rounding, report.rounding),
+        difference=earlier.difference or report.difference,
     )
 
 

@@ -1,8 +1,8 @@
 """Collects what a recovery has verified and what it could not restore, and reports that for all ranks together.
 
 Each rank has one `RecoveryChecks`, at `RankRuntime.checks`. The code that restores something records its outcome there,
-without communicating. After the first new step, and again at the end of training, the ranks call `publish`. The
-operator derives the RecoveryExact condition from that report, and counts the recovery as complete only then.
+without communicating. The ranks call `publish` after the first step, after the repeated steps and at the end of
+training. The operator derives the RecoveryExact condition from that report. The first one completes the recovery.
 """
 
 from __future__ import annotations
@@ -11,7 +11,8 @@ import json
 from collections.abc import Iterable, Sequence
 
 from disttrain_contract.compat import StrEnum
-from disttrain_contract.messages import RecoveryReport
+from disttrain_contract.losses import MIN_EQUAL_STEPS, Difference, StepComparison
+from disttrain_contract.messages import REGISTER_STATE_FIX, RecoveryReport
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import InexactRecoveryError
 from disttrain_runtime.rank.reporting import Reporter
@@ -46,7 +47,11 @@ class RecoveryChecks:
         self._checked: set[str] = set()
         self._not_restored: list[str] = []
         self._unchecked: list[str] = []
-        self._step = self._num_published = 0
+        self._failed: set[str] = set()
+        self._step = self._num_equal = 0
+        self._rounding = 0.0
+        self._difference: Difference | None = None
+        self._published = self._summarize()
 
     def set_restored_step(self, step: int) -> None:
         """Record the step from which training continues. At step 0 nothing is restored, so nothing is published."""
@@ -59,31 +64,37 @@ class RecoveryChecks:
         return self._step > 0
 
     @property
-    def is_exact(self) -> bool:
-        """Whether nothing on this rank is known to differ from an undisturbed run."""
-        return not self._not_restored
-
-    @property
-    def is_verified(self) -> bool:
-        """Whether this rank has also compared everything."""
-        return self.is_exact and not self._unchecked
-
-    @property
     def has_news(self) -> bool:
-        """Whether a difference has been found since the last `publish`."""
-        return self.has_restored and not self.is_pending and len(self._not_restored) > self._num_published
+        """Whether a difference has been found or steps have been compared since the last `publish`."""
+        return self.has_restored and not self.is_pending and self._summarize() != self._published
+
+    def _summarize(self) -> tuple[int, int, bool]:
+        return len(self._not_restored), self._num_equal, self._difference is None
+
+    def set_repeated_steps(self, comparison: StepComparison) -> None:
+        """Record how the repeated steps compare with their first attempt."""
+        self._num_equal = comparison.num_equal
+        self._rounding = comparison.rounding
+        self._difference = comparison.difference
 
     def add_passed(self, check: Check) -> None:
         """Record that the live state equals what was recorded before the failure."""
         self._checked.add(check.value)
 
-    def remove_passed(self, check: Check) -> None:
-        """Withdraw a check that has failed when it was repeated."""
-        self._checked.discard(check.value)
+    def add_failed(self, check: Check) -> None:
+        """Never list this check as passed, whatever other parts of the same state are found to be right."""
+        self._failed.add(check.value)
 
-    def add_not_restored(self, description: str) -> None:
-        """Record state that differs from an undisturbed run, as a noun phrase such as "the data position"."""
-        self._not_restored.append(description)
+    def add_not_restored(self, description: str, *parts: Check) -> None:
+        """Record state that differs from an undisturbed run.
+
+        Args:
+            description: A noun phrase, such as "the data position".
+            parts: What the state belongs to, which then does not count as checked. The default is `OTHER_STATE`.
+        """
+        self._failed.update(part.value for part in parts or [Check.OTHER_STATE])
+        if description not in self._not_restored:
+            self._not_restored.append(description)
 
     def add_unchecked(self, description: str) -> None:
         """Record state that could not be compared, as a noun phrase such as "the optimizer state of DeepSpeed"."""
@@ -93,26 +104,40 @@ class RecoveryChecks:
         """Report the outcomes of all ranks, if state was restored. Collective.
 
         Raises:
-            InexactRecoveryError: Something was not restored, and the job has set `spec.recovery.requireExact`.
+            InexactRecoveryError: State is missing or a step differs, and the job has set `spec.recovery.requireExact`.
         """
         if not self.has_restored:
             return
-        own = json.dumps([sorted(self._checked), self._not_restored, self._unchecked]).encode()
-        checked, not_restored, unchecked = zip(*map(json.loads, group.all_gather_bytes(own)), strict=True)
+        found = self._difference
+        own = [sorted(self._checked - self._failed), self._not_restored, self._unchecked]
+        repeated = [self._num_equal, self._rounding, found and (found.step, group.rank, found.describe(group.rank))]
+        rows = map(json.loads, group.all_gather_bytes(json.dumps([*own, *repeated]).encode()))
+        checked, not_restored, unchecked, counts, roundings, differences = zip(*rows, strict=True)
+        # A rank has nothing to compare if its pod is new, or if its pipeline stage has no loss.
+        count = min(filter(None, counts), default=0)
         report = RecoveryReport(
             step=self._step,
             checked=tuple(check.value for check in Check if all(check.value in passed for passed in checked)),
             not_restored=_merge(not_restored),
             unchecked=_merge(unchecked),
+            repeated_steps=count if count >= MIN_EQUAL_STEPS else 0,
+            rounding=max(roundings),
+            difference=min(filter(None, differences), default=[""])[-1],
         )
         self.is_pending = False
-        self._num_published = len(self._not_restored)
+        self._published = self._summarize()
         if group.is_rank_zero:
             self._reporter.report_recovery(report)
         if report.not_restored and self._require_exact:
             raise InexactRecoveryError(
                 f"the recovery at step {self._step} did not restore {'; '.join(report.not_restored)}. The job fails "
                 "because spec.recovery.requireExact is set. Register that state, or turn that option off"
+            )
+        if report.difference and self._require_exact:
+            group.barrier()  # The first rank that fails ends the others, and rank zero must report first.
+            raise InexactRecoveryError(
+                f"after the recovery at step {self._step}, {report.difference}. The job fails because "
+                f"spec.recovery.requireExact is set. {REGISTER_STATE_FIX}"
             )
 
 

@@ -11,15 +11,14 @@ import json
 from collections.abc import Mapping, Sequence
 
 import xxhash
-from torch import Tensor
 
 from disttrain_runtime.distributed.group import Group
-from disttrain_runtime.errors import InexactRecoveryError, RecoveryError
+from disttrain_runtime.errors import InexactRecoveryError, WorkerError
 from disttrain_runtime.rank.checks import Check
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.client import SessionClient, TrainingCall, WeightReview
 from disttrain_runtime.recovery.comparison import start_comparison
-from disttrain_runtime.recovery.history import StepHistory
+from disttrain_runtime.recovery.repeats.check import RepeatCheck
 from disttrain_runtime.recovery.snapshot.records import CheckedState
 from disttrain_runtime.recovery.status import CallStatus
 from disttrain_runtime.recovery.weights import digest_tensors
@@ -37,9 +36,8 @@ class Reviewer:
     """The checks of one training call on one rank.
 
     Attributes:
-        history: The batches and the learning rates of recent steps, also of those before a restart.
+        repeats: Compares the steps that a recovery repeats.
         num_shards: Rank r is a replica of rank r modulo this number.
-        can_return: Whether the state came from a snapshot, and a checkpoint could take its place.
     """
 
     def __init__(
@@ -48,7 +46,7 @@ class Reviewer:
         group: Group,
         call: TrainingCall,
         state: CheckedState,
-        history: StepHistory,
+        repeats: RepeatCheck,
         status: CallStatus,
     ) -> None:
         self._runtime = runtime
@@ -56,30 +54,11 @@ class Reviewer:
         self._call = call
         self._state = state
         self._status = status
-        self.history = history
+        self.repeats = repeats
         self.num_shards = group.world_size if call.is_sharded else 1
-        self.can_return = False
         self._next_review = 0.0
         self._digest: int | None = None
         self._num_reported = -1
-
-    # Repeated steps
-
-    def record_step(self, step: int) -> None:
-        """Add the learning rates that can be read without a wait for the device, and close the step's record."""
-        if self.history.is_recording and (optimizers := self._state.optimizers) is not None:
-            rates = [float(r) for r in optimizers.list_learning_rates() if not (isinstance(r, Tensor) and r.is_cuda)]
-            self.history.add("the learning rate", lambda: rates)
-        self.history.end_step(step)
-
-    def compare_steps(self) -> None:
-        """Compare the recorded steps with an earlier attempt. Raises RecoveryError if the snapshot is to blame."""
-        checks = self._runtime.checks
-        if (names := self.history.compare()) and checks.is_exact:
-            problem = f"{names[0]}, which differs when that step is repeated"
-            if self.can_return and checks.is_pending and checks.is_verified:
-                raise RecoveryError(f"the state in memory does not reproduce {problem}")
-            checks.add_not_restored(problem)
 
     def publish_checks(self) -> None:
         """Report what the restore has verified. Collective."""
@@ -109,7 +88,7 @@ class Reviewer:
         """
         checks = self._runtime.checks
         began = self._runtime.clock()
-        self.compare_steps()
+        self.repeats.report_progress()
         client.prepare_review()
         if self._num_reported < 0 and any(map(has_hook_state, client.list_wrappers())):
             lost = "the state of DDP's communication hook"
@@ -154,27 +133,25 @@ class Reviewer:
             has_changed=has_changed,
             are_replicas_equal=not names,
         )
-        client.check_weights(review)
+        try:
+            client.check_weights(review)
+        except WorkerError:
+            self.repeats.clear()
+            raise
         self._status.report_weights(is_finite=is_finite)
         state.are_optimizers_equal &= _OPTIMIZER not in agreed.differing
         if names:
-            checks.remove_passed(Check.REPLICAS)
-            if state.are_replicas_equal:
-                self._report_divergence(f"the {names} differ between the ranks after step {step}", is_final=is_final)
+            checks.add_failed(Check.REPLICAS)
+            # A script may intend this, as in local SGD, and a final hook may change the weights of one rank.
+            if state.are_replicas_equal and not is_final:
+                self._status.add_note(
+                    f"the {names} differ between the ranks after step {step}, so each rank is treated as a shard. If "
+                    "the script does not intend that, check its synchronization and the hardware"
+                )
             state.are_replicas_equal = False
         elif checksums:
             checks.add_passed(Check.REPLICAS)
         return review, has_news
-
-    def _report_divergence(self, problem: str, *, is_final: bool) -> None:
-        """Report replicas that have begun to differ. A script may intend that, as in local SGD."""
-        if not is_final:  # A final hook may change the weights of one rank.
-            self._status.add_note(
-                f"{problem}, so each rank is treated as a shard. If the script does not intend that, check its "
-                "synchronization and the hardware"
-            )
-        if self._runtime.checks.has_restored:
-            self._runtime.checks.add_unchecked(f"whether the replicas differ on purpose ({problem})")
 
     def _publish_problems(self) -> None:
         self._num_reported = len(self._status.problems)

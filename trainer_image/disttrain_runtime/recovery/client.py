@@ -41,6 +41,7 @@ class TrainingCall:
         saves_optimizers: Whether the client's checkpoints have the optimizers' state dicts.
         num_shards: The number of shards, if a group of any size that has as many can continue from a snapshot.
         plain_resume: The last method of recovery.
+        compares_steps: False if the losses depend on timing, or must not leave the process.
     """
 
     identity: CallIdentity
@@ -52,6 +53,7 @@ class TrainingCall:
     saves_optimizers: bool = True
     num_shards: int | None = None
     plain_resume: PlainResume = PlainResume.FRAMEWORK
+    compares_steps: bool = True
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -20,6 +20,7 @@ from typing import Any, NoReturn
 
 from torch import Tensor
 
+from disttrain_contract import paths
 from disttrain_contract.decode import build
 from disttrain_contract.stall import Phase
 from disttrain_runtime.checkpoint.framework import CallIdentity, FrameworkCheckpoints
@@ -44,11 +45,12 @@ from disttrain_runtime.rank.spare import wait_for_promotion
 from disttrain_runtime.recovery.check import Reviewer
 from disttrain_runtime.recovery.client import SaveReason, SessionClient, Start, TrainingCall
 from disttrain_runtime.recovery.find import StateFinder
-from disttrain_runtime.recovery.history import StepHistory
 from disttrain_runtime.recovery.job_directory import JobDirectory
 from disttrain_runtime.recovery.load import StateRestorer
 from disttrain_runtime.recovery.memory.pod import get_pod_memory
 from disttrain_runtime.recovery.memory.snapshots import Snapshots
+from disttrain_runtime.recovery.repeats.check import MEMORY_ROWS, VOLUME_ROWS, RepeatCheck
+from disttrain_runtime.recovery.repeats.history import BackgroundHistory, StepHistory
 from disttrain_runtime.recovery.save import CheckpointSaver, Draft
 from disttrain_runtime.recovery.script_group import has_replaced_frozen_weights
 from disttrain_runtime.recovery.snapshot.records import CheckedState
@@ -98,6 +100,19 @@ def _begin_call(connection: Connection, call: TrainingCall, group: Group) -> Fra
     return checkpoints
 
 
+def _create_repeat_check(runtime: RankRuntime, group: Group, call: TrainingCall, attempt: str) -> RepeatCheck:
+    config = runtime.config
+    memory = volume = None
+    if call.compares_steps:
+        memory = StepHistory(Path(get_pod_memory(runtime).history_path), MEMORY_ROWS)
+    if call.compares_steps and config.job_dir is not None:
+        directory = Path(str(config.job_dir).removesuffix(config.run.stage), paths.LOGS, paths.SAVE_RECORDS)
+        volume = BackgroundHistory(directory / f"steps-rank-{group.rank}", VOLUME_ROWS)
+    # A later job may run another version of the script.
+    scope = f"{config.identity.job_uid} {group.rank}/{group.world_size}"
+    return RepeatCheck(runtime.checks, memory, volume, attempt, scope)
+
+
 class TrainingSession:
     """Recovers, saves, stops and reports one training call.
 
@@ -145,8 +160,8 @@ class TrainingSession:
         memory = self._memory = get_pod_memory(runtime)
         snapshots = self._snapshots = Snapshots(runtime, group, call, checkpoints, state, memory)
         self.status = CallStatus(connection, group, call.identity.framework, snapshots.describe)
-        history = StepHistory(memory.history_path, f"{snapshots.owner} {group.rank} {group.world_size}", call.device)
-        self._reviewer = Reviewer(runtime, group, call, state, history, self.status)
+        self._repeats = _create_repeat_check(runtime, group, call, state.attempt)
+        self._reviewer = Reviewer(runtime, group, call, state, self._repeats, self.status)
         self.directory = JobDirectory(runtime, group, checkpoints)
         # A reference cycle would keep the script's model in memory after the call, until a full garbage collection.
         session: TrainingSession = weakref.proxy(self)
@@ -190,6 +205,7 @@ class TrainingSession:
             cleanup.enter_context(_defer_sigterm_handler(runtime))
             cleanup.callback(self._wait_for_writes)
             cleanup.enter_context(patch_attribute(runtime, "on_stop", self._points.request_barrier))
+            cleanup.enter_context(self._repeats.record_losses())
             try:
                 runtime.handle_sigterm()
                 self._points.announce()
@@ -214,7 +230,6 @@ class TrainingSession:
     def _train(self, start: Start) -> Iterator[None]:
         self.checks.set_restored_step(start.step)
         self._note_unused_state(start)
-        self._reviewer.can_return = start.checkpoint is None and self._checkpoints.is_enabled
         self._connection.is_repeating_call = start.checkpoint is not None and start.checkpoint.is_finished
         self._heartbeat.enter(Phase.STARTING, start.step)
         self.status.progress.report_next_step(start.step)
@@ -326,6 +341,7 @@ class TrainingSession:
             StateMismatchError: The load has not reached the live objects.
         """
         self._restorer.restore()
+        self._repeats.start_comparison(self._state.restored_attempt, self.step)
         self._note_changed_settings(self._snapshots.changed_settings)
 
     def pack_counters(self) -> bytes:
@@ -355,17 +371,15 @@ class TrainingSession:
 
     def begin_step(self) -> None:
         """Start a step, before its data is loaded."""
+        self._repeats.begin_step()
         self._heartbeat.enter(Phase.LOADING, self.step)
         self._heartbeat.enter(Phase.SYNCHRONIZING)  # Frameworks communicate while they load data.
-
-    def record_batch(self, name: str, read_digest: Callable[[], object]) -> None:
-        """Record a batch of the current step, so that a repetition of the step is compared with it."""
-        self._reviewer.history.add(name, read_digest)
 
     def end_step(self, step: int) -> None:
         """Count `step` steps as completed, after the optimizer's update. This does not communicate."""
         self._points.step = step
-        self._reviewer.record_step(step)
+        optimizers = self._state.optimizers
+        self._repeats.end_step(step, optimizers.list_learning_rates() if optimizers is not None else ())
         self._heartbeat.enter(Phase.COORDINATING, step)
         self._heartbeat.announce_step(step)
 
@@ -422,7 +436,7 @@ class TrainingSession:
             return
         self.status.report(self.step, is_final=True)
         self.group.wait_for_device()
-        self._reviewer.compare_steps()
+        self._repeats.report_progress(is_final=True)
         self._reviewer.compare_replicas(self._points.client, self.step, is_final=True)
         self._reviewer.publish_checks()
         self._is_finished = True

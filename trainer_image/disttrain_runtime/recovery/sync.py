@@ -129,7 +129,7 @@ class SyncPoints:
             fixed |= Request.SNAPSHOT
         if has_barrier or fixed or self._has_passed(self._save_steps):
             self._run_barrier(fixed, script_saves=script_saves, is_last=is_last)
-        self._reviewer.compare_steps()
+        self._reviewer.repeats.read_outcomes()
         if must_report:
             self._status.report(self.step, waits=False)
             if self._is_snapshot_lent:  # The files may be written long before they are uploaded.
@@ -226,11 +226,11 @@ class SyncPoints:
                 self._status.add_note("some weights have been NaN or infinite, and no snapshot is taken while they are")
             elif snapshots.is_enabled and not self._is_snapshot_lent:
                 snapshots.take(self.client, self.step, began, can_wait=can_wait, is_stop=is_stop)
+                self._reviewer.repeats.note_snapshot(self.step)
                 self.announce()
         if snapshots.obstacle and snapshots.latest is None:
             snapshots.drop()
         self._requests &= ~Request.SNAPSHOT
-        self._reviewer.history.restart()
 
     def save(self, reason: SaveReason) -> None:
         """Take a snapshot, and have the client write a checkpoint."""
@@ -248,6 +248,7 @@ class SyncPoints:
         if self._has_outdated_snapshot and not self._is_snapshot_lent and self._snapshots.store():
             self._snapshots.drop()
         self.client.save_checkpoint(self._saver, SaveRequest(self.step, reason, self._lend_snapshot))
+        self._reviewer.repeats.note_checkpoint(self.step)
         if reason is SaveReason.PERIODIC:
             self._drop_outdated_snapshot()
         self._runtime.heartbeat.enter(phase)
@@ -283,6 +284,7 @@ class SyncPoints:
             yield draft
             self._take_snapshot()
             self._runtime.heartbeat.enter(Phase.SAVING)
+        self._reviewer.repeats.note_checkpoint(self.step)
         self._drop_outdated_snapshot()
         self._runtime.heartbeat.enter(phase)
 

@@ -133,6 +133,7 @@ class TaskTrainer:
             checks_data_position=True,
             num_shards=strategy.num_shards,
             plain_resume=PlainResume.NOBODY,
+            compares_steps=not strategy.sync.is_asynchronous and strategy.privacy is None,
         )
         session = self._session = TrainingSession(call, TaskConnection(runtime), state.checkpoints)
         self.monitor = TaskMonitor(
@@ -174,6 +175,8 @@ class TaskTrainer:
             session.checks.add_not_restored(f"the number of ranks, which was {earlier_world_size} and is {world_size}")
         if earlier_world_size is not None and strategy.sync.is_asynchronous:
             session.checks.add_unchecked("the timing of asynchronous updates, which differs in every run")
+        if earlier_world_size is not None and strategy.privacy is not None:
+            session.checks.add_unchecked("the losses of repeated steps, which strategy.privacy does not release")
 
     def train(self) -> None:
         """Take the remaining steps."""

@@ -2416,6 +2416,19 @@ spec:
                         items:
                           maxLength: 32768
                           type: string
+                      repeatedSteps:
+                        type: integer
+                        description: How many repeated steps had the same losses and learning rates as before a failure.
+                      lastRepeatedSteps:
+                        type: integer
+                        description: How many of them followed the last recovery.
+                      rounding:
+                        type: number
+                        description: The largest relative difference of a loss in these steps. Absent if they were identical.
+                      difference:
+                        maxLength: 32768
+                        type: string
+                        description: The first repeated step that differed by more than rounding.
                   snapshot:
                     description: The newest snapshot, and what snapshots cost. Absent if the ranks take none.
                     required:

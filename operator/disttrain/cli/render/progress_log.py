@@ -35,7 +35,9 @@ ORDER = (
     "Running",
 )
 """If several conditions have the same message, it is printed for the one that comes first here."""
-QUIET = frozenset({"NotStarted", "Starting", "WaitingForWorkers", "Committed", "Copied", "ChecksPending"})
+QUIET = frozenset(
+    {"NotStarted", "Starting", "WaitingForWorkers", "Committed", "Copied", "ChecksPending", "NoRepeatedSteps"}
+)
 """Routine reasons that get no line of their own, because the progress line covers them."""
 BAD = frozenset(
     {

@@ -63,7 +63,7 @@ class DataTracker:
         self._fetcher_type = sys.modules[f"{package.__name__}.loops.fetchers"]._DataFetcher
         self._start_fetcher = self._fetcher_type.__iter__
         self._fetch = self._fetcher_type.__next__
-        self._recorder = DataRecorder(session.checks, on_load=session.record_batch)
+        self._recorder = DataRecorder(session.checks)
         self._loaded_states = LoadedStates()
         self._start = EpochStart()
         self._states: dict[int, list[Any]] = {}

@@ -34,6 +34,7 @@ from disttrain_runtime.integrations.lightning import files, resume, snapshot, su
 from disttrain_runtime.integrations.lightning.data import DataTracker
 from disttrain_runtime.integrations.lightning.resume import ResumePoint
 from disttrain_runtime.integrations.lightning.roots import InitialObjects, find_state_roots
+from disttrain_runtime.rank.checks import Check
 from disttrain_runtime.rank.features import guard, switch_off
 from disttrain_runtime.recovery.client import Capture, SaveReason, SessionClient, Start, TrainingCall
 from disttrain_runtime.recovery.load import convert_to_recovery_error
@@ -329,7 +330,9 @@ class FitCall(SessionClient):
         if point.world_size == trainer.world_size and not self._start.is_from_volume:
             raise RecoveryError("the data loader has another length than before the failure")
         self._session.checks.add_not_restored(
-            "the data position and the random state (the number of ranks or the length of an epoch has changed)"
+            "the data position and the random state (the number of ranks or the length of an epoch has changed)",
+            Check.DATA_POSITION,
+            Check.OTHER_STATE,
         )
         index = resume.convert_batch_index(
             point, trainer.world_size, trainer.num_training_batches, trainer.accumulate_grad_batches

@@ -14,7 +14,6 @@ position is that of the open loops, and its state is what the variables of their
 
 from __future__ import annotations
 
-import functools
 import os
 import threading
 import time

@@ -44,6 +44,7 @@ from disttrain_runtime.integrations.loops.variables import (
     list_frames,
     read_scalars,
 )
+from disttrain_runtime.rank.checks import Check
 from disttrain_runtime.rank.connection import get_connection, report_fixed_workers
 from disttrain_runtime.recovery import dtensors
 from disttrain_runtime.recovery.client import (
@@ -67,8 +68,8 @@ from disttrain_runtime.recovery.rank_state import (
 from disttrain_runtime.recovery.save import CheckpointSaver, Draft
 from disttrain_runtime.recovery.session import TrainingSession
 from disttrain_runtime.recovery.snapshot.kinds import Kind, add_trainer_package, classify
-from disttrain_runtime.recovery.weights import digest_tensors
 from disttrain_runtime.serialization.digests import summarize_names
+from disttrain_runtime.system.patching import patch_attribute
 from disttrain_runtime.torch_compat import ddp as ddp_compat
 from disttrain_runtime.torch_compat.data import LOADER_ITERATOR
 from disttrain_runtime.torch_compat.fsdp import list_sharded_parameters, reshard
@@ -160,8 +161,6 @@ class LoopCall(SessionClient):
         self._initial_values = b""
         self._list_newer_values: Callable[[], list[str]] | None = None
         """Set on the way back from the script's own, later state. See `initial_values.restore_values`."""
-        self._script_step = 0
-        """The step of that state, if it is known."""
         self._has_own_resume = False
         self._follower = pacing.SaveFollower()
         self._num_written = RECORDER.num_written
@@ -262,14 +261,13 @@ class LoopCall(SessionClient):
             # With the same step, the script's state may still be the later one, as after the end of an epoch.
             if script_step >= start.step > 0 or (has_resumed and not script_step):
                 self._read_start(start, own_step)
-                self._undo_own_resume(own_step or script_step)
+                self._undo_own_resume()
                 self._track_state()
             else:
                 self._track_state()  # This overlaps with the transfer of a snapshot.
                 self._read_start(start, own_step)
-            stack.callback(setattr, cursor, "on_batch", cursor.on_batch)
+            stack.enter_context(patch_attribute(cursor, "is_training", True))
             stack.callback(self._gradient_hooks.close)
-            cursor.on_batch = self._record_batch
             self._exit = stack.pop_all()
         self.is_open = True
 
@@ -279,10 +277,9 @@ class LoopCall(SessionClient):
             self._initial_values = initial_values.record_values(frame, self._objects)
         self._session.track_state(self._objects.build_roots(frame, self._variables.namespace, self._is_positioned))
 
-    def _undo_own_resume(self, script_step: int) -> None:
+    def _undo_own_resume(self) -> None:
         if not self._target or self._is_finished or self._entry.list_changed_settings(self._earlier_entry):
             return
-        self._script_step = script_step
         self._list_newer_values = lambda: ["its variables"]
         try:
             if record := self._target.get("initial_values"):
@@ -479,10 +476,6 @@ class LoopCall(SessionClient):
     def _find_sync_step(self, step: int) -> int:
         return pacing.find_next_multiple(step, [self._gap, *self._intervals])
 
-    def _record_batch(self, name: str, read: Any) -> None:
-        if self._stage is not _Stage.SEEKING:
-            self._session.record_batch(name, read)
-
     def _signal_progress(self) -> None:
         self._session.status.enter_phase(Phase.STARTING)
 
@@ -569,10 +562,10 @@ class LoopCall(SessionClient):
         if any(id(p) in self._leftover and p.grad is not None and p.grad.any() for p in parameters):
             self._report("the gradients that remain from earlier steps", "Call zero_grad() in every step")
 
-    def _report(self, lost: str, fix: str) -> None:
+    def _report(self, lost: str, fix: str, *parts: Check) -> None:
         self._session.status.add_problem(lost, fix)
         if self._session.checks.has_restored:
-            self._session.checks.add_not_restored(lost)
+            self._session.checks.add_not_restored(lost, *parts)
 
     # Sync points
 
@@ -603,8 +596,6 @@ class LoopCall(SessionClient):
             if self._num_steps == 1:
                 self._first_step_at = time.monotonic()
                 self._note_later_saves()
-            if step == self._script_step:
-                self._compare_with_script()
             if step == self._find_sync_step(step):
                 self._sync()
         except BaseException as error:  # The other ranks may be anywhere in their collectives.
@@ -633,14 +624,6 @@ class LoopCall(SessionClient):
         if self._has_saved:
             follower.note_checkpoint(now, now - began)
 
-    def _compare_with_script(self) -> None:
-        """Check that the repeated steps have led to the weights that the script had loaded."""
-        if self._entry.has_optimizer_state and digest_tensors(self.list_weights())[0] != self._entry.weights:
-            # It may have saved other weights, such as an average, and kernels need not be deterministic.
-            self._session.checks.add_unchecked(
-                f"the repeated steps (the weights of step {self._script_step} differ from the script's checkpoint)"
-            )
-
     def _note_later_saves(self) -> None:
         # The journal adds up the steps of all calls.
         kept = "" if self._target else RECORDER.describe_later_saves()
@@ -654,9 +637,13 @@ class LoopCall(SessionClient):
                 del cursor.named[text]
         for name, iterator in self._variables.iterators.items():
             if not self._is_positioned(iterator):
-                self._report(f"the position of the iterator {name}", "Advance it with next() in the loop's own file")
+                self._report(
+                    f"the position of the iterator {name}",
+                    "Advance it with next() in the loop's own file",
+                    Check.DATA_POSITION,
+                )
         if any(each.keeps_batches for each in self._list_cursors()):
-            self._report("the batches that itertools.cycle keeps", cursor.KEEP_FIX)
+            self._report("the batches that itertools.cycle keeps", cursor.KEEP_FIX, Check.DATA_POSITION)
         return dict(cursor.named)
 
     def _is_positioned(self, value: object) -> bool:
@@ -737,7 +724,9 @@ class LoopCall(SessionClient):
         for text, position in self._target["iterators"].items():
             iterator = _evaluate(text, frames)
             if not isinstance(iterator, Iterator):
-                self._session.checks.add_not_restored(f"the position of {text}, which is first created inside the loop")
+                self._session.checks.add_not_restored(
+                    f"the position of {text}, which is first created inside the loop", Check.DATA_POSITION
+                )
                 continue
             if text not in cursor.named or cursor.named[text].iterator is not iterator:
                 cursor.named[text] = Cursor(text, iterator, is_owner=False)
@@ -748,11 +737,7 @@ class LoopCall(SessionClient):
     def _impose_layouts(self, layouts: Sequence[ddp_compat.BucketLayout | None]) -> None:
         self._layouts = list(layouts)
         for wrapper, layout in zip(self._objects.ddp_wrappers, layouts, strict=False):
-            if layout is None:
-                continue
-            if obstacle := ddp_compat.find_attach_obstacle(wrapper):
-                self._session.checks.add_unchecked(f"the order of summation in the first step ({obstacle})")
-            else:
+            if layout is not None and not ddp_compat.find_attach_obstacle(wrapper):
                 ddp_compat.replace_buckets(wrapper, layout)
 
     def _load(self, rng: bytes) -> None:

@@ -54,8 +54,8 @@ _ALONE = SoloGroup(0, 1, torch.device("cpu"))
 _UNUSED_CHECKS = RecoveryChecks(Reporter(None, time.monotonic), require_exact=False)
 """A loader may be older than any training call, and only a recorder that resumes has outcomes."""
 
-on_batch: Callable[[str, Callable[[], object]], None] | None = None
-"""Gets a name and a digest of each batch that a cursor takes. It is None outside a training call."""
+is_training = False
+"""Whether a training call is open."""
 step_counts: dict[str, int] = {}
 """How often the current step has passed each name to `next`."""
 named: dict[str, Cursor] = {}
@@ -137,7 +137,7 @@ def _advance(next_: Callable[..., Any], text: str, iterator: Any, default: tuple
             return next_(iterator, *default)
         if (cursor := _find_named(iterator)) is None:
             cursor = named[text] = Cursor(text, iterator, is_owner=False)
-    if on_batch is not None:
+    if is_training:
         count = step_counts[text] = step_counts.get(text, 0) + 1
         if count <= _MAX_RECORDED_ITEMS or cursor.has_batches:
             return next(cursor, *default)
@@ -216,7 +216,7 @@ class LoaderPass:
         self.start = 0
         """How many batches the loader has left out by itself, because the program has loaded its state."""
         earlier = _recorders.get(id(loader))
-        self.recorder = earlier.fork() if earlier else _create_recorder(_UNUSED_CHECKS)
+        self.recorder = earlier.fork() if earlier else DataRecorder(_UNUSED_CHECKS)
         self.iterator: Iterator[Any] | None = None
         self.workers: list[bytes] = []
         if not (_active and _active[0].is_replaying(loader)):
@@ -258,6 +258,8 @@ class LoaderPass:
             self.is_exhausted = True
             raise
         self.recorder.end_load(batch)
+        if _active and _is_main_thread():
+            _active[0].note_load()
         self.count += 1
         if use is not None:
             self.remember()
@@ -288,14 +290,6 @@ class LoaderPass:
         self.length = None if self.length is None else self.length + replay.offset
         self.recorder.finish_resume()
         self.remember()
-
-
-def _create_recorder(checks: RecoveryChecks) -> DataRecorder:
-    def record(name: str, read: Callable[[], object]) -> None:
-        if _active and _is_main_thread():
-            _active[0].record_batch(name, read)
-
-    return DataRecorder(checks, on_load=record)
 
 
 class Cursor:
@@ -361,7 +355,7 @@ class Cursor:
         self.has_batches = bool(self._uses) or any(isinstance(part, torch.Tensor) for part in tree_leaves(item))
         self._digests = BatchDigests(item) if not self._uses and self._number is None else None
         if self._digests is not None:
-            self.record_batch("an item", self._digests.read)
+            self.note_load()
         return item
 
     def count_next(self) -> Any:
@@ -369,7 +363,7 @@ class Cursor:
         item = self._take()
         self._digests = None
         self._last_rng = b""
-        if on_batch is None:  # Each process takes this item again before its loop.
+        if not is_training:  # Each process takes this item again before its loop.
             self._number = self._unrecorded = None
         else:
             self._count_number(item)
@@ -396,12 +390,9 @@ class Cursor:
         self.count += 1
         return item
 
-    def record_batch(self, name: str, read: Callable[[], object]) -> None:
-        """Let a repetition of the step be compared with this batch."""
-        if self._start_replay is not None:
-            self._has_passed = True
-        elif on_batch is not None:
-            on_batch(f"{name} of {self._name} (item {self.count})", read)
+    def note_load(self) -> None:
+        """Note that a new batch has been loaded, which a seek should not do."""
+        self._has_passed |= self._start_replay is not None
 
     def uses(self, loader: object) -> bool:
         """Return whether the iterator has taken a batch from a loader."""
@@ -568,7 +559,8 @@ class Cursor:
         self._require_match(is_proven=is_exact)
         if not is_exact:
             checks.add_not_restored(
-                f"the position of {self._name} (item {position['count']} differs when it is repeated)"
+                f"the position of {self._name} (item {position['count']} differs when it is repeated)",
+                Check.DATA_POSITION,
             )
 
     def _require_match(self, *, is_proven: bool) -> None:
@@ -582,7 +574,7 @@ class Cursor:
         self, current: LoaderPass, saved: Mapping[str, Any], checks: RecoveryChecks, on_item: Callable[[], None]
     ) -> _Replay:
         loader = current.loader
-        recorder = _create_recorder(checks)
+        recorder = DataRecorder(checks)
         recorder.load(saved["record"])
         rngs: deque[bytes] = deque(maxlen=2)
 

@@ -51,6 +51,7 @@ from disttrain_runtime.integrations.transformers.loop_state import (
     write_saved_loop,
 )
 from disttrain_runtime.integrations.transformers.roots import find_state_roots, is_custom
+from disttrain_runtime.rank.checks import Check
 from disttrain_runtime.recovery.client import Capture, SaveReason, SessionClient, Start
 from disttrain_runtime.recovery.data.recorder import DataRecorder, find_length
 from disttrain_runtime.recovery.rank_state import capture_rng, from_bytes, restore_rng
@@ -107,7 +108,7 @@ class TrainerCall(SessionClient):
         self._start = Start(step=0)
         self._step_loss: Tensor | None = None
         self._has_finished = False
-        self._loop = LoopState(trainer, DataRecorder(session.checks, on_load=session.record_batch))
+        self._loop = LoopState(trainer, DataRecorder(session.checks))
         self._saved: SavedLoop | None = None
         self._learning_rate: float | None = None
         self._has_begun = False
@@ -339,12 +340,12 @@ class TrainerCall(SessionClient):
             parameter.requires_grad_(flag)
         is_named = self._start.checkpoint is not None and not self._start.checkpoint.is_verified
         if is_named and (missing := names.find_missing(model, path)):
-            self._report_not_restored(f"the weights {summarize_names(missing)}", f"{path} lacks them")
+            self._report_not_restored(f"the weights {summarize_names(missing)}", f"{path} lacks them", Check.WEIGHTS)
 
-    def _report_not_restored(self, state: str, reason: str) -> None:
+    def _report_not_restored(self, state: str, reason: str, *parts: Check) -> None:
         """Say in the status that the result differs from that of an undisturbed run."""
         self._session.status.add_note(f"{state} could not be restored: {reason}")
-        self._session.checks.add_not_restored(f"{state} ({reason})")
+        self._session.checks.add_not_restored(f"{state} ({reason})", *parts)
 
     def _load_rng_state(self, original: Method, checkpoint: str | None) -> None:
         """Allow NumPy's arrays, which transformers before 4.47 saves but cannot load with a current torch."""

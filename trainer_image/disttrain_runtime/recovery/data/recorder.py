@@ -102,21 +102,13 @@ class DataRecorder:
 
     Args:
         checks: Receives the outcomes.
-        on_load: Gets a name for each load, and a function that returns its digests once the device has them.
         excluded: Objects that a loader may refer to, and whose state is restored by other means.
 
     Attributes:
         batches: How many batches of the current epoch have been loaded.
     """
 
-    def __init__(
-        self,
-        checks: RecoveryChecks,
-        *,
-        on_load: Callable[[str, Callable[[], object]], None] = lambda *_: None,
-        excluded: Sequence[object] = (),
-    ) -> None:
-        self._on_load = on_load
+    def __init__(self, checks: RecoveryChecks, *, excluded: Sequence[object] = ()) -> None:
         self._checks = checks
         self._attributes = LoaderAttributes(excluded)
         self.batches = 0
@@ -186,7 +178,6 @@ class DataRecorder:
         self._next.unread = digests
         self._loads = [*self._loads[:1], *self._loads[1:][-1:], self._next]
         self.batches += count
-        self._on_load(f"batch {self.batches}", self._next.read_digests)
 
     @contextmanager
     def record_load(self, iterator: Iterator[Any]) -> Iterator[Iterator[Any]]:
@@ -344,7 +335,8 @@ class DataRecorder:
         elif match is Match.DIFFERENT:
             self._checks.add_not_restored(
                 f"the data position or the random augmentation (batch {self.batches} of the epoch differs when it is "
-                "loaded again)"
+                "loaded again)",
+                Check.DATA_POSITION,
             )
         else:
             self._checks.add_passed(Check.DATA_POSITION)
@@ -383,7 +375,7 @@ class DataRecorder:
         if not missing and planned_steps is not None and step < planned_steps:
             missing = f"training ended at step {step} of {planned_steps}"
         if missing:
-            self._checks.add_not_restored(f"the number of steps ({missing})")
+            self._checks.add_not_restored(f"the number of steps ({missing})", Check.STEP_COUNT)
         elif self._doubtful_steps:
             self._checks.add_unchecked(f"the number of steps ({self._doubtful_steps})")
         else:

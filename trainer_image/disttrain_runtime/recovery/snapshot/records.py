@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import json
 import os
+import secrets
 import sys
 from collections.abc import Callable, Collection, Hashable, Mapping
 from dataclasses import dataclass, field, fields, replace
@@ -58,6 +59,8 @@ class StateRecord:
         are_replicas_equal: Whether all ranks had the same parameters.
         are_optimizers_equal: See `CheckedState`.
         frozen: The weights that are still as the set-up has built them, and that a snapshot leaves out.
+        attempt: See `CheckedState`.
+        is_optimizer_complete: Whether all of the optimizers' state could be saved.
     """
 
     export: Export
@@ -70,6 +73,8 @@ class StateRecord:
     are_replicas_equal: bool
     are_optimizers_equal: bool = True
     frozen: list[str] = field(default_factory=list)
+    attempt: str = ""
+    is_optimizer_complete: bool = True
 
     def state_dict(self, shared: Collection[str] = ()) -> dict[str, Any]:
         """Return the record as nested strings and tensors."""
@@ -94,6 +99,8 @@ class CheckedState:
         are_optimizers_equal: Whether no comparison has found that the replicas have different optimizer state.
         is_restored: Whether the client has let the session restore and check the state.
         optimizers: The state of the optimizers, after `track`.
+        attempt: Identifies this call of this process in the records that it writes.
+        restored_attempt: That of the record that it has loaded, or an empty string.
     """
 
     def __init__(
@@ -123,6 +130,8 @@ class CheckedState:
         self.carried = CarriedState(device)
         self.are_replicas_equal = self.are_optimizers_equal = True
         self.is_restored = False
+        self.attempt = secrets.token_hex(8)
+        self.restored_attempt = ""
         self.optimizers: OptimizerState | None = None
         self._roots = StateRoots(models={})
         self._placement = device.type
@@ -174,10 +183,8 @@ class CheckedState:
 
     def _take_record(self, *, with_client: bool = True, is_full: bool = True) -> StateRecord:
         export = self.carried.export()
-        if self.optimizers is not None and self.is_testable:
-            export = replace(
-                export, not_restored=[*export.not_restored, *self.optimizers.find_problems(is_full=is_full)]
-            )
+        lost = self.optimizers.find_problems(is_full=is_full) if self.optimizers and self.is_testable else []
+        export = replace(export, not_restored=[*export.not_restored, *lost])
         tracker = self.carried.tracker
         carried = {id(tracker.get_value(key)) for key in export.entries} if tracker is not None else set()
         weights = {name: tensor for name, tensor in self._roots.list_weights().items() if id(tensor) not in carried}
@@ -194,6 +201,8 @@ class CheckedState:
             are_replicas_equal=self.are_replicas_equal,
             are_optimizers_equal=self.are_optimizers_equal,
             frozen=[name for name, checksum in self._frozen.items() if checksums.get(name) == checksum],
+            attempt=self.attempt,
+            is_optimizer_complete=not lost,
         )
 
     def _checksum_optimizers(self) -> dict[str, str]:
@@ -246,7 +255,9 @@ class CheckedState:
         record = StateRecord.from_state_dict(packed["record"])
         self._weights = {}
         if is_resized and not (record.are_replicas_equal and record.are_optimizers_equal):
-            self._checks.add_not_restored("each rank's own weights and optimizer state in a group of another size")
+            self._checks.add_not_restored(
+                "each rank's own weights and optimizer state in a group of another size", Check.WEIGHTS, Check.OPTIMIZER
+            )
         self.optimizers.load_state_dict(packed["optimizers"])
         export = replace(record.export, checksums={}) if is_resized else record.export
         if allows_changes and record.job_uid != self._job_uid:
@@ -260,12 +271,15 @@ class CheckedState:
             problem = f"the optimizer state of {summarize_names(names)}"
             if can_refuse and not record.export.not_restored:
                 raise StateMismatchError(f"{problem} differs after loading")
-            self._checks.add_not_restored(problem)
+            self._checks.add_not_restored(problem, Check.OPTIMIZER)
         elif is_optimizer_equal:
             self._checks.add_passed(Check.OPTIMIZER)
 
     def _load_record(self, record: StateRecord, export: Export) -> None:
         self.carried.load(export, self._checks)
+        self.restored_attempt = record.attempt
+        if not record.is_optimizer_complete:
+            self._checks.add_failed(Check.OPTIMIZER)
         self.are_replicas_equal = record.are_replicas_equal
         self.are_optimizers_equal = record.are_optimizers_equal
         if self._omits_frozen and record.layout == self._layout:

@@ -1,0 +1,110 @@
+"""`RepeatCheck`: keeps the outcome of the steps that a recovery would repeat, and compares those that it does repeat.
+
+Only the attempt that has saved a state knows what follows from it. A later one has recovered already, and may have lost
+the same state in the same way. So each snapshot and each checkpoint names its attempt, and only its rows count.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+
+from torch import Tensor
+
+from disttrain_contract.losses import ROUNDED_STEPS, StepComparison
+from disttrain_runtime.rank.checks import RecoveryChecks
+from disttrain_runtime.recovery.repeats.history import StepHistory
+from disttrain_runtime.recovery.repeats.recorder import OutcomeRecorder
+from disttrain_runtime.torch_compat.autograd import add_backward_listener
+
+MEMORY_ROWS = 4096
+VOLUME_ROWS = 251
+"""A prime, so that the steps after a checkpoint rarely replace those after the previous one."""
+_STEPS_AFTER_CHECKPOINT = 32
+
+
+class RepeatCheck:
+    """The steps of one training call on one rank. Nothing here communicates or waits for the device.
+
+    Args:
+        checks: Receives the result.
+        memory: The history in the agent's memory, or None if the steps of this call are not compared.
+        volume: The history that outlives the pod, if there is one.
+        attempt: Identifies this process's call in the state that it saves.
+        scope: Steps are comparable only if this text is the same, such as within one job and one size of the group.
+    """
+
+    def __init__(
+        self, checks: RecoveryChecks, memory: StepHistory | None, volume: StepHistory | None, attempt: str, scope: str
+    ) -> None:
+        self._checks = checks
+        self._memory = memory
+        self._volume = volume
+        self._attempt = attempt
+        self._scope = scope
+        self._last_steps = {history: 0 for history in (memory, volume) if history is not None}
+        """The last step that each history takes."""
+        self._recorder = OutcomeRecorder()
+        self._comparison = StepComparison(())
+        self._is_between_steps = False
+
+    @contextmanager
+    def record_losses(self) -> Iterator[None]:
+        """Record the backward passes inside the block."""
+        remove = add_backward_listener(self._recorder.add_losses) if self._memory is not None else lambda: None
+        try:
+            yield
+        finally:
+            remove()
+
+    def start_comparison(self, attempt: str, step: int) -> None:
+        """Compare the next steps with those that this attempt had made after the restored one."""
+        self._recorder.discard_losses()
+        found = (history.read(f"{self._scope} {attempt}", step) for history in self._last_steps if attempt)
+        self._comparison = StepComparison(max(found, key=len, default=[]))
+
+    def note_snapshot(self, step: int) -> None:
+        """Keep the next steps, because a recovery could start at this one."""
+        if self._memory is not None:
+            self._last_steps[self._memory] = step + self._memory.num_rows
+
+    def note_checkpoint(self, step: int) -> None:
+        """Like `note_snapshot`, but also for a recovery in a new pod."""
+        self.note_snapshot(step)
+        if self._volume is not None:
+            self._last_steps[self._volume] = step + _STEPS_AFTER_CHECKPOINT
+
+    def begin_step(self) -> None:
+        """Drop the backward passes between two steps, such as those of an evaluation."""
+        if self._is_between_steps:
+            self._is_between_steps = False
+            self._recorder.discard_losses()
+
+    def end_step(self, step: int, rates: Sequence[float | Tensor]) -> None:
+        """Close the record of a step."""
+        self._is_between_steps = True
+        self._recorder.end_step(step, rates)
+        self.read_outcomes()
+
+    def read_outcomes(self) -> None:
+        """Store and compare the steps that the device has completed."""
+        comparison = self._comparison
+        for outcome in self._recorder.pop_outcomes():
+            for history, last_step in self._last_steps.items():
+                if outcome.step <= last_step:
+                    history.write(f"{self._scope} {self._attempt}", outcome)
+            if not comparison.is_finished:
+                comparison.add(outcome)
+                if comparison.is_finished:
+                    self._checks.set_repeated_steps(comparison)
+
+    def report_progress(self, *, is_final: bool = False) -> None:
+        """Record the result so far. That of the very first steps is held back, as lost state often shows later."""
+        self.read_outcomes()
+        if is_final or self._comparison.num_equal >= ROUNDED_STEPS:
+            self._checks.set_repeated_steps(self._comparison)
+
+    def clear(self) -> None:
+        """Forget the recorded steps, because they were computed from damaged weights."""
+        for history in self._last_steps:
+            history.clear()
