@@ -49,6 +49,7 @@ BENCHMARKS = {
     "save-share": Benchmark("checkpoint.save_share", "The share of a simulated day that default saves take"),
     "corruption": Benchmark("checkpoint.corruption", "Rejection of 100,000 damaged checkpoints"),
     "optimizers": Benchmark("optimizers", "Exact copies of several hundred optimizers"),
+    "detection": Benchmark("detection", "Wrong recoveries that RecoveryExact misses, and its false alarms"),
     "device-waits": Benchmark("scripts.device_waits", "Added waits for the simulated GPU"),
     "strategies": Benchmark("strategies", "Traffic, time, memory and accuracy of each strategy (needs root)"),
     "shard-memory": Benchmark("strategies.shard_memory", "Memory of a sharded rank, against FSDP2 (needs 17 GB)"),

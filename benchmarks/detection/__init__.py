@@ -1,0 +1,1 @@
+"""Counts the wrong recoveries that `RecoveryExact` misses, and the right ones that it calls False."""
