@@ -46,6 +46,7 @@ BENCHMARKS = {
     "bucket-run-time": Benchmark("scripts.bucket_run_time", "A bucket against a volume", needs_cluster=True),
     "edit-to-step": Benchmark("startup.edit_to_step", "Time from an edit to the first step", needs_cluster=True),
     "local-start": Benchmark("startup.local_start", "Time to the first step of a local run, against torchrun"),
+    "verify-time": Benchmark("scripts.verify_time", "`disttrain verify` on the Trainer example, against version 0.3.0"),
     "save-share": Benchmark("checkpoint.save_share", "The share of a simulated day that default saves take"),
     "corruption": Benchmark("checkpoint.corruption", "Rejection of 100,000 damaged checkpoints"),
     "optimizers": Benchmark("optimizers", "Exact copies of several hundred optimizers"),

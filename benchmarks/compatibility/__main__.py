@@ -10,7 +10,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from pathlib import Path
 
-from benchmarks.compatibility.catalog import RECIPES, Recipe, RecipeError, read_versions, verify_recipe
+from benchmarks.compatibility.catalog import RECIPES, Recipe, RecipeError, list_cells, read_versions, verify_recipe
 from benchmarks.compatibility.table import Result, count_cells, format_page
 from benchmarks.targets import record_target
 
@@ -26,15 +26,13 @@ def measure_recipe(recipe: Recipe, commit: str) -> Result:
     began = time.monotonic()
     report = verify_recipe(recipe, LOGS / recipe.name)
     lines = [f"{recipe.name}: {report['verdict']} in {time.monotonic() - began:.0f} s, logs in {report['directory']}"]
-    if report["nondeterminism"]:
-        lines.append(f"  not deterministic: {report['nondeterminism']}")
-    for cell in report["faults"]:
+    faults = list_cells(report)
+    for cell in faults:
         if (cell["verdict"], cell["recoveryExact"]) != ("Identical", "True"):
             lines.append("  {fault}: {verdict} {detail} ({method}; {recoveryExact}: {recoveryMessage})".format(**cell))
-    losses = (cell["recoverableMessage"] for cell in report["faults"] if cell["recoverable"] == "False")
+    losses = (cell["recoverableMessage"] for cell in faults if cell["recoverable"] == "False")
     lines += [f"  not recoverable: {message}" for message in dict.fromkeys(losses)]
     print("\n".join(lines), flush=True)
-    faults = json.loads(json.dumps(report["faults"]).replace(report["directory"], "."))
     return {"commit": commit, "versions": read_versions(recipe), "faults": faults}
 
 

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from dev.overlays import NATIVE_LIBRARIES, ensure_overlay
+from disttrain_contract.verification import PlannedFault
 
 SCRIPTS = Path(__file__).parent / "recipes"
 RUN_SECONDS = 240
@@ -118,11 +119,20 @@ def verify_recipe(recipe: Recipe, directory: Path) -> dict[str, Any]:
     # The ranks of one worker share a fork server, so each run imports the libraries only once.
     command = [sys.executable, "-m", "disttrain.cli.main", "verify", "--local", "--processes-per-worker=2",
                f"--timeout={RUN_SECONDS}", "--output=json", *(f"--env={variable}" for variable in recipe.variables),
-               *recipe.options, "--", *recipe.program.split(), recipe.file]  # fmt: skip
+               "--baseline", *recipe.options, "--", *recipe.program.split(), recipe.file]  # fmt: skip
     done = subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, check=False)
     if not done.stdout:
         raise RecipeError(f"{recipe.name} cannot be verified:\n{done.stderr}")
     return json.loads(done.stdout)
+
+
+def list_cells(report: dict[str, Any]) -> list[dict[str, Any]]:
+    """Return the row of each fault in a report, with the conditions of the job and without local paths."""
+    conditions = {key: report[key] for key in ("recoveryExact", "recoveryMessage", "recoverable", "recoverableMessage")}
+    rows = {row["fault"]: row for row in report["faults"]}
+    missing = {"verdict": "Inconclusive", "detail": "the fault was not injected", "method": None, "lostSteps": 0}
+    cells = [rows.get(fault, {"fault": fault, **missing}) | conditions for fault in PlannedFault]
+    return json.loads(json.dumps(cells).replace(report["directory"], "."))
 
 
 def read_versions(recipe: Recipe) -> dict[str, str]:

@@ -2,8 +2,8 @@
 
     python -m benchmarks.compatibility.programs FOLDER...
 
-Each folder has `report.json`, the output of `disttrain verify --resume-loops --output=json`, and `about.json` with the
-keys `program`, `version`, `changes`, `commit`, `is_held_out` and `first_try`.
+Each folder has `report.json`, the output of `disttrain verify --baseline --resume-loops --output=json`, and
+`about.json` with the keys `program`, `version`, `changes`, `commit`, `is_held_out` and `first_try`.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import sys
 from pathlib import Path
 
 from benchmarks.compatibility.__main__ import PROGRAMS, RESULTS, write_results
+from benchmarks.compatibility.catalog import list_cells
 from benchmarks.compatibility.table import count_cells
 from benchmarks.targets import record_target
 
@@ -24,8 +25,7 @@ def main(folders: list[str]) -> None:
     results = json.loads(PROGRAMS.read_text()) if PROGRAMS.exists() else {}
     for folder in map(Path, folders):
         about, report = (json.loads((folder / name).read_text()) for name in ("about.json", "report.json"))
-        faults = json.loads(json.dumps(report["faults"]).replace(report["directory"], "."))
-        results[about["program"]] = {key: about[key] for key in _ABOUT} | {"faults": faults}
+        results[about["program"]] = {key: about[key] for key in _ABOUT} | {"faults": list_cells(report)}
     PROGRAMS.write_text(json.dumps(results, indent=1) + "\n")
     write_results(json.loads(RESULTS.read_text()))
     counts = count_cells(results)
@@ -34,7 +34,7 @@ def main(folders: list[str]) -> None:
         "baseline": "an undisturbed run",
         "n": 1,
         "commit": commits,
-        "command": "disttrain verify --resume-loops",
+        "command": "disttrain verify --baseline --resume-loops",
     }
     cells = f"of {counts.total} cells of {len(results)} programs"
     record_target("loop_silent_differences", counts.silent, "<= 0", ours=f"{counts.silent} {cells}", **details)

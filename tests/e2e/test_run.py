@@ -145,17 +145,17 @@ def test_one_node_with_the_editor_role(cluster: Cluster, tmp_path: Path) -> None
 
 @pytest.mark.more
 @pytest.mark.timeout(1500)
-def test_verify_reports_identical_runs_and_removes_its_jobs(project: Project) -> None:
+def test_verify_reports_identical_steps_and_removes_its_job(project: Project) -> None:
     cluster = project.cluster
     (project.directory / "train.py").write_text((SCRIPTS / "hf_trainer.py").read_text())
-    line = ["--steps=8", "--timeout=300", "--image", image("stock", environment()), "--", "python", "train.py"]
+    line = ["--timeout=600", "--image", image("stock", environment()), "--", "python", "train.py"]
     with project.start("verify", *line) as process:
         assert process.wait(1400) == 0, project.output
     rows = re.findall(r"^(\S+) +\d+ +(\w+) .* Identical", project.output, re.MULTILINE)
-    methods = {"kill-rank": "Memory", "kill-rank-0": "Memory", "kill-all": "Checkpoint", "sigterm": "Checkpoint"}
+    methods = {"kill-rank": "Memory", "kill-rank-0": "Memory", "kill-all": "Checkpoint"}
     assert dict(rows) == methods, project.output
-    (log,) = project.directory.glob("disttrain-runs/verify-*/kill-all/output.log")
-    assert "restored from step 5" in log.read_text()
+    (log,) = project.directory.glob("disttrain-runs/verify-*/faults/output.log")
+    assert "restored from step 10" in log.read_text()
     cluster.until(
         "the jobs and claims are gone",
         lambda: "verify-" not in cluster.kubectl("get", "disttrainjobs,pvc", "-o", "name").stdout,

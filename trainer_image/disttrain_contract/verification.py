@@ -10,6 +10,7 @@ from dataclasses import asdict, dataclass
 
 from disttrain_contract import decode, paths
 from disttrain_contract.compat import StrEnum
+from disttrain_contract.losses import Precision, StepOutcome
 
 PLAN_VARIABLE = "_DISTTRAIN_VERIFY"
 """The encoded `VerificationPlan`. A job may not set variables that start with `env.PREFIX`."""
@@ -18,12 +19,16 @@ RECORDS_SUFFIX = ".jsonl"
 
 
 class PlannedFault(StrEnum):
-    """The faults that `disttrain verify` injects, one in each run."""
+    """The faults that `disttrain verify` injects into one job."""
 
     KILL_RANK = "kill-rank"
-    KILL_RANK_ZERO = "kill-rank-0"
+    """The last rank, as early as there is a state to return to."""
     KILL_ALL = "kill-all"
+    """All ranks and their snapshot, after the script's first save."""
+    KILL_RANK_ZERO = "kill-rank-0"
+    """In a later epoch."""
     SIGTERM = "sigterm"
+    """It repeats no step, so only an undisturbed run can judge it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -32,18 +37,12 @@ class VerificationPlan:
 
     Attributes:
         steps: The number of steps to record. The ranks exit if the program completes another one.
-        fault: The fault, or None for an undisturbed run.
-        after_step: The step that is completed before the fault.
-        checkpoint_step: The step whose checkpoint is committed before the fault, or 0. There are no snapshots then.
-        snapshot_step: The step of the last periodic snapshot before the fault, or 0 for the job's own interval.
+        faults: The ranks choose their order and their steps.
         writable: Paths outside the job's directory that the program may change.
     """
 
     steps: int
-    fault: PlannedFault | None = None
-    after_step: int = 0
-    checkpoint_step: int = 0
-    snapshot_step: int = 0
+    faults: tuple[PlannedFault, ...] = ()
     writable: tuple[str, ...] = ()
 
     def encode(self) -> str:
@@ -55,6 +54,10 @@ class RecordKind(StrEnum):
     """What a rank records."""
 
     STEP = "step"
+    SAVE = "save"
+    """The script has saved after this step."""
+    EPOCH = "epoch"
+    """This step has begun another pass over a `DataLoader`."""
     FAULT = "fault"
     LIMIT = "limit"
     """The program has more steps than the plan, and is stopped."""
@@ -70,10 +73,16 @@ class RankRecord:
     Attributes:
         step: The number of completed steps.
         batches: A digest of the inputs of each forward pass with gradients since this process's previous step.
+        loaded_batch: The first of them, unless another module may have computed it.
         weights: `NAME DIGEST` for each parameter and buffer. Modules of the same class share names.
-        learning_rates: Those of the step's last optimizer.
+        trained: One digest of the parameters of the step's optimizers.
+        losses: As text, because they may be NaN.
+        rates: The learning rates of the step's last optimizer.
         before_update: One digest of that optimizer's parameters before it changed them.
         after_update: The same at the end of the step.
+        copies: The digests, before the update, of all tensors of the process with the shape of its largest parameter.
+        changed_copies: Those that the previous step did not have.
+        carried_copies: Those among them that were changed in place, and not by this step's backward passes.
         path: The file of a refused write.
     """
 
@@ -82,11 +91,23 @@ class RankRecord:
     incarnation: int
     step: int = 0
     batches: tuple[str, ...] = ()
+    loaded_batch: str = ""
     weights: tuple[str, ...] = ()
-    learning_rates: str = ""
+    trained: str = ""
+    losses: tuple[str, ...] = ()
+    rates: tuple[str, ...] = ()
+    precision: Precision = Precision.FULL
     before_update: str = ""
     after_update: str = ""
+    copies: tuple[str, ...] = ()
+    changed_copies: tuple[str, ...] = ()
+    carried_copies: tuple[str, ...] = ()
+    fault: PlannedFault | None = None
     path: str = ""
+
+    @property
+    def outcome(self) -> StepOutcome:
+        return StepOutcome(self.step, tuple(map(float, self.losses)), tuple(map(float, self.rates)), self.precision)
 
     def encode(self) -> bytes:
         """Return the line. It also starts with a line break, in case a kill has cut the previous one short."""

@@ -1,4 +1,4 @@
-"""The `verify` command, which tests whether a program recovers to the result of an undisturbed run."""
+"""The `verify` command, which tests whether a program recovers from faults without losing state."""
 
 from __future__ import annotations
 
@@ -28,7 +28,15 @@ class VerifyOutput(StrEnum):
     JSON = "json"
 
 
-Steps = Annotated[int, typer.Option("--steps", metavar="N", help="Steps to compare. A longer program is stopped.")]
+Steps = Annotated[int, typer.Option("--steps", metavar="N", help="Steps to run. A longer program is stopped.")]
+Baseline = Annotated[
+    bool,
+    typer.Option(
+        "--baseline",
+        help="Also test SIGTERM, and compare all steps and the final weights with an undisturbed run. The script must "
+        "be deterministic.",
+    ),
+]
 Workers = Annotated[
     int | None,
     typer.Option(
@@ -44,11 +52,11 @@ Writable = Annotated[
     typer.Option(
         "--writable",
         metavar="PATH",
-        help="An absolute path that all runs may change, such as a cache. Can be repeated.",
+        help="An absolute path that the script may change, such as a cache. Can be repeated.",
         show_default=False,
     ),
 ]
-Timeout = Annotated[int, typer.Option("--timeout", metavar="SECONDS", min=1, help="Time after which one run fails.")]
+Timeout = Annotated[int, typer.Option("--timeout", metavar="SECONDS", min=1, help="Time after which the job fails.")]
 Format = Annotated[VerifyOutput, typer.Option("--output", "-o", metavar="table|json", help="Output format.")]
 
 
@@ -56,6 +64,7 @@ def verify(
     command: run.Command = None,
     local: run.Local = False,
     steps: Steps = 20,
+    baseline: Baseline = False,
     workers: Workers = None,
     processes_per_worker: run.Processes = None,
     gpus: run.Gpus = None,
@@ -86,14 +95,14 @@ def verify(
     context: options.Context = None,
     kubeconfig: options.Kubeconfig = None,
 ) -> int:
-    """Test whether a training script recovers from faults with the same weights and batches.
+    """Test whether a training script recovers from faults without losing state.
 
     Example: disttrain verify --local --steps 20 -- python train.py
 
-    The first steps run twice without a fault, and then with one rank killed, rank 0 killed, all ranks killed and
-    SIGTERM. Each run works in its own copy of the current directory.
+    The first steps run in a copy of the current directory, and ranks are killed three times. The steps that each
+    recovery repeats must give the same losses, up to rounding.
 
-    Exit codes: 0 identical, 1 a result differs or a recovery fails, 2 the script cannot be verified, 3 inconclusive.
+    Exit codes: 0 passed, 1 a result differs or a recovery fails, 2 the script cannot be verified, 3 inconclusive.
     """
     import tempfile
 
@@ -142,13 +151,14 @@ def verify(
 
             make_run = ClusterVerifier(session.client(kubeconfig, context, namespace), job, timeout, show_notice).run
         directory = create_default_directory("verify", session.now())
-        show_notice(f"the logs of the runs are in {directory}")
-        show_notice("the script runs up to six times, so switch off its uploads, such as push_to_hub")
+        show_notice(f"the logs are in {directory}")
+        show_notice("the script starts several times, so switch off its uploads, such as push_to_hub")
         plan = VerificationPlan(steps=steps, writable=tuple(writable or ()))
-        report = verify_program(make_run, plan, directory, show_notice)
+        report = verify_program(make_run, plan, directory, has_baseline=baseline)
     _print_report(report, directory, output)
-    codes = {Verdict.IDENTICAL: CliExitCode.SUCCEEDED, Verdict.INCONCLUSIVE: CliExitCode.INCONCLUSIVE}
-    return codes.get(report.verdict, CliExitCode.FAILED)
+    if report.verdict in (Verdict.IDENTICAL, Verdict.EQUIVALENT):
+        return CliExitCode.SUCCEEDED
+    return CliExitCode.INCONCLUSIVE if report.verdict is Verdict.INCONCLUSIVE else CliExitCode.FAILED
 
 
 def _apply_default_workers(job: JobOptions, *, is_local: bool) -> JobOptions:
@@ -208,42 +218,22 @@ def _build_table(report: Verification) -> Table:
     from rich.table import Table
 
     from disttrain.cli.render.formatting import NONE
-    from disttrain.sdk.escape import escape_control_chars
 
-    titles = ("FAULT", "STEP", "METHOD", "TIME", "LOST STEPS", "RECOVERY EXACT", "RESULT")
+    titles = ("FAULT", "AFTER STEP", "METHOD", "REPEATED STEPS", "RESULT")
     grid = Table(*titles, box=None, padding=(0, 3, 0, 0), pad_edge=False, header_style="dim")
-    for result in report.faults:
-        detail = escape_control_chars(" ".join(result.detail.split()))
-        grid.add_row(
-            result.fault,
-            str(result.after_step),
-            result.method or NONE,
-            NONE if result.recover_seconds is None else f"{result.recover_seconds:.2f} s",
-            NONE if result.lost_steps is None else str(result.lost_steps),
-            result.recovery_exact or NONE,
-            f"{result.verdict}: {detail}" if detail else result.verdict,
-        )
+    for row in report.faults:
+        grid.add_row(row.fault, str(row.after_step), row.method or NONE, str(row.lost_steps), row.verdict)
     return grid
 
 
 def _summarize(report: Verification) -> Iterator[str]:
-    from disttrain.sdk.verify.compare import Aspect
-
-    if report.nondeterminism:
-        yield f"The program is not deterministic. First difference of two undisturbed runs: {report.nondeterminism}."
-        yield "Seed all random number generators, and call torch.use_deterministic_algorithms(True) on a GPU."
-    yield f"Compared on each rank for {report.steps} steps: {', '.join(report.compared) or 'nothing'}."
-    if missing := [aspect for aspect in (Aspect.BATCHES, Aspect.WEIGHTS) if aspect not in report.compared]:
-        yield f"Not compared: {', '.join(missing)}."
-    if Aspect.WEIGHTS in report.compared:
-        yield "Weights that no step uses, such as an average that is only written to a file, were not compared."
-    if not report.has_final_weights:
-        yield "The end of the program was not tested. To include it, let it finish within --steps."
-    if report.ranks == 1:
-        yield "The job has one rank, so the recovery of a group of ranks was not tested."
-    for message in dict.fromkeys(r.recoverable_message for r in report.faults if r.recoverable == "False"):
-        yield f"Recoverable is False, because {message}"
-    for result in report.faults:
-        if result.recovery_exact == "False":
-            yield f"After {result.fault}, the status says: {result.recovery_message}"
+    yield from (f"{row.fault}: {' '.join(row.detail.split())}" for row in report.faults if row.detail)
+    if not report.faults:
+        yield f"The program ended before a fault could follow a save. Add --resume-loops, or --steps {report.steps}."
+    elif report.untested:
+        yield f"Not tested in {report.steps} steps: {', '.join(report.untested)}."
+    if report.recoverable == "False":
+        yield f"Recoverable is False, because {report.recoverable_message}"
+    if report.recovery_exact == "False":
+        yield f"RecoveryExact is False: {report.recovery_message}"
     yield f"Result: {report.verdict}"

@@ -24,7 +24,7 @@ from disttrain_contract.verification import RECORDS_DIRECTORY, RECORDS_SUFFIX, V
 
 
 class LocalVerifier:
-    """Runs one program again and again.
+    """Runs a program according to a `VerificationPlan`.
 
     Args:
         job: The valid job.

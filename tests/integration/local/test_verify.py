@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import subprocess
 from pathlib import Path
@@ -11,9 +12,12 @@ from pathlib import Path
 import pytest
 
 from benchmarks.compatibility.catalog import RECIPES, Recipe, verify_recipe
+from disttrain_contract.verification import RecordKind, decode_records
 from support.harness.local_run import CLI, ROOT, SCRIPTS, build_environment
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(900)]
+
+METHODS = {"kill-rank": "Memory", "kill-all": "Checkpoint", "kill-rank-0": "Memory"}
 
 
 def run_verify(directory: Path, *arguments: str, code: int) -> subprocess.CompletedProcess[str]:
@@ -23,57 +27,71 @@ def run_verify(directory: Path, *arguments: str, code: int) -> subprocess.Comple
     return done
 
 
-def test_forgotten_average_is_found(tmp_path: Path) -> None:
-    shutil.copy(SCRIPTS / "forgets_average.py", tmp_path / "train.py")
+def write_noisy_script(directory: Path, name: str, *replacements: tuple[str, str]) -> None:
+    """Write a script whose gradients have rounding errors that no seed determines."""
+    noise = "[p.register_hook(lambda g: g * (1 + 1e-8 * os.urandom(1)[0])) for p in model.parameters()]"
+    script = "import os\n" + (SCRIPTS / name).read_text()
+    for old, new in (("optimizer = ", f"{noise}; optimizer = "), *replacements):
+        assert old in script
+        script = script.replace(old, new)
+    (directory / "train.py").write_text(script)
+
+
+def test_forgotten_average_is_found_despite_rounding(tmp_path: Path) -> None:
+    write_noisy_script(tmp_path, "forgets_average.py")
     (tmp_path / ".gitignore").write_text("*.pt\n")
     (tmp_path / "state-0.pt").write_text("an earlier result")
-    arguments = ("--processes-per-worker=2", "--steps=8", "-o", "json", "--", "python", "train.py", "state")
-    report = json.loads(run_verify(tmp_path, *arguments, code=1).stdout)
-    wrong = ("Different", "the final weights on rank 0: Linear.weight")
-    assert [(row["fault"], row["lostSteps"], row["verdict"], row["detail"]) for row in report["faults"]] == [
-        ("kill-rank", 2, *wrong),
-        ("kill-rank-0", 3, *wrong),
-        ("kill-all", 4, *wrong),
-        ("sigterm", 0, "Identical", ""),
-    ]
-    assert report["nondeterminism"] is None and {"batches", "weights"} <= set(report["compared"])
+    arguments = ("--processes-per-worker=2", "-o", "json", "--", "python", "train.py", "state")
+    row = json.loads(run_verify(tmp_path, *arguments, code=1).stdout)["faults"][0]
+    assert (row["fault"], row["lostSteps"], row["verdict"]) == ("kill-rank", 3, "Different")
+    assert "not restored before step 4 on rank 0, such as an average" in row["detail"]
     assert (tmp_path / "state-0.pt").read_text() == "an earlier result"
     assert sorted(os.listdir(tmp_path)) == [".gitignore", "disttrain-runs", "state-0.pt", "train.py"]  # noqa: PTH208
 
 
+def test_unseeded_nondeterministic_loop_passes(tmp_path: Path) -> None:
+    write_noisy_script(tmp_path, "ddp_loop.py", ("torch.manual_seed(0)", "torch.seed()"))
+    arguments = ("--processes-per-worker=2", "--resume-loops", "-o", "json", "--", "python", "train.py")
+    report = json.loads(run_verify(tmp_path, *arguments, code=0).stdout)
+    assert (report["verdict"], report["recoveryExact"], report["untested"]) == ("Equivalent", "True", [])
+    assert {row["fault"]: row["method"] for row in report["faults"]} == METHODS
+
+
 @pytest.mark.more
-def test_loop_with_own_resume_is_identical(tmp_path: Path) -> None:
-    """The script saves step 12, between the checkpoint of step 11 and the kill of all ranks."""
+def test_unseeded_compiled_script_with_own_resume_passes(tmp_path: Path) -> None:
+    compiled = ("Parallel(model)", "Parallel(torch.compile(model, backend='eager', fullgraph=True))")
+    write_noisy_script(tmp_path, "ddp_loop.py", ("torch.manual_seed(0)", "torch.seed()"), compiled)
+    line = ("sh", "-c", "torchrun --nproc-per-node 2 train.py --resume && python evaluate.py")
+    output = run_verify(tmp_path, "--", *line, code=0).stdout
+    assert re.findall(r"(\d+) +Restart +\d+ +Equivalent", output) == ["13", "14", "19"], output
+
+
+@pytest.mark.more
+def test_script_that_starts_over_fails(tmp_path: Path) -> None:
+    shutil.copy(SCRIPTS / "ddp_loop.py", tmp_path / "train.py")
+    output = run_verify(tmp_path, "--processes-per-worker=2", "--", "python", "train.py", code=1).stdout
+    assert output.count("started over instead of loading the save of step 10") == 1, output
+
+
+@pytest.mark.more
+def test_loop_with_own_resume_equals_baseline(tmp_path: Path) -> None:
     shutil.copy(SCRIPTS / "loop_snapshots.py", tmp_path / "train.py")
     command = ("python", "train.py", "--output-dir=out", "own_resume")
-    arguments = ("--processes-per-worker=2", "--resume-loops", "-o", "json", "--", *command)
-    rows = json.loads(run_verify(tmp_path, *arguments, code=0).stdout)["faults"]
-    assert [(row["method"], row["lostSteps"]) for row in rows[:3]] == [("Memory", 2), ("Memory", 2), ("Checkpoint", 2)]
-    assert {row["recoveryExact"] for row in rows} == {"True"} and rows[3]["lostSteps"] == 0
+    arguments = ("--processes-per-worker=2", "--resume-loops", "--baseline", "-o", "json", "--", *command)
+    report = json.loads(run_verify(tmp_path, *arguments, code=0).stdout)
+    *kills, stop = report["faults"]
+    assert {row["fault"]: row["method"] for row in kills} == METHODS
+    assert (report["recoveryExact"], stop["fault"], stop["lostSteps"]) == ("True", "sigterm", 0)
 
 
 @pytest.mark.more
 def test_long_task_is_stopped_and_identical(tmp_path: Path) -> None:
     shutil.copytree(ROOT / "examples/digits", tmp_path / "digits")
-    arguments = ("--steps=8", "-o", "json", "--entrypoint=digits.task:build", "--", "--epochs=100000", "--width=4")
+    arguments = ("--steps=12", "-o", "json", "--entrypoint=digits.task:build", "--", "--epochs=100000", "--width=4")
     report = json.loads(run_verify(tmp_path, *arguments, code=0).stdout)
-    assert (report["ranks"], report["steps"], report["hasFinalWeights"]) == (2, 8, False)
-    assert [row["lostSteps"] for row in report["faults"]] == [2, 2, 2, 0]
-    assert all(row["recoverSeconds"] is not None for row in report["faults"])
-    assert [row["method"] for row in report["faults"][:3]] == ["Memory", "Memory", "Checkpoint"]
-    assert {"batches", "weights"} <= set(report["compared"])
-
-
-@pytest.mark.more
-def test_unseeded_compiled_script_is_inconclusive(tmp_path: Path) -> None:
-    script = (SCRIPTS / "ddp_loop.py").read_text().replace("torch.manual_seed(0)", "torch.seed()")
-    script = script.replace("Parallel(model)", "Parallel(torch.compile(model, backend='eager', fullgraph=True))")
-    (tmp_path / "train.py").write_text(script)
-    line = ("sh", "-c", "torchrun --nproc-per-node 2 train.py --resume && python evaluate.py")
-    output = run_verify(tmp_path, "--", *line, code=3).stdout
-    assert "The program is not deterministic" in output
-    assert "20 steps: number of steps, restored weights, batches, learning rates." in output
-    assert output.count("no difference in what could be compared") == 4, output
+    assert (report["verdict"], report["ranks"], report["steps"]) == ("Identical", 2, 12)
+    assert all(row["lostSteps"] >= 2 for row in report["faults"])
+    assert {row["fault"]: row["method"] for row in report["faults"]} == METHODS
 
 
 @pytest.mark.more
@@ -99,4 +117,7 @@ def test_absolute_output_is_refused(tmp_path: Path, code: str) -> None:
 def test_recipe_is_exact(tmp_path: Path, recipe: Recipe) -> None:
     report = verify_recipe(recipe, tmp_path)
     assert report["verdict"] == "Identical", json.dumps(report, indent=1)
-    assert len(report["faults"]) == 4 and report["hasFinalWeights"] and "batches" in report["compared"]
+    assert len(report["faults"]) == 4
+    (file,) = tmp_path.glob("disttrain-runs/*/baseline/logs/verify/rank-0.jsonl")
+    first, *_, end = decode_records(file.read_bytes())
+    assert first.batches and end.kind is RecordKind.END and end.weights

@@ -56,7 +56,7 @@ from disttrain_runtime.recovery.script_group import has_replaced_frozen_weights
 from disttrain_runtime.recovery.snapshot.records import CheckedState
 from disttrain_runtime.recovery.snapshot.tracker import StateRoots
 from disttrain_runtime.recovery.status import CallStatus
-from disttrain_runtime.recovery.sync import Request, SyncPoints
+from disttrain_runtime.recovery.sync import SyncPoints
 from disttrain_runtime.recovery.weights import digest_tensors
 from disttrain_runtime.system.patching import patch_attribute
 from disttrain_runtime.torch_compat.ddp import skip_equal_broadcast
@@ -401,7 +401,7 @@ class TrainingSession:
 
     def request_save(self, *, is_snapshot_enough: bool = False) -> None:
         """Ask for a checkpoint at one of the next sync points, after one of the script's. A single rank may do so."""
-        self._points.request(Request.SNAPSHOT if is_snapshot_enough and self._snapshots.is_enabled else Request.SAVE)
+        self._points.request_save(is_snapshot_enough=is_snapshot_enough)
 
     def save(self, reason: SaveReason, *, is_exhausted: bool = False) -> None:
         """Write a checkpoint now. Collective.

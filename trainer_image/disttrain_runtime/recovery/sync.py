@@ -8,7 +8,7 @@ snapshot, write a checkpoint and stop, as far as any rank asks for that. No chec
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from enum import IntFlag, auto
 from pathlib import Path
@@ -32,6 +32,8 @@ logger = logging.getLogger(__name__)
 
 FIRST_REVIEWS = (1, 2, 4, 8)
 """The sync points of a process at which it always reviews its state, so that the status names a problem early."""
+CALL_LISTENERS: list[Callable[[SyncPoints], None]] = []
+"""They are told when a training call begins. Only `disttrain verify` adds one."""
 
 
 class Request(IntFlag):
@@ -92,6 +94,22 @@ class SyncPoints:
         """Start counting at the restored step. This does not communicate."""
         self.client = client
         self.step = self._synced_step = step
+        for listener in CALL_LISTENERS:
+            listener(self)
+
+    def find_saved_steps(self) -> tuple[int, int]:
+        """Return the step of the snapshot, or of the checkpoint if they are off, and that of the checkpoint.
+
+        This is for rank zero, and waits only for its commits.
+        """
+        self._checkpoints.wait()
+        checkpoint = self._checkpoints.committed_step or 0
+        snapshot = self._snapshots.latest.step if self._snapshots.latest is not None else 0
+        return snapshot if self._snapshots.is_enabled else checkpoint, checkpoint
+
+    def discard_snapshot(self) -> None:
+        """Drop this rank's parts, as the loss of its pod would. This does not communicate."""
+        self._snapshots.close()
 
     def announce(self, *, is_training: bool = True) -> None:
         """Tell the agent from where a recovery would start. This does not communicate."""
@@ -110,6 +128,10 @@ class SyncPoints:
         """Ask for something at one of the next sync points. This does not wait for other ranks."""
         self._requests |= request
         self.request_barrier()
+
+    def request_save(self, *, is_snapshot_enough: bool) -> None:
+        """See `TrainingSession.request_save`."""
+        self.request(Request.SNAPSHOT if is_snapshot_enough and self._snapshots.is_enabled else Request.SAVE)
 
     def request_barrier(self) -> None:
         """Ask for a barrier at one of the next sync points. Any thread may call this."""

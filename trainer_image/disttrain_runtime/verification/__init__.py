@@ -1,8 +1,8 @@
 """The part of `disttrain verify` that runs in the ranks. No other job imports it.
 
-- `recorder` records the batches and weights of each step. It does not use the state that recovery tracks, so that it
-  notices what recovery has missed.
-- `faults` injects the fault at an exact step.
+- `recorder` records the losses, batches and weights of each step. It does not use the state that recovery tracks, so
+  that it notices what recovery has missed.
+- `placement` chooses the steps of the faults, and `faults` injects them.
 - `write_guard` keeps the program from changing files outside its scratch directory.
 - `files` has the records, and the markers with which the ranks wait for each other.
 """

@@ -1,7 +1,7 @@
-"""Injects the fault of a verification.
+"""Injects the faults of a verification.
 
-The rank triggers the fault itself and does not continue until it has arrived, because an observer outside the rank
-could miss a short step.
+Rank 0 decides, because it sees the script's saves. It records the fault and pauses, so that the step cannot end. A
+thread of each rank follows those records and carries the fault out.
 """
 
 from __future__ import annotations
@@ -10,92 +10,139 @@ import os
 import signal
 import threading
 import time
+from bisect import bisect_right
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import PurePosixPath
+from typing import TYPE_CHECKING
 
 from disttrain_contract import env
-from disttrain_contract.messages import RecoveryMode
+from disttrain_contract.messages import Progress
 from disttrain_contract.stall import Phase
-from disttrain_contract.verification import PlannedFault, RecordKind, VerificationPlan
+from disttrain_contract.verification import PlannedFault, RankRecord, RecordKind, VerificationPlan
 from disttrain_runtime.agent.rank_lookup import find_ranks
 from disttrain_runtime.instrumentation.records import get_incarnation, get_rank
+from disttrain_runtime.instrumentation.saves.recorder import RECORDER
 from disttrain_runtime.rank.connection import get_connection
 from disttrain_runtime.rank.heartbeat import Heartbeat
+from disttrain_runtime.rank.import_hooks import when_imported
+from disttrain_runtime.rank.reporting import Reporter
 from disttrain_runtime.verification.files import RecordFiles, get_world_size, wait_until
+from disttrain_runtime.verification.placement import FaultPlacement
 
-STEP_SECONDS_BEFORE_SIGTERM = 0.15
-"""The ranks agree on a stop in the background, and with shorter steps could reach the end of the run first."""
-_SIGTERM_SECONDS = 5.0
-"""How long a rank waits for the signal, which a wrapper between it and the agent need not forward."""
+if TYPE_CHECKING:
+    from disttrain_runtime.recovery.sync import SyncPoints
+
+_REQUEST_SECONDS = 0.1
+"""The ranks agree on a request in the background, and with short steps could make several in the meantime."""
+_SIGNAL_SECONDS = 2.0
 
 
 class FaultTrigger:
-    """Injects the plan's fault in the job's first incarnation."""
+    """Injects at most one fault in this process. `steps` is the recorder's list of completed steps."""
 
-    def __init__(self, plan: VerificationPlan, files: RecordFiles) -> None:
+    _heartbeat: Heartbeat
+
+    def __init__(self, plan: VerificationPlan, files: RecordFiles, steps: Sequence[int]) -> None:
         self._plan = plan
         self._files = files
-        self._is_armed = False
+        self._steps = steps
+        self._placement = FaultPlacement(plan.steps, [])
+        self._calls: list[SyncPoints] = []
+        self._saved = self._num_written = 0
+        self._has_requested = False
+        when_imported("disttrain_runtime.recovery.sync", lambda sync: sync.CALL_LISTENERS.append(self._calls.append))
 
-    def kill_if_due(self) -> None:
-        """Kill this rank if it is the only target. This follows a forward pass, so that a step is interrupted."""
-        if self._is_armed and self._is_only_target():
-            self._files.append(RecordKind.FAULT, step=self._plan.after_step)
+    def begin(self, earlier: Sequence[RankRecord], heartbeat: Heartbeat) -> None:
+        """Continue from the records of earlier processes, before the first step is added."""
+        self._heartbeat = heartbeat
+        self._saved, self._num_written = len(self._steps), RECORDER.num_written
+        threading.Thread(target=self._carry_out, name="disttrain-verify", daemon=True).start()
+        if get_rank() != 0 or (earlier and not self._steps):  # After a start from step 0, the result is known.
+            return
+        steps = sorted({record.step for record in earlier})
+
+        def find(kind: RecordKind) -> set[int]:
+            return {bisect_right(steps, record.step) for record in earlier if record.kind is kind}
+
+        pending = [fault for fault in self._plan.faults if all(record.fault is not fault for record in earlier)]
+        last = max(find(RecordKind.FAULT), default=0)
+        self._placement = FaultPlacement(self._plan.steps, pending, last, find(RecordKind.SAVE), find(RecordKind.EPOCH))
+
+    def note_epoch(self) -> None:
+        """Note that the last step was the first one of an epoch."""
+        self._placement.epochs.add(len(self._steps))
+        self._files.append(RecordKind.EPOCH, step=self._steps[-1])
+
+    def note_saves(self) -> None:
+        """Note what has been saved since the last step. The job has no periodic snapshots or checkpoints."""
+        if not self._placement.pending or not self._steps:
+            return
+        has_written, self._num_written = RECORDER.num_written > self._num_written, RECORDER.num_written
+        saved = len(self._steps) if has_written else 0
+        if self._calls:
+            saved = bisect_right(self._steps, max(self._calls[-1].find_saved_steps()))
+        # The files of a framework are not recorded, but a snapshot or a checkpoint follows them.
+        if has_written or (saved > self._saved and not self._has_requested and not self._num_written):
+            self._placement.saves.add(len(self._steps))
+            self._files.append(RecordKind.SAVE, step=self._steps[-1])
+        if saved > self._saved:
+            self._saved, self._has_requested = saved, False
+
+    def advance(self, *, is_step_end: bool) -> None:
+        """Inject the next fault if it is due, or ask for the snapshot or the checkpoint that it needs."""
+        if self._plan.faults and (get_rank(), get_incarnation(), len(self._steps)) == (0, 1, 0):
+            self._request_save(PlannedFault.KILL_RANK)
+        if not self._placement.pending:
+            return
+        fault, earliest = self._placement.choose_next()
+        saved = self._saved
+        if self._calls:
+            nearest, checkpoint = self._calls[-1].find_saved_steps()
+            saved = bisect_right(self._steps, checkpoint if fault is PlannedFault.KILL_ALL else nearest)
+        if self._placement.is_due(len(self._steps), saved, is_step_end=is_step_end):
+            self._inject(fault)
+        # A request at the end of a step comes too late for some ranks, so it is left to steps without `backward`.
+        elif saved < earliest <= len(self._steps) + (-2 if is_step_end else 1) and not self._has_requested:
+            self._request_save(fault)
+
+    def _request_save(self, fault: PlannedFault) -> None:
+        if self._calls:
+            self._has_requested = True
+            self._calls[-1].request_save(is_snapshot_enough=fault is not PlannedFault.KILL_ALL)
+            time.sleep(_REQUEST_SECONDS)
+
+    def _inject(self, fault: PlannedFault) -> None:
+        self._placement.pending.clear()
+        phase = self._heartbeat.phase
+        self._heartbeat.enter(Phase.SAVING)  # In other phases, the agent would soon take the wait for a hang.
+        report_step(self._steps[-1])
+        self._files.append(RecordKind.FAULT, step=self._steps[-1], fault=fault)
+        wait_until(lambda: self._files.has_all_markers(fault))
+        time.sleep(_SIGNAL_SECONDS)
+        self._heartbeat.enter(phase)
+
+    def _carry_out(self) -> None:
+        order = next(each for each in self._files.follow(0) if each.fault and each.incarnation == get_incarnation())
+        assert order.fault is not None
+        wait_until(lambda: max(self._steps, default=0) >= order.step)
+        agent = int(PurePosixPath(os.environ[env.HEARTBEAT_FILE]).parts[2])  # The path is /proc/PID/fd/NUMBER.
+        if order.fault is PlannedFault.KILL_ALL and self._calls:
+            self._calls[-1].discard_snapshot()  # It would outlive the ranks, and be used instead of the checkpoint.
+        self._files.wait_for_ranks(order.fault)
+        if order.fault is PlannedFault.SIGTERM:
+            if os.environ.get("LOCAL_RANK", "0") == "0":
+                os.kill(agent, signal.SIGTERM)  # As the kubelet does.
+        elif order.fault is PlannedFault.KILL_ALL:
+            for pid in (*(rank.pid for rank in find_ranks(agent) if rank.pid != os.getpid()), os.getpid()):
+                with suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGKILL)
+        elif get_rank() == (get_world_size() - 1 if order.fault is PlannedFault.KILL_RANK else 0):
             os.kill(os.getpid(), signal.SIGKILL)
 
-    def end_step(self, step: int, heartbeat: Heartbeat) -> None:
-        """Inject a fault of all ranks if it follows this step, or prepare that of one rank."""
-        plan = self._plan
-        if plan.fault is None or self._is_armed or get_incarnation() > 1:
-            return
-        if plan.fault is PlannedFault.SIGTERM:
-            time.sleep(STEP_SECONDS_BEFORE_SIGTERM)
-        self._is_armed = step >= plan.after_step
-        if not self._is_armed:
-            return
-        phase = heartbeat.phase
-        heartbeat.enter(Phase.SAVING)  # In other phases, the agent would soon take the wait for a hang.
-        if plan.fault is PlannedFault.KILL_ALL:
-            self._kill_all()
-        elif plan.fault is PlannedFault.SIGTERM:
-            self._terminate_pod()
-        else:
-            self._files.wait_for_ranks(RecordKind.FAULT)  # The others have then recorded this step.
-        heartbeat.enter(phase)
 
-    def _is_only_target(self) -> bool:
-        if self._plan.fault is PlannedFault.KILL_RANK:
-            return get_rank() == get_world_size() - 1
-        return self._plan.fault is PlannedFault.KILL_RANK_ZERO and get_rank() == 0
-
-    def _kill_all(self) -> None:
-        connection = get_connection()
-        if connection is not None and connection.instrumentation.recovery is not RecoveryMode.RESTART:
-            wait_until(lambda: self._files.has_checkpoint(self._plan.checkpoint_step))
-        others = [rank.pid for rank in find_ranks(_get_agent_pid()) if rank.pid != os.getpid()]
-        self._files.append(RecordKind.FAULT, step=self._plan.after_step)
-        self._files.wait_for_ranks(RecordKind.FAULT)
-        for pid in (*others, os.getpid()):
-            with suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGKILL)
-
-    def _terminate_pod(self) -> None:
-        """Send SIGTERM to the agent, as the kubelet does, and return when the program has handled it."""
-        received: list[int] = []
-        handler = signal.getsignal(signal.SIGTERM)
-        can_intercept = handler is not None and threading.current_thread() is threading.main_thread()
-        if can_intercept:
-            signal.signal(signal.SIGTERM, lambda number, _: received.append(number))
-        self._files.append(RecordKind.FAULT, step=self._plan.after_step)
-        self._files.wait_for_ranks(RecordKind.FAULT)
-        if os.environ.get("LOCAL_RANK", "0") == "0":
-            os.kill(_get_agent_pid(), signal.SIGTERM)
-        wait_until(lambda: bool(received), _SIGTERM_SECONDS)
-        if can_intercept:
-            signal.signal(signal.SIGTERM, handler)
-        if received:
-            signal.raise_signal(signal.SIGTERM)
-
-
-def _get_agent_pid() -> int:
-    return int(PurePosixPath(os.environ[env.HEARTBEAT_FILE]).parts[2])  # The path is /proc/PID/fd/NUMBER.
+def report_step(step: int) -> None:
+    """Report a step at once. The operator takes a recovery for complete only when it has seen a new one."""
+    connection = get_connection()
+    reporter = connection.reporter if connection else Reporter(int(os.environ[env.REPORT_FD]), time.monotonic)
+    reporter.report_observation(Progress(step=step))

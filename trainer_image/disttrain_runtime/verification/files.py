@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from disttrain_contract import paths
 from disttrain_contract.verification import RECORDS_DIRECTORY, RECORDS_SUFFIX, RankRecord, RecordKind, decode_records
 from disttrain_runtime.instrumentation.records import get_incarnation, get_rank
 
@@ -36,25 +36,29 @@ class RecordFiles:
         with self._path.open("ab") as file:
             file.write(RankRecord(kind=kind, rank=get_rank(), incarnation=get_incarnation(), **fields).encode())
 
-    def read_steps(self) -> list[RankRecord]:
-        """Return the steps that all processes of this rank have recorded."""
-        records = decode_records(self._path.read_bytes()) if self._path.exists() else []
-        return [record for record in records if record.kind is RecordKind.STEP]
+    def read(self) -> list[RankRecord]:
+        """Return what all processes of this rank have recorded."""
+        return decode_records(self._path.read_bytes()) if self._path.exists() else []
 
-    def wait_for_ranks(self, kind: RecordKind) -> None:
-        """Wait until all ranks have called this with `kind`, or for `WAIT_SECONDS`."""
-        (self._directory / f"{kind}-{get_rank()}").touch()
-        wait_until(lambda: self.has_all_markers(kind))
+    def follow(self, rank: int) -> Iterator[RankRecord]:
+        """Yield the present and future records of a rank. NFS shows new data only when a file is opened."""
+        offset = 0
+        while True:
+            with suppress(FileNotFoundError), (self._directory / f"rank-{rank}{RECORDS_SUFFIX}").open("rb") as file:
+                file.seek(offset)
+                lines = file.read().rpartition(b"\n")[0]
+                offset += len(lines)
+                yield from decode_records(lines)
+            time.sleep(10 * _POLL_SECONDS)
 
-    def has_all_markers(self, kind: RecordKind) -> bool:
-        """Return whether all ranks have called `wait_for_ranks` with `kind`."""
-        return len(list(self._directory.glob(f"{kind}-*"))) >= get_world_size()
+    def wait_for_ranks(self, name: str) -> None:
+        """Wait until all ranks have called this with `name`, or for `WAIT_SECONDS`."""
+        (self._directory / f"{name}.{get_rank()}").touch()
+        wait_until(lambda: self.has_all_markers(name))
 
-    def has_checkpoint(self, step: int) -> bool:
-        """Return whether the runtime has committed a checkpoint of this step or a later one."""
-        directories = os.walk(self.job_dir / paths.CHECKPOINTS)
-        names = (Path(directory).name for directory, _, files in directories if paths.MANIFEST in files)
-        return any(name.removeprefix("step-").isdecimal() and name >= paths.step_dir_name(step) for name in names)
+    def has_all_markers(self, name: str) -> bool:
+        """Return whether all ranks have called `wait_for_ranks` with `name`."""
+        return len(list(self._directory.glob(f"{name}.*"))) >= get_world_size()
 
 
 def get_world_size() -> int:
@@ -62,8 +66,8 @@ def get_world_size() -> int:
     return int(os.environ.get("WORLD_SIZE", "1"))
 
 
-def wait_until(is_done: Callable[[], bool], seconds: float = WAIT_SECONDS) -> None:
+def wait_until(is_done: Callable[[], bool]) -> None:
     """Wait for a condition. A timeout is not an error here, because the records show what has really happened."""
-    deadline = time.monotonic() + seconds
+    deadline = time.monotonic() + WAIT_SECONDS
     while not is_done() and time.monotonic() < deadline:
         time.sleep(_POLL_SECONDS)

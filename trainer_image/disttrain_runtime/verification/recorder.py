@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import gc
 import hashlib
 import os
 import sys
 import threading
-import time
+import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
@@ -21,20 +22,21 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
+from torch.utils.data import DataLoader
+from torch.utils.weak import WeakIdKeyDictionary
 
-from disttrain_contract import env
-from disttrain_contract.messages import Progress
+from disttrain_contract.losses import StepOutcome
 from disttrain_contract.stall import Phase
 from disttrain_contract.verification import RecordKind, VerificationPlan
 from disttrain_runtime.instrumentation.records import get_incarnation, get_rank
 from disttrain_runtime.rank.connection import get_connection
 from disttrain_runtime.rank.heartbeat import STEP_LISTENERS, Heartbeat
-from disttrain_runtime.rank.reporting import Reporter
+from disttrain_runtime.recovery.repeats.recorder import OutcomeRecorder
 from disttrain_runtime.serialization.digests import digest_tensor, list_dense_parts
-from disttrain_runtime.torch_compat.autograd import is_backward_running, is_capturing_graph
+from disttrain_runtime.torch_compat.autograd import add_backward_listener, is_backward_running, is_capturing_graph
 from disttrain_runtime.torch_compat.compiler import disable_dynamo
 from disttrain_runtime.torch_compat.modules import get_non_persistent_names
-from disttrain_runtime.verification.faults import FaultTrigger
+from disttrain_runtime.verification.faults import FaultTrigger, report_step
 from disttrain_runtime.verification.files import RecordFiles
 
 
@@ -45,8 +47,40 @@ class _StepActivity:
     modules: dict[int, nn.Module] = dataclasses.field(default_factory=dict)
     optimizers: list[Optimizer] = dataclasses.field(default_factory=list)
     batches: list[str] = dataclasses.field(default_factory=list)
-    learning_rates: str = ""
+    rates: list[float] = dataclasses.field(default_factory=list)
+    copies: dict[str, tuple[str, ...]] = dataclasses.field(default_factory=dict)
+    loaded_batch: str = ""
     before_update: str = ""
+    has_backward: bool = False
+    begins_epoch: bool = False
+
+
+class _CopyFinder:
+    """Finds state that no loss depends on, such as an average of the weights, by the shape of its tensors."""
+
+    def __init__(self, optimizer: Optimizer) -> None:
+        self.optimizer = weakref.ref(optimizer)
+        self._known: Any = WeakIdKeyDictionary()  # type: ignore[no-untyped-call]
+        self._previous: set[str] = set()
+        self._before_backward: set[str] = set()
+
+    def begin_backward(self) -> None:
+        self._before_backward = set(map(_digest_if_readable, list(self._known)))
+
+    def find(self, optimizer: Optimizer) -> dict[str, tuple[str, ...]]:
+        """Return the fields of `RankRecord` for the copies."""
+        shape = max((each.shape for each in _list_parameters(optimizer)), key=torch.Size.numel, default=None)
+        gc.collect(1)
+        # `isinstance` would run the code of proxy objects.
+        tensors = [x for x in gc.get_objects() if issubclass(type(x), Tensor) and _has_shape(x, shape)]
+        gradients = [tensor.grad for tensor in tensors if tensor.is_leaf]
+        self._known.update((tensor, None) for tensor in tensors)
+        excluded = {"", *(_digest_if_readable(each) for each in gradients if each is not None)}
+        found = set(map(_digest_if_readable, tensors))
+        changed = found - excluded - (self._previous or found)
+        self._previous = found
+        carried = changed & self._before_backward
+        return {"copies": tuple(found), "changed_copies": tuple(changed), "carried_copies": tuple(carried)}
 
 
 class StepRecorder:
@@ -55,19 +89,22 @@ class StepRecorder:
     def __init__(self, plan: VerificationPlan, files: RecordFiles) -> None:
         self._plan = plan
         self._files = files
-        self._trigger = FaultTrigger(plan, files)
         self._current = _StepActivity()
         self._previous = _StepActivity()
         self._steps: list[int] = []
         """The steps that have led to the current weights, including those of earlier processes."""
+        self._trigger = FaultTrigger(plan, files, self._steps)
+        self._get_outcomes = functools.cache(OutcomeRecorder)  # It belongs to the thread that creates it.
+        self._copies: _CopyFinder | None = None
         self._offset = 0
-        self._incarnation = 0
+        self._has_new_iterator = False
         self._thread: tuple[int, int] | None = None
         """The process and the thread that train, once a step has shown them. Others may run modules to load data."""
 
     def attach(self) -> None:
         """Register the hooks."""
         call_module = nn.Module.__call__
+        iterate = DataLoader.__iter__
         state = threading.local()
         begin_forward = _exclude_from_compilation(self._begin_forward)
 
@@ -76,18 +113,22 @@ class StepRecorder:
         def call(module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
             if torch.compiler.is_compiling() or getattr(state, "is_nested", False):
                 return call_module(module, *args, **kwargs)
-            is_training = begin_forward(module, (args, kwargs))
+            begin_forward(module, (args, kwargs))
             state.is_nested = True
             try:
-                result = call_module(module, *args, **kwargs)
+                return call_module(module, *args, **kwargs)
             finally:
                 state.is_nested = False
-            if is_training:
-                self._trigger.kill_if_due()
-            return result
 
+        @functools.wraps(iterate)
+        def begin_pass(loader: DataLoader[Any]) -> Any:
+            self._has_new_iterator = self._thread is not None
+            return iterate(loader)
+
+        DataLoader.__iter__ = begin_pass  # type: ignore[method-assign, assignment]
         nn.Module.__call__ = call  # type: ignore[method-assign]
         register_optimizer_step_pre_hook(_exclude_from_compilation(self._begin_update))
+        add_backward_listener(self._begin_backward)
         STEP_LISTENERS.append(self._end_step)
 
     def record_end(self) -> None:
@@ -95,70 +136,99 @@ class StepRecorder:
         if self._thread is not None and self._thread[0] == os.getpid():
             self._files.append(RecordKind.END, step=self._steps[-1], weights=_digest_weights(self._previous))
 
-    def _begin_forward(self, module: nn.Module, inputs: object) -> bool:
-        """Note the call of an outermost module, and return whether it is part of training."""
-        if self._thread not in (None, (os.getpid(), threading.get_ident())):
-            return False
+    def _is_training_code(self) -> bool:
         # Activation checkpointing calls layers again in the backward pass. On a GPU, that happens in another thread, so
         # their inputs would count as batches only in the first step of each process.
-        if is_backward_running():
-            return False
+        return self._thread in (None, (os.getpid(), threading.get_ident())) and not is_backward_running()
+
+    def _begin_forward(self, module: nn.Module, inputs: object) -> None:
+        """Note the call of an outermost module."""
         if isinstance(module, DistributedDataParallel):
             module = module.module
-        if next(module.parameters(), None) is None:  # A transform runs whenever the loader reads ahead.
-            return False
-        self._current.modules[id(module)] = module
+        # A transform has no parameters, and runs whenever the loader reads ahead.
+        if not self._is_training_code() or next(module.parameters(), None) is None:
+            return
+        activity = self._current
         if torch.is_grad_enabled() and (digest := _combine(_digest_inputs(inputs))):
-            self._current.batches.append(digest)
-        return torch.is_grad_enabled()
+            activity.batches.append(digest)
+            activity.begins_epoch |= self._has_new_iterator
+            if not activity.modules and self._thread is not None:
+                activity.loaded_batch = digest
+        activity.modules[id(module)] = module
+        self._has_new_iterator = False
+
+    def _begin_backward(self, tensors: object) -> None:
+        if not self._is_training_code():
+            return
+        self._get_outcomes().add_losses(tensors)
+        if not self._current.has_backward:
+            self._current.has_backward = True
+            if self._copies is not None:
+                self._copies.begin_backward()
+            self._trigger.note_saves()
+            self._trigger.advance(is_step_end=False)
 
     def _begin_update(self, optimizer: Optimizer, *_: object) -> None:
         activity = self._current
         activity.optimizers.append(optimizer)
         activity.before_update = _digest_parameters(optimizer)
         rates = (group["lr"] for group in optimizer.param_groups if group.get("lr") is not None)
-        activity.learning_rates = "" if is_capturing_graph() else ", ".join(repr(float(rate)) for rate in rates)
+        activity.rates = [] if is_capturing_graph() else list(map(float, rates))
+        if activity.has_backward and not activity.copies:  # A restore may call the optimizer to create its state.
+            self._copies = self._copies or _CopyFinder(optimizer)
+            if self._copies.optimizer() is optimizer:
+                activity.copies = self._copies.find(optimizer)
 
     def _end_step(self, step: int, heartbeat: Heartbeat) -> None:
-        self._trigger.kill_if_due()  # The step has called no module.
-        activity = self._current
-        self._previous = activity
+        activity = self._previous = self._current
         self._current = _StepActivity()
+        if self._thread is None:
+            self._begin_process(step, activity.before_update, heartbeat)
         self._thread = (os.getpid(), threading.get_ident())
-        if self._incarnation != get_incarnation():
-            self._begin_incarnation(step, activity.before_update)
         step += self._offset
-        if len(self._steps) >= self._plan.steps:
-            self._stop(step, heartbeat)
-        self._steps.append(step)
+        if len(self._steps) >= self._plan.steps or (self._steps and step <= self._steps[-1]):
+            self._stop(step, heartbeat)  # A lower number belongs to a second training call.
+        self._trigger.note_saves()
+        self._get_outcomes().end_step(step, activity.rates)
+        outcome = next(self._get_outcomes().pop_outcomes(waits=True), StepOutcome(step, ()))
+        trained = {id(optimizer): _digest_parameters(optimizer) for optimizer in activity.optimizers}
         self._files.append(
             RecordKind.STEP,
             step=step,
             batches=tuple(activity.batches),
+            loaded_batch=activity.loaded_batch,
             weights=_digest_weights(activity),
-            learning_rates=activity.learning_rates,
+            trained=_combine(trained.values()),
+            losses=tuple(map(repr, outcome.losses)),
+            rates=tuple(map(repr, activity.rates)),
+            precision=outcome.precision,
             before_update=activity.before_update,
-            after_update=_digest_parameters(activity.optimizers[-1]) if activity.optimizers else "",
+            after_update=trained[id(activity.optimizers[-1])] if trained else "",
+            **activity.copies,
         )
-        self._trigger.end_step(step, heartbeat)
+        self._steps.append(step)
+        if activity.begins_epoch:
+            self._trigger.note_epoch()
+        self._trigger.advance(is_step_end=True)
 
-    def _begin_incarnation(self, step: int, before_update: str) -> None:
-        self._incarnation = get_incarnation()
-        earlier = self._files.read_steps()
+    def _begin_process(self, step: int, before_update: str, heartbeat: Heartbeat) -> None:
+        earlier = self._files.read()
+        if earlier and earlier[-1].incarnation == get_incarnation():  # This is a later program of a shell line.
+            self._steps.append(earlier[-1].step)
+            self._stop(step, heartbeat)
         connection = get_connection()
         is_observed = connection is not None and not connection.is_taken_over
         # The observer counts from 1 again if it cannot tell what a script has loaded.
-        if is_observed and step == 1 and earlier and before_update != earlier[0].before_update:
+        if is_observed and step == 1 and earlier and before_update not in ("", earlier[0].before_update):
             self._offset = max((record.step for record in earlier if record.after_update == before_update), default=0)
-        self._steps = sorted({record.step for record in earlier if record.step < step + self._offset})
+        self._steps += sorted({record.step for record in earlier if record.step < step + self._offset})
+        self._trigger.begin(earlier, heartbeat)
 
     def _stop(self, step: int, heartbeat: Heartbeat) -> None:
         """Exit without running the rest of the program, which would save or publish an unfinished model."""
         heartbeat.enter(Phase.SAVING)
-        if get_rank() == 0:  # The status has the time of a recovery only once it has seen a step after the fault.
-            connection = get_connection()
-            reporter = connection.reporter if connection else Reporter(int(os.environ[env.REPORT_FD]), time.monotonic)
-            reporter.report_observation(Progress(step=step))
+        if get_rank() == 0:
+            report_step(step)
         self._files.append(RecordKind.LIMIT, step=self._steps[-1])
         self._files.wait_for_ranks(RecordKind.LIMIT)
         sys.stdout.flush()
@@ -168,6 +238,13 @@ class StepRecorder:
 def _exclude_from_compilation(method: Callable[..., Any]) -> Any:
     # torch sets an attribute on the function, which a bound method does not allow.
     return disable_dynamo(lambda *args: method(*args))
+
+
+def _has_shape(tensor: Tensor, shape: torch.Size | None) -> bool:
+    try:
+        return tensor.grad_fn is None and all(type(size) is int for size in tensor.shape) and tensor.shape == shape
+    except (RuntimeError, ValueError):  # A lazy or nested tensor has none.
+        return False
 
 
 def _digest_inputs(value: object) -> Iterator[str]:

@@ -1,7 +1,7 @@
 """Refuses changes to files outside the scratch directory of a run.
 
-An absolute output path would be shared by all runs of a verification, and may hold the user's earlier results. Like a
-spare, the guard sees the interpreter's audit events and the common native writers. It is not a security boundary.
+An absolute output path may hold the user's earlier results. Like a spare, the guard sees the interpreter's audit events
+and the common native writers. It is not a security boundary.
 """
 
 from __future__ import annotations

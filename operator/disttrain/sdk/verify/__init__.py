@@ -1,4 +1,4 @@
-"""`disttrain verify`: runs a program with and without faults, and compares what its ranks have recorded.
+"""`disttrain verify`: runs a program with faults, and compares the steps that its ranks have repeated.
 
-`runner` decides which runs to make, and `compare` judges them. `cluster` and `disttrain.local.verify` make one run.
+`runner` prepares and judges the job, with the help of `compare`. `cluster` and `disttrain.local.verify` run it.
 """

@@ -25,7 +25,7 @@ from disttrain_contract.verification import (
 
 
 class ClusterVerifier:
-    """Runs one program again and again.
+    """Runs a program according to a `VerificationPlan`.
 
     Args:
         client: The client.

@@ -1,142 +1,102 @@
-"""Compares the records of two runs. Pure."""
+"""Compares the records of one rank's steps with those of an earlier attempt. Pure.
+
+Losses may differ by rounding. Digests cannot, so they count only where rounding has no effect: before the first update
+after a restore, and if the repeated steps have led to the same parameters.
+"""
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from enum import StrEnum
-from itertools import pairwise
 
-from disttrain_contract.verification import RankRecord, RecordKind
-
-
-class Aspect(StrEnum):
-    """What is compared. Within a step, causes come before their effects."""
-
-    STEPS = "number of steps"
-    RESTORED_WEIGHTS = "restored weights"
-    BATCHES = "batches"
-    LEARNING_RATES = "learning rates"
-    WEIGHTS = "weights"
+from disttrain_contract.losses import Precision, StepComparison
+from disttrain_contract.verification import RankRecord
 
 
 @dataclass(frozen=True, slots=True)
-class Difference:
-    """Something in which a run differs from the undisturbed one."""
-
-    step: int
-    aspect: Aspect
-    description: str
-
-
-class RankTrace:
-    """The records of one rank in one run.
+class RankComparison:
+    """The result for the steps that one rank has repeated after one fault.
 
     Attributes:
-        attempts: All completed steps, in the order in which they ran.
-        steps: The last attempt of each step that a later recovery has not undone.
-        end: How the rank has ended, or None if that was not recorded.
+        difference: The first one, or an empty string.
+        is_identical: Whether the losses and the trained parameters were bit-identical.
     """
 
-    def __init__(self, records: Sequence[RankRecord] = ()) -> None:
-        self.attempts = [record for record in records if record.kind is RecordKind.STEP]
-        self.steps: dict[int, RankRecord] = {}
-        for record in self.attempts:
-            while self.steps and next(reversed(self.steps)) >= record.step:
-                self.steps.popitem()
-            self.steps[record.step] = record
-        self.end = records[-1] if records and records[-1].kind in (RecordKind.END, RecordKind.LIMIT) else None
-
-    @property
-    def lost_steps(self) -> int:
-        """The number of completed steps that were undone."""
-        return len(self.attempts) - len(self.steps)
-
-    @property
-    def is_stopped(self) -> bool:
-        """Whether the program had more steps than were asked for."""
-        return self.end is not None and self.end.kind is RecordKind.LIMIT
-
-    @property
-    def has_started_over(self) -> bool:
-        """Whether even the first step was repeated."""
-        return bool(self.steps) and next(iter(self.steps.values())) is not self.attempts[0]
+    repeated_steps: int
+    losses: StepComparison
+    difference: str
+    is_identical: bool
 
 
-Traces = dict[int, RankTrace]
+def compare_repeated_steps(before: Sequence[RankRecord], after: Sequence[RankRecord]) -> RankComparison:
+    """Compare the steps that a rank has made after a fault with the latest attempts before it."""
+    latest = {record.step: record for record in before}
+    pairs = [(latest[record.step], record) for record in after if record.step in latest]
+    losses = StepComparison(earlier.outcome for earlier, _ in pairs)
+    if not pairs:
+        return RankComparison(0, losses, "", is_identical=False)
+    for _, repeated in pairs:
+        losses.add(repeated.outcome)
+    (first, restored), (last, repeated) = pairs[0], pairs[-1]
+    is_identical = bool(last.trained) and last.trained == repeated.trained and not losses.rounding
+    where = f"step {first.step} on rank {first.rank}"
+    found = []
+    # A program may change its weights between two updates, and in that case with rounding.
+    if first.before_update != restored.before_update and any(r.after_update == first.before_update for r in before):
+        found.append(f"the weights before repeated {where} were not restored")
+    if first.loaded_batch not in ("", *restored.batches) and len(restored.batches) >= len(first.batches):
+        found.append(f"repeated {where} has another batch, so the data position or the random state was not restored")
+    if losses.difference is not None:
+        found.append(losses.difference.describe(first.rank))
+    is_exact = is_identical or repeated.precision is Precision.DETERMINISTIC
+    if is_exact and (names := _describe_changed_weights(last.weights, repeated.weights)):
+        found.append(f"the weights after repeated step {last.step} on rank {last.rank} differ: {names}")
+    if _has_lost_copy(pairs, is_identical=is_identical):
+        found.append(
+            f"a tensor with the shape of a parameter was not restored before {where}, such as an average of the "
+            "weights or the state of an optimizer"
+        )
+    return RankComparison(len(pairs), losses, next(iter(found), ""), is_identical)
 
 
-def build_traces(records: Sequence[RankRecord]) -> Traces:
-    """Return the trace of each rank that has completed a step."""
-    ranks = sorted({record.rank for record in records if record.kind is RecordKind.STEP})
-    return {rank: RankTrace([record for record in records if record.rank == rank]) for rank in ranks}
+def _has_lost_copy(pairs: Sequence[tuple[RankRecord, RankRecord]], *, is_identical: bool) -> bool:
+    if is_identical and len(pairs) > 1:  # Unlike state, a temporary has the right value again after one step.
+        return all(
+            repeated.copies and set(earlier.changed_copies) - set(repeated.copies) for earlier, repeated in pairs
+        )
+    earlier, repeated = pairs[0]
+    return bool(repeated.copies and set(earlier.carried_copies) - set(repeated.copies))
 
 
-def list_recorded_aspects(traces: Traces) -> list[Aspect]:
-    """Return the aspects for which an undisturbed run has values."""
-    steps = [record for trace in traces.values() for record in trace.attempts]
-    pairs = [pair for trace in traces.values() for pair in pairwise(trace.attempts)]
-    is_recorded = {
-        Aspect.STEPS: True,
-        Aspect.RESTORED_WEIGHTS: all(_is_continuous(*pair) for pair in pairs),
-        Aspect.BATCHES: any(record.batches for record in steps),
-        Aspect.LEARNING_RATES: any(record.learning_rates for record in steps),
-        Aspect.WEIGHTS: any(record.weights for record in steps),
-    }
-    return [aspect for aspect in Aspect if is_recorded[aspect]]
-
-
-def find_differences(expected: Traces, actual: Traces, aspects: Sequence[Aspect]) -> list[Difference]:
-    """Return the differences in these aspects, earliest first."""
-    found: list[Difference] = []
-    for rank, trace in expected.items():
-        other = actual.get(rank, RankTrace())
-        found += _compare_steps(rank, trace, other)
-        found += _compare_ends(rank, trace, other)
-    relevant = (difference for difference in found if difference.aspect in aspects)
-    return sorted(relevant, key=lambda difference: (difference.step, list(Aspect).index(difference.aspect)))
-
-
-def _compare_steps(rank: int, expected: RankTrace, actual: RankTrace) -> Iterator[Difference]:
-    previous = None
-    for step, wanted in expected.steps.items():
-        where = f"step {step} on rank {rank}"
-        if (record := actual.steps.get(step)) is None:
-            yield Difference(step, Aspect.STEPS, f"{where} is missing")
+def compare_with_baseline(baseline: Iterable[RankRecord], steps: Iterable[RankRecord]) -> Iterator[str]:
+    """Yield what is not bit-identical between steps of any ranks and those of an undisturbed run, earliest first."""
+    expected = {(record.rank, record.step): record for record in baseline}
+    processes = set()
+    for record in sorted(steps, key=lambda record: (record.step, record.rank)):
+        where = f"step {record.step} on rank {record.rank}"
+        if (wanted := expected.get((record.rank, record.step))) is None:
+            yield f"the undisturbed run has no {where}"
             return
-        is_first = previous is None or previous.incarnation != record.incarnation
-        if previous is not None and is_first and not _is_continuous(previous, record):
-            yield Difference(step, Aspect.RESTORED_WEIGHTS, f"the weights that were restored before {where}")
-        if not _has_same_batches(wanted.batches, record.batches, is_first=is_first):
-            yield Difference(step, Aspect.BATCHES, f"the batch of {where}")
-        if record.learning_rates != wanted.learning_rates:
-            yield Difference(step, Aspect.LEARNING_RATES, f"the learning rate of {where}")
+        # The first record of a process also has the passes of a warm-up, and lacks those that followed the last update.
+        count = 0 if (record.rank, record.incarnation) in processes else min(len(wanted.batches), len(record.batches))
+        processes.add((record.rank, record.incarnation))
+        if wanted.batches[-count:] != record.batches[-count:]:
+            yield f"the batch of {where}"
+        if wanted.rates != record.rates:
+            yield f"the learning rate of {where}"
         if names := _describe_changed_weights(wanted.weights, record.weights):
-            yield Difference(step, Aspect.WEIGHTS, f"the weights after {where}: {names}")
-        previous = record
+            yield f"the weights after {where}: {names}"
 
 
-def _compare_ends(rank: int, expected: RankTrace, actual: RankTrace) -> Iterator[Difference]:
-    last = max(expected.steps)
-    if max(actual.steps, default=0) > last or (actual.is_stopped and not expected.is_stopped):
-        yield Difference(last + 1, Aspect.STEPS, f"rank {rank} continues after the last step, {last}")
-    elif expected.is_stopped and not actual.is_stopped:
-        yield Difference(last + 1, Aspect.STEPS, f"step {last + 1} on rank {rank} is missing")
-    elif expected.end is not None:
-        names = _describe_changed_weights(expected.end.weights, actual.end.weights if actual.end else ())
-        if names:
-            yield Difference(last + 1, Aspect.WEIGHTS, f"the final weights on rank {rank}: {names}")
-
-
-def _is_continuous(previous: RankRecord, record: RankRecord) -> bool:
-    return bool(record.before_update) and record.before_update == previous.after_update
-
-
-def _has_same_batches(expected: Sequence[str], actual: Sequence[str], *, is_first: bool) -> bool:
-    # The first record of a group also has the passes of a warm-up, and lacks those that followed the last update.
-    count = min(len(expected), len(actual))
-    return expected[-count:] == actual[-count:] if is_first and count else expected == actual
+def compare_ends(baseline: Iterable[RankRecord], records: Iterable[RankRecord]) -> Iterator[str]:
+    """Yield the differences between the last records of each rank in two runs."""
+    ends = {record.rank: record for record in records}
+    for rank, wanted in sorted({record.rank: record for record in baseline}.items()):
+        if (end := ends.get(rank)) is None or (end.kind, end.step) != (wanted.kind, wanted.step):
+            yield f"the number of steps on rank {rank}"
+        elif names := _describe_changed_weights(wanted.weights, end.weights):
+            yield f"the final weights on rank {rank}: {names}"
 
 
 def _describe_changed_weights(expected: Sequence[str], actual: Sequence[str]) -> str:
