@@ -53,6 +53,7 @@ OVERLAYS = {
         "torch-optimi",
         "torchao",
     ),
+    "reinforcement": ("gymnasium", "torchrl==0.15.*"),
     "trackers": ("mlflow-skinny", "tensorboard", "wandb"),
     "deepspeed": ("deepspeed",),
     "transformers-4.57": ("transformers==4.57.*",),

@@ -13,7 +13,7 @@ from tests.support.harness.local_run import build_environment
 pytestmark = [pytest.mark.torch, pytest.mark.more]
 
 
-@pytest.mark.parametrize("case", ["checksums", "snapshot", pytest.param("unpinned", marks=simulator_only)])
+@pytest.mark.parametrize("case", ["checksums", "snapshot", "paged", pytest.param("unpinned", marks=simulator_only)])
 def test_host_copies(case, tmp_path):
     env = build_environment(build_gpu_environment(1))
     subprocess.run([sys.executable, PROGRAMS / "host_copies.py", case], env=env, cwd=tmp_path, check=True, timeout=120)

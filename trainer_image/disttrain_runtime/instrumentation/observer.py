@@ -39,7 +39,7 @@ from disttrain_runtime.rank.features import guarded
 from disttrain_runtime.rank.identity import identify_training
 from disttrain_runtime.torch_compat.autograd import is_capturing_graph
 from disttrain_runtime.torch_compat.compiler import disable_dynamo
-from disttrain_runtime.torch_compat.optimizers import INIT_OPTIMIZER_STATE
+from disttrain_runtime.torch_compat.optimizers import INIT_OPTIMIZER_STATE, record_step
 
 STEPS = "step counting"
 WEIGHTS = "NaN detection"
@@ -350,6 +350,7 @@ def _get_observer() -> ScriptObserver | None:
 
 @guarded(STEPS)
 def _before_step(optimizer: Optimizer, *_: object) -> None:
+    record_step(optimizer)
     if not _is_helper and not _is_initializing_state(optimizer) and (observer := _get_observer() or _start_observer()):
         observer.begin_update(optimizer)
 

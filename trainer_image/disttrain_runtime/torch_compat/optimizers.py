@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import weakref
 
 from torch.optim import Optimizer
 
@@ -22,6 +23,22 @@ ORTHOGONALIZE = "_zeropower_via_newtonschulz"
 """The function with which Muon orthogonalizes an update."""
 STEP_COUNTERS = re.compile(r"\b(last_epoch|_step_count|_last_lr|T_cur|T_i)\b")
 """Scheduler fields that depend on the step, even if the first step leaves them unchanged, as in `SequentialLR`."""
+_stepped: dict[int, weakref.ref[Optimizer]] = {}
+
+
+def record_step(optimizer: Optimizer) -> None:
+    """Remember that an optimizer has stepped, which torch itself does only for one with a scheduler."""
+    _stepped[id(optimizer)] = weakref.ref(optimizer)
+
+
+def pop_stepped_optimizers() -> list[Optimizer]:
+    """Return the optimizers that have stepped since the last call and still exist."""
+    return [optimizer for key in list(_stepped) if (optimizer := _stepped.pop(key)()) is not None]
+
+
+def enable_step_hooks(optimizer: Optimizer) -> None:
+    """Make the class of an optimizer that was created without its constructor run the step hooks."""
+    optimizer._patch_step_function()
 
 
 def list_hook_tables(optimizer: Optimizer) -> list[str]:

@@ -26,6 +26,13 @@ make_subclass = Tensor._make_subclass
 DisableTorchFunctionSubclass = torch._C.DisableTorchFunctionSubclass
 
 
+def list_gradient_hooks(tensor: Tensor) -> list[Any]:
+    """Return what `register_hook` and `register_post_accumulate_grad_hook` have been given."""
+    with DisableTorchFunctionSubclass():
+        tables = tensor._backward_hooks, tensor._post_accumulate_grad_hooks
+    return [hook for table in tables if table for hook in table.values()]
+
+
 def count_storage_users(tensor: Tensor) -> int:
     """Return how many tensors use this tensor's memory, including itself."""
     storage = tensor.untyped_storage()

@@ -1,5 +1,6 @@
 """Checks that need one process with a GPU. The argument names one of them."""
 
+import copy
 import os
 import sys
 
@@ -11,6 +12,8 @@ from disttrain_runtime.checkpoint.task.snapshot import SnapshotBuffers
 from disttrain_runtime.recovery.data.digests import BatchDigests
 from disttrain_runtime.recovery.memory.state_file import StateFile
 from disttrain_runtime.recovery.rank_state import to_bytes
+from disttrain_runtime.recovery.snapshot.optimizers import OptimizerState
+from disttrain_runtime.recovery.snapshot.tracker import StateRoots
 from disttrain_runtime.recovery.snapshot.watchers import compute_checksum_as_on, compute_checksums, hash_contents
 from disttrain_runtime.recovery.weights import digest_tensors
 from disttrain_runtime.serialization.digests import digest_tensor, split_into_chunks
@@ -30,8 +33,8 @@ def check_checksums():
     assert len(split_into_chunks(tensors[-1])) == 4
     assert digest_tensors(on_device) == digest_tensors(tensors)
     assert BatchDigests(on_device).read() == BatchDigests([tensor.contiguous() for tensor in tensors]).read() != {}
-    for tensor, remote, copy in zip(tensors, on_device, HostCopy(on_device).read(), strict=True):
-        assert digest_tensor(remote) == digest_tensor(copy) == xxhash.xxh3_64_hexdigest(to_bytes(tensor))
+    for tensor, remote, fetched in zip(tensors, on_device, HostCopy(on_device).read(), strict=True):
+        assert digest_tensor(remote) == digest_tensor(fetched) == xxhash.xxh3_64_hexdigest(to_bytes(tensor))
         assert compute_checksums([[remote]]) == [compute_checksum_as_on(DEVICE, [tensor.contiguous()])]
         assert compute_checksums([[tensor]]) == [compute_checksum_as_on(tensor.device, [remote])]
 
@@ -56,6 +59,26 @@ def check_snapshot():
     file = StateFile()
     file.write(PackedState({"state": {"tensors": tensors}}))
     torch.testing.assert_close(restore_layouts(file.read()["state"])["tensors"], tensors, rtol=0, atol=0)
+
+
+def check_paged():
+    def start():
+        model = torch.nn.Linear(100, 100, device=DEVICE)
+        optimizer = torch.optim.SGD(model.parameters())
+        state = OptimizerState(StateRoots(models={"model": model}, get_optimizers=lambda: [optimizer]), DEVICE)
+        return lambda: optimizer.state[model.weight], state
+
+    (get_moments, old), (get_restored, new) = start(), start()
+    moments = get_moments()
+    # This is how bitsandbytes wraps CUDA's managed memory.
+    moments["mean"] = torch.frombuffer(bytearray(40_000), dtype=torch.float32).view(100, 100).normal_()
+    moments["mean"].is_paged = True
+    assert old.find_problems() == [], old.find_problems()
+    new.load_state_dict(copy.deepcopy(old.state_dict()))
+    assert torch.equal(get_restored()["mean"], moments["mean"].to(DEVICE))
+    assert new.compute_checksums() == old.compute_checksums()
+    moments["mean"][50, 1] += 1
+    assert new.compute_checksums() != old.compute_checksums()
 
 
 def check_unpinned():

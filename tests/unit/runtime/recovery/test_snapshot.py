@@ -14,9 +14,11 @@ from functools import partial
 import numpy as np
 import pytest
 import torch
+from scipy.stats import qmc
 from sklearn.preprocessing import StandardScaler
 from torch import nn
 from torch.optim.swa_utils import AveragedModel
+from torch.quasirandom import SobolEngine
 
 from disttrain_runtime import ignore_state, register_state
 from disttrain_runtime.distributed.group import SoloGroup
@@ -158,7 +160,20 @@ def fit_scaler(c):
     return c.value["loss"].partial_fit([[c.rank + c.model.bias[0].item()]]).mean_[0]
 
 
+def add_gradient_hook(model):
+    count = make_closure(None)
+    model.bias.register_hook(lambda gradient: gradient * count())
+
+
 KINDS = {
+    "foreign object": (lambda _: StandardScaler(), lambda c: c.value.partial_fit([[1.0]]).n_samples_seen_),
+    "Sobol engine": (lambda _: SobolEngine(1), lambda c: c.value.draw()),
+    "Sobol engine created in training": (
+        lambda _: None,
+        lambda c: assign(c, "value", c.value or SobolEngine(1)).draw(),
+    ),
+    "Sobol engine of SciPy": (lambda _: qmc.Sobol(1, seed=0), lambda c: c.value.random().item()),
+    "gradient hook": (add_gradient_hook, lambda c: c.model.bias.detach().sum()),
     "foreign object created in training": (lambda _: defaultdict(StandardScaler), fit_scaler),
     "idle copy": (lambda _: 0, keep_best),
     "counter beside a scratch object": (lambda _: 0, count_beside_distribution),
@@ -238,8 +253,7 @@ def open_once(c):
     ("create", "advance"),
     [
         (lambda _: itertools.count(), lambda c: next(c.value)),
-        (lambda _: StandardScaler(), lambda c: c.value.partial_fit([[1.0]]).n_samples_seen_),
-        (lambda _: None, lambda c: assign(c, "value", StandardScaler(copy=[io.StringIO()])).with_mean),
+        (lambda _: None, lambda c: assign(c, "value", StandardScaler(copy=[np.zeros(1), io.StringIO()])).with_mean),
         (lambda _: None, lambda c: assign(c, "value", lambda: 1)()),
         (lambda _: False, open_once),
         (lambda _: [], lambda c: c.value.append({"file": io.StringIO()}) or 0),
@@ -247,7 +261,6 @@ def open_once(c):
     ],
     ids=[
         "iterator",
-        "foreign object",
         "new foreign object with a file",
         "function",
         "flag of a file",
@@ -267,7 +280,12 @@ def test_object_of_the_trainers_package_is_carried(tmp_path, monkeypatch):
     monkeypatch.setattr(kinds, "_kinds", {})
     kinds.add_trainer_package(StandardScaler.__module__)
 
-    rank = restart(lambda _: StandardScaler(), lambda c: c.value.partial_fit([[1.0]]).n_samples_seen_, tmp_path)
+    def create(_):  # With its file, it would otherwise count as a writer.
+        scaler = StandardScaler()
+        scaler.log = io.StringIO()
+        return scaler
+
+    rank = restart(create, lambda c: c.value.partial_fit([[1.0]]).n_samples_seen_, tmp_path)
 
     assert rank.publish().not_restored == ()
     assert train([rank], 1) == [[4]]

@@ -49,6 +49,7 @@ def find_state_roots(package: ModuleType, trainer: Any, **objects: object) -> St
         get_optimizers=lambda: [] if is_deepspeed else trainer.optimizers,
         excluded=excluded,
         ignored=ignored,
+        finds_optimizers=True,
         is_sharded=is_deepspeed or not isinstance(strategy, kinds.DDPStrategy | kinds.SingleDeviceStrategy),
     )
 

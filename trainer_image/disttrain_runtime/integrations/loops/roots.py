@@ -9,7 +9,7 @@ import ast
 import linecache
 import types
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from types import FrameType, SimpleNamespace
@@ -28,10 +28,18 @@ from disttrain_runtime.integrations.loops.cursor import open_loader
 from disttrain_runtime.integrations.loops.variables import list_live_names
 from disttrain_runtime.recovery.dtensors import is_dtensor
 from disttrain_runtime.recovery.snapshot.graph import BASE_ATTRIBUTES, list_module_variables
-from disttrain_runtime.recovery.snapshot.kinds import SCALAR_TYPES, Adapter, Kind, classify_type, is_script_module
+from disttrain_runtime.recovery.snapshot.kinds import (
+    SCALAR_TYPES,
+    Adapter,
+    Kind,
+    classify_type,
+    get_first_item,
+    is_script_module,
+)
 from disttrain_runtime.recovery.snapshot.tracker import StateRoots
 from disttrain_runtime.torch_compat.data import LOADER_ITERATOR
 from disttrain_runtime.torch_compat.fsdp import list_sharded_parameters
+from disttrain_runtime.torch_compat.tensors import list_gradient_hooks
 
 _WRAPPER_PACKAGES = ("accelerate", "lightning", "lightning_fabric")
 _UNSUPPORTED = {
@@ -102,6 +110,7 @@ class LoopObjects:
             excluded={path: value for path, value in self.wrappers.items() if not isinstance(value, Sampler)},
             is_sharded=self.is_sharded,
             is_restored=is_restored,
+            finds_optimizers=True,
         )
 
 
@@ -123,7 +132,8 @@ def find_objects(frame: FrameType) -> LoopObjects:
             modules[path] = value
         elif issubclass(kind, LRScheduler | torch.amp.GradScaler) or classify_type(kind) is Kind.GENERATOR:
             found.others[path] = value
-    inner = {id(child) for optimizer in found.optimizers for _, child in _walk(vars(optimizer), max_depth=1)}
+    found.optimizers = found.optimizers or _find_hook_optimizers(modules.values())
+    inner = {id(child) for o in found.optimizers for _, child in _walk(vars(o), max_depth=1) if child is not o}
     found.optimizers = [optimizer for optimizer in found.optimizers if id(optimizer) not in inner]
     _divide_modules(found, modules)
     if found.optimizers and _uses_join(frame.f_code.co_filename):
@@ -140,6 +150,14 @@ def list_outer_variables(frame: FrameType) -> Iterator[tuple[str, Any]]:
 def list_parameters(optimizer: Optimizer) -> Iterator[Tensor]:
     """Yield the parameters of an optimizer or of its wrapper."""
     return (parameter for group in getattr(optimizer, "param_groups", ()) for parameter in group["params"])
+
+
+def _find_hook_optimizers(modules: Iterable[nn.Module]) -> list[Optimizer]:
+    """Return the optimizers that step in the backward pass, to which only the parameters and their hooks refer."""
+    parameters = [parameter for module in modules for parameter in module.parameters()]
+    held = [item for parameter in parameters for item in (*list_gradient_hooks(parameter), *vars(parameter).values())]
+    found = _walk({str(index): item for index, item in enumerate(held)}, max_depth=3)
+    return [value for _, value in found if issubclass(type(value), Optimizer) and not _is_wrapper(value)]
 
 
 def _uses_join(path: str) -> bool:
@@ -192,7 +210,7 @@ def _list_children(value: Any) -> Iterator[tuple[str, Any]]:
     package = kind.__module__.partition(".")[0]
     if issubclass(kind, dict | list | tuple):
         items = value.items() if isinstance(value, dict) else enumerate(value)
-        if len(value) <= _MAX_ITEMS:
+        if len(value) <= _MAX_ITEMS or isinstance(get_first_item(value), Optimizer):
             yield from ((str(key if type(key) is str else index), item) for index, (key, item) in enumerate(items))
     elif isinstance(value, types.MethodType):
         yield from (("self", value.__self__), ("function", value.__func__))

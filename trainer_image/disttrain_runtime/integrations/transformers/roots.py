@@ -34,6 +34,7 @@ def find_state_roots(trainer: Any, *, is_sharded: bool) -> StateRoots:
         excluded=excluded,
         ignored={"trainer": _BASE_ATTRIBUTES | methods},
         is_sharded=is_sharded,
+        finds_optimizers=True,
     )
 
 

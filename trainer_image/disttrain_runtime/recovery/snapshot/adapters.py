@@ -2,17 +2,30 @@
 
 from __future__ import annotations
 
+import io
 import operator
+import types
 from collections.abc import Callable, Mapping, Sequence
 from itertools import compress, count
 from typing import Any
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
+from torch.utils.data import DataLoader
 from typing_extensions import override
 
 from disttrain_runtime.errors import UsageError
-from disttrain_runtime.recovery.snapshot.kinds import Adapter, Kind, classify
+from disttrain_runtime.recovery.snapshot.classes import get_package, is_buffer, is_service
+from disttrain_runtime.recovery.snapshot.kinds import (
+    FRAMEWORKS,
+    Adapter,
+    Kind,
+    classify,
+    classify_type,
+    is_native_object,
+    is_script_module,
+    list_members,
+)
 
 _registered: dict[str, object] = {}
 _ignored: list[object] = []
@@ -38,7 +51,8 @@ def register_state(**objects: object) -> None:
     """
     for name, value in objects.items():
         is_stateful = hasattr(value, "state_dict") and hasattr(value, "load_state_dict")
-        if not is_stateful and classify(value) in (Kind.VALUE, Kind.ITERATOR, Kind.RESOURCE, Kind.FOREIGN):
+        is_unreadable = classify(value) in (Kind.VALUE, Kind.ITERATOR, Kind.RESOURCE) or is_native_object(value)
+        if is_unreadable and not is_stateful:
             raise UsageError(
                 f"register_state() cannot restore {name} in place, because its type is {type(value).__name__}. Keep a "
                 "number in a dict, and wrap anything else in an object with state_dict() and load_state_dict()"
@@ -80,6 +94,33 @@ class StateDict(Adapter):
     @override
     def write(self, state: Any) -> None:
         self.owner.load_state_dict(state)
+
+
+def has_own_state_dict(cls: type) -> bool:
+    """Return whether a class has `state_dict` methods, other than those that a framework defines or calls."""
+    has_methods = all(callable(getattr(cls, name, None)) for name in ("state_dict", "load_state_dict"))
+    return has_methods and not is_service(cls) and FRAMEWORKS.isdisjoint(map(get_package, cls.__mro__))
+
+
+def needs_state_dict(owner: object, is_restored: Callable[[object], bool]) -> bool:
+    """Return whether an object has state that its attributes do not show, and it is safe to ask the object for it.
+
+    The methods of an object with a model, an optimizer or a loader may be collectives, and would load those again.
+    """
+    members = list_members(owner)
+    for member in members:
+        is_model = issubclass(type(member), nn.Module) and next(member.parameters(), None) is not None
+        if is_model or issubclass(type(member), Optimizer | DataLoader):
+            return False
+    is_empty = len(members) == 1 and not getattr(owner, "__dict__", None)
+    return is_empty or any(_has_hidden_state(member) and not is_restored(member) for member in members)
+
+
+def _has_hidden_state(value: Any) -> bool:
+    if issubclass(cls := type(value), io.IOBase):
+        return not value.closed and bool(value.readable())
+    is_closure = cls is types.FunctionType and bool(value.__closure__) and not is_script_module(value.__module__)
+    return is_closure or classify_type(cls) is Kind.ITERATOR or is_buffer(cls) or is_native_object(value)
 
 
 class ModuleExtraState(Adapter):

@@ -16,7 +16,7 @@ from disttrain_runtime.errors import PeerGoneError, RecoveryError
 from disttrain_runtime.rank.checks import Check, RecoveryChecks
 from disttrain_runtime.recovery.rank_state import from_bytes, join_parts, split_parts
 from disttrain_runtime.recovery.snapshot.encoding import Encoded
-from disttrain_runtime.recovery.snapshot.tracker import MODES, StateRoots, StateTracker
+from disttrain_runtime.recovery.snapshot.tracker import StateRoots, StateTracker
 from disttrain_runtime.recovery.snapshot.watchers import compute_checksums
 from disttrain_runtime.serialization.digests import digest_tensor, flatten_to_bytes, summarize_names
 from disttrain_runtime.serialization.host_copy import HostCopy
@@ -127,10 +127,10 @@ class CarriedState:
             self._problem = f"tracking it failed with {type(error).__name__}: {str(error)[:200]}"
             logger.warning("state outside the model and the optimizer is no longer tracked", exc_info=error)
 
-    def track(self, roots: StateRoots) -> None:
+    def track(self, roots: StateRoots, optimizer_ids: Collection[int] = ()) -> None:
         """Start tracking. The current state of the objects must be what any process has before it trains."""
         with self._guard():
-            self.tracker = StateTracker(roots, self._device)
+            self.tracker = StateTracker(roots, self._device, optimizer_ids)
 
     def export(self) -> Export:
         """Return this rank's present state. Tensors are not copied."""
@@ -220,7 +220,9 @@ class CarriedState:
         names = tracker.load(export.entries, constants)
         live, _ = tracker.encode(keys=export.entries.keys() & tracker.keys)
         differing = [
-            key for key, entry in live.items() if key != MODES and not _has_same_tensors(entry, export.entries[key])
+            key
+            for key, entry in live.items()
+            if tracker.is_comparable(key) and not _has_same_tensors(entry, export.entries[key])
         ]
         return [*names, *map(tracker.describe, [*differing, *list_other_constants()])]
 

@@ -2,7 +2,7 @@
 
 An object that existed before training is named by its path. A newer one is described by its class and its contents.
 Unlike pickle, decoding imports nothing and calls no function that the data names, other than the
-`__tensor_unflatten__` of a tensor class.
+`__tensor_unflatten__` of a tensor class and the `__setstate__` that an extension module gives a library's class.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import sys
 from bisect import bisect_left
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection, Hashable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import islice
@@ -24,16 +25,28 @@ from typing import Any
 import torch
 import xxhash
 from torch import Tensor, nn
+from torch.optim import Optimizer
 from typing_extensions import override
 
 from disttrain_runtime.recovery.dtensors import describe_shard, get_local_tensor, is_dtensor
-from disttrain_runtime.recovery.snapshot.graph import MISSING, ObjectGraph, is_script_function, list_slots
+from disttrain_runtime.recovery.snapshot.classes import (
+    get_package,
+    has_finalizer,
+    has_native_state,
+    is_buffer,
+    is_service,
+    list_slots,
+    read_attributes,
+)
+from disttrain_runtime.recovery.snapshot.graph import MISSING, ObjectGraph, is_inside, is_script_function
 from disttrain_runtime.recovery.snapshot.kinds import (
     SCALAR_TYPES,
     Kind,
     classify,
     classify_type,
     copy_items,
+    is_native_object,
+    is_torch_helper,
     make_generator,
     read_generator,
     replace_items,
@@ -42,6 +55,7 @@ from disttrain_runtime.recovery.snapshot.watchers import list_parts
 from disttrain_runtime.serialization.digests import flatten_to_bytes, list_dense_parts
 from disttrain_runtime.serialization.frozen import identify_view
 from disttrain_runtime.system.buffers import view_bytes
+from disttrain_runtime.torch_compat.optimizers import enable_step_hooks
 from disttrain_runtime.torch_compat.tensors import (
     DisableTorchFunctionSubclass,
     get_sparse_parts,
@@ -56,6 +70,7 @@ _ABRIDGED_ITEMS = 32
 """Where the time per step matters, a longer list of objects is represented by its length and its last items."""
 _MIN_ADDRESS = 1 << 40
 """A smaller number may be a counter or a 32-bit seed."""
+_COPIED_KINDS = (Kind.CONTAINER, Kind.GENERATOR, Kind.OBJECT, Kind.FOREIGN)
 _PLACEMENTS = ("Shard", "Replicate", "Partial")
 
 
@@ -107,8 +122,17 @@ class Encoder:
         self._labels: dict[int, tuple[str, object]] = {}
         """The label of each new object. The reference keeps its ID from being used again."""
 
-    def encode(self, name: str, value: Any) -> Encoded:
-        """Encode a value. Raises EncodingError."""
+    def list_new_ids(self, cls: type) -> set[int]:
+        """Return the IDs of the instances of a class that were encoded with their contents."""
+        return {key for key, (_, value) in self._labels.items() if issubclass(type(value), cls)}
+
+    def encode(self, name: str, value: Any, owner: str | None = None) -> Encoded:
+        """Encode a value. What the object at the path `owner` holds is copied instead of named, apart from tensors.
+
+        Raises:
+            EncodingError: A part of the value cannot be copied.
+        """
+        self._owner = owner
         self._name = name
         self._first_label = len(self._labels)
         self._result = Encoded()
@@ -129,8 +153,10 @@ class Encoder:
             return _encode_value(value)
         if kind is Kind.TUPLE:
             return ["tuple", _name_class(type(value)), self._encode_items(value, is_set=isinstance(value, frozenset))]
-        if id(value) in self._graph.paths:
-            return ["path", self._graph.paths[id(value)]]
+        if (path := self._graph.paths.get(id(value))) is not None:
+            is_copied = self._owner is not None and kind in _COPIED_KINDS and is_inside(path, [self._owner])
+            if not is_copied:
+                return ["path", path]
         if id(value) in self._labels:
             return ["label", self._labels[id(value)][0]]
         self._labels[id(value)] = (f"{self._name}#{len(self._labels) - self._first_label}", value)
@@ -149,9 +175,25 @@ class Encoder:
             option = self._encode(value.maxlen if isinstance(value, deque) else option)
             items = self._encode_items(self._read(value), is_set=isinstance(value, set))
             return ["container", _name_class(type(value)), option, items]
-        if (kind is Kind.OBJECT and not hasattr(type(value), "__del__")) or is_plain_data(value):
-            return ["object", _name_class(type(value)), self._encode_items(self._read(value))]
+        if is_native_object(value):
+            return ["native", _name_class(type(value)), self._encode(read_native_state(value))]
+        if kind in (Kind.OBJECT, Kind.FOREIGN) and not has_finalizer(type(value)):
+            return ["object", _name_class(type(value)), self._encode_attributes(value, kind)]
         raise EncodingError(value)
+
+    def _encode_attributes(self, value: Any, kind: Kind) -> Any:
+        cls: type = type(value)
+        attributes = self._read(value)
+        if kind is Kind.FOREIGN and not is_plain_object(value):
+            raise EncodingError(value)
+        try:
+            return self._encode_items(attributes)
+        except EncodingError as error:
+            # Another object with a file or a thread is taken for a resource, but these are known to hold state.
+            has_data = not is_service(cls) and any(is_buffer(type(item)) for item in attributes.values())
+            if error.is_resource and (has_data or kind is Kind.FOREIGN or issubclass(cls, Optimizer)):
+                raise EncodingError(value) from None
+            raise
 
     def _encode_tensor(self, value: Tensor) -> list[Any]:
         local = get_local_tensor(value)
@@ -282,7 +324,7 @@ class ExactEncoder(Encoder):
         if isinstance(value, torch.UntypedStorage):
             data = torch.empty(0, dtype=torch.uint8, device=value.device).set_(value)
             return ["storage", self._add_tensors([data]), not data.is_cpu]
-        if kind in (Kind.OBJECT, Kind.FOREIGN):
+        if kind in (Kind.OBJECT, Kind.FOREIGN, Kind.RESOURCE):
             kind = Kind.OBJECT if is_plain_object(value) else Kind.RESOURCE
         if kind is Kind.CONTAINER and getattr(value, "__dict__", None):
             raise EncodingError(value)
@@ -320,8 +362,7 @@ class ExactEncoder(Encoder):
             layout = [offset, str(value.dtype), list(value.shape), list(value.stride()), value.is_conj()]
             # `is_leaf` raises for a view of a weight that was made without gradients.
             is_trained = value.requires_grad and not is_view(value) and value.is_leaf
-        if value.is_cpu and vars(value) and not storage.resizable():
-            # A library has marked memory of its own, such as CUDA's managed memory. A copy is ordinary device memory.
+        if is_managed(value):
             return ["managed", ["view", memory, layout, self._encode(cls), is_trained, []]]
         return ["view", memory, layout, self._encode(cls), is_trained, self._encode_items(vars(value))]
 
@@ -341,29 +382,26 @@ class ExactEncoder(Encoder):
 
 def is_plain_object(value: object) -> bool:
     """Return whether the attributes of an object are all that it consists of."""
-    cls = type(value)
-    is_python = cls.__new__ is object.__new__ or cls.__name__ == "SimpleNamespace"
-    return is_python and not hasattr(cls, "__del__") and classify_type(cls) in (Kind.OBJECT, Kind.FOREIGN)
+    cls: type = type(value)
+    is_python = type(value).__new__ is object.__new__ or cls.__name__ == "SimpleNamespace"
+    has_state = classify_type(cls) in (Kind.OBJECT, Kind.FOREIGN) or classify(value) is Kind.FOREIGN
+    return is_python and has_state and not has_finalizer(cls)
 
 
-def is_plain_data(value: object) -> bool:
-    """Return whether an object of an unknown library holds only data at any depth, and no file, lock or function."""
-    if classify(value) is not Kind.FOREIGN:
-        return False
-    pending: list[Any] = [value]
-    seen = set()
-    while pending:
-        item = pending.pop()
-        if (kind := classify(item)) in (Kind.VALUE, Kind.TENSOR, Kind.ARRAY, Kind.GENERATOR) or id(item) in seen:
-            continue
-        seen.add(id(item))
-        if kind in (Kind.CONTAINER, Kind.TUPLE):
-            pending += item.values() if isinstance(item, dict) else item
-        elif is_plain_object(item):
-            pending += read_attributes(item).values()
-        else:
-            return False
-    return True
+def is_managed(value: object) -> bool:
+    """Return whether a library has marked a tensor in memory of its own, as a paged optimizer does.
+
+    CUDA's managed memory looks like that of the CPU. A copy of it is ordinary memory of the device.
+    """
+    return type(value) is Tensor and bool(vars(value)) and value.is_cpu and not value.untyped_storage().resizable()
+
+
+def read_native_state(value: Any) -> Any:
+    """Return the state of an object of an extension module. Raises EncodingError."""
+    if has_native_state(type(value)):
+        with suppress(Exception):  # A class may refuse with any error.
+            return value.__getstate__()
+    raise EncodingError(value)
 
 
 def read_live(value: Any) -> Any:
@@ -387,8 +425,8 @@ def _encode_value(value: Any) -> list[Any]:
         return ["enum", _name_class(type(value)), value.name]
     if isinstance(value, type):
         return ["class", _name_class(value)]
-    if type(value).__module__ == "numpy":
-        return ["number", value.dtype.str, value.tobytes().hex()]
+    if get_package(type(value)) == "numpy":
+        return _encode_numpy_value(value)
     if isinstance(value, datetime.datetime):
         return ["time", value.isoformat()]
     if isinstance(value, datetime.timedelta):
@@ -402,6 +440,14 @@ def _encode_value(value: Any) -> list[Any]:
     if isinstance(value, torch.dtype | PurePath):
         return ["dtype" if isinstance(value, torch.dtype) else "file", str(value)]
     raise EncodingError(value)
+
+
+def _encode_numpy_value(value: Any) -> list[Any]:
+    if not isinstance(value, sys.modules["numpy"].dtype):
+        return ["number", value.dtype.str, value.tobytes().hex()]
+    if value.kind in "VT":
+        raise EncodingError(value)
+    return ["array dtype", value.str]
 
 
 def _name_class(cls: type) -> str:
@@ -428,6 +474,8 @@ class Decoder:
             "class": self._find_class,
             "enum": lambda name, member: self._find_class(name).__members__[member],
             "number": lambda dtype, data: sys.modules["numpy"].frombuffer(bytes.fromhex(data), dtype)[0],
+            "array dtype": lambda name: sys.modules["numpy"].dtype(name),
+            "native": self._decode_native,
             "range": range,
             "time": datetime.datetime.fromisoformat,
             "duration": datetime.timedelta,
@@ -488,9 +536,20 @@ class Decoder:
 
     def _create_object(self, name: str) -> Any:
         cls = self._find_class(name)
-        if classify_type(cls) not in (Kind.OBJECT, Kind.FOREIGN) or hasattr(cls, "__del__"):
+        if not (classify_type(cls) in (Kind.OBJECT, Kind.FOREIGN) or is_torch_helper(cls)) or has_finalizer(cls):
             raise LookupError(name)
-        return cls() if name == "types:SimpleNamespace" else object.__new__(cls)
+        created = cls() if name == "types:SimpleNamespace" else object.__new__(cls)
+        if issubclass(cls, Optimizer):
+            enable_step_hooks(created)
+        return created
+
+    def _decode_native(self, name: str, state: Any) -> Any:
+        cls = self._find_class(name)
+        if classify_type(cls) is not Kind.FOREIGN or not has_native_state(cls):
+            raise LookupError(name)
+        created = cls.__new__(cls)
+        created.__setstate__(self._decode(state))
+        return created
 
     def _decode_tuple(self, name: str, items: list[Any]) -> Any:
         cls = self._find_class(name)
@@ -539,7 +598,11 @@ class Decoder:
 
 
 class ExactDecoder(Decoder):
-    """Decodes the values of one `ExactEncoder`, in the same order."""
+    """Decodes the values of one `ExactEncoder`, in the same order. For a test, managed memory can stay on the host."""
+
+    def __init__(self, graph: ObjectGraph, device: torch.device, *, moves_managed: bool = True) -> None:
+        super().__init__(graph, device)
+        self._managed_device = device if moves_managed else torch.device("cpu")
 
     @override
     def _build_decoders(self) -> dict[str, Callable[..., Any]]:
@@ -551,7 +614,7 @@ class ExactDecoder(Decoder):
             "storage of": lambda path, index: list_dense_parts(graph.objects[path])[index],
             "address": lambda path, index, offset: list_dense_parts(graph.objects[path])[index].data_ptr() + offset,
             "view": self._decode_view,
-            "managed": lambda view: self._decode(view).to(device),
+            "managed": lambda view: self._decode(view).to(self._managed_device),
             "wrapper": lambda cls, arguments: self._decode(cls).__tensor_unflatten__(*self._decode(arguments)),
             "sparse": lambda parts, is_coalesced: torch.sparse_coo_tensor(
                 *self._decode(parts), is_coalesced=is_coalesced, check_invariants=False
@@ -595,12 +658,6 @@ def _find_dtype(name: str) -> torch.dtype:
     if not isinstance(dtype, torch.dtype):
         raise LookupError(name)
     return dtype
-
-
-def read_attributes(value: object) -> dict[str, Any]:
-    """Return the attributes of an object, including its slots."""
-    slots = {name: getattr(value, name) for name in list_slots(type(value)) if hasattr(value, name)}
-    return {**getattr(value, "__dict__", {}), **slots}
 
 
 def write_attributes(value: object, attributes: Mapping[str, Any]) -> None:

@@ -1,7 +1,7 @@
 """Walks the objects that are reachable from some roots, and names each by a path such as `trainer.teacher.weight`.
 
-Every process runs the same script, so a path names the corresponding object in all of them. The walk follows attributes
-and items and, in the script's own code, also closures, class attributes and the global variables that it uses.
+Every process runs the same script, so a path names the same object in all of them. The walk follows attributes,
+items and hooks and, in the script's own code, also closures, class attributes and the global variables that it uses.
 """
 
 from __future__ import annotations
@@ -18,11 +18,12 @@ from typing import Any
 from torch import Tensor, nn
 
 from disttrain_runtime.recovery.snapshot.adapters import ModuleExtraState
+from disttrain_runtime.recovery.snapshot.classes import list_caches, list_slots
 from disttrain_runtime.recovery.snapshot.kinds import (
     SCALAR_TYPES,
     Kind,
     classify,
-    classify_attribute,
+    classify_type,
     get_first_item,
     is_script_module,
 )
@@ -34,6 +35,7 @@ from disttrain_runtime.torch_compat.modules import (
     MODULE_TABLE,
     PARAMETER_TABLE,
 )
+from disttrain_runtime.torch_compat.tensors import list_gradient_hooks
 
 MISSING: Any = object()
 """The value of a variable that does not exist."""
@@ -45,6 +47,7 @@ _MAX_ITEMS = 256
 _MAX_TENSOR_ITEMS = 16_384
 _MAX_TOTAL_ITEMS = 50_000
 """A container beyond these limits holds data. It is not entered, so that the work per step does not grow with it."""
+_MAX_FOREIGN_OBJECTS = 4096
 _MIN_ADDRESS = 1 << 32
 
 
@@ -129,15 +132,26 @@ class ObjectGraph:
             if (kind := classify(root)) is not Kind.VALUE and id(root) not in self.paths:
                 is_forced = kind in (Kind.RESOURCE, Kind.FOREIGN) and isinstance(getattr(root, "__dict__", 0), dict)
                 named.append((self._name(path, root), root, Kind.OBJECT if is_forced else kind))
+        # The objects of libraries come last, so that they use up no limit and give no other object its name.
+        foreign: deque[tuple[str, Any, Kind]] = deque()
         for first in named:
-            queue = deque([first])
-            while queue:
-                path, value, kind = queue.popleft()
-                self.by_kind[kind][path] = value
-                for child_path, child in self._enter(path, value, kind):
-                    is_new = id(child) not in self.paths and child is not MISSING
-                    if is_new and (child_kind := classify_attribute(child, value)) is not Kind.VALUE:
-                        queue.append((self._name(child_path, child), child, child_kind))
+            foreign += self._walk(first)
+        while foreign and len(self.by_kind[Kind.FOREIGN]) < _MAX_FOREIGN_OBJECTS:
+            foreign += self._walk(foreign.popleft())
+
+    def _walk(self, first: tuple[str, Any, Kind]) -> list[tuple[str, Any, Kind]]:
+        """Enter what is reachable from an object, up to the objects of libraries, and return those."""
+        queue = deque([first])
+        foreign: list[tuple[str, Any, Kind]] = []
+        while queue:
+            path, value, kind = queue.popleft()
+            self.by_kind[kind][path] = value
+            for child_path, child in self._enter(path, value, kind):
+                is_new = id(child) not in self.paths and child is not MISSING
+                if is_new and (child_kind := classify(child)) is not Kind.VALUE:
+                    found = self._name(child_path, child), child, child_kind
+                    (foreign if child_kind is Kind.FOREIGN else queue).append(found)
+        return foreign
 
     def remove(self, path: str) -> None:
         """Forget an object, so that its memory can be freed."""
@@ -157,8 +171,11 @@ class ObjectGraph:
         return path
 
     def _enter(self, path: str, value: Any, kind: Kind) -> Iterable[tuple[str, Any]]:
-        if kind is Kind.OBJECT:
-            return self._enter_object(path, value)
+        if kind in (Kind.OBJECT, Kind.FOREIGN):
+            ignored = list_caches(value) if kind is Kind.FOREIGN else self._ignored.get(path, ())
+            return self._enter_object(path, value, ignored)
+        if kind is Kind.TENSOR:
+            return self._enter_tensor(path, value)
         if kind is Kind.FUNCTION:
             return self._enter_function(path, value)
         return self._enter_container(path, value) if kind in (Kind.CONTAINER, Kind.TUPLE) else ()
@@ -178,17 +195,20 @@ class ObjectGraph:
                 if type(item) not in SCALAR_TYPES:
                     yield f"{path}[{key!r}]" if is_stable else f"{path}[#{position}]", item
 
-    def _enter_object(self, path: str, value: Any) -> Iterator[tuple[str, Any]]:
+    def _enter_tensor(self, path: str, tensor: Tensor) -> Iterator[tuple[str, Any]]:
+        hooks = list_hooks(tensor)
+        yield from ((f"{path}.hooks[{index}]", hook) for index, hook in enumerate(hooks))
+        if type(tensor) is nn.Parameter and any(map(is_script_function, hooks)):  # They may keep their state in it.
+            yield from self._add_scope(Scope(f"{path}:attributes", vars(tensor), is_script=False))
+
+    def _enter_object(self, path: str, value: Any, ignored: Collection[str]) -> Iterator[tuple[str, Any]]:
         is_script = is_script_module(fsdp.get_original_class(value).__module__)
-        ignored = self._ignored.get(path, ())
         if isinstance(value, nn.Module):
             ignored = [*ignored, *fsdp.list_internal_attributes(value)]
             ignored = {*ignored, *_MODULE_INTERNALS} if ignored else _MODULE_INTERNALS
             yield from self._enter_module(path, value)
-        if hasattr(value, "__dict__"):
-            # The private flags of a metric are state, as the script's are: they say which tensors it shares.
-            is_metric = type(value).__module__.startswith("torchmetrics.")
-            yield from self._add_scope(Scope(path, vars(value), ignored=ignored, is_script=is_script or is_metric))
+        if type(value).__dictoffset__:
+            yield from self._add_scope(Scope(path, vars(value), ignored=ignored, is_script=is_script))
         if slots := list_slots(type(value)):
             yield from self._add_scope(Scope(f"{path}:slots", value, slots, ignored, is_script))
         for cls in type(value).__mro__ if is_script else ():
@@ -203,7 +223,7 @@ class ObjectGraph:
             is_swapped = name == PARAMETER_TABLE and fsdp.is_managed(module)
             if not is_swapped and isinstance(table := vars(module).get(name), dict):
                 yield from self._add_scope(Scope(f"{path}:{name}", table))
-        for index, hook in enumerate(list_script_hooks(module)):
+        for index, hook in enumerate(list_hooks(module)):
             yield f"{path}.hooks[{index}]", hook
         if type(module).set_extra_state is not nn.Module.set_extra_state:
             yield f"{path}.get_extra_state()", ModuleExtraState(module)
@@ -263,22 +283,28 @@ def _holds_tensors(item: Any, *, is_named: bool) -> bool:
     return any(isinstance(part, Tensor | nn.Module) for part in parts)
 
 
+def is_inside(key: str, paths: Iterable[str]) -> bool:
+    """Return whether a path or the key of a variable leads through one of the objects at `paths`."""
+    return any(key.startswith((f"{path}.", f"{path}[", f"{path}=", f"{path}:slots")) for path in paths)
+
+
 def count_hooks(modules: Iterable[nn.Module]) -> int:
     """Return the number of forward and backward hooks, without those of FSDP."""
     hooks = (hook for module in modules for name in HOOK_TABLES for hook in vars(module).get(name, {}).values())
     return sum(not fsdp.is_fsdp_hook(hook) for hook in hooks)
 
 
-def list_slots(cls: type) -> list[str]:
-    """Return the attributes that instances keep outside their `__dict__`."""
-    members = (item for base in cls.__mro__ if "__slots__" in vars(base) for item in vars(base).items())
-    return [name for name, member in members if isinstance(member, types.MemberDescriptorType)]
+def list_hooks(owner: nn.Module | Tensor) -> list[Any]:
+    """Return the hooks of a module or a tensor that the script defines, or that are objects of a library."""
+    if isinstance(owner, Tensor):
+        hooks = list_gradient_hooks(owner)
+    else:
+        hooks = [hook for name in HOOK_TABLES for hook in vars(owner).get(name, {}).values()]
+    return [hook for hook in hooks if is_script_function(hook) or _is_library_object(hook)]
 
 
-def list_script_hooks(module: nn.Module) -> list[Any]:
-    """Return the forward and backward hooks that the user's own code has given a module."""
-    hooks = [hook for name in HOOK_TABLES for hook in vars(module).get(name, {}).values()]
-    return [hook for hook in hooks if is_script_function(hook)]
+def _is_library_object(hook: Any) -> bool:
+    return classify_type(type(hook.__self__ if isinstance(hook, types.MethodType) else hook)) is Kind.FOREIGN
 
 
 def is_script_function(function: Any) -> bool:

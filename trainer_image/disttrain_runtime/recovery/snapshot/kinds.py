@@ -19,7 +19,9 @@ import types
 from abc import ABC, abstractmethod
 from collections import UserDict, deque
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import is_dataclass
+from itertools import islice
 from pathlib import Path, PurePath
 from typing import Any
 
@@ -29,10 +31,12 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, Dataset, Sampler
 
 from disttrain_runtime.recovery.rank_state import from_bytes, to_bytes
+from disttrain_runtime.recovery.snapshot import classes
+from disttrain_runtime.recovery.snapshot.classes import get_package, read_attributes
 
 SCALAR_TYPES = frozenset({bool, int, float, str, type(None)})
 _OWN_PACKAGES = frozenset({"disttrain_runtime", "disttrain_contract"})
-_FRAMEWORKS = frozenset({"torch", "transformers", "accelerate", "lightning", "pytorch_lightning", "lightning_fabric"})
+FRAMEWORKS = frozenset({"torch", "transformers", "accelerate", "lightning", "pytorch_lightning", "lightning_fabric"})
 _SERVICES = frozenset({
     "tqdm", "rich", "loguru", "psutil", "matplotlib", "fsspec", "huggingface_hub", "tokenizers", "datasets", "evaluate",
     "deepspeed", "wandb", "mlflow", "tensorboard", "tensorboardX", "comet_ml", "clearml", "neptune", "optuna",
@@ -43,6 +47,9 @@ _PLAIN_OBJECTS = (
     UserDict,
 )  # fmt: skip
 _FUNCTIONS = (types.FunctionType, types.BuiltinFunctionType, types.MethodType, functools.partial)
+_MAX_PARTS = 512
+_SAMPLED_ITEMS = 8
+"""How many objects `list_members` returns, and how many items of each container it looks at."""
 _PYTHON_WORDS = struct.Struct("=625I")
 
 
@@ -67,7 +74,7 @@ class Kind(enum.Enum):
     RESOURCE = enum.auto()
     """It belongs to its process, as a file does, or is restored by other means, as a data loader is."""
     FOREIGN = enum.auto()
-    """An object of an unknown library. A change to it is reported, unless training has created it from plain data."""
+    """A library's object, such as a simulator. Its attributes are its state, apart from its caches."""
 
 
 class Adapter(ABC):
@@ -83,21 +90,78 @@ class Adapter(ABC):
 
 
 def classify(value: object) -> Kind:
-    """Return the kind of an object. A library's object counts as training state if it holds tensors or modules."""
-    kind = classify_type(value_type := type(value))
-    if kind is Kind.FOREIGN and value_type.__dictoffset__:
-        items = (get_first_item(item) for item in list(vars(value).values()))
-        if any(issubclass(type(item), Tensor | nn.Module) for item in items):
-            return Kind.OBJECT
-    return kind
+    """Return the kind of an object. That of a library's object depends on what it holds now."""
+    cls: type = type(value)
+    kind = classify_type(cls)
+    if kind is Kind.FOREIGN:
+        try:
+            return _classify_by_contents(value)
+        except Exception:  # A proxy can raise anything when it is read, and another thread may be changing it.
+            return Kind.RESOURCE
+    return Kind.FOREIGN if kind is Kind.RESOURCE and is_torch_helper(cls) and _is_flat(value) else kind
 
 
-def classify_attribute(value: object, owner: object) -> Kind:
-    """Return the kind of an attribute. A helper that a library keeps in one of its own modules is part of the model."""
-    kind = classify(value)
-    if kind is Kind.FOREIGN and isinstance(owner, nn.Module):
-        return Kind.OBJECT if _get_package(type(value)) in map(_get_package, type(owner).__mro__) else kind
-    return kind
+def _classify_by_contents(value: object) -> Kind:
+    cls: type = type(value)
+    own: list[type] = [type(get_first_item(item)) for item in read_attributes(value).values()]
+    if any(issubclass(each, Tensor | nn.Module) for each in own):
+        return Kind.OBJECT
+    if classes.is_service(cls):
+        return Kind.RESOURCE
+    if any(map(_is_training_data, own)):
+        return Kind.FOREIGN
+    held: set[type] = set(map(type, list_members(value)))
+    # A wrapper may write a log and still lead to a simulator, whereas what is behind a client is not ours to change.
+    has_data = random.Random in own or any(map(_is_training_data, held))
+    return Kind.RESOURCE if any(map(classes.is_remote if has_data else classes.is_service, held)) else Kind.FOREIGN
+
+
+def _is_training_data(cls: type) -> bool:
+    # Clients use Python's generator too, for their delays and IDs.
+    is_numeric = classify_type(cls) in (Kind.TENSOR, Kind.ARRAY, Kind.GENERATOR) and cls is not random.Random
+    return is_numeric or issubclass(cls, DataLoader | Dataset)
+
+
+@functools.cache
+def is_torch_helper(cls: type) -> bool:
+    """Return whether a class of torch may be as simple as a Sobol engine, unlike a profiler or a device mesh."""
+    is_special = any(hasattr(cls, name) for name in ("__enter__", "__del__", "__setstate__"))
+    is_plain = bool(cls.__dictoffset__) and not (is_special or classes.is_native(cls) or classes.is_service(cls))
+    return get_package(cls) == "torch" and is_plain and _classify_by_base(cls) is None
+
+
+def _is_flat(value: object) -> bool:
+    """Return whether an object holds only data and process groups. With more, it is part of torch's own set-up."""
+    held = (type(get_first_item(item)) for item in vars(value).values())
+    data = (Kind.VALUE, Kind.TUPLE, Kind.CONTAINER, Kind.TENSOR, Kind.GENERATOR)
+    return all(classify_type(cls) in data or cls is torch.distributed.ProcessGroup for cls in held)
+
+
+def list_members(value: object) -> list[Any]:
+    """Return an object and a sample of what it holds at any depth, nearest first. Modules are not entered."""
+    members: list[Any] = [value]
+    seen = {id(value)}
+    for member in members:
+        kind = classify_type(cls := type(member))
+        children = []
+        with suppress(Exception):  # A proxy can raise anything when it is read.
+            if kind in (Kind.CONTAINER, Kind.TUPLE):
+                children = list(islice(dict.values(member) if issubclass(cls, dict) else member, _SAMPLED_ITEMS))
+            elif kind in (Kind.OBJECT, Kind.FOREIGN) and not issubclass(cls, nn.Module):
+                children = list(read_attributes(member).values())
+        for child in children:
+            if type(child) not in SCALAR_TYPES and id(child) not in seen:
+                seen.add(id(child))
+                members.append(child)
+        if len(members) >= _MAX_PARTS:
+            break
+    return members
+
+
+def is_native_object(value: object) -> bool:
+    """Return whether a library's object may keep training state in an extension module."""
+    cls: type = type(value)
+    return classify_type(cls) is Kind.FOREIGN and classes.is_native(cls) and not classes.is_service(cls)
 
 
 def get_first_item(value: Any) -> Any:
@@ -127,12 +191,13 @@ def classify_type(cls: type) -> Kind:
 
 def _classify_by_base(cls: type) -> Kind | None:
     names = {base.__name__ for base in cls.__mro__}
-    if "FullyShardedDataParallel" in names or any(_get_package(b) in _SERVICES for b in cls.__mro__):
+    if "FullyShardedDataParallel" in names or any(get_package(b) in _SERVICES for b in cls.__mro__):
         return Kind.RESOURCE
     rules: list[tuple[Any, Kind]] = [
         ((int, float, str, bytes, type(None), range, type, enum.Enum, PurePath, torch.dtype, torch.device), Kind.VALUE),
         ((DistributedDataParallel, DataLoader, Dataset, Sampler, io.IOBase, random.SystemRandom), Kind.RESOURCE),
         ((datetime.datetime, datetime.timedelta), Kind.VALUE),
+        (types.ModuleType, Kind.RESOURCE),
         (Tensor, Kind.TENSOR),
         ((tuple, frozenset), Kind.TUPLE),
         ((dict, list, deque, set), Kind.CONTAINER),
@@ -141,31 +206,28 @@ def _classify_by_base(cls: type) -> Kind | None:
         (Adapter, Kind.ADAPTER),
         (_PLAIN_OBJECTS, Kind.OBJECT),
     ]
-    if _get_package(cls) == "numpy":
+    if get_package(cls) == "numpy":
         numpy = sys.modules["numpy"]
         rules += [(numpy.generic, Kind.VALUE), (numpy.memmap, Kind.RESOURCE), (numpy.ndarray, Kind.ARRAY)]
+        rules.append((numpy.dtype, Kind.VALUE))
         rules.append(((numpy.random.Generator, numpy.random.RandomState), Kind.GENERATOR))
     return next((kind for bases, kind in rules if issubclass(cls, bases)), None)
 
 
 def _classify_by_origin(cls: type) -> Kind:
-    package = _get_package(cls)
+    package = get_package(cls)
     is_script = is_script_module(cls.__module__)
     if not is_script and issubclass(cls, Iterator):
         return Kind.ITERATOR
-    packages = set(map(_get_package, cls.__mro__))
+    packages = set(map(get_package, cls.__mro__))
     if is_script or packages & _trainer_packages:
         return Kind.RESOURCE if packages & {"threading", "logging", "multiprocessing"} else Kind.OBJECT
-    if package in _FRAMEWORKS:
+    if package in FRAMEWORKS:
         is_state = cls.__name__.endswith("Config") or (package == "torch" and hasattr(cls, "state_dict"))
         return Kind.OBJECT if is_state else Kind.RESOURCE
-    if package in _OWN_PACKAGES or package in sys.stdlib_module_names:
+    if package in _OWN_PACKAGES or package in sys.stdlib_module_names or "logging" in packages:
         return Kind.RESOURCE
     return Kind.OBJECT if is_dataclass(cls) or hasattr(cls, "state_dict") else Kind.FOREIGN
-
-
-def _get_package(cls: type) -> str:
-    return str(cls.__module__).partition(".")[0]
 
 
 @functools.cache
@@ -174,7 +236,7 @@ def is_script_module(name: str | None) -> bool:
     package = str(name).partition(".")[0]
     if package == "__main__":
         return True
-    if name is None or package in sys.stdlib_module_names or package in _OWN_PACKAGES | _FRAMEWORKS:
+    if name is None or package in sys.stdlib_module_names or package in _OWN_PACKAGES | FRAMEWORKS:
         return False
     file = getattr(sys.modules.get(name), "__file__", None)
     if not file:

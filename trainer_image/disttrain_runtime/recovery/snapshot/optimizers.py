@@ -24,20 +24,21 @@ from disttrain_runtime.errors import RecoveryError
 from disttrain_runtime.recovery.dtensors import get_local_tensor
 from disttrain_runtime.recovery.memory.state_file import StateFile
 from disttrain_runtime.recovery.snapshot import kinds
+from disttrain_runtime.recovery.snapshot.classes import read_attributes
 from disttrain_runtime.recovery.snapshot.encoding import (
     Addresses,
     Encoded,
     EncodingError,
     ExactDecoder,
     ExactEncoder,
+    is_managed,
     is_plain_object,
-    read_attributes,
     read_live,
 )
 from disttrain_runtime.recovery.snapshot.graph import MISSING, ObjectGraph
 from disttrain_runtime.recovery.snapshot.kinds import SCALAR_TYPES, Kind, classify_type
 from disttrain_runtime.recovery.snapshot.tracker import StateRoots
-from disttrain_runtime.recovery.snapshot.watchers import compute_checksums, have_same_items, list_parts
+from disttrain_runtime.recovery.snapshot.watchers import compute_checksums, have_same_items, list_parts, summarize_part
 from disttrain_runtime.serialization.digests import list_dense_parts, summarize_names
 from disttrain_runtime.serialization.packed import PackedState
 from disttrain_runtime.torch_compat.optimizers import has_state_dict_hooks, is_bookkeeping
@@ -213,6 +214,10 @@ class OptimizerState:
         self._name_weights()
         self._tables = {}
         self._name_tables(self._optimizers)
+
+    def list_ids(self) -> set[int]:
+        """Return the IDs of the optimizers, including the inner ones."""
+        return set(map(id, self._optimizers.values()))
 
     def list_learning_rates(self) -> list[float | Tensor]:
         """Return the learning rate of each group that has one."""
@@ -416,6 +421,8 @@ class OptimizerState:
             _describe(value, self._graph, addresses, group, with_strides=with_strides)
             for value, group in zip(values.values(), groups, strict=True)
         ]
+        if self._device.type != "cpu" and not with_strides:  # Managed memory is restored on the device.
+            groups = [[summarize_part(part) if is_managed(part) else part for part in group] for group in groups]
         checksums = zip(values, texts, compute_checksums(groups), strict=True)
         return {name: xxhash.xxh3_64_hexdigest(ascii(text + checksum).encode()) for name, text, checksum in checksums}
 
@@ -462,7 +469,8 @@ class OptimizerState:
             encoded = _encode(encoder, "", piece)
             file = StateFile()
             file.write(PackedState({"text": encoded.text, "tensors": encoded.tensors}))
-            copy = ExactDecoder(self._graph, self._device).decode("", Encoded(**file.read()))
+            decoder = ExactDecoder(self._graph, self._device, moves_managed=False)  # The device may have no room.
+            copy = decoder.decode("", Encoded(**file.read()))
             checksums = self._checksum({"live": piece.value, "copy": copy}, with_strides=True)
         except Exception as error:  # A tensor class can raise anything.
             return f"copying it raised {type(error).__name__}"
@@ -609,7 +617,8 @@ def _list_children(value: Any, kind: Kind) -> list[Any]:
         return [kinds.read_generator(value)]
     if kind in (Kind.CONTAINER, Kind.TUPLE):
         return [*(value.items() if isinstance(value, dict) else value), getattr(value, "maxlen", None)]
-    return list(read_attributes(value).items()) if kind in (Kind.OBJECT, Kind.FOREIGN) else []
+    has_attributes = kind in (Kind.OBJECT, Kind.FOREIGN) or is_plain_object(value)
+    return list(read_attributes(value).items()) if has_attributes else []
 
 
 def _find_subject(encoder: ExactEncoder, piece: _Piece) -> str:

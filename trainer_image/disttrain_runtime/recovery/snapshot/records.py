@@ -144,8 +144,8 @@ class CheckedState:
         """Start tracking objects that are set up and have not been trained."""
         self._roots = roots
         self._placement = f"{self._device.type}/{world_size}" if roots.is_sharded else self._device.type
-        self.carried.track(roots)
         self.optimizers = OptimizerState(roots, self._device)
+        self.carried.track(roots, self.optimizers.list_ids())
 
     def release(self) -> None:
         """Stop tracking, and drop all references to the objects and all copies of them."""

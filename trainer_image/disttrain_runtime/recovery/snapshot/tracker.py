@@ -10,7 +10,9 @@ import functools
 import json
 import sys
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
+from types import SimpleNamespace
 from typing import Any
 
 import torch
@@ -25,13 +27,16 @@ from disttrain_runtime.recovery.snapshot.adapters import (
     StateDict,
     get_ignored_state,
     get_registered_state,
+    has_own_state_dict,
+    needs_state_dict,
 )
+from disttrain_runtime.recovery.snapshot.classes import is_buffer, is_remote, read_attributes
 from disttrain_runtime.recovery.snapshot.encoding import (
     Decoder,
     Encoded,
     Encoder,
     EncodingError,
-    read_attributes,
+    read_native_state,
     write_attributes,
 )
 from disttrain_runtime.recovery.snapshot.graph import (
@@ -40,15 +45,19 @@ from disttrain_runtime.recovery.snapshot.graph import (
     ObjectGraph,
     Scope,
     count_hooks,
+    is_inside,
     is_script_function,
-    list_script_hooks,
+    list_hooks,
 )
 from disttrain_runtime.recovery.snapshot.kinds import Kind, classify
+from disttrain_runtime.recovery.snapshot.markers import is_remote_marker
+from disttrain_runtime.recovery.snapshot.other_optimizers import OtherOptimizers, list_parameters
 from disttrain_runtime.recovery.snapshot.watchers import (
     SMALL_BYTES,
     ConstantWatcher,
     ItemWatcher,
     VariableWatcher,
+    compute_checksums,
     have_same_items,
     list_addresses,
 )
@@ -63,6 +72,10 @@ _MAX_ARRAY_BYTES = 256 * 1024 * 1024
 """A larger array, or tensor outside a module, is probably data and may be mapped from a file, so it is not read."""
 _SEPARATOR = "="
 """Joins a scope and a variable in the key of an entry."""
+_STATE_DICT = ".state_dict()"
+"""Follows the path of an object in the key of its own state dict."""
+_MAX_NATIVE_BYTES = 4 * 1024 * 1024
+"""A larger object of an extension module is not read again to find out whether it has changed."""
 _OPTIMIZER_INTERNALS = ("state", "param_groups", "defaults", "step", HAS_STEPPED)
 
 
@@ -78,6 +91,7 @@ class StateRoots:
         ignored: Attributes that the client restores, by the name of their owner in `models` or `objects`.
         is_sharded: Whether the ranks hold different parts of the models or of the optimizers.
         has_modes: Whether `module.training` and `requires_grad` are part of the state.
+        finds_optimizers: Whether any other optimizer of the process is part of the state once it has stepped.
         is_restored: Returns whether the client restores an iterator.
         is_tracked: Whether `models` and the optimizers are given. Otherwise the client saves all of its state.
         omits_frozen: Whether snapshots may leave out frozen weights, for which tracking must precede the restore.
@@ -93,6 +107,7 @@ class StateRoots:
     ignored: Mapping[str, Collection[str]] = field(default_factory=dict)
     is_sharded: bool = False
     has_modes: bool = True
+    finds_optimizers: bool = False
     is_restored: Callable[[object], bool] = lambda _: False
     is_tracked: bool = True
     omits_frozen: bool = True
@@ -159,7 +174,8 @@ class StateTracker:
         constants: Watches the tensors and arrays that have not changed.
     """
 
-    def __init__(self, roots: StateRoots, device: torch.device) -> None:
+    def __init__(self, roots: StateRoots, device: torch.device, optimizer_ids: Collection[int] = ()) -> None:
+        """Start tracking. `optimizer_ids` has the optimizers inside those of the roots, which are copied with them."""
         self.roots = roots
         self._device = device
         self._graph = build_graph(roots)
@@ -175,8 +191,17 @@ class StateTracker:
         self._reset_objects: dict[str, Any] = {}
         self._reset_variables: dict[str, Any] = {}
         """The initial values of what has changed before the first step, to which `load` returns."""
+        self._markers: set[tuple[Scope, str]] = set()
+        self._new_optimizers: set[int] = set()
+        """The IDs of the optimizers that training has created and that the last `encode` has copied."""
+        self._other_optimizers: OtherOptimizers | None = None
+        if roots.finds_optimizers and not roots.is_opaque:
+            self._other_optimizers = OtherOptimizers(self._graph.paths, optimizer_ids)
+            if not self._other_optimizers.is_empty:
+                self._graph.add({"the other optimizers": self._other_optimizers})
         self._watch_tensors()
         self._watch_containers()
+        self._watch_objects()
 
     def _watch_tensors(self) -> None:
         graph = self._graph
@@ -242,8 +267,27 @@ class StateTracker:
         skipped = dict.fromkeys(graph.list_modules(), BASE_ATTRIBUTES)
         self._variables = VariableWatcher(tables, skipped)
         self._items = ItemWatcher({path: value for path, value in containers.items() if path not in graph.data})
-        self._foreign = {path: _summarize_object(value) for path, value in graph.by_kind[Kind.FOREIGN].items()}
-        self._num_hooks = {path: len(list_script_hooks(module)) for path, module in graph.list_modules().items()}
+
+    def _watch_objects(self) -> None:
+        graph = self._graph
+        self._num_hooks = self._count_hooks()
+        objects = graph.by_kind[Kind.OBJECT].items()
+        self._stateful = {path: value for path, value in objects if has_own_state_dict(type(value))}
+        self._covered: list[str] = []
+        """The objects whose state dicts the last `encode` has copied. Nothing inside them is reported."""
+        native = {path: value for path, value in graph.by_kind[Kind.FOREIGN].items() if kinds.is_native_object(value)}
+        self._native = {path: checksum for path, value in native.items() if (checksum := self._checksum_native(value))}
+
+    def _count_hooks(self) -> dict[str, int]:
+        owners = {**self._graph.list_modules(), **self._parameters}
+        return {path: sum(map(is_script_function, list_hooks(owner))) for path, owner in owners.items()}
+
+    def _checksum_native(self, value: object) -> str:
+        with suppress(EncodingError):
+            encoded = Encoder(self._graph, _read_contents, dict).encode("", read_native_state(value))
+            if encoded.nbytes <= _MAX_NATIVE_BYTES:
+                return f"{hash(encoded.text)} {compute_checksums([encoded.tensors])}"
+        return ""
 
     # Finding changes
 
@@ -279,6 +323,13 @@ class StateTracker:
             self._entries[path] = None
             if (initial := self._initial.pop(path, None)) is not None and not self._num_reviews:
                 self._reset_objects[path] = initial
+        for path, owner in self._stateful.items():
+            is_needed = path + _STATE_DICT not in self._entries and needs_state_dict(owner, self.roots.is_restored)
+            if is_needed and not is_inside(path, self._list_state_dict_owners()):
+                self._entries[path + _STATE_DICT] = None
+
+    def _list_state_dict_owners(self) -> list[str]:
+        return [path for path in self._stateful if path + _STATE_DICT in self._entries]
 
     def _compare_scope(self, path: str) -> None:
         """Add entries for a scope's new values. No reference to those is kept, so that the script can free them."""
@@ -295,7 +346,7 @@ class StateTracker:
                 now.pop(name, None)
 
     def _is_state(self, scope: Scope, name: str, value: Any) -> bool:
-        if name in scope.ignored or self.roots.is_restored(value):
+        if name in scope.ignored or (scope, name) in self._markers or self.roots.is_restored(value):
             return False
         if self._is_set_up_by_process(value):
             if self._resource_reviews.get((scope, name)) == self._num_reviews - 1:
@@ -304,11 +355,16 @@ class StateTracker:
                 self._opened_resources.add((scope, name))
             self._resource_reviews[scope, name] = self._num_reviews
             return False
+        owner = self._graph.objects.get(scope.path.removesuffix(":slots"))
+        if type(value) in (bool, int) and is_remote_marker(owner, name):
+            self._markers.add((scope, name))
+            return False
         if scope.is_script or type(value) is not bool or not name.startswith("_"):
             return True
         # A library's private flag may record what this process has done, such as installing hooks on first use.
-        owner = self._graph.objects.get(scope.path)
-        return isinstance(owner, nn.Module) and not count_hooks(owner.modules())
+        if isinstance(owner, nn.Module):
+            return not count_hooks(owner.modules())
+        return not any(issubclass(type(member), nn.Module) for member in kinds.list_members(owner))
 
     def _is_set_up_by_process(self, value: Any) -> bool:
         """Return whether a value is a new resource, or a wrapper that has been given attributes that are not carried.
@@ -348,7 +404,7 @@ class StateTracker:
     def get_value(self, key: str) -> Any:
         """Return the object that an entry stands for now."""
         entry = self._entries[key]
-        return self._graph.objects[key] if entry is None else entry[0].get(entry[1])
+        return self._graph.objects[key.removesuffix(_STATE_DICT)] if entry is None else entry[0].get(entry[1])
 
     def encode(
         self, *, abridge: bool = False, keys: Iterable[str] | None = None
@@ -358,9 +414,12 @@ class StateTracker:
         incomplete = {scope for scope, _ in self._opened_resources}
         flags: dict[str, Scope] = {}
         encoder = Encoder(self._graph, _read_contents, lambda: locate().views, abridge=abridge)
-        encoded = {}
-        failures = []
-        for key in sorted(keys if keys is not None else self._entries):
+        encoded: dict[str, Encoded] = {}
+        failures = {}
+        for key in self._sort(keys if keys is not None else self._list_carried_keys()):
+            if key.endswith(_STATE_DICT):
+                encoded |= self._encode_state_dict(encoder, key)
+                continue
             scope, name = self._entries.get(key) or (None, "")
             if scope is None and isinstance(tensor := self._graph.objects[key], Tensor):
                 parts = list_dense_parts(tensor)
@@ -369,27 +428,73 @@ class StateTracker:
                 encoded[key] = Encoded(f"{layout}@{shard}" if shard else layout, parts)
                 continue
             value = _read_contents(self._graph.objects[key]) if scope is None else scope.get(name)
-            if scope is not None and scope.is_script and type(value) in (bool, int):
+            if scope is not None and self._may_be_flag(scope, name, value):
                 flags[key] = scope
             try:
                 encoded[key] = encoder.encode(key, value)
             except EncodingError as error:
                 if not error.is_resource or (scope.is_script if scope else key not in self._graph.library_paths):
-                    failures.append(f"{self.describe(key)} (a {error} cannot be copied)")
-                    incomplete.update([scope] if scope else ())
+                    failures[key] = f"a {error} cannot be copied"
+                incomplete.update([scope] if scope else ())
         # A flag or a counter may say that such an object has been created, which would be wrong in another process.
-        withheld = [key for key, scope in flags.items() if scope in incomplete]
-        failures += [
-            f"{self.describe(key)} (its owner has created something that cannot be copied)" for key in withheld
-        ]
-        return {key: value for key, value in encoded.items() if key not in withheld}, failures
+        for key in [key for key, scope in flags.items() if scope in incomplete]:
+            del encoded[key]
+            if flags[key].is_script:
+                failures[key] = "its owner has created something that cannot be copied"
+        covered = [path for path in self._stateful if path + _STATE_DICT in encoded]
+        if keys is None:
+            self._covered, self._new_optimizers = covered, encoder.list_new_ids(Optimizer)
+        return encoded, [f"{self.describe(k)} ({cause})" for k, cause in failures.items() if not is_inside(k, covered)]
+
+    def _encode_state_dict(self, encoder: Encoder, key: str) -> dict[str, Encoded]:
+        path = key.removesuffix(_STATE_DICT)
+        with suppress(Exception):  # The object may refuse in any way. What it hides is then reported.
+            if state := self._stateful[path].state_dict():
+                return {key: encoder.encode(key, state, owner=path)}
+        return {}
+
+    def _may_be_flag(self, scope: Scope, name: str, value: object) -> bool:
+        if scope.is_script:
+            return type(value) in (bool, int)
+        if type(value) is not bool:
+            return False
+        cls = type(self._graph.objects.get(scope.path))
+        is_private = name.startswith("_") and not issubclass(cls, nn.Module | SimpleNamespace)
+        return is_private or scope.path in self._graph.by_kind[Kind.FOREIGN]
+
+    def _list_changed_foreign(self) -> dict[str, Any]:
+        """Return the objects of libraries that have an entry as one of their attributes."""
+        keys = (key for key in self._entries if key not in self._graph.by_kind[Kind.GENERATOR])
+        owners = {self.describe(key).rpartition(".")[0] for key in keys}
+        return {
+            path: value for path, value in self._graph.by_kind[Kind.FOREIGN].items() if self.describe(path) in owners
+        }
+
+    def _list_carried_keys(self) -> list[str]:
+        """Return the keys without those of objects that have turned out to be clients, by connecting on first use."""
+        changed = self._list_changed_foreign() if self._graph.by_kind[Kind.FOREIGN] else {}
+        services = [path for path, value in changed.items() if classify(value) is Kind.RESOURCE]
+        return [key for key in self._entries if not (services and is_inside(key, services))]
+
+    def _sort(self, keys: Iterable[str]) -> list[str]:
+        """Return keys in the order of loading: tensors, to which a state dict may refer, state dicts, and the rest.
+
+        `load_state_dict` thus finds its object as the set-up has left it, and the attributes add what it leaves out.
+        """
+        tensors, arrays = self._graph.by_kind[Kind.TENSOR], self._graph.by_kind[Kind.ARRAY]
+        return sorted(keys, key=lambda k: (k not in tensors and k not in arrays, not k.endswith(_STATE_DICT), k))
+
+    def is_comparable(self, key: str) -> bool:
+        """Return whether an entry has the same tensors after a load. `load_state_dict` may copy or share them."""
+        return key != MODES and not is_inside(key, self._list_state_dict_owners())
 
     def find_undecodable(self, entries: Mapping[str, Encoded]) -> list[str]:
         """Describe the entries that `load` would refuse. Nothing is changed, and large ones are not tried."""
         decoder = Decoder(self._graph, self._device)
         failures = []
-        for key, encoded in sorted(entries.items()):
-            if key in self._graph.objects and isinstance(self._graph.objects[key], Tensor):
+        for key in self._sort(entries):
+            encoded = entries[key]
+            if kinds.classify_type(type(self._graph.objects.get(key))) in (Kind.TENSOR, Kind.ARRAY):
                 continue
             if encoded.is_abridged or encoded.nbytes > SMALL_BYTES:
                 break  # Later entries may refer to objects in this one.
@@ -408,7 +513,7 @@ class StateTracker:
         self._reset()
         decoder = Decoder(self._graph, self._device)
         failures = []
-        for key, encoded in (*constants.items(), *sorted(entries.items())):
+        for key, encoded in (*constants.items(), *((key, entries[key]) for key in self._sort(entries))):
             try:
                 self._load_entry(key, encoded, decoder, is_constant=key not in entries)
             except (LookupError, TypeError, ValueError, AttributeError):
@@ -426,6 +531,14 @@ class StateTracker:
         return failures
 
     def _load_entry(self, key: str, encoded: Encoded, decoder: Decoder, *, is_constant: bool) -> None:
+        if key.endswith(_STATE_DICT):
+            state = decoder.decode(key, encoded)
+            try:
+                self._stateful[key.removesuffix(_STATE_DICT)].load_state_dict(state)
+            except Exception as error:  # The other entries are still needed.
+                raise ValueError("the object refuses its state") from error
+            self._entries[key] = None
+            return
         if key not in self._graph.objects:
             scope, name = self._parse_variable(key)
             value = decoder.decode(key, encoded)
@@ -468,17 +581,38 @@ class StateTracker:
         return _count_bytes(self._graph.objects[path])
 
     def list_untracked(self) -> list[str]:
-        """Describe the objects that change during training, but whose state cannot be read."""
+        """Describe the objects that change during training, but whose state the last `encode` could not read."""
         graph = self._graph
         iterators = [path for path, value in graph.by_kind[Kind.ITERATOR].items() if not self.roots.is_restored(value)]
-        found = [f"the position of the iterator {self.describe(path)}" for path in iterators]
-        for path, value in graph.by_kind[Kind.FOREIGN].items():
-            if _summarize_object(value) != self._foreign[path]:
-                found.append(f"{self.describe(path)} (a {type(value).__name__} has no state_dict)")
-        modules = graph.list_modules().items()
-        if hooked := [path for path, module in modules if len(list_script_hooks(module)) != self._num_hooks[path]]:
+        lost = {path: f"the position of the iterator {self.describe(path)}" for path in iterators}
+        for path, part in self._find_unreadable().items():
+            lost[path] = f"{self.describe(path)} (a {type(part).__name__} cannot be copied)"
+        found = [text for path, text in lost.items() if not is_inside(path, self._covered)]
+        if hooked := [path for path, count in self._count_hooks().items() if count != self._num_hooks[path]]:
             found.append(f"the hooks of {summarize_names(hooked)}")
+        if self._other_optimizers is not None:
+            found += self._other_optimizers.list_lost(self._is_optimizer_carried)
         return found
+
+    def _find_unreadable(self) -> dict[str, object]:
+        """Return, by the path of each library object that has changed, a part of it that cannot be written."""
+        graph = self._graph
+        found = {path: graph.objects[path] for path in self._native if not is_inside(path, self._covered)}
+        found = {path: value for path, value in found.items() if self._checksum_native(value) != self._native[path]}
+        for path, value in self._list_changed_foreign().items() if graph.by_kind[Kind.FOREIGN] else ():
+            for part in (value, *map(kinds.get_first_item, read_attributes(value).values())):
+                cls: type = type(part)
+                is_hidden = kinds.is_native_object(part) or is_remote(cls) or is_buffer(cls)
+                # A new part is encoded or reported as an entry, and one with a checksum is compared above.
+                is_initial = id(part) in graph.paths and graph.paths[id(part)] not in self._native
+                if is_hidden and is_initial and classify(value) is not Kind.RESOURCE:
+                    found[path] = part
+        return found
+
+    def _is_optimizer_carried(self, optimizer: Optimizer) -> bool:
+        """Return whether a new optimizer has been copied, or may be inside one of the client's."""
+        trained = {id(p) for each in filter(_has_groups, self.roots.get_optimizers()) for p in list_parameters(each)}
+        return id(optimizer) in self._new_optimizers or not trained.isdisjoint(map(id, list_parameters(optimizer)))
 
 
 def _has_groups(value: object) -> bool:
@@ -552,15 +686,3 @@ def _list_storages(tensor: Tensor) -> list[int]:
 
 def _count_bytes(value: Any) -> int:
     return sum(part.nbytes for part in list_dense_parts(value)) if isinstance(value, Tensor) else int(value.nbytes)
-
-
-def _summarize_object(value: object) -> dict[str, object]:
-    """Return the numbers, arrays and lengths in the attributes of an object that is not entered."""
-    summary: dict[str, object] = {}
-    for name, item in read_attributes(value).items():
-        kind = classify(item)
-        if kind in (Kind.VALUE, Kind.ARRAY, Kind.TENSOR):
-            summary[name] = repr(item)
-        elif kind is Kind.CONTAINER and "cache" not in name:
-            summary[name] = len(item)
-    return summary

@@ -1,0 +1,71 @@
+"""State in the objects of libraries, in hooks and in further optimizers is restored, or the status reports it."""
+
+from __future__ import annotations
+
+import os
+import re
+
+import pytest
+
+from dev.overlays import ensure_overlay
+from tests.support.cases import more
+from tests.support.harness.local_run import ONE_POD, OUT, SCRIPTS, LocalRun, build_environment, reference_digests
+
+pytestmark = pytest.mark.torch
+LOOP, FRAMEWORKS = SCRIPTS / "reachable_state.py", SCRIPTS / "reachable_state_frameworks.py"
+
+
+def add_libraries(case):
+    if case not in ("simulator", "prioritized_replay", "trainer", "lightning"):
+        return {}
+    return {"PYTHONPATH": f"{ensure_overlay('reinforcement')}{os.pathsep}{build_environment()['PYTHONPATH']}"}
+
+
+def recover(folder, script, case, **spec):
+    recovery = {"resumeLoops": script == LOOP, "snapshotEverySteps": 5}
+    command = ["python", script, "--output-dir", OUT, case]
+    with LocalRun(folder, command, env={"FAULTS": "0@19", **add_libraries(case)}, recovery=recovery, **spec) as run:
+        assert run.wait()["status"]["state"] == "Succeeded"
+    assert re.findall(r"resuming at step (\d+)", run.log) == ["15"]
+    return run
+
+
+def assert_exact(run, expected):
+    assert run.digests == expected
+    for kind in ("Recoverable", "RecoveryExact"):
+        assert run.condition(kind)["status"] == "True", run.condition(kind)
+
+
+@pytest.mark.parametrize(
+    "case",
+    [
+        "optimizer_in_backward",
+        "periodic_averaging",
+        *more("simulator", "prioritized_replay", "only_in_backward", "optimizer_with_a_method", "second_optimizer"),
+    ],
+)
+def test_loop_is_exact(case, tmp_path):
+    assert_exact(recover(tmp_path, LOOP, case, **ONE_POD), reference_digests(LOOP, case, env=add_libraries(case)))
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("framework", ["trainer", "lightning"])
+def test_framework_is_exact(framework, tmp_path):
+    run = recover(tmp_path, FRAMEWORKS, framework, workers=1)
+    assert_exact(run, reference_digests(FRAMEWORKS, framework, ranks=1, env=add_libraries(framework)))
+
+
+@pytest.mark.parametrize(
+    ("case", "name"),
+    [
+        ("second_hook", "the hooks of"),
+        *more(("prefetch_thread", "source"), ("prefetch_ahead", "source")),
+        *more(("second_loader", None), ("pipeline_counter", None)),
+    ],
+)
+def test_lost_state_is_reported(case, name, tmp_path):
+    run = recover(tmp_path, LOOP, case, **ONE_POD)
+    assert run.digests != reference_digests(LOOP, case), "the case has become exact"
+    assert run.condition("RecoveryExact")["status"] == "False"
+    if name is not None:
+        assert re.search(f"after a failure, .*{name}", run.log)

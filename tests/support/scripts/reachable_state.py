@@ -1,0 +1,181 @@
+"""A loop of three epochs with one kind of state that the attributes of the script's own objects do not show."""
+
+import argparse
+import hashlib
+import queue
+import threading
+
+import torch
+import torch.distributed as dist
+from planned_faults import reach
+from torch import nn
+from torch.utils.data import DataLoader
+
+
+class Signum(torch.optim.Optimizer):
+    def __init__(self, parameters):
+        super().__init__(parameters, {"lr": 0.01})
+        self.update = self._update
+
+    def _update(self, parameter):
+        momentum = self.state[parameter].setdefault("momentum", torch.zeros_like(parameter))
+        parameter.sub_(momentum.lerp_(parameter.grad, 0.1).sign(), alpha=0.01)
+
+    @torch.no_grad()
+    def step(self):
+        for parameter in self.param_groups[0]["params"]:
+            self.update(parameter)
+
+
+class FadeIn(nn.Module):
+    calls = 0
+
+    def forward(self, inputs):
+        self.calls += 1
+        return inputs * self.calls / 60
+
+
+class OneAhead:
+    def __init__(self, loader):
+        self.batches = iter(loader)
+        self.ready = next(self.batches)
+
+    def take(self):
+        batch, self.ready = self.ready, next(self.batches, None)
+        return batch
+
+
+class InThread:
+    def __init__(self, loader):
+        self.queue = queue.Queue(2)
+        threading.Thread(target=lambda: [self.queue.put(batch) for batch in (*loader, None)], daemon=True).start()
+
+    def take(self):
+        return self.queue.get()
+
+
+def compute_errors(inputs):
+    return (model(inputs) - inputs.sin()).square().mean(1)
+
+
+def train(optimizer, compute=compute_errors):
+    loader, step = DataLoader(rows, 4), 0
+    for epoch in range(3):
+        if epoch == 1 and case == "second_optimizer":
+            optimizer = torch.optim.SGD(model.parameters(), 0.05, momentum=0.9)
+        if epoch == 1 and case == "second_loader":
+            loader = DataLoader(rows.flip(0), 4)
+        if epoch == 1 and case == "second_hook":
+            layers[0].weight.register_hook(lambda gradient: gradient.tril())
+        for batch in loader:
+            step += 1
+            reach(step)
+            compute(batch).mean().backward()
+            if optimizer is not None:
+                optimizer.step()
+                optimizer.zero_grad()
+
+
+def train_with_prefetcher(optimizer, cls):
+    loader, step = DataLoader(rows, 4), 0
+    for _ in range(3):
+        source = cls(loader)
+        batch = source.take()
+        while batch is not None:
+            step += 1
+            reach(step)
+            compute_errors(batch).mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            batch = source.take()
+
+
+def train_pipeline(optimizer):
+    from torch.distributed.pipelining import PipelineStage, Schedule1F1B
+
+    stage = PipelineStage(layers.append(FadeIn()), rank, 2, torch.device("cpu"))
+    schedule = Schedule1F1B(stage, 2, loss_fn=nn.functional.mse_loss)
+    for step in range(1, 22):
+        reach(step)
+        if rank == 0:
+            schedule.step(torch.randn(4, 3))
+        else:
+            schedule.step(target=torch.randn(4, 3))
+        optimizer.step()
+        optimizer.zero_grad()
+
+
+def build_replay():
+    from torchrl.data import LazyTensorStorage, PrioritizedSampler, ReplayBuffer
+
+    sampler, generator = PrioritizedSampler(64, 0.7, 0.5), torch.Generator().manual_seed(rank)
+    buffer = ReplayBuffer(storage=LazyTensorStorage(64), sampler=sampler, batch_size=4, generator=generator)
+    if rank:  # The other rank's buffer creates its storage in the first step.
+        buffer.extend(rows)
+
+    def compute(batch):
+        buffer.extend(batch)
+        inputs, info = buffer.sample(return_info=True)
+        errors = compute_errors(inputs)
+        buffer.update_priority(info["index"], errors.detach())
+        return errors
+
+    return compute
+
+
+def build_simulator():
+    import gymnasium
+
+    environment = gymnasium.wrappers.RecordEpisodeStatistics(gymnasium.make("Pendulum-v1", max_episode_steps=6))
+    environment.reset(seed=rank)
+    environment.action_space.seed(rank)
+
+    def compute(batch):
+        seen, _, _, is_over, _ = environment.step(environment.action_space.sample())
+        if is_over:
+            environment.reset()
+        return compute_errors(batch + torch.tensor(seen))
+
+    return compute
+
+
+def build_optimizer():
+    if case == "optimizer_with_a_method":
+        return Signum(model.parameters())
+    if case == "periodic_averaging":
+        from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
+        from torch.distributed.optim import PostLocalSGDOptimizer
+
+        return PostLocalSGDOptimizer(torch.optim.AdamW(model.parameters(), 0.02), PeriodicModelAverager(period=4))
+    if case.endswith("in_backward"):
+        from torch.distributed.optim import _apply_optimizer_in_backward
+
+        _apply_optimizer_in_backward(torch.optim.Adagrad, layers[0].parameters(), {"lr": 0.1})
+        return torch.optim.AdamW(layers[2].parameters(), 0.02) if case == "optimizer_in_backward" else None
+    return torch.optim.AdamW(model.parameters(), 0.02)
+
+
+parser = argparse.ArgumentParser()
+parser.add_argument("--output-dir")
+parser.add_argument("case")
+case = parser.parse_args().case
+dist.init_process_group("gloo")
+rank = dist.get_rank()
+torch.manual_seed(0)
+model = layers = nn.Sequential(nn.Linear(3, 8), nn.Tanh(), nn.Linear(8, 3))
+if not case.endswith(("in_backward", "periodic_averaging", "pipeline_counter")):
+    model = nn.parallel.DistributedDataParallel(layers)
+torch.manual_seed(0 if case.endswith("in_backward") else rank)
+rows = torch.randn(28, 3)
+if case == "pipeline_counter":
+    train_pipeline(build_optimizer())
+elif case.startswith("prefetch"):
+    train_with_prefetcher(build_optimizer(), InThread if case == "prefetch_thread" else OneAhead)
+elif case in ("simulator", "prioritized_replay"):
+    train(build_optimizer(), build_simulator() if case == "simulator" else build_replay())
+else:
+    train(build_optimizer())
+digest = hashlib.sha256(str([parameter.tolist() for parameter in model.parameters()]).encode()).hexdigest()
+print(f"final rank={rank} world=2 step=0 digest={digest}\n", end="", flush=True)
+dist.barrier()
+dist.destroy_process_group()

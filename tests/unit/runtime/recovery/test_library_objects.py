@@ -1,0 +1,190 @@
+"""The objects of any library are restored if they hold training state, and left alone if they serve the process."""
+
+from __future__ import annotations
+
+import copy
+import io
+import itertools
+import logging
+import socket
+import sys
+import threading
+import types
+from contextlib import closing
+
+import numpy as np
+import pytest
+import torch
+from scipy.spatial import cKDTree
+from torch import nn
+
+from disttrain_runtime.recovery.snapshot.tracker import StateRoots, StateTracker
+from disttrain_runtime.torch_compat.optimizers import record_step
+
+pytestmark = pytest.mark.torch
+
+
+@pytest.fixture(autouse=True)
+def library(monkeypatch):
+    """Provide the module of the classes below, as if they were installed."""
+    module = types.ModuleType("some_library")
+    module.__file__ = "/site-packages/some_library.py"
+    for cls in (Thing, MetricsLogger, Stream, Engine, Rollouts):
+        cls.__module__ = module.__name__
+        setattr(module, cls.__name__, cls)
+    monkeypatch.setitem(sys.modules, module.__name__, module)
+
+
+class Thing:
+    def __init__(self, **parts):
+        vars(self).update(parts, count=0)
+
+    def advance(self):
+        self.count += 1
+        self._is_started = True
+
+
+class MetricsLogger(Thing):
+    pass
+
+
+class Stream(Thing):
+    def __init__(self):
+        super().__init__(numbers=itertools.count(), taken=[])
+
+    def advance(self):
+        super().advance()
+        self.taken.append(next(self.numbers))
+
+    def state_dict(self):
+        return {"taken": self.taken}
+
+    def load_state_dict(self, state):
+        while len(self.taken) < len(state["taken"]):
+            self.taken.append(next(self.numbers))
+
+
+class Engine:
+    def __init__(self, client):
+        self.client = client
+
+    def send(self, step):
+        if self.client is not None:
+            self.client.write(str(step))
+
+
+class Rollouts(Thing):
+    def __init__(self, client):
+        super().__init__(engine=Engine(client), model=nn.ReLU(), _sent_step=-1, _counted_step=-1)
+
+    def generate(self, step):
+        if step != self._sent_step:
+            self.engine.send(step)
+            self._sent_step = step
+        if step != self._counted_step:
+            self.engine.send("")
+            self.count += 1
+            self._counted_step = step
+
+
+def track(value, **options):
+    return StateTracker(StateRoots(models={}, objects={"all": [value]}, **options), torch.device("cpu"))
+
+
+def export(tracker):
+    tracker.find_changes(is_full=True)
+    entries, failures = tracker.encode()
+    return copy.deepcopy(entries), failures + tracker.list_untracked()
+
+
+def restart(create, advance=lambda value: value.advance()):
+    """Advance an object twice. Return its successor in a new process, and what was reported."""
+    tracker = track(old := create())
+    for _ in range(2):
+        advance(old)
+    entries, problems = export(tracker)
+    return (new := create()), problems + track(new).load(entries, {})
+
+
+def create_socket():
+    with closing(socket.socket()) as created:
+        return created
+
+
+SERVICES = {
+    "file": lambda: Thing(file=io.StringIO()),
+    "lock": lambda: Thing(lock=threading.Lock(), ids=itertools.count()),
+    "thread": lambda: Thing(worker=Thing(thread=threading.Thread())),
+    "socket": lambda: Thing(pool=[Thing(socket=create_socket(), last=np.zeros(1))]),
+    "name": MetricsLogger,
+}
+
+
+@pytest.mark.parametrize("kind", SERVICES)
+def test_service_is_neither_restored_nor_named(kind):
+    new, problems = restart(SERVICES[kind])
+    assert (new.count, problems) == (0, [])
+
+
+def test_client_that_connects_late_is_left_alone():
+    new, problems = restart(Thing, lambda value: vars(value).update(socket=create_socket(), count=1))
+    assert (new.count, problems) == (0, [])
+
+
+def test_cache_is_left_alone():
+    new, problems = restart(lambda: Thing(_cache={}), lambda value: value._cache.update(a=iter([])) or value.advance())
+    assert (new.count, new._cache, problems) == (2, {}, [])
+
+
+def test_simulator_behind_a_wrapper_with_a_file_is_restored():
+    def create():
+        return Thing(file=io.StringIO(), inner=Thing(position=np.zeros(2), log=logging.getLogger()))
+
+    new, problems = restart(create, lambda value: value.inner.advance())
+    assert (new.inner.count, new.inner._is_started, problems) == (2, True, [])
+
+
+def test_unreadable_part_is_named_only_if_its_owner_changes():
+    def create():
+        return Thing(position=np.zeros(2), memory=bytearray(1))
+
+    assert restart(create)[1] == ["all[0] (a bytearray cannot be copied)"]
+    assert restart(create, lambda _: None)[1] == []
+
+
+def test_native_object_is_copied_if_new_and_named_if_changed():
+    new, problems = restart(Thing, lambda value: setattr(value, "tree", cKDTree([[1.0], [2.0]])))
+    assert (new.tree.query([2.0])[1], problems) == (1, [])
+    assert restart(lambda: Thing(tree=cKDTree([[1.0]])))[1] == []
+    assert restart(lambda: cKDTree([[1.0]]), lambda tree: tree.data.fill(2))[1] == [
+        "all[0] (a cKDTree cannot be copied)"
+    ]
+
+
+def test_state_dict_is_loaded_and_attributes_complete_it():
+    new, problems = restart(Stream)
+    new.advance()
+    assert (new.taken, new.count, problems) == ([0, 1, 2], 3, [])
+
+
+def test_state_behind_a_failing_state_dict_is_named(monkeypatch):
+    monkeypatch.setattr(Stream, "state_dict", lambda _: 1 / 0)
+    assert restart(Stream)[1] == ["the position of the iterator all[0].numbers"]
+
+
+def test_restarted_server_gets_the_weights_again():
+    new, problems = restart(lambda: Rollouts(io.StringIO()), lambda value: value.generate(5))
+    new.generate(5)
+    assert (new.engine.client.getvalue(), new.count, problems) == ("5", 1, [])
+
+
+def test_rank_without_the_client_sends_too():
+    assert restart(lambda: Rollouts(None), lambda value: value.generate(5))[0]._sent_step == -1
+
+
+def test_unreachable_optimizer_created_in_training_is_named():
+    tracker = track(weight := nn.Parameter(torch.ones(1)), finds_optimizers=True)
+    optimizer = torch.optim.Adagrad([weight])
+    for expected in ([], ["the Adagrad of all[0] (training has created it where it cannot be found)"]):
+        record_step(optimizer)
+        assert export(tracker)[1] == expected

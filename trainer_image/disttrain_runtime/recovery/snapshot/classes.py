@@ -1,0 +1,89 @@
+"""Tells from a class what its instances are for, and whether their attributes are all that they consist of.
+
+`kinds` uses these facts for the classes of libraries. They rest on Python's standard library and on common names, so
+they hold for any library.
+"""
+
+from __future__ import annotations
+
+import functools
+import re
+import types
+from typing import Any
+
+from torch.optim import Optimizer
+
+_REMOTE_MODULES = frozenset({"socket", "_socket", "ssl", "http", "xmlrpc", "subprocess", "asyncio"})
+_LOCAL_MODULES = frozenset({"_io", "_thread", "threading", "queue", "_queue", "concurrent", "sqlite3", "tempfile"})
+_BUFFER_MODULES = frozenset({"array", "queue", "_queue", "_ctypes"})
+_REMOTE_NAME = re.compile(r"(Client|Connection|Socket|Session|^BaseProcess)$")
+_SERVICE_NAME = re.compile(r"(Logger|Writer|Reporter|Progress|Bar|Timer|Stopwatch|Profiler|Lock|Cache|Tokenizer)$")
+
+
+def get_package(cls: type) -> str:
+    """Return the top-level package that defines a class."""
+    return str(cls.__module__).partition(".")[0]
+
+
+@functools.cache
+def is_remote(cls: type) -> bool:
+    """Return whether instances stand for another process, as a socket or a client does."""
+    return any(get_package(base) in _REMOTE_MODULES or _REMOTE_NAME.search(base.__name__) for base in cls.__mro__)
+
+
+@functools.cache
+def is_service(cls: type) -> bool:
+    """Return whether instances report, synchronize or communicate, so that each process needs its own."""
+    if get_package(cls) == "logging":  # Any kind of object may keep a logger.
+        return False
+    return is_remote(cls) or any(
+        get_package(base) in _LOCAL_MODULES or _SERVICE_NAME.search(base.__name__) for base in cls.__mro__
+    )
+
+
+def is_buffer(cls: type) -> bool:
+    """Return whether a class is one of the standard library's that hold data which is not copied, such as a queue."""
+    return any(get_package(b) in _BUFFER_MODULES or b.__name__ in ("bytearray", "Queue") for b in cls.__mro__)
+
+
+@functools.cache
+def is_native(cls: type) -> bool:
+    """Return whether instances may have mutable state in an extension module, where attributes do not show it."""
+    is_value = cls.__hash__ not in (object.__hash__, None) or get_package(cls) == "numpy"
+    constructors = (vars(base).get("__new__") for base in cls.__mro__[:-1])
+    return not is_value and any(isinstance(constructor, types.BuiltinFunctionType) for constructor in constructors)
+
+
+def has_native_state(cls: type) -> bool:
+    """Return whether an extension module itself gives the class both `__getstate__` and `__setstate__`."""
+    methods = [getattr(cls, name, None) for name in ("__getstate__", "__setstate__")]
+    absent = (None, getattr(object, "__getstate__", None))
+    return is_native(cls) and not any(method in absent or isinstance(method, types.FunctionType) for method in methods)
+
+
+def has_finalizer(cls: type) -> bool:
+    """Return whether instances release something when they are freed. That of optimizers is the runtime's own."""
+    return getattr(cls, "__del__", None) not in (None, getattr(Optimizer, "__del__", None))
+
+
+@functools.cache
+def list_slots(cls: type) -> list[str]:
+    """Return the attributes that instances keep outside their `__dict__`."""
+    members = (item for base in cls.__mro__ if "__slots__" in vars(base) for item in vars(base).items())
+    return [name for name, member in members if isinstance(member, types.MemberDescriptorType)]
+
+
+def read_attributes(value: object) -> dict[str, Any]:
+    """Return the attributes of an object, including its slots."""
+    cls: type = type(value)
+    slots = {name: getattr(value, name) for name in list_slots(cls) if hasattr(value, name)}
+    return {**(vars(value) if cls.__dictoffset__ else {}), **slots}
+
+
+def list_caches(value: object) -> set[str]:
+    """Return the attributes in which an object keeps results that it can compute again."""
+    members = (item for base in type(value).__mro__[:-1] for item in vars(base).items())
+    tables = (name for name, item in read_attributes(value).items() if issubclass(type(item), dict))
+    return {name for name, member in members if type(member) is functools.cached_property} | {
+        name for name in tables if re.search(r"cache|memo($|_|i[sz])", str(name))
+    }
