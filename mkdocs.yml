@@ -145,6 +145,7 @@ nav:
       - architecture.md
       - benchmarks/README.md
       - benchmarks/large-jobs.md
+      - benchmarks/repeated-steps.md
       - Design records: design/README.md
       - Security: repository/SECURITY.md
       - Contributing: repository/CONTRIBUTING.md

@@ -48,6 +48,7 @@ BENCHMARKS = {
     "local-start": Benchmark("startup.local_start", "Time to the first step of a local run, against torchrun"),
     "verify-time": Benchmark("scripts.verify_time", "`disttrain verify` on the Trainer example, against version 0.3.0"),
     "save-share": Benchmark("checkpoint.save_share", "The share of a simulated day that default saves take"),
+    "rounding": Benchmark("recovery.rounding", "By how much the losses of two correct runs differ"),
     "corruption": Benchmark("checkpoint.corruption", "Rejection of 100,000 damaged checkpoints"),
     "optimizers": Benchmark("optimizers", "Exact copies of several hundred optimizers"),
     "detection": Benchmark("detection", "Wrong recoveries that RecoveryExact misses, and its false alarms"),

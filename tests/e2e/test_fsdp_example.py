@@ -50,7 +50,7 @@ def test_deleted_pod_recovers_from_memory_and_exports_undisturbed_weights(projec
     assert (recovery["method"], recovery["source"]) == ("Memory", "memory"), project.output
     assert recovery["restoredStep"] == 3
     assert recovery["restoredStep"] + recovery["lostSteps"] == 4
-    assert train.condition("RecoveryExact")["status"] == "True"
+    assert train.condition("RecoveryExact")["reason"] == "NoRepeatedSteps"
 
     exported = project.directory.parent / "exported"
     project.run("export", "disturbed", str(exported))

@@ -107,7 +107,7 @@ def test_loop_survives_kill_drain_and_loss_of_all_pods(cluster: Cluster) -> None
     train.sh(members[0], f"touch {FAST}")
     train.wait("Succeeded", timeout=400)
     assert (train.status["instrumentation"]["integration"], train.status["progress"]["step"]) == ("Loop", STEPS)
-    assert train.condition("RecoveryExact")["status"] == "True"
+    assert train.condition("RecoveryExact")["reason"] in ("ChecksPassed", "NoRepeatedSteps")
     logs = "".join(train.wait_logs(member, "digest=") for member in members)
     expected = set(re.findall(r"digest=(\w+);", run_torchrun(cluster)))
     assert len(expected) == 1 and set(re.findall(r"digest=(\w+);", logs)) == expected

@@ -85,7 +85,7 @@ def test_pretrained_vit_survives_deleted_pod_and_preemption(project: Project) ->
     assert recovery["source"] != "memory"
     assert 1 < recovery["restoredStep"] < 10
     assert recovery["lostSteps"] == 0
-    assert train.condition("RecoveryExact")["status"] == "True"
+    assert train.condition("RecoveryExact")["reason"] in ("ChecksPassed", "NoRepeatedSteps")
 
     assert len(disturbed) == 2
     assert parse_digests(project.run("run", *line)) == disturbed

@@ -9,7 +9,15 @@ from pathlib import Path
 import pytest
 
 from dev.overlays import ensure_overlay
-from tests.support.harness.local_run import ONE_POD, OUT, SCRIPTS, LocalRun, build_environment, reference_digests
+from tests.support.harness.local_run import (
+    ONE_POD,
+    OUT,
+    SCRIPTS,
+    LocalRun,
+    assert_restored,
+    build_environment,
+    reference_digests,
+)
 
 pytestmark = pytest.mark.torch
 
@@ -67,7 +75,7 @@ def test_failures_do_not_change_the_batches(tmp_path, arguments):
     assert re.findall(r"resuming at step (\d+) from a snapshot", run.log) == ["6", "16", "22", "25"]
     assert re.findall(r"restored from step (\d+)", run.log) == ["35"]
     condition = run.condition("RecoveryExact")
-    assert condition["status"] == "True"
+    assert_restored(run.job)
     assert "data position" in condition["message"]
     assert "number of steps" in condition["message"]
 

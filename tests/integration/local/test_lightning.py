@@ -51,8 +51,7 @@ def run_variant(
     assert "not saved" not in run.log
     assert set(re.findall(r"fault: (\S+)", run.log)) == set(faults.split())
     assert run.digests == reference_digests(VARIANTS, "--variant", variant, ranks=workers)
-    condition = run.condition("RecoveryExact")
-    assert condition["status"] == "True", condition["message"]
+    assert_restored(run.job)
     return run, status
 
 

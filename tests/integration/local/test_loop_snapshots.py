@@ -40,7 +40,8 @@ def test_average_recovers_with_default_interval(tmp_path):
 def test_late_local_steps_survive_a_lost_pod(tmp_path):
     run = run_loop(tmp_path, "local_steps", "pod@19", 5, workers=2)
     assert list_restores(run) == [("memory", 15)]
-    assert run.digests == reference_digests(SCRIPT, "local_steps")
+    assert_exact(run, "local_steps")
+    assert run.status["recovery"]["checks"]["repeatedSteps"] == 3
 
 
 def test_single_rank_recovers_from_memory(tmp_path):
@@ -88,6 +89,7 @@ def test_checkpoint_follows_save_and_wins_over_next_one(tmp_path):
     run = run_loop(tmp_path, "own_resume", "pod@saved12", None, checkpoint={"async": False}, **ONE_POD)
     ((source, step),) = list_restores(run)
     assert source == "volume" and 6 < step < 12
+    assert run.condition("RecoveryExact")["status"] == "True", "the volume has the steps after a checkpoint"
     assert_exact(run, "own_resume")
 
 

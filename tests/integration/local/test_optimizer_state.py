@@ -11,6 +11,7 @@ from tests.support.harness.local_run import (
     OUT,
     SCRIPTS,
     LocalRun,
+    assert_restored,
     build_environment,
     find_condition,
     reference_digests,
@@ -40,8 +41,10 @@ def run_exactly(folder, script, case, faults="", *, ranks=2, env=None, **spec):
     assert job["status"]["state"] == "Succeeded"
     assert digests == reference_digests(script, case, ranks=ranks, env=env)
     assert find_condition(job, "Recoverable")["status"] == "True"
-    # The toy integration does not check its data position.
-    assert find_condition(job, "RecoveryExact")["status"] == ("Unknown" if script == TOY else "True")
+    if script == TOY:  # It does not check its data position.
+        assert find_condition(job, "RecoveryExact")["status"] == "Unknown"
+    else:
+        assert_restored(job)
     return job
 
 

@@ -20,7 +20,11 @@ from support.snapshots import NOW, make_job, make_pod, make_report, run_plan, ru
 @pytest.mark.parametrize(
     ("report", "is_exact", "text"),
     [
-        (RecoveryReport(step=7, checked=("replicas",)), True, "yes (checked: replicas)"),
+        (
+            RecoveryReport(step=7, checked=("replicas",), repeated_steps=2),
+            True,
+            "yes (2 repeated steps had the same losses as before; checked: replicas)",
+        ),
         (RecoveryReport(step=7, not_restored=("ema",)), False, "no (not restored: ema)"),
         (RecoveryReport(step=7, unchecked=("ema",)), None, "unknown (not checked: ema)"),
     ],

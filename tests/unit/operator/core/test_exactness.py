@@ -28,7 +28,7 @@ from support.snapshots import NOW, make_checkpoint, make_job, make_pod, make_rep
 
 FRESH = Restore(step=0, source="none")
 RESTORE = Restore(step=7, source="memory")
-EXACT = RecoveryReport(step=7, checked=("weights and buffers", "replicas"))
+EXACT = RecoveryReport(step=7, checked=("weights and buffers", "replicas"), repeated_steps=3)
 PASSED = ("True", "ChecksPassed")
 PENDING = ("Unknown", "ChecksPending")
 NOT_CHECKED = ("Unknown", "StateNotChecked")
@@ -62,6 +62,7 @@ def get_outcome(decision: Plan) -> tuple[str, str] | None:
         (2, RESTORE, None, PENDING),
         (2, RESTORE, EXACT, PASSED),
         (2, None, EXACT, PASSED),
+        (2, RESTORE, replace(EXACT, repeated_steps=0), ("Unknown", "NoRepeatedSteps")),
         (2, RESTORE, RecoveryReport(step=7), NOT_CHECKED),
         (2, Restore(step=0, source="memory"), None, NOT_CHECKED),
         (2, replace(FRESH, call=2), EXACT, PASSED),
@@ -78,13 +79,17 @@ def test_condition_follows_reports(
 
 @pytest.mark.parametrize(
     ("report", "expected"),
-    [(replace(EXACT, not_restored=("ema",)), NOT_RESTORED), (replace(EXACT, unchecked=("ema",)), NOT_CHECKED)],
+    [
+        (replace(EXACT, not_restored=("ema",)), NOT_RESTORED),
+        (replace(EXACT, unchecked=("ema",)), NOT_CHECKED),
+        (replace(EXACT, difference="ema"), ("False", "StepsDiffer")),
+    ],
 )
 def test_finding_outlasts_exact_recovery(report: RecoveryReport, expected: tuple[str, str]) -> None:
     first = plan_report(running(2), restore=RESTORE, recovery=report)
     (event,) = (event for event in first.events if event.reason == expected[1])
     assert "ema" in event.message
-    assert event.warning == (expected == NOT_RESTORED)
+    assert event.warning == (expected[0] == "False")
     assert get_outcome(plan_report(restart(first), restore=RESTORE, recovery=EXACT)) == expected
 
 
@@ -130,3 +135,19 @@ def test_long_report_is_truncated_and_fits_termination_message() -> None:
     text = encode_within(report, 4096)
     assert len(text) <= 4096
     assert get_outcome(plan_report(running(2), recovery=decode_report(text).recovery)) == NOT_RESTORED
+
+
+def test_repeated_steps_add_up_over_the_job() -> None:
+    decision = plan_report(running(2), restore=RESTORE, recovery=EXACT)
+    decision = plan_report(decision.status, restore=RESTORE, recovery=replace(EXACT, repeated_steps=5, rounding=2e-7))
+    decision = plan_report(restart(decision), restore=RESTORE, recovery=EXACT)
+    decision = plan_report(restart(decision), restore=RESTORE, recovery=replace(EXACT, repeated_steps=0))
+    found = find(decision.status.conditions, ConditionType.RECOVERY_EXACT)
+    assert found is not None and found.status == "True"
+    assert found.message.startswith("8 repeated steps") and "2.0e-07" in found.message
+
+
+def test_lost_state_is_not_checked_by_a_later_recovery() -> None:
+    report = replace(EXACT, checked=("replicas",), not_restored=("each rank's own weights",))
+    first = plan_report(running(2), restore=RESTORE, recovery=report)
+    assert plan_report(restart(first), restore=RESTORE, recovery=EXACT).status.checks.checked == ("replicas",)

@@ -1,4 +1,4 @@
-"""Tests which outcomes of a rank's checks end a job that requires exact recovery."""
+"""Tests how the outcomes of the ranks' checks are reported, and which of them end a job."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from disttrain_runtime.errors import InexactRecoveryError
-from disttrain_runtime.rank.checks import RecoveryChecks
+from disttrain_runtime.rank.checks import Check, RecoveryChecks
 
 pytestmark = pytest.mark.torch
 
@@ -21,3 +21,13 @@ def test_require_exact_accepts_unchecked_state() -> None:
     checks.add_not_restored("ema")
     with pytest.raises(InexactRecoveryError, match="did not restore ema"):
         checks.publish(group)
+
+
+def test_partly_lost_state_is_not_listed_as_checked() -> None:
+    checks = RecoveryChecks(reporter := Mock(), require_exact=False)
+    checks.set_restored_step(7)
+    checks.add_not_restored("the position of a second loader", Check.DATA_POSITION)
+    checks.add_passed(Check.DATA_POSITION)
+    checks.add_passed(Check.WEIGHTS)
+    checks.publish(Mock(is_rank_zero=True, all_gather_bytes=lambda own: [own]))
+    assert reporter.report_recovery.call_args[0][0].checked == ("weights and buffers",)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import time
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -39,9 +40,9 @@ def capture_after(iterator, count):
 
 
 def seek(items, position):
-    checks = RecoveryChecks(Reporter(None, time.monotonic), require_exact=False)
+    checks = Mock(RecoveryChecks, has_restored=False)
     items.seek(position, checks, lambda: None, must_match=True)
-    assert checks.is_verified
+    assert not checks.add_not_restored.called and not checks.add_unchecked.called
     return items
 
 
@@ -171,16 +172,16 @@ def test_iterator_that_keeps_batches_is_refused(count):
         take(seek(Cursor("batches", itertools.cycle(DataLoader(DATA))), position), 20)
 
 
-@pytest.mark.parametrize(("on_batch", "num_records"), [(None, 0), (lambda *_: None, 16)], ids=["set-up", "step"])
-def test_many_small_items_are_only_counted(monkeypatch, on_batch, num_records):
+@pytest.mark.parametrize(("is_training", "num_records"), [(False, 0), (True, 16)], ids=["set-up", "step"])
+def test_many_small_items_are_only_counted(monkeypatch, is_training, num_records):
     records = []
     monkeypatch.setattr(cursor, "capture_rng", lambda: records.append(1) or b"")
-    for name, value in {"named": {}, "step_counts": {}, "on_batch": on_batch}.items():
+    for name, value in {"named": {}, "step_counts": {}, "is_training": is_training}.items():
         monkeypatch.setattr(cursor, name, value)
     words = map(str, range(1001))
     assert [cursor.advance_named(next, "words", words) for _ in range(1000)] == list(map(str, range(1000)))
     position = cursor.named["words"].capture()
     assert (position["count"], len(records)) == (1000, num_records)
     assert [cursor.advance_named(next, "words", words, "end") for _ in range(2)] == ["1000", "end"]
-    if on_batch is not None:
+    if is_training:
         assert next(seek(Cursor("words", map(str, range(1001))), position)) == "1000"

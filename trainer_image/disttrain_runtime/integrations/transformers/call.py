@@ -396,7 +396,7 @@ class TrainerCall(SessionClient):
         saved = checkpoint.world_size or len(list(path.glob("rng_state*.pth"))) or world_size
         if saved != world_size and not checkpoint.is_finished:
             reason = f"{path} was written by {saved} ranks and there are now {world_size}"
-            self._report_not_restored("the data position", reason)
+            self._report_not_restored("the data position", reason, Check.DATA_POSITION)
 
     @property
     def _is_snapshot_pending(self) -> bool:

@@ -26,6 +26,7 @@ from disttrain_runtime.integrations.transformers import data, private_api
 from disttrain_runtime.integrations.transformers.call import Method, TrainerCall
 from disttrain_runtime.integrations.transformers.data import Batching, EpochPosition
 from disttrain_runtime.integrations.transformers.loop_state import SavedLoop, StepStage
+from disttrain_runtime.rank.checks import Check
 from disttrain_runtime.recovery.client import Start
 from disttrain_runtime.recovery.data.recorder import find_length
 from disttrain_runtime.recovery.rank_state import capture_rng, restore_rng
@@ -117,7 +118,7 @@ class EventTrainerCall(TrainerCall):
             epoch=epoch, batches=0 if trainer.args.ignore_data_skip else steps * accumulation
         )
         if self._has_resumed:
-            self._report_not_restored("the training state", "the Trainer has started its loop again")
+            self._report_not_restored("the training state", "the Trainer has started its loop again", *Check)
             self._batches = None
         elif self._saved is not None:
             self._resume(self._saved, is_epoch_over=not steps)
@@ -172,7 +173,7 @@ class EventTrainerCall(TrainerCall):
             return True
         else:
             reason = "the Trainer assumes that all epochs had their full length"
-        self._report_not_restored("the data position", reason)
+        self._report_not_restored("the data position", reason, Check.DATA_POSITION)
         return False
 
     def _repeat_logging(self) -> None:
