@@ -75,7 +75,7 @@ def test_pretrained_vit_survives_deleted_pod_and_preemption(project: Project) ->
         train = cluster.job(project.wait_for(process, r"job (\S+) created")[1])
         project.wait_for(process, "2 steps are done")
         cluster.kubectl("delete", "pod", f"{train.name}-1", "--force", "--grace-period=0")
-        train.wait("RecoveryExact")
+        cluster.until("the checks", lambda: train.status.get("recovery", {}).get("checks", {}).get("checked"))
         assert train.status["recovery"]["last"]["source"] == "memory"
         # A scheduler preempts pods by deleting them with their grace period.
         cluster.kubectl("delete", "pod", *train.pods(), "--wait=false")
