@@ -144,6 +144,8 @@ def build_graph(roots: StateRoots) -> ObjectGraph:
     """Return the objects that are reachable from the roots or that the script has registered."""
     registered = get_registered_state()
     excluded = {**roots.excluded, "torch.default_generator": torch.default_generator}
+    if (numpy_random := sys.modules.get("numpy.random")) is not None:  # The client restores the global generators.
+        excluded["numpy.random"] = getattr(numpy_random.get_state, "__self__", None)
     excluded |= {f"{name}.owner": value.owner for name, value in registered.items() if isinstance(value, StateDict)}
     excluded |= {f"ignored[{index}]": value for index, value in enumerate(get_ignored_state())}
     ignored = dict(roots.ignored)
@@ -383,6 +385,9 @@ class StateTracker:
         if reachable.data - self._graph.data:  # A container has grown so large that it was not searched.
             return
         replaced = [path for path in self.constants.checksums if id(self._graph.objects[path]) not in reachable.paths]
+        if not self._num_reviews:  # `load_state_dict` may have made copies, and a later load refers to the originals.
+            owners = self._list_state_dict_owners()
+            replaced = [path for path in replaced if not is_inside(path, owners)]
         self.constants.remove(replaced)
         for path in replaced:
             self._graph.remove(path)
@@ -436,12 +441,12 @@ class StateTracker:
                 if not error.is_resource or (scope.is_script if scope else key not in self._graph.library_paths):
                     failures[key] = f"a {error} cannot be copied"
                 incomplete.update([scope] if scope else ())
+        covered = [path for path in self._stateful if path + _STATE_DICT in encoded]
         # A flag or a counter may say that such an object has been created, which would be wrong in another process.
-        for key in [key for key, scope in flags.items() if scope in incomplete]:
+        for key in [key for key, scope in flags.items() if scope in incomplete and not is_inside(key, covered)]:
             del encoded[key]
             if flags[key].is_script:
                 failures[key] = "its owner has created something that cannot be copied"
-        covered = [path for path in self._stateful if path + _STATE_DICT in encoded]
         if keys is None:
             self._covered, self._new_optimizers = covered, encoder.list_new_ids(Optimizer)
         return encoded, [f"{self.describe(k)} ({cause})" for k, cause in failures.items() if not is_inside(k, covered)]
