@@ -24,6 +24,7 @@ class Model(nn.Module):
         self.first, self.last = nn.Linear(3, 8), nn.Linear(8, 3)
         self.last.weight.register_hook(Smoothing())
         _apply_optimizer_in_backward(torch.optim.Adagrad, self.first.parameters(), {"lr": 0.1})
+        self._ddp_params_and_buffers_to_ignore = ["first.weight", "first.bias"]  # DDP would need a GPU to step them.
         self.engine = torch.quasirandom.SobolEngine(3, scramble=True, seed=0)
         self.environment = gymnasium.make("Pendulum-v1")
         self.calls = 0

@@ -9,10 +9,12 @@ from __future__ import annotations
 import functools
 import re
 import types
-from typing import Any
+from collections.abc import Callable
+from typing import Any, TypeVar
 
 from torch.optim import Optimizer
 
+T = TypeVar("T")
 _REMOTE_MODULES = frozenset({"socket", "_socket", "ssl", "http", "xmlrpc", "subprocess", "asyncio"})
 _LOCAL_MODULES = frozenset({"_io", "_thread", "threading", "queue", "_queue", "concurrent", "sqlite3", "tempfile"})
 _BUFFER_MODULES = frozenset({"array", "queue", "_queue", "_ctypes"})
@@ -20,18 +22,23 @@ _REMOTE_NAME = re.compile(r"(Client|Connection|Socket|Session|^BaseProcess)$")
 _SERVICE_NAME = re.compile(r"(Logger|Writer|Reporter|Progress|Bar|Timer|Stopwatch|Profiler|Lock|Cache|Tokenizer)$")
 
 
+def cache_by_class(function: Callable[[type], T]) -> Callable[[type], T]:
+    """Apply `functools.cache` and keep the signature, because mypy does not take every class for hashable."""
+    return functools.cache(function)
+
+
 def get_package(cls: type) -> str:
     """Return the top-level package that defines a class."""
     return str(cls.__module__).partition(".")[0]
 
 
-@functools.cache
+@cache_by_class
 def is_remote(cls: type) -> bool:
     """Return whether instances stand for another process, as a socket or a client does."""
     return any(get_package(base) in _REMOTE_MODULES or _REMOTE_NAME.search(base.__name__) for base in cls.__mro__)
 
 
-@functools.cache
+@cache_by_class
 def is_service(cls: type) -> bool:
     """Return whether instances report, synchronize or communicate, so that each process needs its own."""
     if get_package(cls) == "logging":  # Any kind of object may keep a logger.
@@ -46,10 +53,11 @@ def is_buffer(cls: type) -> bool:
     return any(get_package(b) in _BUFFER_MODULES or b.__name__ in ("bytearray", "Queue") for b in cls.__mro__)
 
 
-@functools.cache
+@cache_by_class
 def is_native(cls: type) -> bool:
     """Return whether instances may have mutable state in an extension module, where attributes do not show it."""
-    is_value = cls.__hash__ not in (object.__hash__, None) or get_package(cls) == "numpy"
+    hash_method: object = cls.__hash__
+    is_value = hash_method not in (object.__hash__, None) or get_package(cls) == "numpy"
     constructors = (vars(base).get("__new__") for base in cls.__mro__[:-1])
     return not is_value and any(isinstance(constructor, types.BuiltinFunctionType) for constructor in constructors)
 
@@ -66,7 +74,7 @@ def has_finalizer(cls: type) -> bool:
     return getattr(cls, "__del__", None) not in (None, getattr(Optimizer, "__del__", None))
 
 
-@functools.cache
+@cache_by_class
 def list_slots(cls: type) -> list[str]:
     """Return the attributes that instances keep outside their `__dict__`."""
     members = (item for base in cls.__mro__ if "__slots__" in vars(base) for item in vars(base).items())

@@ -20,7 +20,7 @@ from collections.abc import Iterator
 
 from torch import nn
 
-from disttrain_runtime.recovery.snapshot.classes import get_package, is_remote, read_attributes
+from disttrain_runtime.recovery.snapshot.classes import cache_by_class, get_package, is_remote, read_attributes
 from disttrain_runtime.recovery.snapshot.kinds import FRAMEWORKS, Kind, classify_type
 
 _REMOTE_NAME = re.compile(r"(client|server|socket|^connection|^requests|^urlopen|^subprocess|^pipe)$", re.IGNORECASE)
@@ -48,7 +48,7 @@ def is_remote_marker(owner: object, name: str) -> bool:
     return bool(guarded) and guarded.issuperset(_list_uses(list(map(_parse, users)), name, ast.Load))
 
 
-@functools.cache
+@cache_by_class
 def _list_methods(cls: type) -> list[types.FunctionType]:
     members = (member for base in cls.__mro__ if get_package(base) not in FRAMEWORKS for member in vars(base).values())
     functions = (member.fget if type(member) is property else member for member in members)
@@ -56,7 +56,6 @@ def _list_methods(cls: type) -> list[types.FunctionType]:
     return [function for function in unwrapped if type(function) is types.FunctionType]
 
 
-@functools.cache
 def _is_connected(name: str, cls: type) -> bool:
     """Return whether an attribute is a client, or an object whose methods use one."""
     if is_remote(cls):
@@ -64,6 +63,11 @@ def _is_connected(name: str, cls: type) -> bool:
     kind = classify_type(cls)
     if kind not in (Kind.OBJECT, Kind.FOREIGN) or issubclass(cls, nn.Module):
         return (cls is type(None) or kind is Kind.RESOURCE) and bool(_REMOTE_NAME.search(name))
+    return _uses_client(cls)
+
+
+@cache_by_class
+def _uses_client(cls: type) -> bool:
     return any(_REMOTE_NAME.search(word) for method in _list_methods(cls) for word in method.__code__.co_names)
 
 

@@ -281,7 +281,7 @@ class StateTracker:
         self._native = {path: checksum for path, value in native.items() if (checksum := self._checksum_native(value))}
 
     def _count_hooks(self) -> dict[str, int]:
-        owners = {**self._graph.list_modules(), **self._parameters}
+        owners: dict[str, nn.Module | Tensor] = {**self._graph.list_modules(), **self._parameters}
         return {path: sum(map(is_script_function, list_hooks(owner))) for path, owner in owners.items()}
 
     def _checksum_native(self, value: object) -> str:
