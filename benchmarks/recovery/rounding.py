@@ -104,11 +104,11 @@ def measure_pairs(name: str, dtype: str, source: str, trials: int) -> list[tuple
     return pairs
 
 
-def _is_reported(earlier: list[float], repeated: list[float], precision: Precision) -> bool:
+def _compare(earlier: list[float], repeated: list[float], precision: Precision) -> StepComparison:
     comparison = StepComparison(StepOutcome(step, (loss,), (), precision) for step, loss in enumerate(earlier))
     for step, loss in enumerate(repeated):
         comparison.add(StepOutcome(step, (loss,), (), precision))
-    return comparison.difference is not None
+    return comparison
 
 
 def main() -> None:
@@ -118,7 +118,7 @@ def main() -> None:
     parser.add_argument("--losses", type=Path, help="Also write all losses to this file.")
     options = parser.parse_args()
     steps = (1, 2, 3, 4, 5, STEPS)
-    lines = [["type", "difference", "model", *(f"step {step}" for step in steps), "reported"], ["---"] * 10]
+    lines = [["type", "difference", "model", *(f"step {step}" for step in steps), "False", "Unknown"], ["---"] * 11]
     names = ("regression", "classifier", *_DEPTHS, "transformer")
     cases = [(source, name) for source in ("backward", "both") for name in names]
     losses = {}
@@ -127,8 +127,12 @@ def main() -> None:
             pairs = losses[f"{dtype} {source} {name}"] = measure_pairs(name, dtype, source, options.trials)
             earlier, repeated = torch.tensor(pairs, dtype=torch.float64).unbind(1)
             sizes = (repeated - earlier).abs() / earlier.amax(1, keepdim=True)
-            reported = f"{sum(_is_reported(*pair, precision) for pair in pairs)} of {len(pairs)}"
-            lines.append([dtype, source, name, *(f"{sizes[:, :step].max():.0e}" for step in steps), reported])
+            results = [_compare(*pair, precision) for pair in pairs]
+            counts = [
+                sum(bool(r.difference) for r in results),
+                sum(bool(r.drift and not r.difference) for r in results),
+            ]
+            lines.append([dtype, source, name, *(f"{sizes[:, :step].max():.0e}" for step in steps), *map(str, counts)])
             print(*lines[-1], flush=True)
     (RESULTS / "rounding.md").write_text("".join(f"| {' | '.join(line)} |\n" for line in lines))
     if options.losses:

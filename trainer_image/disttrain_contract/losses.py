@@ -1,8 +1,8 @@
 """Compares repeated steps with their first attempt, and tells rounding from lost state.
 
 Kernels that sum in a varying order change the last bits of a loss, and training amplifies that difference with every
-step. So steps are compared for as long as they are identical, and for `ROUNDED_STEPS` steps after that. The tolerances
-come from the measurements in docs/benchmarks/repeated-steps.md.
+step. Lost state usually makes a loss jump instead. So a difference above the tolerance is reported if it is sudden. If
+it has grown from step to step, it may have either cause. The limits come from docs/benchmarks/repeated-steps.md.
 """
 
 from __future__ import annotations
@@ -15,7 +15,10 @@ from enum import IntEnum
 MIN_EQUAL_STEPS = 2
 """How many repeated steps confirm a recovery. The first loss does not depend on the state of the optimizer."""
 ROUNDED_STEPS = 5
-"""How many steps are compared, counted from the first one that differs by rounding."""
+"""For how many steps rounding stays within the tolerance, counted from the first one that is not identical."""
+_LATE_STEPS = 15
+"""How many further steps are searched for a jump that is large in any precision."""
+_BFLOAT16_BITS = 8
 _SCALE_STEPS = 8
 """A difference is relative to the largest loss within this many steps, because a single loss may be close to zero."""
 _RATE_TOLERANCE = 1e-6
@@ -32,8 +35,10 @@ class Precision(IntEnum):
     """Some may use bfloat16, float16 or TF32."""
 
 
-TOLERANCES = {Precision.DETERMINISTIC: 0.0, Precision.FULL: 1e-5, Precision.REDUCED: 1e-2}
+TOLERANCES = {Precision.DETERMINISTIC: 0.0, Precision.FULL: 1e-6, Precision.REDUCED: 5e-3}
 """The largest relative difference of a loss that counts as rounding."""
+_MAX_GROWTH = {Precision.DETERMINISTIC: 0, Precision.FULL: 100, Precision.REDUCED: 10}
+"""By which factor one step may amplify rounding."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +58,7 @@ class StepOutcome:
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """A value of a repeated step that rounding does not explain.
+    """A value of a repeated step that differs by more than the tolerance.
 
     Attributes:
         quantity: "loss" or "learning rate".
@@ -78,7 +83,8 @@ class StepComparison:
     Attributes:
         num_equal: How many steps had the same losses, up to rounding. Steps whose losses are all zero do not count.
         rounding: The largest relative difference in these steps, which is 0 if they were identical.
-        difference: The first one that is larger than the tolerance.
+        difference: The first one that rounding does not explain.
+        drift: The first one that has grown beyond the tolerance within `ROUNDED_STEPS`, whose cause is unknown.
     """
 
     def __init__(self, earlier: Iterable[StepOutcome]) -> None:
@@ -88,6 +94,9 @@ class StepComparison:
         self.num_equal = 0
         self.rounding = 0.0
         self.difference: Difference | None = None
+        self.drift: Difference | None = None
+        self._largest = 0.0
+        self._num_rounded = 0
 
     @property
     def is_finished(self) -> bool:
@@ -103,10 +112,11 @@ class StepComparison:
 
     def _compare_losses(self, earlier: StepOutcome, repeated: StepOutcome) -> Difference | None:
         step = repeated.step
-        if self.rounding and len(earlier.losses) != len(repeated.losses):
+        if self._largest and len(earlier.losses) != len(repeated.losses):
             self._last_step = step  # A line search may end earlier because of rounding.
             return None
-        tolerance = TOLERANCES[max(earlier.precision, repeated.precision)]
+        precision = max(earlier.precision, repeated.precision)
+        is_late = self._num_rounded >= ROUNDED_STEPS
         # A step may begin with backward passes that are not repeated, such as those of a warm-up.
         indices = range(-min(len(earlier.losses), len(repeated.losses)), 0)
         for index in indices:
@@ -116,18 +126,27 @@ class StepComparison:
             if not math.isfinite(before):  # That may have been the fault itself.
                 self._last_step = step
                 return None
-            if (size := _measure(before, now, self._find_scale(step, index))) > tolerance:
-                return Difference(step, "loss", before, now)
-            self._last_step = min(self._last_step, step + ROUNDED_STEPS - 1)
-            self.rounding = max(self.rounding, size)
-        self.num_equal += bool(_find_largest([earlier.losses[index] for index in indices]))
+            size = _measure(before, now, self._find_scale(step, index))
+            if size > _find_tolerance(Precision.REDUCED if is_late else precision, before, now):
+                if size > self._largest * _MAX_GROWTH[Precision.FULL if is_late else precision]:
+                    return Difference(step, "loss", before, now)
+                if not is_late:
+                    self.drift = self.drift or Difference(step, "loss", before, now)
+            self._largest = max(self._largest, size)
+        self._num_rounded += self._largest > 0
+        if self._num_rounded >= ROUNDED_STEPS + _LATE_STEPS:
+            self._last_step = step
+        if self.drift is None and (not is_late or self._largest <= TOLERANCES[precision]):
+            self.num_equal += bool(_find_largest([earlier.losses[index] for index in indices]))
+            self.rounding = self._largest
         return None
 
     def _compare_rates(self, earlier: StepOutcome, repeated: StepOutcome) -> Difference | None:
-        if len(earlier.rates) != len(repeated.rates) or not all(map(math.isfinite, earlier.losses)):
+        is_comparable = len(earlier.rates) == len(repeated.rates) and self._num_rounded <= ROUNDED_STEPS
+        if not is_comparable or not all(map(math.isfinite, earlier.losses)):
             return None
-        # A learning rate may be computed from the loss or the gradients.
-        tolerance = max(_RATE_TOLERANCE, TOLERANCES[repeated.precision] if self.rounding else 0.0)
+        # A learning rate may be computed from the losses or the gradients, and then has their rounding.
+        tolerance = max(_RATE_TOLERANCE, self._largest * _MAX_GROWTH[repeated.precision])
         for before, now in zip(earlier.rates, repeated.rates, strict=True):
             if not _is_same(before, now) and _measure(before, now, abs(before)) > tolerance:
                 return Difference(repeated.step, "learning rate", before, now)
@@ -136,6 +155,13 @@ class StepComparison:
     def _find_scale(self, step: int, index: int) -> float:
         nearby = (self._earlier.get(other) for other in range(step - _SCALE_STEPS, step + _SCALE_STEPS + 1))
         return _find_largest([each.losses[index] for each in nearby if each and len(each.losses) >= -index])
+
+
+def _find_tolerance(precision: Precision, *losses: float) -> float:
+    is_bfloat16 = all((math.frexp(loss)[0] * (1 << _BFLOAT16_BITS)).is_integer() for loss in losses)
+    if precision is Precision.REDUCED and is_bfloat16:  # The last bit of such a loss is above the tolerance.
+        return 2 / (1 << _BFLOAT16_BITS)
+    return TOLERANCES[precision]
 
 
 def _is_same(first: float, second: float) -> bool:

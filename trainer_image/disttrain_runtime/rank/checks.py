@@ -51,6 +51,7 @@ class RecoveryChecks:
         self._step = self._num_equal = 0
         self._rounding = 0.0
         self._difference: Difference | None = None
+        self._drift: Difference | None = None
         self._published = self._summarize()
 
     def set_restored_step(self, step: int) -> None:
@@ -68,14 +69,15 @@ class RecoveryChecks:
         """Whether a difference has been found or steps have been compared since the last `publish`."""
         return self.has_restored and not self.is_pending and self._summarize() != self._published
 
-    def _summarize(self) -> tuple[int, int, bool]:
-        return len(self._not_restored), self._num_equal, self._difference is None
+    def _summarize(self) -> tuple[int, int, bool, bool]:
+        return len(self._not_restored), self._num_equal, self._difference is None, self._drift is None
 
     def set_repeated_steps(self, comparison: StepComparison) -> None:
         """Record how the repeated steps compare with their first attempt."""
         self._num_equal = comparison.num_equal
         self._rounding = comparison.rounding
         self._difference = comparison.difference
+        self._drift = comparison.drift
 
     def add_passed(self, check: Check) -> None:
         """Record that the live state equals what was recorded before the failure."""
@@ -108,21 +110,25 @@ class RecoveryChecks:
         """
         if not self.has_restored:
             return
-        found = self._difference
         own = [sorted(self._checked - self._failed), self._not_restored, self._unchecked]
-        repeated = [self._num_equal, self._rounding, found and (found.step, group.rank, found.describe(group.rank))]
+        found = [
+            each and (each.step, group.rank, each.describe(group.rank)) for each in (self._difference, self._drift)
+        ]
+        repeated = [self._num_equal, self._rounding, *found]
         rows = map(json.loads, group.all_gather_bytes(json.dumps([*own, *repeated]).encode()))
-        checked, not_restored, unchecked, counts, roundings, differences = zip(*rows, strict=True)
+        checked, not_restored, unchecked, counts, roundings, *columns = zip(*rows, strict=True)
+        difference, drift = (min(filter(None, column), default=[""])[-1] for column in columns)
+        doubts = [f"whether amplified rounding or lost state is why {drift}"] if drift else []
         # A rank has nothing to compare if its pod is new, or if its pipeline stage has no loss.
         count = min(filter(None, counts), default=0)
         report = RecoveryReport(
             step=self._step,
             checked=tuple(check.value for check in Check if all(check.value in passed for passed in checked)),
             not_restored=_merge(not_restored),
-            unchecked=_merge(unchecked),
+            unchecked=_merge([doubts, *unchecked]),
             repeated_steps=count if count >= MIN_EQUAL_STEPS else 0,
             rounding=max(roundings),
-            difference=min(filter(None, differences), default=[""])[-1],
+            difference=difference,
         )
         self.is_pending = False
         self._published = self._summarize()

@@ -225,6 +225,8 @@ def _judge_agreement(ranks: Sequence[RankComparison]) -> tuple[Verdict, str]:
     if all(rank.is_identical for rank in ranks):
         return Verdict.IDENTICAL, ""
     # Only the last stage of a pipeline has a loss.
+    if drift := next((each.losses.drift.describe(rank) for rank, each in enumerate(ranks) if each.losses.drift), ""):
+        return Verdict.INCONCLUSIVE, f"{drift}, which may be amplified rounding; try deterministic algorithms"
     if all(rank.repeated_steps for rank in ranks) and max(rank.losses.num_equal for rank in ranks) >= MIN_EQUAL_STEPS:
         rounding = max(rank.losses.rounding for rank in ranks)
         return Verdict.EQUIVALENT, f"rounding changes the weights, and the losses by at most {rounding:.1e} (relative)"

@@ -101,7 +101,7 @@ class RepeatCheck:
     def report_progress(self, *, is_final: bool = False) -> None:
         """Record the result so far. That of the very first steps is held back, as lost state often shows later."""
         self.read_outcomes()
-        if is_final or self._comparison.num_equal >= ROUNDED_STEPS:
+        if is_final or self._comparison.drift or self._comparison.num_equal >= ROUNDED_STEPS:
             self._checks.set_repeated_steps(self._comparison)
 
     def clear(self) -> None:
