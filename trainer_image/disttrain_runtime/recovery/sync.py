@@ -218,7 +218,8 @@ class SyncPoints:
         if Request.SAVE in agreed and not (script_saves or is_last):
             self.save(SaveReason.PERIODIC)
         elif Request.SNAPSHOT in agreed and self._snapshots.is_enabled and not self._is_snapshot_lent:
-            self._take_snapshot(can_wait=Request.SNAPSHOT not in fixed)
+            # Only the default interval asks again for a snapshot that has waited for its memory.
+            self._take_snapshot(can_wait=Request.SNAPSHOT not in fixed and not self._snapshot_steps)
         elif Request.REVIEW in agreed and self.count > 1:
             self._review()
         if self._has_outdated_snapshot and not is_last:

@@ -103,7 +103,7 @@ class FaultTrigger:
         if self._placement.is_due(len(self._steps), saved, is_step_end=is_step_end):
             self._inject(fault)
         # A request at the end of a step comes too late for some ranks, so it is left to steps without `backward`.
-        elif saved < earliest <= len(self._steps) + (-2 if is_step_end else 1) and not self._has_requested:
+        elif saved < earliest <= len(self._steps) + (-2 if is_step_end else 1):
             self._request_save(fault)
 
     def _request_save(self, fault: PlannedFault) -> None:

@@ -60,7 +60,7 @@ class _CopyFinder:
 
     def __init__(self, optimizer: Optimizer) -> None:
         self.optimizer = weakref.ref(optimizer)
-        self._known: Any = WeakIdKeyDictionary()  # type: ignore[no-untyped-call]
+        self._known: Any = WeakIdKeyDictionary()
         self._previous: set[str] = set()
         self._before_backward: set[str] = set()
 
@@ -125,7 +125,7 @@ class StepRecorder:
             self._has_new_iterator = self._thread is not None
             return iterate(loader)
 
-        DataLoader.__iter__ = begin_pass  # type: ignore[method-assign, assignment]
+        DataLoader.__iter__ = begin_pass  # type: ignore[method-assign]
         nn.Module.__call__ = call  # type: ignore[method-assign]
         register_optimizer_step_pre_hook(_exclude_from_compilation(self._begin_update))
         add_backward_listener(self._begin_backward)
