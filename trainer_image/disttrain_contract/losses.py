@@ -18,6 +18,8 @@ ROUNDED_STEPS = 5
 """For how many steps rounding stays within the tolerance, counted from the first one that is not identical."""
 _LATE_STEPS = 15
 """How many further steps are searched for a jump that is large in any precision."""
+_MIN_LOSS = 1e-6
+"""A smaller loss may be nothing but the rounding of terms that cancel, as with centered advantages."""
 _BFLOAT16_BITS = 8
 _SCALE_STEPS = 8
 """A difference is relative to the largest loss within this many steps, because a single loss may be close to zero."""
@@ -37,7 +39,7 @@ class Precision(IntEnum):
 
 TOLERANCES = {Precision.DETERMINISTIC: 0.0, Precision.FULL: 1e-6, Precision.REDUCED: 5e-3}
 """The largest relative difference of a loss that counts as rounding."""
-_MAX_GROWTH = {Precision.DETERMINISTIC: 0, Precision.FULL: 100, Precision.REDUCED: 10}
+_MAX_GROWTH = {Precision.DETERMINISTIC: 100, Precision.FULL: 100, Precision.REDUCED: 10}
 """By which factor one step may amplify rounding."""
 
 
@@ -61,7 +63,7 @@ class Difference:
     """A value of a repeated step that differs by more than the tolerance.
 
     Attributes:
-        quantity: "loss" or "learning rate".
+        quantity: Such as "loss" or "learning rate".
     """
 
     step: int
@@ -84,12 +86,13 @@ class StepComparison:
         num_equal: How many steps had the same losses, up to rounding. Steps whose losses are all zero do not count.
         rounding: The largest relative difference in these steps, which is 0 if they were identical.
         difference: The first one that rounding does not explain.
-        drift: The first one that has grown beyond the tolerance within `ROUNDED_STEPS`, whose cause is unknown.
+        drift: The first one beyond the tolerance that may be rounding or lost state.
     """
 
     def __init__(self, earlier: Iterable[StepOutcome]) -> None:
         """Start with the consecutive steps that followed the restored state."""
         self._earlier = {outcome.step: outcome for outcome in earlier}
+        self._first_step = min(self._earlier, default=0)
         self._last_step = max(self._earlier, default=0)
         self.num_equal = 0
         self.rounding = 0.0
@@ -112,12 +115,14 @@ class StepComparison:
 
     def _compare_losses(self, earlier: StepOutcome, repeated: StepOutcome) -> Difference | None:
         step = repeated.step
-        if self._largest and len(earlier.losses) != len(repeated.losses):
-            self._last_step = step  # A line search may end earlier because of rounding.
+        # The first step of a process may begin with other backward passes, such as those of a warm-up.
+        if len(earlier.losses) != len(repeated.losses) and step != self._first_step:
+            counts = Difference(step, "number of backward passes", len(earlier.losses), len(repeated.losses))
+            self.drift = self.drift if self._largest else counts  # Rounding may end a line search earlier.
+            self._last_step = step
             return None
         precision = max(earlier.precision, repeated.precision)
         is_late = self._num_rounded >= ROUNDED_STEPS
-        # A step may begin with backward passes that are not repeated, such as those of a warm-up.
         indices = range(-min(len(earlier.losses), len(repeated.losses)), 0)
         for index in indices:
             before, now = earlier.losses[index], repeated.losses[index]
@@ -126,11 +131,12 @@ class StepComparison:
             if not math.isfinite(before):  # That may have been the fault itself.
                 self._last_step = step
                 return None
-            size = _measure(before, now, self._find_scale(step, index))
+            size = _measure(before, now, scale := self._find_scale(step, index))
             if size > _find_tolerance(Precision.REDUCED if is_late else precision, before, now):
-                if size > self._largest * _MAX_GROWTH[Precision.FULL if is_late else precision]:
+                is_tiny = size <= TOLERANCES[Precision.FULL] or max(abs(now), scale) < _MIN_LOSS
+                if size > self._largest * _MAX_GROWTH[Precision.FULL if is_late else precision] and not is_tiny:
                     return Difference(step, "loss", before, now)
-                if not is_late:
+                if not is_late or size > self._largest * _MAX_GROWTH[Precision.REDUCED]:
                     self.drift = self.drift or Difference(step, "loss", before, now)
             self._largest = max(self._largest, size)
         self._num_rounded += self._largest > 0
@@ -142,8 +148,7 @@ class StepComparison:
         return None
 
     def _compare_rates(self, earlier: StepOutcome, repeated: StepOutcome) -> Difference | None:
-        is_comparable = len(earlier.rates) == len(repeated.rates) and self._num_rounded <= ROUNDED_STEPS
-        if not is_comparable or not all(map(math.isfinite, earlier.losses)):
+        if len(earlier.rates) != len(repeated.rates) or not all(map(math.isfinite, earlier.losses)):
             return None
         # A learning rate may be computed from the losses or the gradients, and then has their rounding.
         tolerance = max(_RATE_TOLERANCE, self._largest * _MAX_GROWTH[repeated.precision])

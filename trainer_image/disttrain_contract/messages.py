@@ -285,6 +285,8 @@ class RecoveryReport:
     """What differs from an undisturbed run."""
     unchecked: tuple[str, ...] = ()
     """What could not be compared."""
+    is_comparing: bool = False
+    """Whether a report on the repeated steps will follow."""
     repeated_steps: int = 0
     """How many repeated steps had the same losses as before, or 0 if they are too few to confirm anything."""
     rounding: float = 0.0

@@ -26,7 +26,9 @@ def update_exactness(snapshot: JobSnapshot, status: Status, now: datetime) -> St
     """Return the status with the reported checks and the condition that follows from them."""
     kind = ConditionType.RECOVERY_EXACT
     status = replace(status, checks=_merge_reports(snapshot, status))
-    if (outcome := _describe_checks(status)) is None:
+    report = progress.find_recovery_report(snapshot)
+    is_comparing = report is not None and report.is_comparing and not finish.is_finished(status)
+    if (outcome := _describe_checks(status, is_comparing=is_comparing)) is None:
         return replace(status, conditions=remove_condition(status.conditions, kind))
     return set_job_condition(snapshot, status, kind, *outcome, now)
 
@@ -99,7 +101,7 @@ def _describe_state(step: int) -> str:
     return f"the state that was restored at step {step}"
 
 
-def _describe_checks(status: Status) -> tuple[bool | None, str, str] | None:
+def _describe_checks(status: Status, *, is_comparing: bool) -> tuple[bool | None, str, str] | None:
     """Return the condition's value, reason and message, or None if nothing has been restored."""
     checks = status.checks
     lists = {"not restored": checks.not_restored, "not checked": checks.unchecked, "checked": checks.checked}
@@ -108,13 +110,15 @@ def _describe_checks(status: Status) -> tuple[bool | None, str, str] | None:
         causes = f"; not restored: {', '.join(checks.not_restored)}" if checks.not_restored else ""
         return False, "StepsDiffer", f"{checks.difference}{causes}. {REGISTER_STATE_FIX}"
     if checks.not_restored:
-        return False, "StateNotRestored", message
+        return False, "StateNotRestored", "; ".join(filter(None, [message, _describe_repeated_steps(checks)]))
     if checks.unchecked:
         return None, "StateNotChecked", "; ".join(filter(None, [message, _describe_repeated_steps(checks)]))
     is_restarted = status.incarnation > max(checks.incarnation, 1) and progress.has_run(status)
     if is_restarted or checks.pending_step is not None:
         reason = "StateNotChecked" if finish.is_finished(status) else CHECKS_PENDING
         return None, reason, f"incarnation {status.incarnation} has not reported any check of its state"
+    if is_comparing:
+        return None, CHECKS_PENDING, "the restored state matches, and the repeated steps are being compared"
     if not checks.checked:
         return None
     if not checks.repeated_steps:

@@ -34,6 +34,7 @@ class RecoveryChecks:
 
     Attributes:
         is_pending: Whether state was restored in the current process group, and `publish` has not been called since.
+        is_comparing: Whether this rank repeats steps, and has no result for them yet.
     """
 
     def __init__(self, reporter: Reporter, *, require_exact: bool) -> None:
@@ -43,7 +44,7 @@ class RecoveryChecks:
 
     def reset(self) -> None:
         """Start the checks of a training call, before its state is restored."""
-        self.is_pending = False
+        self.is_pending = self.is_comparing = False
         self._checked: set[str] = set()
         self._not_restored: list[str] = []
         self._unchecked: list[str] = []
@@ -69,11 +70,18 @@ class RecoveryChecks:
         """Whether a difference has been found or steps have been compared since the last `publish`."""
         return self.has_restored and not self.is_pending and self._summarize() != self._published
 
-    def _summarize(self) -> tuple[int, int, bool, bool]:
-        return len(self._not_restored), self._num_equal, self._difference is None, self._drift is None
+    def _summarize(self) -> tuple[int, ...]:
+        return (
+            len(self._not_restored),
+            self._num_equal,
+            self._difference is None,
+            self._drift is None,
+            self.is_comparing,
+        )
 
     def set_repeated_steps(self, comparison: StepComparison) -> None:
         """Record how the repeated steps compare with their first attempt."""
+        self.is_comparing = False
         self._num_equal = comparison.num_equal
         self._rounding = comparison.rounding
         self._difference = comparison.difference
@@ -114,11 +122,11 @@ class RecoveryChecks:
         found = [
             each and (each.step, group.rank, each.describe(group.rank)) for each in (self._difference, self._drift)
         ]
-        repeated = [self._num_equal, self._rounding, *found]
+        repeated = [self.is_comparing, self._num_equal, self._rounding, *found]
         rows = map(json.loads, group.all_gather_bytes(json.dumps([*own, *repeated]).encode()))
-        checked, not_restored, unchecked, counts, roundings, *columns = zip(*rows, strict=True)
+        checked, not_restored, unchecked, comparing, counts, roundings, *columns = zip(*rows, strict=True)
         difference, drift = (min(filter(None, column), default=[""])[-1] for column in columns)
-        doubts = [f"whether amplified rounding or lost state is why {drift}"] if drift else []
+        doubts = [f"why {drift}, which need not be lost state"] if drift else []
         # A rank has nothing to compare if its pod is new, or if its pipeline stage has no loss.
         count = min(filter(None, counts), default=0)
         report = RecoveryReport(
@@ -127,6 +135,7 @@ class RecoveryChecks:
             not_restored=_merge(not_restored),
             unchecked=_merge([doubts, *unchecked]),
             repeated_steps=count if count >= MIN_EQUAL_STEPS else 0,
+            is_comparing=any(comparing),
             rounding=max(roundings),
             difference=difference,
         )

@@ -27,6 +27,8 @@ class RankComparison:
     losses: StepComparison
     difference: str
     is_identical: bool
+    doubt: str = ""
+    """A difference that rounding may explain, as when the model generates its own batches."""
 
 
 def compare_repeated_steps(before: Sequence[RankRecord], after: Sequence[RankRecord]) -> RankComparison:
@@ -45,7 +47,7 @@ def compare_repeated_steps(before: Sequence[RankRecord], after: Sequence[RankRec
     # A program may change its weights between two updates, and in that case with rounding.
     if first.before_update != restored.before_update and any(r.after_update == first.before_update for r in before):
         found.append(f"the weights before repeated {where} were not restored")
-    if first.loaded_batch not in ("", *restored.batches) and len(restored.batches) >= len(first.batches):
+    if _has_other_batch(first, restored):
         found.append(f"repeated {where} has another batch, so the data position or the random state was not restored")
     if losses.difference is not None:
         found.append(losses.difference.describe(first.rank))
@@ -57,7 +59,13 @@ def compare_repeated_steps(before: Sequence[RankRecord], after: Sequence[RankRec
             f"a tensor with the shape of a parameter was not restored before {where}, such as an average of the "
             "weights or the state of an optimizer"
         )
-    return RankComparison(len(pairs), losses, next(iter(found), ""), is_identical)
+    doubts = [f"repeated step {a.step} on rank {a.rank} has another batch" for a, b in pairs if _has_other_batch(a, b)]
+    doubts += [losses.drift.describe(first.rank)] if losses.drift else []
+    return RankComparison(len(pairs), losses, next(iter(found), ""), is_identical, next(iter(doubts), ""))
+
+
+def _has_other_batch(earlier: RankRecord, repeated: RankRecord) -> bool:
+    return earlier.loaded_batch not in ("", *repeated.batches) and len(repeated.batches) >= len(earlier.batches)
 
 
 def _has_lost_copy(pairs: Sequence[tuple[RankRecord, RankRecord]], *, is_identical: bool) -> bool:

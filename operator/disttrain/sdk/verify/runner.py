@@ -225,8 +225,8 @@ def _judge_agreement(ranks: Sequence[RankComparison]) -> tuple[Verdict, str]:
     if all(rank.is_identical for rank in ranks):
         return Verdict.IDENTICAL, ""
     # Only the last stage of a pipeline has a loss.
-    if drift := next((each.losses.drift.describe(rank) for rank, each in enumerate(ranks) if each.losses.drift), ""):
-        return Verdict.INCONCLUSIVE, f"{drift}, which may be amplified rounding; try deterministic algorithms"
+    if doubt := next((rank.doubt for rank in ranks if rank.doubt), ""):
+        return Verdict.INCONCLUSIVE, f"{doubt}, which may be amplified rounding; try deterministic algorithms"
     if all(rank.repeated_steps for rank in ranks) and max(rank.losses.num_equal for rank in ranks) >= MIN_EQUAL_STEPS:
         rounding = max(rank.losses.rounding for rank in ranks)
         return Verdict.EQUIVALENT, f"rounding changes the weights, and the losses by at most {rounding:.1e} (relative)"
@@ -236,7 +236,10 @@ def _judge_agreement(ranks: Sequence[RankComparison]) -> tuple[Verdict, str]:
 def _explain_new_start(run: RecordedRun, fault: RankRecord) -> str:
     if saves := [record.step for record in run.select(RecordKind.SAVE) if record.incarnation <= fault.incarnation]:
         return f"training started over instead of loading the save of step {saves[-1]}; load it, or add --resume-loops"
-    return "training started over, because nothing had been saved; add --resume-loops, save earlier or raise --steps"
+    return (
+        "training started over, because nothing had been saved; add --resume-loops (and --workers 1 if the script has "
+        "no process group), save earlier or raise --steps"
+    )
 
 
 def _list_untested(run: RecordedRun, plan: VerificationPlan) -> list[str]:

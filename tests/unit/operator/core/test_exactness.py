@@ -62,6 +62,7 @@ def get_outcome(decision: Plan) -> tuple[str, str] | None:
         (2, RESTORE, None, PENDING),
         (2, RESTORE, EXACT, PASSED),
         (2, None, EXACT, PASSED),
+        (2, RESTORE, replace(EXACT, is_comparing=True), PENDING),
         (2, RESTORE, replace(EXACT, repeated_steps=0), ("Unknown", "NoRepeatedSteps")),
         (2, RESTORE, RecoveryReport(step=7), NOT_CHECKED),
         (2, Restore(step=0, source="memory"), None, NOT_CHECKED),

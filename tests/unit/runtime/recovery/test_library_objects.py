@@ -188,3 +188,22 @@ def test_unreachable_optimizer_created_in_training_is_named():
     for expected in ([], ["the Adagrad of all[0] (training has created it where it cannot be found)"]):
         record_step(optimizer)
         assert export(tracker)[1] == expected
+
+
+def test_second_optimizer_of_the_same_weights_is_named():
+    main = torch.optim.SGD([weight := nn.Parameter(torch.ones(1))])
+    tracker = track(weight, finds_optimizers=True, get_optimizers=lambda: [main])
+    hidden = torch.optim.Adagrad([weight])
+    for expected in (0, 1):
+        record_step(hidden)
+        assert len(export(tracker)[1]) == expected
+
+
+def test_file_descriptor_is_not_restored():
+    new, _ = restart(lambda: Thing(_fd=None), lambda value: vars(value).update(_fd=7, is_open=True, count=2))
+    assert vars(new) == {"_fd": None, "count": 2}
+
+
+@pytest.mark.parametrize("remaining", [0, 1])
+def test_new_iterator_is_named_only_if_it_has_items(remaining):
+    assert len(restart(Thing, lambda value: setattr(value, "_actions", iter(np.zeros(remaining))))[1]) == remaining

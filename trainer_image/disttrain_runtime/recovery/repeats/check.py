@@ -62,6 +62,7 @@ class RepeatCheck:
         self._recorder.discard_losses()
         found = (history.read(f"{self._scope} {attempt}", step) for history in self._last_steps if attempt)
         self._comparison = StepComparison(max(found, key=len, default=[]))
+        self._checks.is_comparing = not self._comparison.is_finished
 
     def note_snapshot(self, step: int) -> None:
         """Keep the next steps, because a recovery could start at this one."""

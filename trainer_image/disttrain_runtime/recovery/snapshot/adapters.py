@@ -81,6 +81,9 @@ def get_registered_state() -> Mapping[str, object]:
     return _registered
 
 
+_COLLECTIVES = ("all_gather", "all_reduce", "gather", "broadcast", "barrier", "full_tensor")
+
+
 class StateDict(Adapter):
     """An object that is saved through its `state_dict`."""
 
@@ -107,6 +110,9 @@ def needs_state_dict(owner: object, is_restored: Callable[[object], bool]) -> bo
 
     The methods of an object with a model, an optimizer or a loader may be collectives, and would load those again.
     """
+    code = getattr(getattr(type(owner), "state_dict", None), "__code__", None)
+    if code is not None and any(name.startswith(_COLLECTIVES) for name in code.co_names):
+        return False
     members = list_members(owner)
     for member in members:
         is_model = issubclass(type(member), nn.Module) and next(member.parameters(), None) is not None

@@ -23,7 +23,9 @@ from torch import nn
 from disttrain_runtime.recovery.snapshot.classes import cache_by_class, get_package, is_remote, read_attributes
 from disttrain_runtime.recovery.snapshot.kinds import FRAMEWORKS, Kind, classify_type
 
-_REMOTE_NAME = re.compile(r"(client|server|socket|^connection|^requests|^urlopen|^subprocess|^pipe)$", re.IGNORECASE)
+_REMOTE_NAME = re.compile(
+    r"(client|(?<!ob)server|socket|^connection|^requests|^urlopen|^subprocess|^pipe)$", re.IGNORECASE
+)
 
 
 def is_remote_marker(owner: object, name: str) -> bool:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import json
+import operator
 import sys
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -51,7 +52,7 @@ from disttrain_runtime.recovery.snapshot.graph import (
 )
 from disttrain_runtime.recovery.snapshot.kinds import Kind, classify
 from disttrain_runtime.recovery.snapshot.markers import is_remote_marker
-from disttrain_runtime.recovery.snapshot.other_optimizers import OtherOptimizers, list_parameters
+from disttrain_runtime.recovery.snapshot.other_optimizers import OtherOptimizers
 from disttrain_runtime.recovery.snapshot.watchers import (
     SMALL_BYTES,
     ConstantWatcher,
@@ -72,6 +73,8 @@ _MAX_ARRAY_BYTES = 256 * 1024 * 1024
 """A larger array, or tensor outside a module, is probably data and may be mapped from a file, so it is not read."""
 _SEPARATOR = "="
 """Joins a scope and a variable in the key of an entry."""
+_HANDLE_NAMES = ("fd", "fileno", "pid", "handle")
+"""A library's integer with such a name means something else in another process."""
 _STATE_DICT = ".state_dict()"
 """Follows the path of an object in the key of its own state dict."""
 _MAX_NATIVE_BYTES = 4 * 1024 * 1024
@@ -357,6 +360,9 @@ class StateTracker:
                 self._opened_resources.add((scope, name))
             self._resource_reviews[scope, name] = self._num_reviews
             return False
+        if type(value) is int and name.rpartition("_")[2] in _HANDLE_NAMES and not scope.is_script:
+            self._opened_resources.add((scope, name))
+            return False
         owner = self._graph.objects.get(scope.path.removesuffix(":slots"))
         if type(value) in (bool, int) and is_remote_marker(owner, name):
             self._markers.add((scope, name))
@@ -438,9 +444,10 @@ class StateTracker:
             try:
                 encoded[key] = encoder.encode(key, value)
             except EncodingError as error:
-                if not error.is_resource or (scope.is_script if scope else key not in self._graph.library_paths):
+                is_dispensable = error.is_resource or _is_exhausted(value)
+                if not is_dispensable or (scope.is_script if scope else key not in self._graph.library_paths):
                     failures[key] = f"a {error} cannot be copied"
-                incomplete.update([scope] if scope else ())
+                incomplete.update([scope] if scope and not _is_exhausted(value) else ())
         covered = [path for path in self._stateful if path + _STATE_DICT in encoded]
         # A flag or a counter may say that such an object has been created, which would be wrong in another process.
         for key in [key for key, scope in flags.items() if scope in incomplete and not is_inside(key, covered)]:
@@ -615,9 +622,14 @@ class StateTracker:
         return found
 
     def _is_optimizer_carried(self, optimizer: Optimizer) -> bool:
-        """Return whether a new optimizer has been copied, or may be inside one of the client's."""
-        trained = {id(p) for each in filter(_has_groups, self.roots.get_optimizers()) for p in list_parameters(each)}
-        return id(optimizer) in self._new_optimizers or not trained.isdisjoint(map(id, list_parameters(optimizer)))
+        """Return whether a new optimizer has been copied, or is inside one of the client's."""
+        held = {id(member) for each in self.roots.get_optimizers() for member in kinds.list_members(each)}
+        return id(optimizer) in self._new_optimizers or id(optimizer) in held
+
+
+def _is_exhausted(value: object) -> bool:
+    """Return whether a value is a built-in iterator with no items left, which its owner must replace before any use."""
+    return type(value).__module__ == "builtins" and hasattr(value, "__next__") and not operator.length_hint(value, 1)
 
 
 def _has_groups(value: object) -> bool:
