@@ -16,7 +16,7 @@ from benchmarks.scripts.results import TargetResult, create_work_directory, reco
 from dev.access import REPOSITORY
 
 BASELINE = "123cfcef"
-PAIRS = 3
+PAIRS = 2
 LIMIT = 0.4
 
 

@@ -10,7 +10,8 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from enum import IntEnum
+
+from disttrain_contract.compat import IntEnum
 
 MIN_EQUAL_STEPS = 2
 """How many repeated steps confirm a recovery. The first loss does not depend on the state of the optimizer."""
