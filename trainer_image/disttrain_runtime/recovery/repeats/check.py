@@ -61,7 +61,8 @@ class RepeatCheck:
         """Compare the next steps with those that this attempt had made after the restored one."""
         self._recorder.discard_losses()
         found = (history.read(f"{self._scope} {attempt}", step) for history in self._last_steps if attempt)
-        self._comparison = StepComparison(max(found, key=len, default=[]))
+        longest = max([[], *found], key=len)
+        self._comparison = StepComparison(longest)
         self._checks.is_comparing = not self._comparison.is_finished
 
     def note_snapshot(self, step: int) -> None:

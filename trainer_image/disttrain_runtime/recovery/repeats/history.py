@@ -14,6 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import xxhash
+from typing_extensions import override
 
 from disttrain_contract.losses import Precision, StepOutcome
 
@@ -80,6 +81,7 @@ class BackgroundHistory(StepHistory):
         self._lock = threading.Lock()
         self._is_writing = False
 
+    @override
     def write(self, attempt: str, outcome: StepOutcome) -> None:
         """Store one step soon."""
         with self._lock:
