@@ -59,7 +59,6 @@ def test_framework_is_exact(framework, tmp_path):
     ("case", "name"),
     [
         ("second_hook", "the hooks of"),
-        *more(("prefetch_thread", "source"), ("prefetch_ahead", "source")),
         *more(("second_loader", None), ("pipeline_counter", None)),
     ],
 )

@@ -2,8 +2,6 @@
 
 import argparse
 import hashlib
-import queue
-import threading
 
 import torch
 import torch.distributed as dist
@@ -35,25 +33,6 @@ class FadeIn(nn.Module):
         return inputs * self.calls / 60
 
 
-class OneAhead:
-    def __init__(self, loader):
-        self.batches = iter(loader)
-        self.ready = next(self.batches)
-
-    def take(self):
-        batch, self.ready = self.ready, next(self.batches, None)
-        return batch
-
-
-class InThread:
-    def __init__(self, loader):
-        self.queue = queue.Queue(2)
-        threading.Thread(target=lambda: [self.queue.put(batch) for batch in (*loader, None)], daemon=True).start()
-
-    def take(self):
-        return self.queue.get()
-
-
 def compute_errors(inputs):
     return (model(inputs) - inputs.sin()).square().mean(1)
 
@@ -74,20 +53,6 @@ def train(optimizer, compute=compute_errors):
             if optimizer is not None:
                 optimizer.step()
                 optimizer.zero_grad()
-
-
-def train_with_prefetcher(optimizer, cls):
-    loader, step = DataLoader(rows, 4), 0
-    for _ in range(3):
-        source = cls(loader)
-        batch = source.take()
-        while batch is not None:
-            step += 1
-            reach(step)
-            compute_errors(batch).mean().backward()
-            optimizer.step()
-            optimizer.zero_grad()
-            batch = source.take()
 
 
 def train_pipeline(optimizer):
@@ -169,8 +134,6 @@ torch.manual_seed(0 if case.endswith("in_backward") else rank)
 rows = torch.randn(28, 3)
 if case == "pipeline_counter":
     train_pipeline(build_optimizer())
-elif case.startswith("prefetch"):
-    train_with_prefetcher(build_optimizer(), InThread if case == "prefetch_thread" else OneAhead)
 elif case in ("simulator", "prioritized_replay"):
     train(build_optimizer(), build_simulator() if case == "simulator" else build_replay())
 else:

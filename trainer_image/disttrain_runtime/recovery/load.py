@@ -78,7 +78,7 @@ class StateRestorer:
         elif self._directory is not None:
             self._client.load_files(self._directory)
 
-    def preview(self, counters: bytes) -> None:
+    def preview(self, counters: bytes | None) -> None:
         """Load the state without checking it."""
         self._load_client()
         if self._saved is not None:

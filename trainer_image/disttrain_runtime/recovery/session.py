@@ -348,8 +348,8 @@ class TrainingSession:
         """Return the smallest of the tracked values as they are now, for `preview`. This may wait for the device."""
         return self._state.carried.pack_counters()
 
-    def preview(self, counters: bytes) -> None:
-        """Approximate the state at an earlier `pack_counters`, for code that runs before `restore`."""
+    def preview(self, counters: bytes | None) -> None:
+        """Approximate the state at an earlier `pack_counters`, or else the restored one, before `restore`."""
         self._restorer.preview(counters)
 
     def disable_snapshots(self, obstacle: str) -> None:

@@ -8,6 +8,8 @@ position is that of the open loops, and its state is what the variables of their
 - `roots`: finds the models, the optimizers and the other objects when the outermost loop starts.
 - `variables`, `liveness`: reads and writes the variables that are still needed, in the frames of the open loops.
 - `cursor`: the position of an iterator, and of the data loaders behind it.
+- `holders`, `threads`: the iterators and queues in variables and objects, and the threads that fill those queues.
+- `layers`: what the generators between a loop and its loader share with the loop.
 - `initial_values`: undoes the script's own resume if that has gone beyond the position.
 - `pacing`: when a checkpoint follows one of the script's, and how often a short outer loop has a sync point.
 """

@@ -33,11 +33,13 @@ from disttrain_runtime.instrumentation.loops.marks import Loop
 from disttrain_runtime.instrumentation.observer import read_optimizer_step, resume_saves
 from disttrain_runtime.instrumentation.records import get_incarnation
 from disttrain_runtime.instrumentation.saves.recorder import RECORDER
-from disttrain_runtime.integrations.frames import find_iteration, read_frame, write_frame
+from disttrain_runtime.integrations.frames import find_iteration, write_frame
 from disttrain_runtime.integrations.loops import cursor, files, initial_values, pacing
 from disttrain_runtime.integrations.loops.conflicts import is_save_conflict
 from disttrain_runtime.integrations.loops.cursor import Cursor
 from disttrain_runtime.integrations.loops.entry import apply_hyperparameters, describe_entry, has_zero_rates
+from disttrain_runtime.integrations.loops.holders import Holders, list_named_layers
+from disttrain_runtime.integrations.loops.layers import keep_own_state, list_layers
 from disttrain_runtime.integrations.loops.roots import LoopObjects, list_parameters
 from disttrain_runtime.integrations.loops.variables import (
     FrameVariables,
@@ -67,7 +69,7 @@ from disttrain_runtime.recovery.rank_state import (
 )
 from disttrain_runtime.recovery.save import CheckpointSaver, Draft
 from disttrain_runtime.recovery.session import TrainingSession
-from disttrain_runtime.recovery.snapshot.kinds import Kind, add_trainer_package, classify
+from disttrain_runtime.recovery.snapshot.kinds import add_trainer_package
 from disttrain_runtime.serialization.digests import summarize_names
 from disttrain_runtime.system.patching import patch_attribute
 from disttrain_runtime.torch_compat import ddp as ddp_compat
@@ -149,8 +151,7 @@ class LoopCall(SessionClient):
         self._depth = self._calls = 0
         self._calls_per_step = 1
         self._is_inside = False
-        self._iterators: Mapping[str, Cursor] = {}
-        """The named iterators that the last review has found in the frames."""
+        self._holders = Holders(objects.wrappers)
         self._layouts: list[ddp_compat.BucketLayout | None] | None = None
         self._leftover: set[int] = set()
         """The parameters that had a gradient at the last top, which has not been cleared since."""
@@ -190,7 +191,7 @@ class LoopCall(SessionClient):
     def prepare_review(self) -> None:
         frames = self._list_frames()
         self._variables.read(frames)
-        self._iterators = self._locate_iterators(frames)
+        self._locate_iterators(frames)
         for each in self._loops[:-1]:
             if each.top and "row" not in each.top:  # This iteration is longer than all earlier ones.
                 each.top = {**each.top, "row": self._session.pack_counters(), "is_late": True}
@@ -268,6 +269,7 @@ class LoopCall(SessionClient):
                 self._read_start(start, own_step)
             stack.enter_context(patch_attribute(cursor, "is_training", True))
             stack.callback(self._gradient_hooks.close)
+            stack.callback(self._holders.clear)
             self._exit = stack.pop_all()
         self.is_open = True
 
@@ -275,7 +277,10 @@ class LoopCall(SessionClient):
         frame = self._loops[0].loop.frame
         with suppress(Exception):  # The script's objects may fail in any way when they are inspected.
             self._initial_values = initial_values.record_values(frame, self._objects)
-        self._session.track_state(self._objects.build_roots(frame, self._variables.namespace, self._is_positioned))
+        holders, namespace = self._holders, self._variables.namespace
+        self._session.track_state(
+            self._objects.build_roots(frame, namespace, self._is_positioned, lambda: holders.live)
+        )
 
     def _undo_own_resume(self) -> None:
         if not self._target or self._is_finished or self._entry.list_changed_settings(self._earlier_entry):
@@ -366,7 +371,7 @@ class LoopCall(SessionClient):
     def _save_result(self, outermost: _OpenLoop) -> None:
         frames = [outermost.loop.frame]
         self._variables.read(frames)
-        self._iterators = {text: c for text, c in cursor.named.items() if _evaluate(text, frames) is c.iterator}
+        self._holders.locate(frames, self._list_loop_cursors())
         self._is_inside = False
         has_ended = outermost.is_cut_short or has_zero_rates(self._objects.optimizers)
         self._session.save(SaveReason.RESULT, is_exhausted=outermost.loop.is_exhausted and not has_ended)
@@ -401,7 +406,7 @@ class LoopCall(SessionClient):
         items = current.cursor = Cursor(f"the loop in line {loop.line}", iter(iterable))
         self._known_iterators |= {id(value): value for value in (iterable, items.iterator) if len(self._loops) == 1}
         if (position := self._find_position(current)) is not None:
-            item = self._seek(items, position["cursor"])
+            item = self._seek(items, position["cursor"], position["top"])
             if self._arrive(current, position):
                 yield item
         while True:
@@ -573,7 +578,10 @@ class LoopCall(SessionClient):
         return list_frames(self._loops[0].loop.frame, [each.loop.frame for each in self._loops])
 
     def _list_cursors(self) -> list[Cursor]:
-        return [*cursor.named.values(), *(each.cursor for each in self._loops if each.cursor is not None)]
+        return [*cursor.named.values(), *self._list_loop_cursors()]
+
+    def _list_loop_cursors(self) -> list[Cursor]:
+        return [each.cursor for each in self._loops if each.cursor is not None]
 
     def _run_sync_point(self, *, is_inside: bool) -> None:
         if self._stage is _Stage.UPDATING:  # This step has had fewer optimizers than the last one.
@@ -603,7 +611,7 @@ class LoopCall(SessionClient):
             raise
         finally:
             self._variables.clear()
-            self._iterators = {}
+            self._holders.clear()
 
     def _sync(self) -> None:
         """Pass a sync point of the session, and let a snapshot and a checkpoint follow the script's own saves."""
@@ -630,11 +638,9 @@ class LoopCall(SessionClient):
         if kept and parse_call_number(self._session.directory.find_call_name()) <= 1:
             self._session.status.add_note(f"The script continues from a step before its last save. {kept}")
 
-    def _locate_iterators(self, frames: Sequence[FrameType]) -> dict[str, Cursor]:
-        """Return the cursors of the iterators that the frames can name, and report any other iterator in them."""
-        for text, each in list(cursor.named.items()):
-            if _evaluate(text, frames) is not each.iterator:
-                del cursor.named[text]
+    def _locate_iterators(self, frames: Sequence[FrameType]) -> None:
+        """Find the iterators that the frames can name, and report those whose position is not known."""
+        self._holders.locate(frames, self._list_loop_cursors())
         for name, iterator in self._variables.iterators.items():
             if not self._is_positioned(iterator):
                 self._report(
@@ -644,10 +650,10 @@ class LoopCall(SessionClient):
                 )
         if any(each.keeps_batches for each in self._list_cursors()):
             self._report("the batches that itertools.cycle keeps", cursor.KEEP_FIX, Check.DATA_POSITION)
-        return dict(cursor.named)
 
     def _is_positioned(self, value: object) -> bool:
-        return id(value) in self._known_iterators or any(each.iterator is value for each in self._list_cursors())
+        is_known = id(value) in self._known_iterators or self._holders.is_restored(value)
+        return is_known or any(each.iterator is value for each in self._list_cursors())
 
     def _capture_position(self) -> bytes:
         loops = [{"name": e.name, "cursor": e.cursor and e.cursor.capture(), "top": e.top} for e in self._loops]
@@ -655,7 +661,7 @@ class LoopCall(SessionClient):
             "rng": capture_rng(),
             "loops": loops,
             "is_inside": self._is_inside,
-            "iterators": {text: each.capture() for text, each in self._iterators.items()},
+            **self._holders.capture(),
             "functions": self._variables.functions,
             "calls": self._calls_per_step,
             "layouts": self._layouts,
@@ -693,8 +699,7 @@ class LoopCall(SessionClient):
             if current.top.get("is_late"):
                 self._session.checks.add_unchecked(f"the state at the top of the loop in line {current.loop.line}")
             if current.top:
-                self._session.preview(current.top["row"])
-                self._variables.write(self._list_frames())
+                self._preview(current.top["row"])
                 write_frame(current.loop.frame, current.top["numbers"])
                 restore_rng(current.top["rng"])
             return True
@@ -702,37 +707,42 @@ class LoopCall(SessionClient):
             self._set_step_loop(len(self._loops) - 1)
         for key in self._variables.find_other_functions(self._list_frames(), target["functions"]):
             self._session.checks.add_not_restored(f"the function that the loop had assigned to {key}")
-        self._seek_iterators()
+        self._holders.seek(self._list_frames(), target, self._session.checks, self._seek, self._signal_progress)
         self._impose_layouts(target["layouts"] or ())
         self._load(target["rng"])
         self._synced_passes = self._backward_passes
         return bool(target["is_inside"])
 
-    def _seek(self, items: Cursor, position: Mapping[str, Any]) -> Any:
+    def _preview(self, counters: bytes | None) -> None:
+        frames = self._list_frames()
+        self._holders.prepare_load(frames, self._list_loop_cursors(), self._target)
+        self._session.preview(counters)
+        self._variables.write(frames)
+
+    def _seek(self, items: Cursor, position: Mapping[str, Any], top: Mapping[str, Any] | None = None) -> Any:
+        def restore_variables() -> None:
+            layers = list_layers(items.iterator)
+            # An iterator that computes its items needs the state with which it began.
+            if layers and (cursor.has_loaders(position) or all(layer.only_forwards for layer in layers)):
+                is_outer = len(self._loops) < len(self._target["loops"])
+                with keep_own_state([*layers, *list_named_layers(self._list_frames(), self._target)]):
+                    self._preview((top or {}).get("row", b"") if is_outer else None)
+
         is_returning = self._list_newer_values is not None
         must_match = self._entry.has_optimizer_state or is_returning
-        item = items.seek(position, self._session.checks, self._signal_progress, must_match=must_match)
+        item = items.seek(
+            position,
+            self._session.checks,
+            self._signal_progress,
+            must_match=must_match,
+            on_first_item=restore_variables,
+        )
         if is_returning and items.starts_late:
             raise PositionError(
                 f"the script's own resume has left out items before step {self._session.step}. Remove that resume, so "
                 "that its data starts at the beginning"
             )
         return item
-
-    def _seek_iterators(self) -> None:
-        frames = self._list_frames()
-        for text, position in self._target["iterators"].items():
-            iterator = _evaluate(text, frames)
-            if not isinstance(iterator, Iterator):
-                self._session.checks.add_not_restored(
-                    f"the position of {text}, which is first created inside the loop", Check.DATA_POSITION
-                )
-                continue
-            if text not in cursor.named or cursor.named[text].iterator is not iterator:
-                cursor.named[text] = Cursor(text, iterator, is_owner=False)
-            # The attributes of the script's own iterator are tracked, so it needs only its loaders.
-            if position["loaders"] or classify(iterator) is not Kind.OBJECT:
-                self._seek(cursor.named[text], position)
 
     def _impose_layouts(self, layouts: Sequence[ddp_compat.BucketLayout | None]) -> None:
         self._layouts = list(layouts)
@@ -741,6 +751,7 @@ class LoopCall(SessionClient):
                 ddp_compat.replace_buckets(wrapper, layout)
 
     def _load(self, rng: bytes) -> None:
+        self._holders.prepare_load(self._list_frames(), self._list_loop_cursors(), self._target)
         self._session.restore()
         self._variables.write(self._list_frames())
         self._variables.clear()
@@ -752,6 +763,7 @@ class LoopCall(SessionClient):
         self._apply_new_settings()
         self._check_other_loaders()
         restore_rng(rng)
+        self._holders.clear()
         self._stage = _Stage.COMPUTING
         self._session.status.enter_phase(Phase.BETWEEN_STEPS)
 
@@ -789,15 +801,6 @@ def _read_intervals() -> list[int]:
 def _identify(optimizer: Optimizer) -> int:
     """Return a number that an optimizer shares with its wrappers."""
     return id(next(list_parameters(optimizer), optimizer))
-
-
-def _evaluate(text: str, frames: Sequence[FrameType]) -> object:
-    """Return the value of a name with attributes in the innermost frame that has it, or None."""
-    name = text.partition(".")[0].partition("[")[0]
-    for frame in reversed(frames):
-        with suppress(Exception):
-            return eval(text, frame.f_globals, read_frame(frame, [name]))
-    return None
 
 
 def _describe_call(

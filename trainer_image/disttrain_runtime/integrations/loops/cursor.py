@@ -26,6 +26,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from disttrain_runtime.distributed.group import SoloGroup
 from disttrain_runtime.errors import PositionError
+from disttrain_runtime.integrations.loops import threads
 from disttrain_runtime.rank.checks import Check, RecoveryChecks
 from disttrain_runtime.rank.reporting import Reporter
 from disttrain_runtime.recovery.data.digests import BatchDigests
@@ -71,8 +72,10 @@ _opening: set[int] = set()
 
 
 def install() -> None:
-    """Record each pass over a `DataLoader` in the main thread."""
+    """Record each pass over a `DataLoader` in this process."""
     global _main_thread
+    if _main_thread is None:
+        threads.install(lambda feed: bool(_active) and _active[0].claim(feed))
     _main_thread = threading.main_thread().ident
     os.register_at_fork(after_in_child=_forget_main_thread)
     classes: list[type[DataLoader[Any]]] = [DataLoader]
@@ -95,8 +98,12 @@ def _record_passes(cls: type[DataLoader[Any]]) -> None:
     @functools.wraps(iterate)
     def begin_pass(loader: Any) -> Iterator[Any]:
         # A subclass's generator calls its base class only at the first batch, when the pass has long been opened.
-        is_recorded = _is_main_thread() and id(loader) not in _opening and cls is _find_iterating_class(loader)
-        return LoaderPass(loader) if is_recorded else iterate(loader)
+        if _main_thread is None or id(loader) in _opening or cls is not _find_iterating_class(loader):
+            return iterate(loader)
+        if _is_main_thread():
+            return LoaderPass(loader)
+        with threads.call_loader(_create_thread_cursor):
+            return LoaderPass(loader)
 
     cls.__iter__ = begin_pass  # type: ignore[method-assign, assignment]
 
@@ -118,6 +125,17 @@ def _is_main_thread() -> bool:
     return threading.get_ident() == _main_thread
 
 
+def _create_thread_cursor() -> Cursor:
+    return Cursor("a thread that loads batches", iter(()))
+
+
+def _get_reader() -> Cursor | None:
+    """Return the cursor for which the current thread takes batches."""
+    if _is_main_thread():
+        return _active[0] if _active else None
+    return cast("Cursor | None", threads.get_positions())
+
+
 def _forget_main_thread() -> None:
     global _main_thread
     _main_thread = None
@@ -135,8 +153,7 @@ def _advance(next_: Callable[..., Any], text: str, iterator: Any, default: tuple
     if (cursor := named.get(text)) is None or cursor.iterator is not iterator:
         if not isinstance(iterator, Iterator):
             return next_(iterator, *default)
-        if (cursor := _find_named(iterator)) is None:
-            cursor = named[text] = Cursor(text, iterator, is_owner=False)
+        cursor = _find_named(iterator) or rename(iterator, text)
     if is_training:
         count = step_counts[text] = step_counts.get(text, 0) + 1
         if count <= _MAX_RECORDED_ITEMS or cursor.has_batches:
@@ -150,6 +167,23 @@ def _advance(next_: Callable[..., Any], text: str, iterator: Any, default: tuple
 
 
 _advance_uncompiled = disable_dynamo(_advance)
+
+
+def rename(iterator: Iterator[Any], text: str) -> Cursor:
+    """Return the cursor of an iterator, which is new if it had none, and keep it in `named` under this name."""
+    cursor = _find_named(iterator) or Cursor(text, iterator, is_owner=False)
+    for name in [name for name, each in named.items() if each is cursor or each.is_dropped]:
+        del named[name]
+    other = named.get(text)
+    if other is not None and other.has_loaders and type(other.iterator).__weakrefoffset__:
+        named[f"{text} {id(other)}"] = other  # Several holders of one class use the same name.
+    named[text] = cursor
+    return cursor
+
+
+def has_loaders(position: Mapping[str, Any]) -> bool:
+    """Return whether the items of a captured cursor come from data loaders."""
+    return bool(position["loaders"] or position.get("feed"))
 
 
 def _find_named(iterator: object) -> Cursor | None:
@@ -212,14 +246,14 @@ class LoaderPass:
         self.loader = loader
         self.length = find_length(loader)
         self.count = 0
-        self.is_exhausted = False
+        self.is_exhausted = self.is_in_thread = False
         self.start = 0
         """How many batches the loader has left out by itself, because the program has loaded its state."""
         earlier = _recorders.get(id(loader))
         self.recorder = earlier.fork() if earlier else DataRecorder(_UNUSED_CHECKS)
         self.iterator: Iterator[Any] | None = None
         self.workers: list[bytes] = []
-        if not (_active and _active[0].is_replaying(loader)):
+        if (reader := _get_reader()) is None or not reader.is_replaying(loader):
             if has_persistent_workers(loader):
                 self.workers = call_in_workers(loader, capture_rng, [()] * loader.num_workers)
             self.recorder.start_epoch(loader)
@@ -247,7 +281,15 @@ class LoaderPass:
         return getattr(vars(self).get("iterator"), name)
 
     def __next__(self) -> Any:
-        use = _active[0].find_use(self) if _active and _is_main_thread() else None
+        if _is_main_thread() or _main_thread is None:
+            return self._take()
+        self.is_in_thread = True
+        with threads.call_loader(_create_thread_cursor):
+            return self._take()
+
+    def _take(self) -> Any:
+        reader = _get_reader()
+        use = reader.find_use(self) if reader is not None else None
         if use is not None and use.replay is not None:
             return self._replay(use, use.replay)
         assert self.iterator is not None
@@ -258,8 +300,8 @@ class LoaderPass:
             self.is_exhausted = True
             raise
         self.recorder.end_load(batch)
-        if _active and _is_main_thread():
-            _active[0].note_load()
+        if reader is not None:
+            reader.note_load()
         self.count += 1
         if use is not None:
             self.remember()
@@ -302,6 +344,7 @@ class Cursor:
         count: The number of items so far.
         has_batches: Whether the items come from a loader, or the last one had tensors.
         starts_late: Whether a seek has found that the program has left out items that cannot be put back.
+        feed: The queue from which the iterator has last taken a batch of another thread.
     """
 
     def __init__(self, name: str, iterator: Iterator[Any], *, is_owner: bool = True) -> None:
@@ -330,6 +373,37 @@ class Cursor:
         """Whether a seek has loaded a batch that follows the recorded ones."""
         self._put_back: list[Any] = []
         self._placeholders: list[list[weakref.ref[Any]]] = []
+        self.feed: threads.Feed | None = None
+        self._num_feeds = 0
+
+    @classmethod
+    def from_pass(cls, name: str, batches: LoaderPass, max_count: int | None = None) -> Cursor:
+        """Return a cursor that has counted the batches of a pass so far. Before a seek, give its goal as the maximum."""
+        cursor = cls(name, batches, is_owner=False)
+        cursor.count = batches.count = batches.count if max_count is None else min(batches.count, max_count)
+        cursor.has_batches = True
+        cursor.find_use(batches)
+        return cursor
+
+    @property
+    def is_dropped(self) -> bool:
+        """Whether the program has dropped the iterator."""
+        return self._get_iterator() is None
+
+    @property
+    def has_loaders(self) -> bool:
+        """Whether the items come from data loaders."""
+        return bool(self._uses or self.feed)
+
+    def advances(self, iterator: object) -> bool:
+        """Return whether this is the cursor's iterator, or the pass of a loader behind it."""
+        return iterator is self.iterator or any(use.current is iterator for use in self._uses.values())
+
+    def claim(self, feed: threads.Feed) -> bool:
+        """Note that the iterator has taken an item from a feed, and return True."""
+        self._num_feeds += feed is not self.feed
+        self.feed = feed
+        return True
 
     @property
     def iterator(self) -> Iterator[Any]:
@@ -426,11 +500,13 @@ class Cursor:
             current.recorder.end_data(epoch, current.length)
             current.recorder.check_step_count(0, None)
 
-    def capture(self) -> dict[str, Any]:
-        """Return the position as numbers, strings and bytes."""
-        loaders = [
+    def capture_loaders(self) -> list[dict[str, Any]]:
+        """Return the position of each loader, or nothing while one of them yields placeholders."""
+        if any(use.replay is not None for use in self._uses.values()):
+            return []
+        return [
             {
-                "lengths": use.lengths,
+                "lengths": list(use.lengths),
                 "length": use.current.length,
                 "record": use.current.recorder.capture(),
                 "workers": use.current.workers,
@@ -438,11 +514,19 @@ class Cursor:
             }
             for use in self._uses.values()
         ]
+
+    def replay_loaders(self, saved: list[dict[str, Any]], checks: RecoveryChecks, on_item: Callable[[], None]) -> None:
+        """Let the loaders yield placeholders up to the result of `capture_loaders`, if all of them are in use."""
+        for use, record in zip(self._uses.values(), saved, strict=True) if len(saved) == len(self._uses) else ():
+            use.replay = self._resume_loader(use.current, record, checks, on_item)
+
+    def capture(self) -> dict[str, Any]:
+        """Return the position as numbers, strings and bytes."""
         if self._unrecorded is not None and not self._uses:
             self._digests = BatchDigests(self._unrecorded)
         self._unrecorded = None
         digests = self._digests.read() if self._digests is not None else {}
-        rng = [] if self._uses else [self._first_rng, self._last_rng]
+        rng = [] if self._uses else [self._first_rng, b"" if self.feed else self._last_rng]
         return {
             "count": self.count,
             "number": self._number,
@@ -450,11 +534,18 @@ class Cursor:
             "counters": {n: v for n, v in _read_counters(self.iterator).items() if v != self._counters.get(n)},
             "digests": digests,
             "rng": rng,
-            "loaders": loaders,
+            "loaders": self.capture_loaders(),
+            "feed": self.feed and self.feed.capture() | {"number": self._num_feeds},
         }
 
     def seek(
-        self, position: Mapping[str, Any], checks: RecoveryChecks, on_item: Callable[[], None], *, must_match: bool
+        self,
+        position: Mapping[str, Any],
+        checks: RecoveryChecks,
+        on_item: Callable[[], None],
+        *,
+        must_match: bool,
+        on_first_item: Callable[[], None] = lambda: None,
     ) -> Any:
         """Advance to the result of `capture`, and return the item that was last taken there. This draws random numbers.
 
@@ -464,6 +555,7 @@ class Cursor:
             on_item: Runs after each item, to show that the rank is not hung.
             must_match: Whether the program has resumed by itself. Its iterator may then start anywhere, and its own
                 state is better than a position that no item proves.
+            on_first_item: Runs after the first item if more follow, where the loop's body had run.
 
         Raises:
             PositionError: The iterator ends before that position, keeps earlier batches, or `must_match` and its item
@@ -471,7 +563,7 @@ class Cursor:
         """
         self._first_rng, self._last_rng = position["rng"] or (b"", b"")
         if position["number"] is not None and not position["loaders"]:
-            item = self._seek_number(position["number"], position["count"], position["stride"])
+            item = self._seek_number(position["number"], position["count"], position["stride"], on_first_item)
             if counters := position["counters"]:  # The program may read them, and its own resume may be ahead.
                 vars(self.iterator).update(counters)
                 self._counters = {name: value for name, value in self._counters.items() if name not in counters}
@@ -490,7 +582,7 @@ class Cursor:
             self._unread = list(position["loaders"])
             for use in self._uses.values():
                 use.replay = self._start_replay(use.current, self._unread.pop(0)) if self._unread else None
-            item = self._seek_count(position, on_item)
+            item = self._seek_count(position, checks, on_item, on_first_item)
             self.starts_late = bool(self._offset) or (item is None and self.count > position["count"])
             older = [parts for replay in replays for parts in replay.placeholders[:-_STALE_PLACEHOLDERS]]
             if _list_alive(older):
@@ -502,7 +594,7 @@ class Cursor:
         self._number, self._stride = position["number"], position["stride"]
         return item
 
-    def _seek_number(self, number: int, count: int, stride: int) -> int:
+    def _seek_number(self, number: int, count: int, stride: int, on_first_item: Callable[[], None]) -> int:
         if self._first_rng and not self.count:
             restore_rng(self._first_rng)
         for item in itertools.islice(self.iterator, max(count, number + 1)):
@@ -516,14 +608,28 @@ class Cursor:
                 self._put_back = [*following, *range(item, number, -stride)]
                 return number
             self.count += 1
+            if self.count == 1:
+                on_first_item()
         if self.count:
             raise PositionError(f"{self._name} does not yield {number} again, where training had stopped. {_SEED_FIX}")
         self.starts_late = True
         return number
 
-    def _seek_count(self, position: Mapping[str, Any], on_item: Callable[[], None]) -> Any:
-        item = None
+    def _seek_count(
+        self,
+        position: Mapping[str, Any],
+        checks: RecoveryChecks,
+        on_item: Callable[[], None],
+        on_first_item: Callable[[], None],
+    ) -> Any:
+        item = feed = None
+        first = max(self.count, 1)
         while self.count < position["count"] - self._offset:
+            if self.count == first:
+                on_first_item()
+            if not feed and self.feed and position.get("feed") and position["feed"]["number"] == self._num_feeds:
+                feed = self.feed
+                feed.begin_seek(position["feed"], checks, on_item)
             rng = self._last_rng if self.count == position["count"] - 1 else b"" if self.count else self._first_rng
             if rng:
                 restore_rng(rng)
@@ -535,6 +641,10 @@ class Cursor:
                     f"{position['count']}. It must yield the same items each time the script runs. {_SEED_FIX}"
                 ) from None
             on_item()
+        if self.feed and position.get("feed"):
+            if not feed:
+                self.feed.begin_seek(position["feed"] | {"mark": None}, checks, on_item)
+            self.feed.end_seek(position["feed"], checks, on_item)
         if self.count > position["count"] - self._offset and item is not None:  # The program had skipped them all.
             self._put_back = [item]
         return item

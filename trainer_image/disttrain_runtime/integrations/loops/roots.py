@@ -92,7 +92,13 @@ class LoopObjects:
         """The DDP wrappers."""
         return [value for value in self.wrappers.values() if isinstance(value, DistributedDataParallel)]
 
-    def build_roots(self, frame: FrameType, namespace: object, is_restored: Callable[[object], bool]) -> StateRoots:
+    def build_roots(
+        self,
+        frame: FrameType,
+        namespace: object,
+        is_restored: Callable[[object], bool],
+        get_live: Callable[[], Mapping[str, object]],
+    ) -> StateRoots:
         """Return the roots, given the loop's frame and the object that holds the variables of all frames."""
         # An iterator has a cursor instead, and its workers must end when the program replaces it.
         variables = {name: value for name, value in self.variables.items() if not isinstance(value, Iterator)}
@@ -110,6 +116,7 @@ class LoopObjects:
             excluded={path: value for path, value in self.wrappers.items() if not isinstance(value, Sampler)},
             is_sharded=self.is_sharded,
             is_restored=is_restored,
+            get_live=get_live,
             finds_optimizers=True,
         )
 

@@ -194,11 +194,11 @@ class CarriedState:
                 return _encode_counters(entries, {key: entry for key, entry in entries.items() if _is_tiny(entry)})
         return b""
 
-    def preview(self, export: Export, counters: bytes) -> None:
-        """Load earlier `counters`, and the export's values of the larger entries that existed then, unchecked."""
-        if (tracker := self.tracker) is not None and counters:
+    def preview(self, export: Export, counters: bytes | None) -> None:
+        """Load earlier `counters`, if any, and the export's values of the larger entries that existed then, unchecked."""
+        if (tracker := self.tracker) is not None and counters != b"":
             with self._guard():
-                keys, values = _decode_counters(counters)
+                keys, values = _decode_counters(counters) if counters else (set(export.entries), {})
                 tracker.load({key: entry for key, entry in export.entries.items() if key in keys} | values, {})
 
     def report(self, export: Export, checks: RecoveryChecks) -> None:

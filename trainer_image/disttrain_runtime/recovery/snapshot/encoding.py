@@ -105,6 +105,7 @@ class Encoder:
         read: Returns the contents of a mutable object, either now or at the last sync point.
         get_weight_views: Returns the path of each parameter by `identify_view`, to recognize `parameter.data`.
         abridge: Whether to shorten long containers.
+        live: Newer objects that the other process has too, by name. Their contents are encoded if they have any.
     """
 
     def __init__(
@@ -114,7 +115,9 @@ class Encoder:
         get_weight_views: Callable[[], Mapping[Hashable, str]],
         *,
         abridge: bool = False,
+        live: Mapping[str, object] | None = None,
     ) -> None:
+        self._live = {id(value): name for name, value in (live or {}).items()}
         self._graph = graph
         self._read = read
         self._get_weight_views = get_weight_views
@@ -159,8 +162,11 @@ class Encoder:
                 return ["path", path]
         if id(value) in self._labels:
             return ["label", self._labels[id(value)][0]]
+        name = self._live.get(id(value))
+        if name is not None and kind not in _COPIED_KINDS:
+            return ["live", name]
         self._labels[id(value)] = (f"{self._name}#{len(self._labels) - self._first_label}", value)
-        return ["new", *self._encode_new(value, kind)]
+        return [*(["new"] if name is None else ["into", name]), *self._encode_new(value, kind)]
 
     def _encode_new(self, value: Any, kind: Kind) -> list[Any]:
         if kind is Kind.TENSOR:
@@ -455,9 +461,21 @@ def _name_class(cls: type) -> str:
 
 
 class Decoder:
-    """Decodes the values of one `Encoder`, in the same order. Tensors from a GPU are put on `device`."""
+    """Decodes the values of one `Encoder`, in the same order. Tensors from a GPU are put on `device`.
 
-    def __init__(self, graph: ObjectGraph, device: torch.device) -> None:
+    The `live` objects get their contents in place, unless `is_trial` is set.
+    """
+
+    def __init__(
+        self,
+        graph: ObjectGraph,
+        device: torch.device,
+        live: Mapping[str, object] | None = None,
+        *,
+        is_trial: bool = False,
+    ) -> None:
+        self._live = live or {}
+        self._unfilled = set() if is_trial else {id(value) for value in self._live.values()} - graph.paths.keys()
         self._graph = graph
         self._device = device
         self._labeled: dict[str, Any] = {}
@@ -485,6 +503,8 @@ class Decoder:
             "file": Path,
             "tuple": self._decode_tuple,
             "new": self._decode_new,
+            "live": self._live.__getitem__,
+            "into": self._decode_into,
             "tensor": self._decode_tensor,
             "shard": self._decode_shard,
             "array": self._decode_array,
@@ -526,6 +546,20 @@ class Decoder:
         else:
             self._labeled[label] = self._decoders[tag](*fields)
         return self._labeled[label]
+
+    def _decode_into(self, name: str, tag: str, *fields: Any) -> Any:
+        target = self._live.get(name)
+        if tag == "native" or id(target) not in self._unfilled or _name_class(type(target)) != fields[0]:
+            return self._decode_new(tag, *fields)
+        self._unfilled.remove(id(target))
+        self._labeled[f"{self._name}#{self._num_labels}"] = target
+        self._num_labels += 1
+        if tag == "container":
+            self._decode(fields[1])  # It may have a label.
+            replace_items(target, self._decode_items(fields[2]))
+        else:
+            write_attributes(target, self._decode_items(fields[1]))
+        return target
 
     def _create_container(self, name: str, option: Any) -> Any:
         cls = self._find_class(name)
@@ -664,6 +698,9 @@ def write_attributes(value: object, attributes: Mapping[str, Any]) -> None:
     """Load the result of `read_attributes`, without running the object's own code."""
     slots = list_slots(type(value))
     if hasattr(value, "__dict__"):
-        replace_items(vars(value), {name: item for name, item in attributes.items() if name not in slots})
+        table = vars(value)  # It is never empty in between, because a thread may be using the object.
+        table.update({name: item for name, item in attributes.items() if name not in slots})
+        for name in table.keys() - attributes.keys():
+            del table[name]
     for name in attributes.keys() & slots:
         object.__setattr__(value, name, attributes[name])

@@ -96,6 +96,8 @@ class StateRoots:
         has_modes: Whether `module.training` and `requires_grad` are part of the state.
         finds_optimizers: Whether any other optimizer of the process is part of the state once it has stepped.
         is_restored: Returns whether the client restores an iterator.
+        get_live: Returns objects that each process creates during training and must keep, such as one with a thread,
+            by names that are the same in every process. Their contents are loaded in place.
         is_tracked: Whether `models` and the optimizers are given. Otherwise the client saves all of its state.
         omits_frozen: Whether snapshots may leave out frozen weights, for which tracking must precede the restore.
         read_state: Returns nested state that the client itself saves and loads, so that it is only
@@ -112,6 +114,7 @@ class StateRoots:
     has_modes: bool = True
     finds_optimizers: bool = False
     is_restored: Callable[[object], bool] = lambda _: False
+    get_live: Callable[[], Mapping[str, object]] = dict
     is_tracked: bool = True
     omits_frozen: bool = True
     read_state: Callable[[], Mapping[str, Any]] = dict
@@ -424,7 +427,9 @@ class StateTracker:
         locate = functools.cache(self._locate_weights)
         incomplete = {scope for scope, _ in self._opened_resources}
         flags: dict[str, Scope] = {}
-        encoder = Encoder(self._graph, _read_contents, lambda: locate().views, abridge=abridge)
+        encoder = Encoder(
+            self._graph, _read_contents, lambda: locate().views, abridge=abridge, live=self.roots.get_live()
+        )
         encoded: dict[str, Encoded] = {}
         failures = {}
         for key in self._sort(keys if keys is not None else self._list_carried_keys()):
@@ -502,7 +507,7 @@ class StateTracker:
 
     def find_undecodable(self, entries: Mapping[str, Encoded]) -> list[str]:
         """Describe the entries that `load` would refuse. Nothing is changed, and large ones are not tried."""
-        decoder = Decoder(self._graph, self._device)
+        decoder = Decoder(self._graph, self._device, self.roots.get_live(), is_trial=True)
         failures = []
         for key in self._sort(entries):
             encoded = entries[key]
@@ -523,7 +528,7 @@ class StateTracker:
         self.find_changes(is_full=True)
         loaded = [(o, list(o.param_groups)) for o in self._graph.by_kind[Kind.OBJECT].values() if _has_groups(o)]
         self._reset()
-        decoder = Decoder(self._graph, self._device)
+        decoder = Decoder(self._graph, self._device, self.roots.get_live())
         failures = []
         for key, encoded in (*constants.items(), *((key, entries[key]) for key in self._sort(entries))):
             try:

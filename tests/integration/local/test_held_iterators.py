@@ -1,0 +1,48 @@
+"""A loop resumes exactly, whichever generator, object or thread holds the iterator of its loader."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from tests.support.cases import more
+from tests.support.harness.local_run import OUT, SCRIPTS, LocalRun, reference_digests
+
+pytestmark = pytest.mark.torch
+SCRIPT = SCRIPTS / "held_iterators.py"
+
+
+def recover(folder, kinds, faults, ranks):
+    command = ["python", SCRIPT, "--output-dir", OUT, *kinds]
+    spec = {"workers": 1, "processesPerWorker": ranks, "recovery": {"resumeLoops": True, "snapshotEverySteps": 5}}
+    with LocalRun(folder, command, env={"FAULTS": " ".join(map(str, faults))}, **spec) as run:
+        assert run.wait()["status"]["state"] == "Succeeded"
+    assert re.findall(r"resuming at step (\d+)", run.log) == [str(step - 4) for step in faults]
+    for kind in ("Recoverable", "RecoveryExact"):
+        assert run.condition(kind)["status"] == "True", run.condition(kind)
+    assert run.digests == reference_digests(SCRIPT, *kinds, ranks=ranks)
+    return run
+
+
+@pytest.mark.parametrize(
+    ("kinds", "ranks"),
+    [
+        ("progress ahead thread cycle", 2),
+        *more(
+            ("reused reused lazy two_holders", 1),
+            ("thread_in_generator thread_over_epochs thread_with_workers", 1),
+            ("progress_over_list mixture", 1),
+            ("slow", 1),
+        ),
+    ],
+)
+def test_loop_is_exact(kinds, ranks, tmp_path):
+    recover(tmp_path, kinds.split(), range(19, 20 * len(kinds.split()), 20), ranks)
+
+
+@pytest.mark.more
+def test_thread_skips_batches_in_each_recovery(tmp_path):
+    run = recover(tmp_path, ["thread", "thread"], [9, 14, 19, 24], ranks=1)
+    # Reading the epoch again would load the 20 batches of the snapshot, after the 5 that the previous process adds.
+    assert re.split(r"resuming at step", run.log)[-1].count("loads a batch") < 20 + 15
