@@ -43,6 +43,5 @@ def test_loop_is_exact(kinds, ranks, tmp_path):
 
 @pytest.mark.more
 def test_thread_skips_batches_in_each_recovery(tmp_path):
-    run = recover(tmp_path, ["thread", "thread"], [9, 14, 19, 24], ranks=1)
-    # Reading the epoch again would load the 20 batches of the snapshot, after the 5 that the previous process adds.
-    assert re.split(r"resuming at step", run.log)[-1].count("loads a batch") < 20 + 15
+    run = recover(tmp_path, ["thread", "thread"], [24, 29, 34, 39], ranks=1)
+    assert 5 < run.log.count("start 5 loads a batch") < 20

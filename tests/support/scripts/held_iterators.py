@@ -37,7 +37,7 @@ class Noisy(Dataset):
 
     def __getitem__(self, index):
         time.sleep(self.seconds)
-        print(f"rank {os.environ['RANK']} loads a batch\n", end="", flush=True)
+        print(f"start {os.environ.get('DISTTRAIN_INCARNATION')} loads a batch\n", end="", flush=True)
         return (torch.arange(4) + index).sin() + 0.1 * torch.randn(4)
 
 

@@ -378,7 +378,7 @@ class Cursor:
 
     @classmethod
     def from_pass(cls, name: str, batches: LoaderPass, max_count: int | None = None) -> Cursor:
-        """Return a cursor that has counted the batches of a pass so far. Before a seek, give its goal as the maximum."""
+        """Return a cursor that has counted the batches of a pass. Before a seek, give its goal as the maximum."""
         cursor = cls(name, batches, is_owner=False)
         cursor.count = batches.count = batches.count if max_count is None else min(batches.count, max_count)
         cursor.has_batches = True

@@ -20,7 +20,7 @@ from torch import nn
 
 from disttrain_runtime.errors import PositionError
 from disttrain_runtime.integrations.frames import read_frame, write_frame
-from disttrain_runtime.integrations.loops import cursor, threads
+from disttrain_runtime.integrations.loops import cursor, expressions, threads
 from disttrain_runtime.integrations.loops.cursor import Cursor, LoaderPass
 from disttrain_runtime.integrations.loops.layers import Layer, list_layers
 from disttrain_runtime.integrations.loops.variables import list_live_names
@@ -232,7 +232,7 @@ def _evaluate(text: str, frames: Sequence[FrameType]) -> object:
     """Return the value of a name with attributes in the innermost frame that has it, or None."""
     for frame in reversed(frames):
         with suppress(Exception):
-            return eval(text, frame.f_globals, read_frame(frame, [_get_variable(text)]))
+            return expressions.evaluate(text, frame.f_globals | read_frame(frame, [_get_variable(text)]))
     return None
 
 
@@ -244,4 +244,4 @@ def _assign(text: str, frames: Sequence[FrameType], value: object) -> None:
         write_frame(frame, {name: value})
     elif frame is not None:
         with suppress(Exception):  # Its holder may not exist either.
-            exec(f"{text} = _disttrain_value", frame.f_globals, read_frame(frame, [name]) | {"_disttrain_value": value})
+            expressions.assign(text, frame.f_globals | read_frame(frame, [name]), value)

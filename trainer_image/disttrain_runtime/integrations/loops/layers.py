@@ -19,6 +19,7 @@ from types import CodeType, FrameType, GeneratorType
 from typing import Any
 
 from disttrain_runtime.integrations.frames import read_frame, write_frame
+from disttrain_runtime.integrations.loops import expressions
 from disttrain_runtime.recovery.snapshot.classes import get_package, read_attributes
 from disttrain_runtime.recovery.snapshot.kinds import (
     FRAMEWORKS,
@@ -96,7 +97,7 @@ def keep_own_state(layers: Sequence[Layer]) -> Iterator[None]:
             table = layer.frame.f_globals if layer.frame is not None else {}
             for target in _analyze(layer.source)[0]:
                 with suppress(Exception):  # It may not exist yet.
-                    stack.callback(_assign, layer, table, target, eval(target, table, dict(layer.variables)))
+                    stack.callback(_assign, layer, table, target, expressions.evaluate(target, table | layer.variables))
             used = [table.get(name) for name in getattr(layer.source, "co_names", ())]
             for member in (member for value in (*layer.variables.values(), *used) for member in list_members(value)):
                 if classify_type(type(member)) is Kind.GENERATOR:
@@ -107,7 +108,7 @@ def keep_own_state(layers: Sequence[Layer]) -> Iterator[None]:
 def _assign(layer: Layer, table: dict[str, Any], target: str, value: object) -> None:
     if not target.isidentifier():
         with suppress(Exception):  # Its owner may have been replaced.
-            exec(f"{target} = _disttrain_value", table, layer.variables | {"_disttrain_value": value})
+            expressions.assign(target, table | layer.variables, value)
     elif layer.frame is not None and target in layer.variables:
         write_frame(layer.frame, {target: value})
     else:
@@ -124,7 +125,7 @@ def _analyze(source: Any) -> tuple[frozenset[str], bool]:
     parts = [part for part in ast.iter_child_nodes(root) if getattr(part, "name", "") != "__init__"]
     nodes = [node for part in parts for node in ast.walk(part)]
     stores = [n for n in nodes if isinstance(n, ast.Attribute | ast.Subscript) and isinstance(n.ctx, ast.Store)]
-    assigned = {text for text in map(ast.unparse, stores) if "(" not in text}
+    assigned = set(map(ast.unparse, stores))
     assigned |= {name for node in nodes if isinstance(node, ast.Global | ast.Nonlocal) for name in node.names}
     loops = [node for node in nodes if isinstance(node, ast.For)]
     items = {ast.unparse(n) for loop in loops for n in ast.walk(loop.target) if isinstance(n, ast.expr)}

@@ -195,7 +195,7 @@ class CarriedState:
         return b""
 
     def preview(self, export: Export, counters: bytes | None) -> None:
-        """Load earlier `counters`, if any, and the export's values of the larger entries that existed then, unchecked."""
+        """Load any earlier `counters`, and the export's values of the larger entries that existed then, unchecked."""
         if (tracker := self.tracker) is not None and counters != b"":
             with self._guard():
                 keys, values = _decode_counters(counters) if counters else (set(export.entries), {})
