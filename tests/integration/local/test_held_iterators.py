@@ -32,7 +32,7 @@ def recover(folder, kinds, faults, ranks):
         *more(
             ("reused reused lazy two_holders", 1),
             ("thread_in_generator thread_over_epochs thread_with_workers", 1),
-            ("progress_over_list mixture", 1),
+            ("progress_over_list filter", 1),
             ("slow", 1),
         ),
     ],

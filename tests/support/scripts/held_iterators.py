@@ -182,15 +182,18 @@ def run_two_holders():
         train_step(sources[0].take() - sources[1].take())
 
 
-def mix(sources, generator):
-    while True:
-        yield next(generator.choice(sources))
+def drop_some(batches, state):
+    for batch in batches:
+        if state["generator"].random() < 0.7:
+            yield batch
 
 
-def run_mixture():
-    batches = mix([cycle(build_loader(size)) for size in (30, 40)], choices)
-    for _ in range(STEPS):
+def run_filter():
+    state = {"generator": random.Random(0), "steps": 0}
+    batches = drop_some(build_loader(60), state)
+    while state["steps"] < STEPS:
         train_step(next(batches))
+        state["steps"] += 1
 
 
 def run_lazy():
@@ -217,7 +220,7 @@ dist.init_process_group("gloo")
 torch.manual_seed(0)
 model = nn.parallel.DistributedDataParallel(nn.Linear(4, 4))
 optimizer = torch.optim.AdamW(model.parameters(), 0.01)
-loader, choices, results, step = build_loader(), random.Random(0), [], 0
+loader, results, step = build_loader(), [], 0
 reused = OneAhead(loader) if "reused" in options.kinds else None
 for epoch, kind in enumerate(options.kinds):
     loader.sampler.set_epoch(epoch)

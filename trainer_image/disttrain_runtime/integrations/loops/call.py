@@ -39,7 +39,7 @@ from disttrain_runtime.integrations.loops.conflicts import is_save_conflict
 from disttrain_runtime.integrations.loops.cursor import Cursor
 from disttrain_runtime.integrations.loops.entry import apply_hyperparameters, describe_entry, has_zero_rates
 from disttrain_runtime.integrations.loops.holders import Holders, list_named_layers
-from disttrain_runtime.integrations.loops.layers import keep_own_state, list_layers
+from disttrain_runtime.integrations.loops.layers import keep_own_state, list_layers, needs_variables
 from disttrain_runtime.integrations.loops.roots import LoopObjects, list_parameters
 from disttrain_runtime.integrations.loops.variables import (
     FrameVariables,
@@ -722,8 +722,7 @@ class LoopCall(SessionClient):
     def _seek(self, items: Cursor, position: Mapping[str, Any], top: Mapping[str, Any] | None = None) -> Any:
         def restore_variables() -> None:
             layers = list_layers(items.iterator)
-            # An iterator that computes its items needs the state with which it began.
-            if layers and (cursor.has_loaders(position) or all(layer.only_forwards for layer in layers)):
+            if needs_variables(layers, cursor.count_loaders(position)):
                 is_outer = len(self._loops) < len(self._target["loops"])
                 with keep_own_state([*layers, *list_named_layers(self._list_frames(), self._target)]):
                     self._preview((top or {}).get("row", b"") if is_outer else None)

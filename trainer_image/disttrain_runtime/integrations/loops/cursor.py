@@ -181,9 +181,9 @@ def rename(iterator: Iterator[Any], text: str) -> Cursor:
     return cursor
 
 
-def has_loaders(position: Mapping[str, Any]) -> bool:
-    """Return whether the items of a captured cursor come from data loaders."""
-    return bool(position["loaders"] or position.get("feed"))
+def count_loaders(position: Mapping[str, Any]) -> int:
+    """Return from how many loaders the items of a captured cursor come. A thread counts as one."""
+    return len(position["loaders"]) + bool(position.get("feed"))
 
 
 def _find_named(iterator: object) -> Cursor | None:

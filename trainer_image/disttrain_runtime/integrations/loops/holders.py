@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from queue import Queue
-from types import FrameType, GeneratorType
+from types import FrameType, FunctionType, GeneratorType
 from typing import Any
 
 from torch import nn
@@ -26,7 +26,7 @@ from disttrain_runtime.integrations.loops.layers import Layer, list_layers
 from disttrain_runtime.integrations.loops.variables import list_live_names
 from disttrain_runtime.rank.checks import Check, RecoveryChecks
 from disttrain_runtime.recovery.snapshot.classes import get_package, is_buffer, read_attributes
-from disttrain_runtime.recovery.snapshot.kinds import Kind, classify, classify_type
+from disttrain_runtime.recovery.snapshot.kinds import Kind, classify, classify_type, is_script_module
 
 _MAX_OBJECTS = 2000
 _MAX_ITEMS = 16
@@ -149,7 +149,7 @@ class Holders:
             if type(iterator) is LoaderPass:
                 items = cursor.named[text] = Cursor.from_pass(text, iterator, max_count=position["count"])
             # The attributes of the script's own iterator are tracked, so it needs only its loaders.
-            if cursor.has_loaders(position) or classify(iterator) is not Kind.OBJECT:
+            if cursor.count_loaders(position) or classify(iterator) is not Kind.OBJECT:
                 seek_cursor(items, position)
         for text, position in target.get("queues", {}).items():
             if not isinstance(queue := _evaluate(text, frames), Queue):
@@ -194,7 +194,16 @@ def _find_sources(frames: Sequence[FrameType]) -> Iterator[_Path]:
             yield path
         seen.add(id(value))
         with suppress(Exception):  # The script's objects may fail in any way when they are inspected.
+            pending += [(item,) for item in _list_function_variables(text, value)]
             pending += [(*path, child) for child in _list_children(text, value)] if len(path) <= _MAX_DEPTH else []
+
+
+def _list_function_variables(text: str, function: Any) -> Iterator[tuple[str, Any]]:
+    if type(function) is FunctionType and is_script_module(function.__module__):
+        table = function.__globals__
+        yield from ((f"{text}.__globals__[{n!r}]", table[n]) for n in function.__code__.co_names if n in table)
+        for index, cell in enumerate(function.__closure__ or ()):
+            yield f"{text}.__closure__[{index}].cell_contents", cell.cell_contents
 
 
 def _list_children(text: str, value: Any) -> list[tuple[str, Any]]:

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from types import CodeType, FrameType, GeneratorType
 from typing import Any
 
-from disttrain_runtime.integrations.frames import read_frame, write_frame
+from disttrain_runtime.integrations.frames import list_items, read_frame, write_frame
 from disttrain_runtime.integrations.loops import expressions
 from disttrain_runtime.recovery.snapshot.classes import get_package, read_attributes
 from disttrain_runtime.recovery.snapshot.kinds import (
@@ -89,13 +89,22 @@ def list_layers(iterator: object) -> list[Layer]:
     return layers
 
 
+def needs_variables(layers: Sequence[Layer], num_loaders: int) -> bool:
+    """Return whether to restore the variables before a seek, and not only after it.
+
+    Code that computes its items, or chooses among loaders, needs the state with which it began.
+    """
+    forwards = [layer.only_forwards for layer in layers]
+    return bool(layers) and (num_loaders == 1 or (any(forwards) if num_loaders else all(forwards)))
+
+
 @contextmanager
 def keep_own_state(layers: Sequence[Layer]) -> Iterator[None]:
     """Undo what the block does to the layers' random generators and to the variables that they assign to."""
     with ExitStack() as stack:
         for layer in layers:
             table = layer.frame.f_globals if layer.frame is not None else {}
-            for target in _analyze(layer.source)[0]:
+            for target in (*_analyze(layer.source)[0], *_name_generators(layer)):
                 with suppress(Exception):  # It may not exist yet.
                     stack.callback(_assign, layer, table, target, expressions.evaluate(target, table | layer.variables))
             used = [table.get(name) for name in getattr(layer.source, "co_names", ())]
@@ -103,6 +112,14 @@ def keep_own_state(layers: Sequence[Layer]) -> Iterator[None]:
                 if classify_type(type(member)) is Kind.GENERATOR:
                     stack.callback(write_generator, member, read_generator(member))
         yield
+
+
+def _name_generators(layer: Layer) -> Iterator[str]:
+    """Yield the attributes and items of the shared objects that are random generators, which a load may replace."""
+    for name, value in layer.list_shared().items():
+        members = {f"{name}.{key}": item for key, item in read_attributes(value).items()}
+        members |= {f"{name}[{key!r}]": item for key, item in list_items(value)}
+        yield from (text for text, item in members.items() if classify_type(type(item)) is Kind.GENERATOR)
 
 
 def _assign(layer: Layer, table: dict[str, Any], target: str, value: object) -> None:
