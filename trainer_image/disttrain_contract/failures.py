@@ -71,5 +71,3 @@ NEVER_CHARGED = frozenset({FailureClass.NODE, FailureClass.POD, FailureClass.REM
 """Failures that the job did not cause, and that therefore do not count against its failure budget."""
 SECONDARY_CLASSES = frozenset({FailureClass.NETWORK, FailureClass.RECOVERY, FailureClass.DEVICE})
 """Failures that often follow from the failure of another rank."""
-LOST_POSITION = "the loop cannot return to its position"
-"""In the message of a RECOVERY failure, it says that the state is intact, and that another attempt would fail too."""

@@ -375,6 +375,8 @@ class Failure:
     """For a hang, where the rank had stopped. It distinguishes the cause from the ranks that waited for it."""
     fenced_by: int | None = None
     """Set if the rank was fenced: the newer incarnation of this job that owns the checkpoint volume."""
+    has_lost_position: bool = False
+    """Whether the state is intact, but a script's loop cannot return to the position at which it was saved."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -514,7 +516,7 @@ class Membership:
     rejects_snapshot: bool = False
     """Whether the snapshot has been given up, so that it is dropped from memory and skipped on the volume."""
     uses_plain_resume: bool = False
-    """Whether the ranks hand their checkpoint to the framework's own resume, and restore nothing else."""
+    """Whether the ranks leave resuming to the framework or the script, or else start the interrupted epoch again."""
     was_oom_killed: bool = False
     """Whether the job's recorded failures include an OOM kill. Its ranks then take no snapshots."""
     secret: str = field(default="", repr=False)

@@ -58,7 +58,7 @@ class JobIdentity:
     rejects_snapshot: bool = False
     """See `Membership.rejects_snapshot`."""
     uses_plain_resume: bool = False
-    """Whether a framework's checkpoint is handed to its own resume, and nothing else is restored."""
+    """See `Membership.uses_plain_resume`."""
     record: RunRecord | None = field(default=None, compare=False)
     """What the job runs. It belongs here because a spare learns the image digest only when it joins a group."""
 

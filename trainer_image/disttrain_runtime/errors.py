@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from disttrain_contract.exits import ExitCode
-from disttrain_contract.failures import LOST_POSITION, FailureClass
+from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import MAX_TRACEBACK
 from disttrain_runtime.system.gpu_errors import GpuError, find_gpu_error
 from disttrain_runtime.system.outages import classify_external_error, find_external_cause
@@ -136,10 +136,10 @@ class StateMismatchError(RecoveryError):
 
 
 class PositionError(RecoveryError):
-    """A script's own loop cannot reach or verify the position of its state, so the script must resume by itself."""
+    """A script's own loop cannot reach or verify the position of its state, so the next start does without it."""
 
     def __init__(self, problem: str) -> None:
-        super().__init__(f"{LOST_POSITION}: {problem}")
+        super().__init__(f"the loop cannot return to its position: {problem}")
 
 
 class InexactRecoveryError(EntrypointError):

@@ -232,6 +232,11 @@ class RecoveryEvent(ApiModel):
         "resumed with its own code if it has any. Absent until it is known.",
     )
     fallback: Text | None = Field(None, description="The methods that were given up, each with the reason.")
+    plain_resume: bool | None = Field(
+        None,
+        description="Whether an exact recovery was given up. The framework or the script then resumes by itself. A "
+        "loop that cannot do so keeps its state, and starts the interrupted epoch again.",
+    )
 
 
 class NodeFailure(ApiModel):

@@ -147,7 +147,7 @@ class Job:
         If not, the message of the Recoverable condition names what would be lost, and the fix.
         """
         tested = self.condition("Recoverable")
-        return None if tested is None else tested.status == "True"
+        return None if tested is None or tested.status == "Unknown" else tested.status == "True"
 
     @property
     def is_recovery_exact(self) -> bool | None:

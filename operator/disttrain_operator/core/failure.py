@@ -69,6 +69,8 @@ class MemberFailure:
     """The other ranks are known to wait for this one, even if its stall looks like a wait too."""
     is_before_trainer: bool = False
     """An init container has failed, or the container runtime could not start the trainer."""
+    has_lost_position: bool = False
+    """See `Failure.has_lost_position`."""
 
     @property
     def is_secondary(self) -> bool:
@@ -421,6 +423,7 @@ def _from_report(pod: Pod, failure: Failure) -> MemberFailure:
         step=failure.step if failure.step is not None else _get_step(pod),
         seconds_ago=failure.seconds_ago + since_exit,
         stall=failure.stall,
+        has_lost_position=failure.has_lost_position,
         node_at_fault=failure.failure_class is FailureClass.HARDWARE,
     )
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from datetime import datetime, timedelta
 
-from disttrain_contract.failures import LOST_POSITION, FailureClass
+from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import HEARTBEAT_SECONDS, RecoveryMode, Report
 from disttrain_operator.core import group, program, script_health, timing
 from disttrain_operator.core.conditions import ConditionType, find, is_true
@@ -97,16 +97,26 @@ def find_failed_method(snapshot: JobSnapshot, status: Status, cause: MemberFailu
 
 
 def has_lost_position(status: Status, cause: MemberFailure, method: RecoveryMode | None) -> bool:
-    """Return whether a loop cannot use its checkpoints, so that only the script's own resume is left.
+    """Return whether a loop must continue without its exact position.
 
     Args:
         status: The status with the latest reports applied.
         cause: The root cause of a failure.
         method: The result of `find_failed_method`.
     """
-    if method is RecoveryMode.MEMORY or (status.last_recovery is not None and status.last_recovery.uses_plain_resume):
+    if status.last_recovery is not None and status.last_recovery.uses_plain_resume:
         return False
-    return cause.failure_class is FailureClass.RECOVERY and LOST_POSITION in cause.message
+    has_second_attempt = method is not None and choose_next_snapshot_use(status, method) is SnapshotUse.RETRIED
+    return cause.has_lost_position and not has_second_attempt
+
+
+def would_lose_loop_state(status: Status, method: RecoveryMode) -> bool:
+    """Return whether giving up `method` drops a loop's only state, which may still work without its position."""
+    last, attached = status.last_recovery, status.instrumentation
+    if last is None or last.uses_plain_resume or attached is None or attached.integration != "Loop":
+        return False
+    is_rejected = method is RecoveryMode.MEMORY and choose_next_snapshot_use(status, method) is SnapshotUse.REJECTED
+    return is_rejected and status.checkpoint is None
 
 
 def _precedes_second_load(snapshot: JobSnapshot, status: Status, step: int | None) -> bool:

@@ -33,8 +33,6 @@ from disttrain_operator.core.scheduling import Amounts
 from disttrain_operator.core.template import PodTemplate
 from disttrain_operator.core.workload import QueueState
 
-PLAIN_RESUME = "only the framework's own resume is used"
-"""In `Recovery.fallback`, it says that disttrain's additions to a checkpoint have been given up."""
 MAX_CAUSE_LENGTH = 1000
 """The number of characters of a failure's cause that the status stores."""
 MAX_EARLIER_FAILURES = 50
@@ -249,11 +247,13 @@ class Recovery:
     """The `RecoveryMode` with which training continued."""
     fallback: str | None = None
     """The methods that were given up, each with the reason."""
+    plain_resume: bool = False
+    """Whether an exact recovery was given up."""
 
     @property
     def uses_plain_resume(self) -> bool:
-        """Whether the ranks must leave the checkpoint to their framework, until this recovery is complete."""
-        return self.recover_seconds is None and PLAIN_RESUME in (self.fallback or "")
+        """The value of `Membership.uses_plain_resume`, which ends with this recovery."""
+        return self.recover_seconds is None and self.plain_resume
 
     def add_fallback(self, method: RecoveryMode, why: str) -> Recovery:
         """Return a copy in which `method` is given up."""

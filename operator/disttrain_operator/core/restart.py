@@ -37,7 +37,6 @@ from disttrain_operator.core.members import member_indices
 from disttrain_operator.core.model import (
     MAX_CAUSE_LENGTH,
     MAX_EARLIER_FAILURES,
-    PLAIN_RESUME,
     Job,
     JobSnapshot,
     NodeFailure,
@@ -81,7 +80,11 @@ def restart_or_fail(
     if method is not None and not _is_repeated_error(snapshot.job, status, cause, now):
         why = f"{_describe_origin(cause)}: {cause.message}"
         if method is RecoveryMode.CHECKPOINT and cause.failure_class is FailureClass.CODE:
-            why = f"{PLAIN_RESUME}, because the program failed with disttrain's additions in {why}"
+            why = f"an exact recovery is given up, because the program failed with disttrain's additions in {why}"
+            return _use_plain_resume(fall_back(snapshot, method, why, pods_to_replace, now), SnapshotUse.REJECTED)
+        may_be_inexact = cause.failure_class is FailureClass.CODE and not snapshot.job.run.require_exact
+        if may_be_inexact and fallback.would_lose_loop_state(status, method):
+            return _give_up_position(snapshot, status, cause, pods_to_replace, now)
         return fall_back(snapshot, method, why, pods_to_replace, now)
     plan = _decide(snapshot, cause, pods_to_replace, now)
     if method is not None and plan.status.snapshot_use is SnapshotUse.EXPECTED:
@@ -93,23 +96,30 @@ def restart_or_fail(
 def _give_up_position(
     snapshot: JobSnapshot, status: Status, cause: MemberFailure, pods_to_replace: tuple[str, ...], now: datetime
 ) -> Plan:
-    """Let the script resume by itself, or fail the job if it requires an exact recovery."""
+    """Restart with the same state but without its position, or fail the job if it requires an exact recovery."""
     if snapshot.job.run.require_exact:
         message = f"{cause.message}. The job fails because spec.recovery.requireExact is set"
         return _decide(
             snapshot, replace(cause, failure_class=FailureClass.INEXACT, message=message), pods_to_replace, now
         )
-    why = f"{PLAIN_RESUME}, because in {_describe_origin(cause)} {cause.message}"
-    if fallback.find_pending_method(snapshot, status) is not None:
-        return fall_back(snapshot, RecoveryMode.CHECKPOINT, why, pods_to_replace, now)
+    why = f"the exact position is given up, because in {_describe_origin(cause)} {cause.message}"
+    method = fallback.find_pending_method(snapshot, status)
+    if method is not None and (last := status.last_recovery) is not None and last.recover_seconds is None:
+        return _use_plain_resume(fall_back(snapshot, method, why, pods_to_replace, now), status.snapshot_use)
     # No recovery is open in a job that was suspended, or that continues an earlier one.
     plan = _decide(snapshot, cause, pods_to_replace, now)
     if plan.status.incarnation == status.incarnation or (last := plan.status.last_recovery) is None:
         return plan
-    last = replace(last, method=RecoveryMode.CHECKPOINT.value).add_fallback(
-        RecoveryMode.CHECKPOINT, why[:MAX_CAUSE_LENGTH]
-    )
-    return replace(plan, status=replace(plan.status, last_recovery=last, snapshot_use=SnapshotUse.REJECTED))
+    last = last.add_fallback(method or RecoveryMode.CHECKPOINT, why[:MAX_CAUSE_LENGTH])
+    use = SnapshotUse.RETRIED if plan.status.snapshot_use is SnapshotUse.RETRIED else None
+    return _use_plain_resume(replace(plan, status=replace(plan.status, last_recovery=last)), use)
+
+
+def _use_plain_resume(plan: Plan, use: SnapshotUse | None) -> Plan:
+    last = plan.status.last_recovery
+    assert last is not None
+    last = replace(last, plain_resume=True, method=last.method if use is SnapshotUse.REJECTED else None)
+    return replace(plan, status=replace(plan.status, last_recovery=last, snapshot_use=use))
 
 
 def _add_unobserved_time(snapshot: JobSnapshot, cause: MemberFailure, now: datetime) -> MemberFailure:

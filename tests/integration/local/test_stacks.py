@@ -105,7 +105,7 @@ def test_plain_resume(tmp_path, script, updates, steps, saved):
     assert (status["state"], status["recovery"]["count"], status["progress"]["step"]) == ("Succeeded", 1, steps)
     last = status["recovery"]["last"]
     assert (last["method"], last["restoredStep"]) == ("Checkpoint", saved)
-    assert "only the framework's own resume" in last["fallback"] and "another process" in last["fallback"]
+    assert last["plainResume"] and "another process" in last["fallback"]
     assert run.condition("RecoveryExact")["status"] == "False"
 
 

@@ -183,7 +183,7 @@ class CheckpointManager(ABC):
         *,
         own_step: int = 0,
         repeatable_steps: int = 0,
-        prefers_own_step: bool = False,
+        prefers_own_step: Callable[[int | None], bool] = lambda _: False,
         has_later_call: bool = False,
         snapshot_owner: int = 0,
         num_shards: int = 1,
@@ -199,7 +199,7 @@ class CheckpointManager(ABC):
             own_step: The step whose state the script has already loaded.
             repeatable_steps: `own_step` wins if it is newer by more than this. Repeating steps is exact, which the
                 script's resume rarely is.
-            prefers_own_step: Whether `own_step` also wins over newer state, unless that is the result of the call.
+            prefers_own_step: Returns whether `own_step` also wins over unfinished state from this number of ranks.
             has_later_call: Whether the state of another call is in memory, so that a finished one is only passed.
             snapshot_owner: The call's `Label.owner` if the ranks can load a stored snapshot.
             num_shards: How many shards that must have if a group of another size has taken it.
@@ -225,7 +225,7 @@ class CheckpointManager(ABC):
             message = replace(message, step=start.step, source="script" if start.step else "none")
         self.committed_step = start.step if start.is_verified else None
         self._store.last_save = StepTime(start.step, self._clock())
-        if snapshot_owner and self.is_enabled and not (start.is_finished or self._config.identity.uses_plain_resume):
+        if snapshot_owner and self.is_enabled and not start.is_finished:
             with convert_os_errors(self._store.volume):
                 found, message = self._store.find_snapshot(self.open_call(), message, snapshot_owner, num_shards)
             if found is not None:
@@ -234,10 +234,10 @@ class CheckpointManager(ABC):
                 start = StartingPoint(stored_snapshot=str(path), step=version.step, world_size=version.world_size)
         is_resumable = start.step > 0 and not start.is_finished
         is_outdated = own_step > start.step + (repeatable_steps if is_resumable else 0)
-        is_given_up = prefers_own_step and is_resumable and not is_outdated
+        is_given_up = prefers_own_step(start.world_size) and is_resumable and not is_outdated
         if is_given_up:
             self.committed_step = None  # That step must be saved again when training reaches it.
-            message = replace(message, skipped=(f"step {start.step}: the loop has failed to resume", *message.skipped))
+            message = replace(message, skipped=(f"step {start.step}: the loop cannot return to it", *message.skipped))
         if is_outdated or is_given_up:
             start = StartingPoint(step=own_step, is_plain=is_given_up)
             message = replace(message, step=own_step, source="script", digest="")

@@ -269,7 +269,7 @@ class CheckpointStore:
             # A load that has failed once gets its second attempt. Without one, the operator has other reasons.
             count = file.tell() or (MAX_SNAPSHOT_LOADS if self._identity.rejects_snapshot else 0)
             file.truncate(count + 1)
-        if count >= MAX_SNAPSHOT_LOADS:
+        if count >= MAX_SNAPSHOT_LOADS + (self._identity.uses_plain_resume and not self._identity.rejects_snapshot):
             raise RejectedError("the ranks made no new step from it")
         self._snapshot_loads = path
 

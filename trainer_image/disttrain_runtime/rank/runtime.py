@@ -20,7 +20,7 @@ from disttrain_runtime.config import RankInfo, WorkerConfig, reload_config
 from disttrain_runtime.distributed.group import Group, leave_group
 from disttrain_runtime.distributed.rendezvous import form_group
 from disttrain_runtime.distributed.traffic import GroupSockets
-from disttrain_runtime.errors import TaskError, classify_failure
+from disttrain_runtime.errors import PositionError, TaskError, classify_failure
 from disttrain_runtime.rank.checks import RecoveryChecks
 from disttrain_runtime.rank.control import is_control_socket, receive_environment
 from disttrain_runtime.rank.exit_state import flush_writers
@@ -161,6 +161,7 @@ class RankRuntime:
             traceback=classified.traceback,
             step=step,
             fenced_by=classified.fenced_by,
+            has_lost_position=isinstance(error, PositionError),
         )
 
     def is_cancelled(self) -> bool:

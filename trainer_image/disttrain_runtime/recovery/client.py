@@ -25,6 +25,7 @@ class PlainResume(Enum):
     SCRIPT = auto()
     """The script loads what it has saved itself."""
     NOBODY = auto()
+    """The client gets the same state again."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

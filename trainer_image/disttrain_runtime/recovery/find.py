@@ -45,6 +45,7 @@ class StateFinder:
         self._checkpoints = checkpoints
         self._snapshots = snapshots
         self._share_directory = share_directory
+        self._has_own_resume = False
 
     def find(
         self,
@@ -58,10 +59,15 @@ class StateFinder:
 
         See `TrainingSession.protect` for the arguments.
         """
-        own_step = -self._group.all_reduce_max([-own_step])[0]
+        lowest, lacks_resume = self._group.all_reduce_max(
+            [-own_step, self._call.plain_resume is not PlainResume.SCRIPT]
+        )
+        own_step, self._has_own_resume = -lowest, not lacks_resume
         # A snapshot follows each save of a script, so it is at most seconds older than the script's own state.
         if (latest := self._snapshots.latest) is not None and self._snapshots.is_enabled:
-            return FoundSnapshot(latest.step, latest.world_size)
+            if not self._prefers_own_step(latest.world_size):
+                return FoundSnapshot(latest.step, latest.world_size)
+            self._snapshots.drop()
         while (checkpoint := self._ask_rank_zero(named, read_step, own_step, repeatable_steps)).needs_repair:
             client.repair_checkpoints()
             self._group.barrier()
@@ -69,7 +75,7 @@ class StateFinder:
             return FoundSnapshot(checkpoint.step, checkpoint.world_size, checkpoint.stored_snapshot)
         if checkpoint.is_verified and checkpoint.path is not None:
             checkpoint = replace(checkpoint, path=self._share_directory(checkpoint.path))
-            has_plain_resume = self._call.plain_resume is not PlainResume.NOBODY and not checkpoint.is_finished
+            has_plain_resume = self._call.plain_resume is PlainResume.FRAMEWORK and not checkpoint.is_finished
             if self._runtime.config.identity.uses_plain_resume and has_plain_resume:
                 checkpoint = StartingPoint(path=checkpoint.path, step=checkpoint.step, is_plain=True)
                 self._runtime.checks.add_not_restored("whatever the framework's own resume leaves out")
@@ -77,20 +83,25 @@ class StateFinder:
             self._runtime.checks.add_unchecked(f"the effect of settings that have changed ({changed})")
         return checkpoint
 
+    def _prefers_own_step(self, world_size: int | None) -> bool:
+        """Return whether the script has resumed by itself, and state from this many ranks would lack its position."""
+        is_lost = self._runtime.config.identity.uses_plain_resume or world_size != self._group.world_size
+        return is_lost and self._has_own_resume
+
     def _ask_rank_zero(
         self, named: Path | None, read_step: Callable[[Path], int], own_step: int, repeatable_steps: int
     ) -> StartingPoint:
         message = None
-        uses_plain_resume = self._runtime.config.identity.uses_plain_resume
+        is_plain = self._runtime.config.identity.uses_plain_resume and self._call.plain_resume is PlainResume.FRAMEWORK
         if self._group.is_rank_zero:
             found = self._checkpoints.restore(
                 named,
                 read_step,
                 own_step=own_step,
                 repeatable_steps=repeatable_steps,
-                prefers_own_step=uses_plain_resume and self._call.plain_resume is PlainResume.SCRIPT,
+                prefers_own_step=self._prefers_own_step,
                 has_later_call=self._snapshots.has_other_call,
-                snapshot_owner=self._snapshots.owner if self._snapshots.is_enabled else 0,
+                snapshot_owner=self._snapshots.owner if self._snapshots.is_enabled and not is_plain else 0,
                 num_shards=self._call.num_shards or 1,
             )
             message = json.dumps([asdict(found), self._checkpoints.find_call_name()], default=str).encode()

@@ -341,7 +341,8 @@ class TrainingSession:
             StateMismatchError: The load has not reached the live objects.
         """
         self._restorer.restore()
-        self._repeats.start_comparison(self._state.restored_attempt, self.step)
+        is_plain = self._runtime.config.identity.uses_plain_resume  # The next steps then have other batches.
+        self._repeats.start_comparison("" if is_plain else self._state.restored_attempt, self.step)
         self._note_changed_settings(self._snapshots.changed_settings)
 
     def pack_counters(self) -> bytes:

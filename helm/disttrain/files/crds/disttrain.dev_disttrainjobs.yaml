@@ -2316,6 +2316,10 @@ spec:
                         maxLength: 32768
                         type: string
                         description: The methods that were given up, each with the reason.
+                      plainResume:
+                        type: boolean
+                        description: Whether an exact recovery was given up. The framework or the script then resumes by itself.
+                          A loop that cannot do so keeps its state, and starts the interrupted epoch again.
                   history:
                     maxItems: 64
                     type: array
@@ -2385,6 +2389,10 @@ spec:
                           maxLength: 32768
                           type: string
                           description: The methods that were given up, each with the reason.
+                        plainResume:
+                          type: boolean
+                          description: Whether an exact recovery was given up. The framework or the script then resumes by
+                            itself. A loop that cannot do so keeps its state, and starts the interrupted epoch again.
                   checks:
                     description: What was verified after recoveries and resumes.
                     type: object

@@ -113,9 +113,11 @@ def format_recoveries(job: Job) -> str:
 
 
 def format_recoverable(job: Job) -> str:
-    """Format the Recoverable condition as `yes` or `no (...)`, or return nothing if the job lacks it."""
+    """Format the Recoverable condition as `yes`, `no (...)` or `unknown (...)`. Without it, return nothing."""
     if (tested := job.condition("Recoverable")) is None:
         return ""
+    if job.is_recoverable is None:
+        return f"unknown ({tested.message})"
     return "yes" if job.is_recoverable else f"no ({tested.message})"
 
 

@@ -180,7 +180,7 @@ def test_step_after_start_at_zero_completes_recovery() -> None:
 @pytest.mark.parametrize("message", ["it fails", "attempt {} fails"])
 def test_persistent_error_fails_the_job(kind: FailureClass, message: str) -> None:
     job = start_restoring()
-    for attempt in range(1, 20):
+    for attempt in range(1, 26):
         number = job.status.incarnation
         error = replace(failed(message.format(attempt), kind, ago=2.0), step=25)
         job.plan(

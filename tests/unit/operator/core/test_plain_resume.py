@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import pytest
 
-from disttrain_contract.failures import LOST_POSITION, FailureClass
+from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Failure, Instrumentation, RecoveryMode, Restore
-from disttrain_operator.core.model import PLAIN_RESUME, Pod
+from disttrain_operator.core.model import Pod, SnapshotUse
 from support.snapshots import CommandJob, crashed, failed, get_assignments, idle, make_pod, make_report
 
 RESTORE = Restore(step=20, source="volume")
@@ -41,10 +41,10 @@ def list_flags(job: CommandJob, seconds: int) -> list[bool | None]:
 def test_new_error_after_restore_falls_back(integration: str) -> None:
     job = fail_twice(integration=integration)
     assert (job.status.incarnation, job.status.attempts, job.recovery.cause) == (3, 1, "first")
-    assert PLAIN_RESUME in (job.recovery.fallback or "") and "second" in (job.recovery.fallback or "")
+    assert job.recovery.plain_resume and "second" in (job.recovery.fallback or "")
     assert list_flags(job, 2000) == [True, True]
     job.plan(2001, training(3, integration, restore=RESTORE, step=21), make_pod(1, make_report(3)))
-    assert PLAIN_RESUME in (job.recovery.fallback or "") and not job.recovery.uses_plain_resume
+    assert job.recovery.plain_resume and not job.recovery.uses_plain_resume
 
 
 @pytest.mark.parametrize(
@@ -72,7 +72,7 @@ def test_bug_fails_the_job(message: str) -> None:
     assert job.status.state == "Failed"
 
 
-LOST = replace(error(f"{LOST_POSITION}: no seed"), failure_class=FailureClass.RECOVERY)
+LOST = replace(error("no seed"), failure_class=FailureClass.RECOVERY, has_lost_position=True)
 
 
 @pytest.mark.parametrize("restore", [RESTORE, None])
@@ -81,6 +81,18 @@ def test_lost_position_falls_back(restore: Restore | None) -> None:
     job.plan(10, training(1, "Loop", step=20), crashed(1, failure=error("first")))
     job.plan(1000, training(2, "Loop", restore=restore), crashed(1, 2, LOST))
     assert (job.status.attempts, job.recovery.cause, list_flags(job, 2000)) == (1, "first", [True, True])
+
+
+@pytest.mark.parametrize("failure", [LOST, error("second")])
+def test_loop_keeps_its_snapshot_without_the_position(failure: Failure) -> None:
+    job = CommandJob()
+    job.plan(10, training(1, "Loop", step=20), crashed(1, failure=error("first")))
+    attempts = []
+    for number in (2, 3, 4):
+        restored = training(number, "Loop", restore=Restore(step=20, source="memory"))
+        job.plan(1000 * number, restored, crashed(1, number, failure))
+        attempts.append((job.status.snapshot_use, job.recovery.uses_plain_resume))
+    assert attempts == [(SnapshotUse.RETRIED, False), (SnapshotUse.RETRIED, True), (SnapshotUse.REJECTED, True)]
 
 
 def test_lost_position_of_an_earlier_job_falls_back() -> None:

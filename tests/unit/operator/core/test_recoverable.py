@@ -61,6 +61,17 @@ def test_untested_job_has_no_condition() -> None:
     assert find(plan_job(running(), report(None)).status.conditions, KIND) is None
 
 
+@pytest.mark.parametrize(("integration", "option"), [("Script", "--resume-loops"), ("Loop", "spec.checkpoint.volume")])
+def test_first_step_without_protection_names_the_option(integration: str, option: str) -> None:
+    attached = Instrumentation(integration=integration, recovery=RecoveryMode.RESTART)
+    starting = plan_job(running(), make_pod(0, make_report(instrumentation=attached)), claim=None)
+    assert find(starting.status.conditions, KIND) is None
+    decision = plan_job(running(), make_pod(0, make_report(instrumentation=attached, step=1)), claim=None)
+    assert condition(decision, KIND).status == "Unknown"
+    assert [option in event.message for event in decision.events if event.reason == "NotProtected"] == [True]
+    assert find(plan_job(store(decision), report(None)).status.conditions, KIND) is None
+
+
 def test_passed_test_is_true() -> None:
     decision = plan_job(running(), report(()))
     assert condition(decision, KIND).status == "True"

@@ -12,7 +12,7 @@ import hashlib
 import itertools
 import json
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 
 from disttrain_contract.decode import build, parse_object
 from disttrain_contract.paths import CALL_PREFIX
@@ -37,6 +37,14 @@ class LoopEntry:
         data: A fingerprint of the loaders and arrays.
         weights: A digest of the initial weights.
         has_optimizer_state: Whether an optimizer has already stepped, as after the script's own resume.
+        source: A hash of the program's own files that have training loops.
+        loop: The key of the loop.
+        target: The text of its variables, such as "epoch".
+        batch_size: That of one rank's loaders, or 0 if it is unknown.
+        can_resize: Whether another number of ranks can load its state.
+        loops: A digest of the code of each known loop, by its key.
+        seed: That of torch's default generator.
+        is_later_call: Whether the process has entered a training loop before.
     """
 
     run: str
@@ -51,6 +59,29 @@ class LoopEntry:
     data: int
     weights: int
     has_optimizer_state: bool
+    source: str = ""
+    loop: str = ""
+    target: str = ""
+    world_size: int = 1
+    batch_size: int = 0
+    can_resize: bool = True
+    loops: Mapping[str, str] = field(default_factory=dict, compare=False)
+    seed: str = field(default="", compare=False)
+    is_later_call: bool = field(default=False, compare=False)
+
+    def is_same_run(self, old: LoopEntry) -> bool:
+        """Return whether the job, the source and the number of ranks are the same."""
+        return (self.run, self.source, self.world_size) == (old.run, old.source, old.world_size)
+
+    def describe_size_conflict(self, old: LoopEntry) -> str:
+        """Return why these ranks cannot load the state of an earlier run, or an empty string."""
+        if self.world_size == old.world_size or (self.can_resize and old.can_resize):
+            return ""
+        return (
+            f"the model or the optimizer is sharded, so the state that {old.world_size} ranks have saved cannot be "
+            f"loaded by {self.world_size}. It is kept. Use {old.world_size} ranks, or set spec.checkpoint.resume to "
+            "Never to start over"
+        )
 
     @property
     def values(self) -> dict[str, str]:
@@ -68,6 +99,8 @@ class LoopEntry:
         """
         if self.has_resumed_since(old):
             return True
+        if (self.source, self.world_size) != (old.source, old.world_size):  # Any setting may follow from these.
+            return self.callers == old.callers or self.source != old.source
         if self.callers != old.callers or (self.run == old.run and self.hyperparameters != old.hyperparameters):
             return False
         has_same_numbers = all(old.numbers.get(name, value) == value for name, value in self.numbers.items())
@@ -75,7 +108,10 @@ class LoopEntry:
 
     def list_changed_settings(self, old: LoopEntry) -> list[str]:
         """Return the names of the values that this run sets differently from an earlier one."""
-        return [] if self.run == old.run or self.has_resumed_since(old) else _list_differences(old.values, self.values)
+        if self.is_same_run(old) or self.has_resumed_since(old):
+            return []
+        names = _list_differences(old.values, self.values)
+        return [name for name in names if self.source == old.source or (name in old.values and name in self.values)]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -160,6 +196,7 @@ def describe_other_call(record: CallRecord, call: CallRecord) -> str:
         is_changed["the initial weights"] = old.entry.weights != new.entry.weights
         is_changed["the schedule"] = old.entry.schedule != new.entry.schedule
         is_changed["its callers"] = old.entry.callers != new.entry.callers
+        is_changed = {"the source": old.entry.source != new.entry.source} | is_changed
     changed = [*list_changed_settings(old, new), *(name for name in is_changed if is_changed[name])]
     names = summarize_names(changed) or "its place in the command"
     if old.entry and new.entry and old.entry.run != new.entry.run and record.is_finished and not record.is_exhausted:
@@ -204,6 +241,11 @@ def rate_match(record: CallRecord, call: CallRecord, *, allow_changes: bool) -> 
     if (old.framework, old.model, old.iteration) != (new.framework, new.model, new.iteration):
         return 0
     if old.entry is not None and new.entry is not None:
+        is_edited = old.entry.source != new.entry.source
+        if is_edited and not allow_changes and record.job_uid != call.job_uid:
+            return 0
+        if old.entry.loop != new.entry.loop and (not is_edited or old.entry.loop in new.entry.loops):
+            return 0
         rate = _rate_finished_loop if record.is_finished else _rate_unfinished_loop
         return rate(record, call, old.entry, new.entry, allow_changes=allow_changes)
     return _rate_framework_call(record, call, allow_changes=allow_changes)
@@ -231,10 +273,23 @@ def _rate_finished_loop(
 ) -> int:
     # Other weights mean that there is no seed, unless they may be an earlier job's result or another model's start.
     is_same_start = old.weights == new.weights or (old.run == new.run and new.is_named)
-    if not is_same_start or (old.callers, old.data, old.schedule) != (new.callers, new.data, new.schedule):
+    is_edited, is_resized = old.source != new.source, old.world_size != new.world_size
+    is_same_start |= (is_edited or is_resized) and old.seed != new.seed and not new.has_resumed_since(old)
+    is_same_place = record.position == call.position
+    # The lengths of the data and of the schedule, and many other values, may follow from the number of ranks.
+    is_only_resized = is_resized and is_same_place and (record.program, old.loops) == (call.program, new.loops)
+    if not is_same_start or (old.callers != new.callers and not is_edited):
         return 0
-    if allow_changes and old.run != new.run:
-        return _rate_program(record, call) if record.is_exhausted and record.position == call.position else 0
+    if (old.data, old.schedule) != (new.data, new.schedule) and not is_only_resized:
+        return 0
+    may_differ = is_edited or (allow_changes and old.run != new.run)
+    if may_differ and record.is_exhausted:
+        return _rate_program(record, call) if is_same_place else 0
+    if is_only_resized:
+        return 4
+    if may_differ:  # Nothing is left to train if only the code around the loops has changed.
+        is_same_code = is_edited and is_same_place and (record.program, old.loops) == (call.program, new.loops)
+        return 4 if is_same_code and not new.list_changed_settings(old) else 0
     return 4 if (record.program, old.values) == (call.program, new.values) else 0
 
 
@@ -244,7 +299,8 @@ def _rate_unfinished_loop(
     is_unique = new.is_named if call.identity.iteration else not (old.is_repeated or new.is_repeated)
     is_same_position = record.position == call.position and (new.is_named or call.position == 1)
     is_same_place = is_same_position or (is_unique and old.callers == new.callers)
-    if old.run != new.run and (allow_changes or record.job_uid == call.job_uid):  # A suspended job can be edited.
+    is_changed = (old.run, old.source) != (new.run, new.source)
+    if is_changed and (allow_changes or record.job_uid == call.job_uid):  # A suspended job can be edited.
         # Only the script knows which of its new settings count after its own resume.
         return _rate_program(record, call) if is_same_place and not new.has_resumed_since(old) else 0
     if record.program_without_times != call.program_without_times:

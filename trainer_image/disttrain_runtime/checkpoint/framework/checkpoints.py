@@ -46,6 +46,7 @@ from disttrain_runtime.checkpoint.manifest import (
     VerifiedCheckpoint,
 )
 from disttrain_runtime.checkpoint.search import truncate_reasons
+from disttrain_runtime.checkpoint.stored_snapshots import list_stored
 from disttrain_runtime.checkpoint.volume import WRITING, Volume
 from disttrain_runtime.config import WorkerConfig
 from disttrain_runtime.errors import EntrypointError
@@ -70,6 +71,8 @@ class FrameworkCheckpoints(CheckpointManager):
         self._used: frozenset[str] | None = None
         """The directories of earlier programs of the command, once they have been looked up."""
         self._script_limit: int | None = None
+        self._exhausted_step = -1
+        """The step of the result that the current call continues, if its loop had reached its end."""
 
     def begin_call(self, identity: CallIdentity, script_limit: int | None = None) -> None:
         """Start a call of `train()` or `fit()`. Every rank must do so for every call, in the script's order.
@@ -79,6 +82,7 @@ class FrameworkCheckpoints(CheckpointManager):
             script_limit: How many checkpoints the script keeps, if it has a limit.
         """
         self._script_limit = script_limit
+        self._exhausted_step = -1
         self.wait()
         self._store.stop_uploads()
         self._store.protect_script_saves(self._make_room_after_commits)
@@ -105,6 +109,7 @@ class FrameworkCheckpoints(CheckpointManager):
     def _find_starting_point(self, fence: Fence, named: Path | None) -> tuple[StartingPoint, Restore]:
         root = self._store.volume
         volume, recorded = self._locate_call()
+        _check_size(volume, recorded, self._calls[-1])
         self._volume = volume
         volume.create()
         sync_directory(root.checkpoints)
@@ -167,6 +172,8 @@ class FrameworkCheckpoints(CheckpointManager):
     def finish(self, *, is_result: bool = True) -> bool:
         is_saved = super().finish(is_result=is_result)
         call = self._calls[-1]
+        if self.committed_step == self._exhausted_step:  # The loop has gained no step, but it may in a later job.
+            call = replace(call, is_exhausted=True)
         if is_result and call.identity.entry is not None and self._volume and (fence := self._store.fence):
             # A loop that has no saved result must not be taken for a later one that is at its position in a restart.
             with suppress(OSError), fence.locked():
@@ -179,7 +186,8 @@ class FrameworkCheckpoints(CheckpointManager):
         identity = replace(call.identity, output_dir=hash_without_times([call.identity.output_dir]), entry=None)
         if by_position:
             identity = replace(identity, settings={}, output_dir="", data=0)
-        return f"{self._config.run.stage} {call.position} {identity} {call.program_without_times}"
+        loop = call.identity.entry.loop if call.identity.entry is not None else ""
+        return f"{self._config.run.stage} {call.position} {identity}{loop} {call.program_without_times}"
 
     @override
     def find_recorded_call(self) -> int:
@@ -259,6 +267,7 @@ class FrameworkCheckpoints(CheckpointManager):
         changed = list_changed_settings(record.identity, call.identity)
         # The length of a loop is known only when it runs.
         may_be_longer = record.is_exhausted and rate_match(record, call, allow_changes=self._allows_changes) < 4
+        self._exhausted_step = found.manifest.step if record.is_exhausted else -1
         if record.is_exhausted and not may_be_longer:
             self.mark_exhausted()
         return StartingPoint(
@@ -279,6 +288,15 @@ class FrameworkCheckpoints(CheckpointManager):
     @property
     def _expected(self) -> ExpectedCheckpoint:
         return ExpectedCheckpoint(job=self._config.identity.job, sampling=NO_SAMPLING, fingerprint=NO_FINGERPRINT)
+
+
+def _check_size(volume: Volume, recorded: CallRecord | None, call: CallRecord) -> None:
+    """Refuse to go on if this number of ranks cannot load a loop's state, which its saves would then delete."""
+    old, new = recorded.identity.entry if recorded is not None else None, call.identity.entry
+    if old is None or new is None or new.has_optimizer_state:  # The script may have resharded its own checkpoint.
+        return
+    if (conflict := new.describe_size_conflict(old)) and (volume.steps() or list(list_stored(volume))):
+        raise EntrypointError(conflict)
 
 
 def _describe_torn_drafts(volume: Volume, restored_step: int) -> list[str]:

@@ -29,6 +29,8 @@ _LIBRARIES = frozenset({
 
 source_ids: list[str] = []
 """A digest of each of the program's own files that was rewritten."""
+loop_digests: dict[str, str] = {}
+"""A digest of the code of each rewritten loop, by its key."""
 on_rewrite: Callable[[], object] = lambda: None  # noqa: E731 - a rank replaces it, and the fork server does not
 is_installed = False
 
@@ -55,9 +57,10 @@ def compile_rewritten(source: bytes, path: str) -> CodeType | None:
     source_id = hashlib.sha256(source).hexdigest()[:12]
     code = None
     with guard(FEATURE):
-        if rewrite_loops(tree, source_id, searches=is_searching()):
+        if digests := rewrite_loops(tree, path.rpartition("/")[2], searches=is_searching()):
             code = compile(tree, path, "exec", dont_inherit=True)
             source_ids.extend([] if _is_installed_file(path) else [source_id])
+            loop_digests.update(digests)
             on_rewrite()
     return code
 

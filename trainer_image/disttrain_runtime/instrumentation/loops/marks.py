@@ -67,8 +67,9 @@ class Loop:
     """One execution of a loop that may train.
 
     Attributes:
-        key: Identifies the statement in every process that runs the same source.
+        key: Identifies the statement by the structure of the loops in its function, which most edits keep.
         line: The line of the statement.
+        target: The text between `for` and `in`.
         assigned: The variables that the loop assigns to.
         can_skip: Whether the code after the loop always follows it, so that a finished loop need not run again.
         frame: The frame that runs the loop.
@@ -76,9 +77,10 @@ class Loop:
         is_exhausted: Whether the loop has reached its end, instead of being left by `break` or `return`.
     """
 
-    def __init__(self, key: str, assigned: tuple[str, ...], can_skip: bool) -> None:
+    def __init__(self, key: str, line: int, target: str, assigned: tuple[str, ...], can_skip: bool) -> None:
         self.key = key
-        self.line = int(key.partition(":")[2])
+        self.line = line
+        self.target = target
         self.assigned = assigned
         self.can_skip = can_skip
         self.frame: FrameType = sys._getframe(1)

@@ -11,6 +11,7 @@ optimizer's `step`, a function of its module that does, or a function that is na
 from __future__ import annotations
 
 import ast
+import hashlib
 import re
 from collections.abc import Collection, Iterator
 
@@ -24,19 +25,41 @@ _Function = ast.FunctionDef | ast.AsyncFunctionDef
 _Loop = ast.For | ast.While
 
 
-def rewrite_loops(tree: ast.Module, source_id: str, *, searches: bool) -> bool:
-    """Rewrite a module in place, and return whether it has a loop that may train.
+def rewrite_loops(tree: ast.Module, file_name: str, *, searches: bool) -> dict[str, str]:
+    """Rewrite a module in place, and return a digest of the code of each loop that may train, by its key.
 
     Args:
         tree: The parsed module.
-        source_id: A digest of its source, which becomes part of each loop's key.
+        file_name: The name of its file, which becomes part of each loop's key.
         searches: Whether to choose loops that have no mark.
     """
-    rewriter = _Rewriter(source_id, _find_training_functions(tree) if searches else None)
-    if not any(isinstance(node, _Loop) and rewriter.may_train(node) for node in ast.walk(tree)):
-        return False
+    rewriter = _Rewriter(_find_training_functions(tree) if searches else None)
+    if not (loops := {node for node in ast.walk(tree) if isinstance(node, _Loop) and rewriter.may_train(node)}):
+        return {}
+    nests = list(_list_nests(tree, loops, file_name))
+    shapes = [shape for _, shape in nests]
+    for index, (outermost, shape) in enumerate(nests):
+        # An added loop of the same shape must not get the key of the one that follows it.
+        prefix = _hash(f"{shape} {shapes[:index].count(shape)} of {shapes.count(shape)}")
+        members = (node for node in ast.walk(outermost) if isinstance(node, _Loop) and node in loops)
+        rewriter.keys |= {node: f"{prefix}.{n}" for n, node in enumerate(sorted(members, key=lambda x: x.lineno))}
+    digests = {key: _hash(ast.unparse(loop)) for loop, key in rewriter.keys.items()}
     ast.fix_missing_locations(rewriter.visit(tree))
-    return True
+    return digests
+
+
+def _hash(text: str) -> str:
+    return hashlib.sha256(text.encode(errors="replace")).hexdigest()[:12]
+
+
+def _list_nests(node: ast.AST, loops: Collection[ast.AST], scope: str) -> Iterator[tuple[ast.AST, str]]:
+    """Yield the outermost of the `loops` below a node, each with its scope and the kinds of the loops inside it."""
+    for child in ast.iter_child_nodes(node):
+        if child in loops:
+            yield child, f"{scope} {type(child).__name__}({','.join(x for _, x in _list_nests(child, loops, ''))})"
+        elif not isinstance(child, ast.expr):
+            is_scope = isinstance(child, _Function | ast.ClassDef)
+            yield from _list_nests(child, loops, f"{scope}.{vars(child)['name']}" if is_scope else scope)
 
 
 def _get_name(node: ast.expr) -> str:
@@ -95,8 +118,8 @@ def _parse_call(text: str, at: ast.AST) -> ast.Call:
 class _Rewriter(ast.NodeTransformer):
     _MARKS = f"__import__({MARKS_MODULE!r}, None, None, ('Loop',))"
 
-    def __init__(self, source_id: str, functions: Collection[str] | None) -> None:
-        self._source_id = source_id
+    def __init__(self, functions: Collection[str] | None) -> None:
+        self.keys: dict[ast.AST, str] = {}
         self._functions = functions
 
     def may_train(self, loop: _Loop) -> bool:
@@ -111,9 +134,8 @@ class _Rewriter(ast.NodeTransformer):
             " ".join(map(ast.unparse, node.decorator_list))
         ):
             return node
-        is_training = isinstance(node, _Loop) and self.may_train(node)
         self.generic_visit(node)
-        if isinstance(node, _Loop) and is_training:
+        if isinstance(node, _Loop) and node in self.keys:
             return self._rewrite_loop(node)
         return self._rewrite_next(node) if isinstance(node, ast.Call) else node
 
@@ -137,8 +159,9 @@ class _Rewriter(ast.NodeTransformer):
             loop.test = ast.BoolOp(ast.And(), [_parse(f"{name}.begin_iteration()", header), reentered])
         flag = ast.Attribute(ast.Name(name, ast.Load()), "is_exhausted", ast.Store())
         loop.orelse.insert(0, ast.copy_location(ast.Assign([flag], ast.Constant(True)), header))
-        key = f"{self._source_id}:{loop.lineno}"
-        item = ast.withitem(_parse(f"{self._MARKS}.Loop{key, assigned, can_skip}", header), ast.Name(name, ast.Store()))
+        target = ast.unparse(loop.target) if isinstance(loop, ast.For) else ""
+        arguments = self.keys[loop], loop.lineno, target, assigned, can_skip
+        item = ast.withitem(_parse(f"{self._MARKS}.Loop{arguments}", header), ast.Name(name, ast.Store()))
         return ast.copy_location(ast.With([item], [loop]), header)
 
     def _rewrite_next(self, call: ast.Call) -> ast.Call:

@@ -10,6 +10,7 @@ position is that of the open loops, and its state is what the variables of their
 - `cursor`: the position of an iterator, and of the data loaders behind it.
 - `holders`, `threads`: the iterators and queues in variables and objects, and the threads that fill those queues.
 - `layers`: what the generators between a loop and its loader share with the loop.
+- `fallback`: where the loops continue if their exact position is lost.
 - `initial_values`: undoes the script's own resume if that has gone beyond the position.
 - `pacing`: when a checkpoint follows one of the script's, and how often a short outer loop has a sync point.
 """
@@ -29,7 +30,7 @@ import torch
 import torch.distributed as dist
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-from disttrain_runtime.instrumentation.loops import loading, marks
+from disttrain_runtime.instrumentation.loops import marks
 from disttrain_runtime.instrumentation.loops.loading import FEATURE
 from disttrain_runtime.integrations.loops import cursor
 from disttrain_runtime.integrations.loops.call import LoopCall
@@ -113,7 +114,7 @@ def _find_driver(loop: marks.Loop) -> LoopCall | None:
         switch_off(FEATURE, f"{obstacle}, so a failure restarts the script")
         return None
     _pid = os.getpid()
-    call = LoopCall(loop, objects, loading.source_ids)
+    call = LoopCall(loop, objects)
     _call = weakref.ref(call)
     call.open()
     return call

@@ -28,13 +28,21 @@ from disttrain_contract.paths import parse_call_number
 from disttrain_contract.stall import Phase
 from disttrain_runtime.checkpoint.framework import CallIdentity, hash_description
 from disttrain_runtime.checkpoint.framework.calls import LoopEntry
-from disttrain_runtime.errors import PositionError, RecoveryError, StateMismatchError, TrainingStopped, WorkerError
+from disttrain_runtime.config import WorkerConfig
+from disttrain_runtime.errors import (
+    EntrypointError,
+    InexactRecoveryError,
+    PositionError,
+    RecoveryError,
+    TrainingStopped,
+    WorkerError,
+)
 from disttrain_runtime.instrumentation.loops.marks import Loop
 from disttrain_runtime.instrumentation.observer import read_optimizer_step, resume_saves
 from disttrain_runtime.instrumentation.records import get_incarnation
 from disttrain_runtime.instrumentation.saves.recorder import RECORDER
 from disttrain_runtime.integrations.frames import find_iteration, write_frame
-from disttrain_runtime.integrations.loops import cursor, files, initial_values, pacing
+from disttrain_runtime.integrations.loops import cursor, fallback, files, initial_values, pacing
 from disttrain_runtime.integrations.loops.conflicts import is_save_conflict
 from disttrain_runtime.integrations.loops.cursor import Cursor
 from disttrain_runtime.integrations.loops.entry import apply_hyperparameters, describe_entry, has_zero_rates
@@ -128,14 +136,14 @@ class LoopCall(SessionClient):
         is_open: Whether the outermost loop is running.
     """
 
-    def __init__(self, loop: Loop, objects: LoopObjects, source_ids: Sequence[str]) -> None:
+    def __init__(self, loop: Loop, objects: LoopObjects) -> None:
         self._objects = objects
         self._variables = FrameVariables(loop.assigned)
         self._loops = [_OpenLoop(loop, loop.key, 0)]
         iteration = find_iteration()
-        self._entry = describe_entry(loop.frame, objects, iteration)
+        self._entry = describe_entry(loop, objects, iteration)
         self._encoded_entry = json.dumps(asdict(self._entry)).encode()
-        self._session = TrainingSession(_describe_call(loop, objects, source_ids, iteration.key, self._entry))
+        self._session = TrainingSession(_describe_call(objects, iteration.key, self._entry))
         self._exit = ExitStack()
         self._stage = _Stage.COMPUTING
         self._step_loop: _OpenLoop | None = None
@@ -159,6 +167,10 @@ class LoopCall(SessionClient):
         self._known_iterators: dict[int, object] = {}
         self._target: Mapping[str, Any] = {}
         """The position to go to."""
+        self._restart: fallback.EpochRestart | None = None
+        """Set on the way to the start of the interrupted epoch, if the position itself is lost."""
+        self._offset: int | None = None
+        """The sum of `EpochRestart.offset` over the whole training, or None if it has never lost its position."""
         self._initial_values = b""
         self._list_newer_values: Callable[[], list[str]] | None = None
         """Set on the way back from the script's own, later state. See `initial_values.restore_values`."""
@@ -224,7 +236,8 @@ class LoopCall(SessionClient):
 
     @override
     def read_position(self, directory: Path) -> Mapping[str, Any]:
-        return {"loops": from_bytes((directory / files.POSITION_FILE.format(self._session.group.rank)).read_bytes())}
+        own, first = (directory / files.POSITION_FILE.format(rank) for rank in (self._session.group.rank, 0))
+        return {"loops": from_bytes((own if own.exists() else first).read_bytes())}
 
     @override
     def load_files(self, directory: Path) -> None:
@@ -250,12 +263,13 @@ class LoopCall(SessionClient):
         """Find the state to continue from, and start tracking."""
         session = self._session
         loop = self._loops[0].loop
-        own_step = max(read_optimizer_step(optimizer) or 0 for optimizer in self._objects.optimizers)
+        own_step = _read_own_step(self._objects)
         add_trainer_package(loop.frame.f_globals.get("__name__", "__main__"))
         with ExitStack() as stack:
             repeatable = int(_REPEATABLE_SECONDS / (RECORDER.earlier_step_seconds or math.inf))
             start = stack.enter_context(session.protect(self, own_step=own_step, repeatable_steps=repeatable))
-            report_fixed_workers(session.group.world_size // session.group.local_world_size)
+            if not self._objects.can_resize or _get_config().run.require_exact:
+                report_fixed_workers(session.group.world_size // session.group.local_world_size)
             known = [max(own_step, RECORDER.loaded_step), self._entry.has_optimizer_state, *_read_intervals()]
             script_step, has_resumed, *self._intervals = session.group.all_reduce_max(known)
             self._has_own_resume = bool(script_step or has_resumed)
@@ -267,6 +281,9 @@ class LoopCall(SessionClient):
             else:
                 self._track_state()  # This overlaps with the transfer of a snapshot.
                 self._read_start(start, own_step)
+            self._rename_models()
+            if self._offset is not None:
+                stack.enter_context(fallback.hold_final_rates())
             stack.enter_context(patch_attribute(cursor, "is_training", True))
             stack.callback(self._gradient_hooks.close)
             stack.callback(self._holders.clear)
@@ -282,6 +299,14 @@ class LoopCall(SessionClient):
             self._objects.build_roots(frame, namespace, self._is_positioned, lambda: holders.live)
         )
 
+    def _rename_models(self) -> None:
+        """Give the models their saved names, which differ after an edit, or if only one of the runs uses DDP."""
+        models, names = self._objects.models, self._target.get("models", ())
+        if len(names) == len(models) and {*names} != {*models}:
+            unused = (name for name in names if name not in models)
+            self._objects.models = {name if name in names else next(unused): each for name, each in models.items()}
+            self._track_state()
+
     def _undo_own_resume(self) -> None:
         if not self._target or self._is_finished or self._entry.list_changed_settings(self._earlier_entry):
             return
@@ -291,7 +316,8 @@ class LoopCall(SessionClient):
                 frame = self._loops[0].loop.frame
                 self._list_newer_values = initial_values.restore_values(frame, self._objects, record)
         except Exception as error:
-            raise PositionError(f"the script's own resume cannot be undone ({error!r})") from error
+            if self._restart is None:
+                raise PositionError(f"the script's own resume cannot be undone ({error!r})") from error
 
     def _read_start(self, start: Start, own_step: int) -> None:
         session = self._session
@@ -307,15 +333,54 @@ class LoopCall(SessionClient):
                 session.checks.add_unchecked(_OWN_RESUME)
             return
         self._target = files.decode_position(to_bytes(position["loops"]))
-        if "loops" not in self._target:
-            raise StateMismatchError("version 0.3 has written this checkpoint in the middle of an iteration")
         self._calls_per_step = self._target["calls"]
         if not start.is_from_volume and not self._entry.may_continue(self._earlier_entry):
             raise RecoveryError(
                 f"the loop in line {self._loops[0].loop.line} has other callers or settings than the one whose state "
                 "is in memory. If the script draws its settings, give it a seed"
             )
+        if conflict := self._entry.describe_size_conflict(self._earlier_entry):
+            raise EntrypointError(conflict)
+        self._offset = self._target["offset"]
         self._stage = _Stage.SEEKING
+        if self._entry.world_size > self._earlier_entry.world_size:
+            seed = session.group.broadcast_bytes(self._entry.seed.encode()).decode()
+            if session.group.rank >= self._earlier_entry.world_size and seed != self._entry.seed:
+                # With the generators of a replica, a new rank would draw the same samples as that one.
+                self._target = {**self._target, "rng": capture_rng()}
+        if not self._is_finished:
+            self._plan_restart()
+
+    def _plan_restart(self) -> None:
+        """Give up the position if it cannot be reached, and say so. Collective."""
+        session, old, new = self._session, self._earlier_entry, self._entry
+        if old.world_size != new.world_size:
+            cause = "the number of ranks has changed"
+            session.status.add_note(fallback.describe_resize(old, new))
+        elif fallback.is_restructured(self._target, old, new):
+            cause = "the structure of the loops has changed"
+        elif _get_config().identity.uses_plain_resume:
+            cause = "the loop cannot return to it"
+        else:
+            return
+        if _get_config().run.require_exact:
+            raise InexactRecoveryError(
+                f"the position at step {session.step} is lost, because {cause}. The job fails because "
+                "spec.recovery.requireExact is set. Undo that change, or turn that option off to start the epoch again"
+            )
+        plan = json.dumps(asdict(fallback.plan_restart(self._target, old, new))).encode()
+        restart = self._restart = fallback.EpochRestart(**json.loads(session.group.broadcast_bytes(plan)))
+        self._offset = (self._offset or 0) + restart.offset
+        if restart.is_complete or self._target["is_result"]:
+            effect = "training continues after the completed epoch"
+        elif old.loop != new.loop and old.target != new.target:
+            effect = "the loops start again"
+        else:
+            effect = "the interrupted epoch starts again"
+        session.checks.add_not_restored(
+            f"the position at step {session.step} ({cause}, so {effect} with the saved weights and optimizer)",
+            Check.DATA_POSITION,
+        )
 
     @property
     def _earlier_entry(self) -> LoopEntry:
@@ -343,6 +408,7 @@ class LoopCall(SessionClient):
             if isinstance(error, WorkerError | TrainingStopped):
                 self.note_failure(error)
             elif error is None:
+                self._load_if_passed(current)
                 self._raise_if_failed(current)
             return
         self.is_open = False
@@ -352,10 +418,17 @@ class LoopCall(SessionClient):
                     f"the script fails with {error!r} after step {self._session.step}, which it has saved before. "
                     "Let it overwrite its checkpoints"
                 ) from error
+        is_seeking = self._stage is _Stage.SEEKING and self._restart is None and not self._is_finished
+        if is_seeking and fallback.is_script_error(error):
+            with self._exit:
+                raise PositionError(
+                    f"the script fails with {error!r} on the way to step {self._session.step}"
+                ) from error
         if error is not None:
             self._exit.__exit__(type(error), error, error.__traceback__)
             return
         with self._exit:
+            self._load_if_passed(self._loops[0])
             self._raise_if_failed(self._loops[0])
             self._session.finish_steps()
             is_saved = self._is_finished or (self._target.get("is_result") and not self._updates)
@@ -403,9 +476,15 @@ class LoopCall(SessionClient):
         if self._is_finished:
             self._load(self._target["rng"])
             return
+        if len(self._loops) == 1:
+            iterable = fallback.advance_counters(iterable, self._offset or 0)
+        if (restart := self._load_at_restart(current)) is not None and restart.is_complete:
+            return
         items = current.cursor = Cursor(f"the loop in line {loop.line}", iter(iterable))
         self._known_iterators |= {id(value): value for value in (iterable, items.iterator) if len(self._loops) == 1}
-        if (position := self._find_position(current)) is not None:
+        if restart is not None or self._restart is not None:
+            yield from self._skip_to_restart(current, items, restart)
+        elif (position := self._find_position(current)) is not None:
             item = self._seek(items, position["cursor"], position["top"])
             if self._arrive(current, position):
                 yield item
@@ -429,6 +508,7 @@ class LoopCall(SessionClient):
         if self._is_finished:
             self._load(self._target["rng"])
             return False
+        self._load_at_restart(current)
         if (position := self._find_position(current)) is not None and self._arrive(current, position):
             loop.is_reentered = True
             return True
@@ -438,6 +518,7 @@ class LoopCall(SessionClient):
 
     def _reach_top(self, current: _OpenLoop) -> None:
         self._depth = 0  # The script may have caught an error of an optimizer.
+        self._load_if_passed(current)
         self._raise_if_failed(current)
         if current is self._step_loop and self._stage in (_Stage.UPDATING, _Stage.UPDATED):
             self._run_sync_point(is_inside=False)
@@ -656,7 +737,10 @@ class LoopCall(SessionClient):
         return is_known or any(each.iterator is value for each in self._list_cursors())
 
     def _capture_position(self) -> bytes:
-        loops = [{"name": e.name, "cursor": e.cursor and e.cursor.capture(), "top": e.top} for e in self._loops]
+        loops = [
+            {"name": e.name, "line": e.loop.line, "cursor": e.cursor and e.cursor.capture(), "top": e.top}
+            for e in self._loops
+        ]
         return files.encode_position({
             "rng": capture_rng(),
             "loops": loops,
@@ -667,6 +751,8 @@ class LoopCall(SessionClient):
             "layouts": self._layouts,
             "entry": self._encoded_entry,
             "initial_values": self._initial_values,
+            "models": list(self._objects.models),
+            "offset": self._offset,
             "is_result": not self.is_open,
         })  # fmt: skip
 
@@ -681,11 +767,41 @@ class LoopCall(SessionClient):
         current.is_on_path = position["name"] == current.name and all(each.is_on_path for each in self._loops[:-1])
         return position if current.is_on_path else None
 
+    def _load_at_restart(self, current: _OpenLoop) -> fallback.EpochRestart | None:
+        """Load the state and return the plan, if training starts again at the top of this loop."""
+        restart = self._restart
+        if restart is None or restart.depth != len(self._loops) - 1:
+            return None
+        if restart.depth and self._find_position(current) is None:
+            return None
+        self._load(self._target["rng"])
+        return restart
+
+    def _skip_to_restart(self, current: _OpenLoop, items: Cursor, loaded: fallback.EpochRestart | None) -> list[Any]:
+        """Skip the items of a `for` that are done, and return the one that has been taken to find their end."""
+        if loaded is None:
+            if (position := self._find_position(current)) is None:
+                return []
+            taken = fallback.skip_items(items, position["cursor"]["count"] - 1, position["cursor"]["number"])
+            return taken if taken and self._arrive(current, position) else []
+        if not loaded.count and loaded.number is None:
+            return []
+        # An iterator of the script may have got its count with the state, so that its number decides.
+        if taken := fallback.skip_items(items, loaded.count, loaded.number):
+            self._reach_top(current)
+            self._begin_body(current, is_inside=True)
+        return taken
+
+    def _load_if_passed(self, current: _OpenLoop) -> None:
+        """Continue after the interrupted epoch if the script has not entered its loop again."""
+        if self._restart is not None and current.is_on_path and self._failure is None:
+            self._load(self._target["rng"])
+
     def _raise_if_failed(self, current: _OpenLoop) -> None:
         if self._failure is not None:
             raise self._failure
         if self._stage is _Stage.SEEKING and current.is_on_path:
-            line = self._target["loops"][len(self._loops)]["name"].partition(":")[2].partition("/")[0]
+            line = self._target["loops"][len(self._loops)]["line"]
             raise PositionError(
                 f"the script does not enter the loop in line {line} again, in which training had stopped"
             )
@@ -710,7 +826,6 @@ class LoopCall(SessionClient):
         self._holders.seek(self._list_frames(), target, self._session.checks, self._seek, self._signal_progress)
         self._impose_layouts(target["layouts"] or ())
         self._load(target["rng"])
-        self._synced_passes = self._backward_passes
         return bool(target["is_inside"])
 
     def _preview(self, counters: bytes | None) -> None:
@@ -752,6 +867,7 @@ class LoopCall(SessionClient):
     def _load(self, rng: bytes) -> None:
         self._holders.prepare_load(self._list_frames(), self._list_loop_cursors(), self._target)
         self._session.restore()
+        self._adapt_variables()
         self._variables.write(self._list_frames())
         self._variables.clear()
         if self._list_newer_values is not None and (names := self._list_newer_values()):
@@ -762,9 +878,22 @@ class LoopCall(SessionClient):
         self._apply_new_settings()
         self._check_other_loaders()
         restore_rng(rng)
+        self._restart = None
+        self._synced_passes = self._backward_passes
         self._holders.clear()
         self._stage = _Stage.COMPUTING
         self._session.status.enter_phase(Phase.BETWEEN_STEPS)
+
+    def _adapt_variables(self) -> None:
+        """Fit the loaded variables to a run with other settings, another source or another number of ranks."""
+        earlier, frames, checks = self._earlier_entry, self._list_frames(), self._session.checks
+        if self._entry.source != earlier.source:
+            checks.add_unchecked("the effect of the edit of the script")
+            if not self._is_finished and (names := self._variables.list_removed(frames)):
+                checks.add_not_restored(f"the variables that the edit has removed ({summarize_names(names)})")
+        if not self._entry.is_same_run(earlier):
+            assigned = [name for each in self._loops if each.loop.frame is not frames[0] for name in each.loop.assigned]
+            self._variables.keep_settings(frames, assigned, only_arguments=self._restart is None)
 
     def _apply_new_settings(self) -> None:
         """Let the values that this run sets differently take effect, and report them."""
@@ -789,11 +918,19 @@ class LoopCall(SessionClient):
                 self._session.checks.add_unchecked(f"the random state of the persistent workers of {path}")
 
 
-def _read_intervals() -> list[int]:
-    """Return the steps between snapshots and between checkpoints, or 0 where the job has not set them."""
+def _get_config() -> WorkerConfig:
     connection = get_connection()
     assert connection is not None
-    run = connection.runtime.config.run
+    return connection.runtime.config
+
+
+def _read_own_step(objects: LoopObjects) -> int:
+    return max(read_optimizer_step(optimizer) or 0 for optimizer in objects.optimizers)
+
+
+def _read_intervals() -> list[int]:
+    """Return the steps between snapshots and between checkpoints, or 0 where the job has not set them."""
+    run = _get_config().run
     return [run.snapshot_every_steps or 0, run.checkpoint.every_steps or 0]
 
 
@@ -802,16 +939,12 @@ def _identify(optimizer: Optimizer) -> int:
     return id(next(list_parameters(optimizer), optimizer))
 
 
-def _describe_call(
-    loop: Loop, objects: LoopObjects, source_ids: Sequence[str], iteration: str, entry: LoopEntry
-) -> TrainingCall:
+def _describe_call(objects: LoopObjects, iteration: str, entry: LoopEntry) -> TrainingCall:
     parameters = objects.parameters
     shapes = [None if torch.nn.parameter.is_lazy(p) else list(p.shape) for p in parameters]
-    world_size = torch.distributed.get_world_size() if torch.distributed.is_initialized() else 1
-    # A position is valid only in the same source and for the same division of the data.
     identity = CallIdentity(
         framework=INTEGRATION,
-        model=hash_description([shapes, loop.key, sorted(source_ids), world_size]),
+        model=hash_description(shapes),
         settings={},
         output_dir="",
         iteration=iteration,
@@ -824,5 +957,7 @@ def _describe_call(
         is_sharded=objects.is_sharded,
         checks_data_position=True,
         saves_optimizers=False,
-        plain_resume=PlainResume.SCRIPT,
+        plain_resume=PlainResume.SCRIPT
+        if fallback.has_own_resume(entry, _read_own_step(objects))
+        else PlainResume.NOBODY,
     )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import linecache
 import os
 import time
 from collections import Counter, deque
@@ -20,6 +21,8 @@ from torch.utils.data import DataLoader, Dataset
 
 from disttrain_contract import env
 from disttrain_runtime.checkpoint.framework.calls import LoopEntry, hash_description
+from disttrain_runtime.instrumentation.loops import loading
+from disttrain_runtime.instrumentation.loops.marks import Loop
 from disttrain_runtime.instrumentation.observer import read_optimizer_step
 from disttrain_runtime.integrations.data_fingerprint import fingerprint_data
 from disttrain_runtime.integrations.frames import (
@@ -41,10 +44,11 @@ _MIN_CLOCK_READING = 100.0
 _executions: Counter[str] = Counter()
 
 
-def describe_entry(frame: FrameType, objects: LoopObjects, iteration: Iteration) -> LoopEntry:
-    """Describe the loop that `frame` is about to start. Call this once for each execution."""
+def describe_entry(loop: Loop, objects: LoopObjects, iteration: Iteration) -> LoopEntry:
+    """Describe a loop that is about to start. Call this once for each execution."""
+    frame = loop.frame
     callers = list_script_frames(frame)
-    lines = hash_description([(caller.f_code.co_name, caller.f_lineno) for caller in callers])
+    lines = hash_description([loop.key, *(_describe_line(caller) for caller in callers if caller is not frame)])
     _executions[lines] += 1
     arguments: dict[str, Any] = {}
     for caller in callers:
@@ -53,6 +57,8 @@ def describe_entry(frame: FrameType, objects: LoopObjects, iteration: Iteration)
         arguments |= {name if caller is frame else f"{code.co_name}.{name}": value for name, value in own.items()}
     numbers, texts = {}, {}
     data = [value for value in objects.wrappers.values() if isinstance(value, DataLoader)]
+    batch_sizes = {getattr(loader.batch_sampler, "batch_size", None) for loader in data}
+    batch_size = batch_sizes.pop() if len(batch_sizes) == 1 else None
     for name, value in _walk(arguments | objects.variables | dict(list_outer_variables(frame))):
         if isinstance(scalar := convert_to_scalar(value), str):  # It may be a secret.
             texts[name] = hash_description(scalar)
@@ -77,7 +83,22 @@ def describe_entry(frame: FrameType, objects: LoopObjects, iteration: Iteration)
         data=fingerprint_data(data),
         weights=digest_tensors(weights)[0],
         has_optimizer_state=any(read_optimizer_step(optimizer) != 0 for optimizer in objects.optimizers),
+        source=hash_description(sorted(loading.source_ids)),
+        loop=loop.key,
+        target=loop.target,
+        world_size=torch.distributed.get_world_size() if torch.distributed.is_initialized() else 1,
+        batch_size=batch_size if type(batch_size) is int else 0,
+        can_resize=objects.can_resize,
+        loops=dict(loading.loop_digests),
+        seed=str(torch.initial_seed()),
+        is_later_call=_executions.total() > 1,
     )
+
+
+def _describe_line(frame: FrameType) -> object:
+    """Identify a frame's current line without its number, which an edit may shift."""
+    lines = [line.strip() for line in linecache.getlines(frame.f_code.co_filename)[: frame.f_lineno]]
+    return frame.f_code.co_name, (lines[-1], lines.count(lines[-1])) if lines else frame.f_lineno
 
 
 def apply_hyperparameters(optimizers: Sequence[Optimizer], old: LoopEntry, new: LoopEntry) -> None:

@@ -82,6 +82,11 @@ class LoopObjects:
         return any(map(is_dtensor, self.parameters))
 
     @property
+    def can_resize(self) -> bool:
+        """Whether each rank has the whole state, so that any number of ranks can load it."""
+        return not self.is_sharded and not any(hasattr(each, "consolidate_state_dict") for each in self.optimizers)
+
+    @property
     def is_collective(self) -> bool:
         """Whether all ranks must take part in training these models."""
         wrapped = {id(parameter) for wrapper in self.ddp_wrappers for parameter in wrapper.parameters()}
@@ -294,7 +299,7 @@ class _Counters(Adapter):
         numbers, started = state
         values = {key: self._initial[key] for key in self._changed & self._initial.keys()}
         for (path, name), value in (values | {(path, name): value for path, name, value in numbers}).items():
-            self._tables[path][name] = value
+            self._tables.get(path, {})[name] = value  # A single rank may have no DDP wrapper and no sampler.
         for path in started:
-            if vars(self._loaders[path]).get(LOADER_ITERATOR) is None:
+            if path in self._loaders and vars(self._loaders[path]).get(LOADER_ITERATOR) is None:
                 open_loader(self._loaders[path])

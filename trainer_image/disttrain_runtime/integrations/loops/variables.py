@@ -79,6 +79,25 @@ class FrameVariables:
         list(self._list_values(frames))
         return [key for key, name in recorded.items() if self.functions.get(key) != name]
 
+    def list_removed(self, frames: Sequence[FrameType]) -> list[str]:
+        """Return the loaded variables that an edit has renamed or removed."""
+        known = {
+            prefix + name
+            for prefix, frame in _name_frames(frames)
+            for code in [frame.f_code]
+            for name in (*code.co_names, *code.co_varnames, *code.co_cellvars, *code.co_freevars)
+        }
+        return [key.removeprefix("__main__.") for key in vars(self.namespace) if key not in known]
+
+    def keep_settings(self, frames: Sequence[FrameType], assigned: Collection[str], *, only_arguments: bool) -> None:
+        """Keep this run's plain values in the inner frames, such as a rank or a rate, unless a loop assigns to them."""
+        for prefix, frame in list(_name_frames(frames))[1:]:
+            code = frame.f_code
+            names = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount if only_arguments else None]
+            for name, value in read_frame(frame, {*names} - {*assigned, *code.co_cellvars}).items():
+                if classify(value) is Kind.VALUE:
+                    vars(self.namespace).pop(prefix + name, None)
+
     def clear(self) -> None:
         """Drop the references to the values, so that the script can free them."""
         self.iterators, self.functions = {}, {}

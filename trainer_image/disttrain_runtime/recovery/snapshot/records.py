@@ -403,9 +403,9 @@ class CheckedState:
 
 
 def read_record(directory: Path, rank: int) -> StateRecord | None:
-    """Return a rank's record in a checkpoint, if it has one."""
+    """Return a rank's record in a checkpoint, or that of rank zero for a rank that a resize has added."""
     first = _read_record(directory, 0, None)
-    return _read_record(directory, rank, first) if rank else first
+    return (_read_record(directory, rank, first) if rank else None) or first
 
 
 def find_tensors_file(directory: Path, rank: int, *, is_resized: bool) -> Path | None:

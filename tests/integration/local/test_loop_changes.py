@@ -1,0 +1,153 @@
+"""A loop keeps its weights after an edit, on another number of ranks, and if it cannot return to its position."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import signal
+
+import pytest
+
+from tests.support.cases import more
+from tests.support.harness.local_run import SCRIPTS, LocalRun, reference_digests
+
+pytestmark = pytest.mark.torch
+SCRIPT = SCRIPTS / "loop_changes.py"
+TYPO = {"in model.parameters() if": "in modle.parameters() if", "LR = ": "\n\nLR = "}
+BUG = {"reach(step)": "reach(step)\n        assert step != 14"}
+NO_SEED = {"model = nn.Seq": "torch.seed()\nmodel = nn.Seq"}
+BREAK = {"\nweights = ": "\n    if step == 20:\n        break\nweights = "}
+INNER_LOOP = {"(model(batch) - 1)": "for _ in range(1):\n            (model(batch) - 1)"}
+
+
+def start(folder, edits=None, *, kind="", ranks=2, recovery=None, **spec):
+    source = SCRIPT.read_text()
+    for old, new in (edits or {}).items():
+        assert old in source
+        source = source.replace(old, new)
+    (folder / "train.py").write_text(source)
+    shutil.copy(SCRIPTS / "planned_faults.py", folder)
+    rules = [{"onReason": "CodeError", "action": "Fail"}]
+    recovery = {"resumeLoops": True, "snapshotEverySteps": None, "rules": rules, **(recovery or {})}
+    spec = {"workers": 1, "processesPerWorker": ranks, "checkpoint": {"resume": "Always"}, **spec}
+    return LocalRun(folder, ["python", "train.py", f"--kind={kind}"], recovery=recovery, **spec)
+
+
+def submit(*arguments, **options):
+    with start(*arguments, **options) as run:
+        run.wait()
+    return run
+
+
+def fail_after_step_13(folder, **options):
+    run = submit(folder, BUG, checkpoint={"everySteps": 13, "async": False}, **options)
+    assert run.status["state"] == "Failed"
+
+
+def list_steps(run):
+    assert run.status["state"] == "Succeeded"
+    return list(map(int, re.findall(r"computing (\d+)", run.log)))
+
+
+def assert_epoch_restarted(run, cause):
+    exact = run.condition("RecoveryExact")
+    assert (exact["status"], exact["reason"]) == ("False", "StateNotRestored")
+    assert f"{cause}, so the interrupted epoch starts again" in exact["message"]
+    assert {"weights and buffers", "optimizer state"} <= {*run.status["recovery"]["checks"]["checked"]}
+
+
+def test_lost_position_keeps_the_snapshot(tmp_path):
+    faults = {"FAULTS": "1@16 - - 1@29"}
+    run = submit(tmp_path, kind="fails-to-seek", checkpoint=None, env=faults, recovery={"snapshotEverySteps": 13})
+    first, second = *run.status["recovery"]["history"], run.status["recovery"]["last"]
+    assert (first["source"], first["restoredStep"], first["plainResume"]) == ("memory", 13, True)
+    assert "ZeroDivisionError" in first["fallback"]
+    assert (second["restoredStep"], second.get("plainResume")) == (26, None)
+    assert run.digests == reference_digests(SCRIPT, "--repeat-after=13")
+    assert_epoch_restarted(run, "the loop cannot return to it")
+
+
+@pytest.mark.more
+def test_lost_position_keeps_the_checkpoint(tmp_path):
+    edits = {"in (1, 2)": "== 1"}
+    spec = {"checkpoint": {"everySteps": 13, "async": False}, "recovery": {"fromMemory": False}}
+    run = submit(tmp_path, edits, kind="fails-to-seek", env={"FAULTS": "1@16"}, **spec)
+    assert run.digests == reference_digests(SCRIPT, "--repeat-after=13")
+    assert_epoch_restarted(run, "the loop cannot return to it")
+
+
+@pytest.mark.more
+def test_require_exact_refuses_a_lost_position(tmp_path):
+    run = submit(tmp_path, kind="fails-to-seek", env={"FAULTS": "1@16"}, recovery={"requireExact": True})
+    assert run.condition("Failed")["reason"] == "InexactRecovery"
+
+
+@pytest.mark.parametrize("ranks", [2, *more(1)])
+def test_fixed_typo_trains_nothing(tmp_path, ranks):
+    assert submit(tmp_path, TYPO).status["state"] == "Failed"
+    run = submit(tmp_path, ranks=ranks)
+    assert (list_steps(run), run.digests[0]) == ([], reference_digests(SCRIPT)[0])
+
+
+@pytest.mark.more
+def test_fixed_typo_after_unseeded_loop_with_break(tmp_path):
+    submit(tmp_path, TYPO | NO_SEED | BREAK, ranks=1)
+    run = submit(tmp_path, NO_SEED | BREAK, ranks=1)
+    assert list_steps(run) == [] and "step=20" in run.log
+
+
+@pytest.mark.more
+def test_edit_inside_the_loop_resumes_exactly(tmp_path):
+    fail_after_step_13(tmp_path)
+    run = submit(tmp_path, recovery={"requireExact": True})
+    assert (list_steps(run), run.digests) == ([*range(14, 31)], reference_digests(SCRIPT))
+    run = submit(tmp_path, {"LR = 0.01": "LR = 0.005", "range(3)": "range(4)"})
+    assert list_steps(run) == [*range(31, 41)] and "computing 31 at 0.005" in run.log
+    assert "param_groups[0].lr" in run.condition("RecoveryExact")["message"]
+
+
+@pytest.mark.more
+def test_other_structure_starts_the_epoch_again(tmp_path):
+    fail_after_step_13(tmp_path)
+    refused = submit(tmp_path, INNER_LOOP, recovery={"requireExact": True})
+    assert refused.condition("Failed")["reason"] == "InexactRecovery"
+    run = submit(tmp_path, INNER_LOOP)
+    assert run.digests == reference_digests(SCRIPT, "--repeat-after=13")
+    assert_epoch_restarted(run, "the structure of the loops has changed")
+
+
+@pytest.mark.more
+@pytest.mark.parametrize(("before", "after", "last_step"), [(2, 1, 53), (1, 2, 43)])
+def test_other_number_of_ranks_continues(tmp_path, before, after, last_step):
+    fail_after_step_13(tmp_path, ranks=before, kind="one-cycle")
+    run = submit(tmp_path, ranks=after, kind="one-cycle")
+    assert list_steps(run) == [*range(14, last_step + 1)] and f"step={last_step}" in run.log
+    assert f"global batch from {4 * before} to {4 * after}" in run.status["instrumentation"]["message"]
+    assert_epoch_restarted(run, "the number of ranks has changed")
+    assert len(run.status["recovery"]["checks"]["notRestored"]) == 1
+
+
+@pytest.mark.more
+def test_sharded_model_refuses_other_number_of_ranks(tmp_path):
+    fail_after_step_13(tmp_path, kind="sharded")
+    assert "Use 2 ranks" in submit(tmp_path, kind="sharded", ranks=1).condition("Failed")["message"]
+    assert list_steps(submit(tmp_path, kind="sharded")) == [*range(14, 31)]
+
+
+@pytest.mark.more
+def test_elastic_job_shrinks_and_grows(tmp_path):
+    spec = {
+        "workers": 2,
+        "elastic": {"minWorkers": 1, "maxWorkers": 2},
+        "checkpoint": None,
+        "env": {"STEP_SECONDS": "0.5"},
+    }
+    with start(tmp_path, ranks=1, **spec) as run:
+        run.wait_for_log("computing 3")
+        run.kill_worker(1, number=signal.SIGTERM)
+        run.wait()
+    steps = list_steps(run)
+    assert steps == [*range(1, len(steps) + 1)] and f"world=2 step={len(steps)}" in run.log
+    assert "global batch from 8 to 4" in run.log
+    assert "global batch from 4 to 8" in run.status["instrumentation"]["message"]
+    assert_epoch_restarted(run, "the number of ranks has changed")
