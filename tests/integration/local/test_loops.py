@@ -226,6 +226,7 @@ import os, signal, sys, torch
 from disttrain_runtime import resumable
 
 snapshot = os.path.join(os.environ["DISTTRAIN_JOB_DIR"], "snapshot.pt")
+torch.manual_seed(int.from_bytes(os.urandom(4), "big"))
 data, _ = torch.utils.data.random_split(torch.arange(400.0).view(100, 4), [16, 84])
 model = torch.nn.Linear(4, 1)
 optimizer = torch.optim.Adam(model.parameters())

@@ -8,6 +8,7 @@ runs the script. Nothing else happens until the program imports one of the modul
 - `loops`: training loops report their iterations, if the job or the program asks for that.
 - `zero`: a job with DeepSpeed ZeRO keeps its size.
 - `atomic_save`, `saves`: saves that a kill cannot tear, and that a restart does not destroy.
+- `set_up`: a restarted script gets its first seeds and its output folder again.
 - `trackers`: a restarted rank continues its runs in MLflow, Weights & Biases and TensorBoard.
 
 This module, `rank.import_hooks` and `rank.features` load in every process, such as pip, so they import little.
@@ -18,7 +19,7 @@ from __future__ import annotations
 import importlib
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -69,17 +70,22 @@ _LOOPS = Attachment(loading.FEATURE, "torch", "disttrain_runtime.integrations.lo
 _is_installed = False
 
 
-def install(*, takes_over_script: bool = False) -> None:
+def install(*, takes_over_script: bool = False, command: Sequence[str] = ()) -> None:
     """Attach each feature as soon as its trigger is imported, or at once if it already is. Only the first call acts.
 
     Args:
         takes_over_script: Whether the interpreter is starting, and would run its script without rewritten loops.
+        command: That of a forked rank.
     """
     global _is_installed
     level = os.environ.get(LEVEL_VARIABLE)
     if _is_installed or not level:
         return
     _is_installed = True
+    if level != OBSERVE_LEVEL and "LOCAL_RANK" in os.environ and (command or sys.argv[:1] != ["-c"]):
+        with guard("repeating the script's seeds"):
+            seeds = importlib.import_module(f"{__name__}.set_up.seeds")
+            seeds.install(command or sys.orig_argv, is_forked=bool(command))
     if VERIFY_VARIABLE in os.environ:
         importlib.import_module("disttrain_runtime.verification").install()
     launch.install()

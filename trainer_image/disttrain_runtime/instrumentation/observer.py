@@ -34,6 +34,7 @@ from disttrain_runtime.instrumentation.resume import ResumeEvidence, StepRecords
 from disttrain_runtime.instrumentation.saves import repair
 from disttrain_runtime.instrumentation.saves.recorder import RECORDER
 from disttrain_runtime.instrumentation.steps import PartialUpdates, StepCounter
+from disttrain_runtime.rank import training_start
 from disttrain_runtime.rank.connection import AgentConnection, connect, get_connection
 from disttrain_runtime.rank.features import guarded
 from disttrain_runtime.rank.identity import identify_training
@@ -249,6 +250,7 @@ class ScriptObserver:
         if self.connection.is_taken_over:
             entry.is_unread = True
             return entry
+        training_start.announce(training_start.StartKind.OBSERVED)
         fingerprint = self._read_initial_weights(optimizer, entry)
         if entry.number == 0:
             self._report_restore(optimizer, fingerprint or "")

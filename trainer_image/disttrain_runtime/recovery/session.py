@@ -37,11 +37,13 @@ from disttrain_runtime.errors import (
     is_peer_failure,
     unwrap_checkpoint_error,
 )
+from disttrain_runtime.rank import training_start
 from disttrain_runtime.rank.connection import AgentConnection, Connection, connect
 from disttrain_runtime.rank.heartbeat import track_compilation
 from disttrain_runtime.rank.reporting import configure_logging
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.rank.spare import wait_for_promotion
+from disttrain_runtime.rank.training_start import StartKind
 from disttrain_runtime.recovery.check import Reviewer
 from disttrain_runtime.recovery.client import SaveReason, SessionClient, Start, TrainingCall
 from disttrain_runtime.recovery.find import StateFinder
@@ -325,11 +327,13 @@ class TrainingSession:
         """Carry the state that is reachable from `roots`. Call this after the set-up hooks. Collective."""
         call = self._call
         world_size = self.group.world_size
+        checkpoint = self._restorer.start.checkpoint
+        is_restored = checkpoint is None or checkpoint.is_verified
+        training_start.announce(StartKind.RESTORED if is_restored else StartKind.NOT_RESTORED)
         self._state.track(roots, world_size)
         if call.is_sharded:
             num_shards = call.num_shards or self._points.client.count_shards(world_size)
             self._snapshots.num_shards = self._reviewer.num_shards = num_shards
-        checkpoint = self._restorer.start.checkpoint
         is_built = self._snapshots.is_enabled and checkpoint is not None and not checkpoint.is_verified
         if is_built and not self.group.all_reduce_max([has_replaced_frozen_weights()])[0]:
             self._state.record_frozen()

@@ -94,7 +94,7 @@ def main(argv: Sequence[str], environment: Mapping[str, str]) -> int:
     enable_stack_dumps(environment)
     restart = partial(_execute_again, argv, dict(environment), Path.cwd())
     adopt_in_rank(_preloaded)
-    instrumentation.install()
+    instrumentation.install(command=argv)
     spare.install()
     watch_imports(_preloaded, restart)
     try:

@@ -68,6 +68,7 @@ class SaveRecorder:
         saved_step: The last step that this rank has saved or resumed from, if that is known.
         observer: That of this rank, once it trains.
         on_read: Is told which files the script reads before its first step.
+        on_change: Is told the path and the action of each change in the set-up, and whether it is made in place.
     """
 
     def __init__(self) -> None:
@@ -77,6 +78,7 @@ class SaveRecorder:
         self._repeats_saves = False
         self.saved_step: int | None = None
         self.on_read: Callable[[str], object] | None = None
+        self.on_change: Callable[[str, Action, bool], object] | None = None
         self.observer: ScriptObserver | None = None
         self._lock = threading.RLock()
         self._is_listening = False
@@ -216,6 +218,8 @@ class SaveRecorder:
 
     def _record(self, path: str | None, action: Action, *, is_overwritten: bool = False) -> None:
         name = (path or "").removeprefix(os.environ.get(env.JOB_DIR, os.sep) + os.sep)
+        if path is not None and self.on_change is not None and not _NO_FILE.match(name):
+            self.on_change(path, action, is_overwritten)
         if path is None or _NO_FILE.match(name) or journal.is_log_or_cache(name):
             return
         if self.earlier_steps.get(path, 0) > self._step and journal.read_version(path):

@@ -12,6 +12,7 @@ position is that of the open loops, and its state is what the variables of their
 - `layers`: what the generators between a loop and its loader share with the loop.
 - `fallback`: where the loops continue if their exact position is lost.
 - `initial_values`: undoes the script's own resume if that has gone beyond the position.
+- `outputs`: gives the loop its files back after the set-up has cleared, numbered or dated their folder.
 - `pacing`: when a checkpoint follows one of the script's, and how often a short outer loop has a sync point.
 """
 
@@ -32,7 +33,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 
 from disttrain_runtime.instrumentation.loops import marks
 from disttrain_runtime.instrumentation.loops.loading import FEATURE
-from disttrain_runtime.integrations.loops import cursor
+from disttrain_runtime.integrations.loops import cursor, outputs
 from disttrain_runtime.integrations.loops.call import LoopCall
 from disttrain_runtime.integrations.loops.roots import find_objects
 from disttrain_runtime.rank.connection import get_connection
@@ -65,6 +66,7 @@ def install() -> None:
     marks.advance = cursor.advance_named
     cursor.install()
     script_group.install()
+    outputs.install()
     register_optimizer_step_pre_hook(disable_dynamo(_before_step))
     register_optimizer_step_post_hook(disable_dynamo(_after_step))
     add_backward_listener(_count_backward)

@@ -42,10 +42,15 @@ from disttrain_runtime.instrumentation.observer import read_optimizer_step, resu
 from disttrain_runtime.instrumentation.records import get_incarnation
 from disttrain_runtime.instrumentation.saves.recorder import RECORDER
 from disttrain_runtime.integrations.frames import find_iteration, write_frame
-from disttrain_runtime.integrations.loops import cursor, fallback, files, initial_values, pacing
+from disttrain_runtime.integrations.loops import cursor, fallback, files, initial_values, outputs, pacing
 from disttrain_runtime.integrations.loops.conflicts import is_save_conflict
 from disttrain_runtime.integrations.loops.cursor import Cursor
-from disttrain_runtime.integrations.loops.entry import apply_hyperparameters, describe_entry, has_zero_rates
+from disttrain_runtime.integrations.loops.entry import (
+    apply_hyperparameters,
+    describe_entry,
+    has_zero_rates,
+    list_values,
+)
 from disttrain_runtime.integrations.loops.holders import Holders, list_named_layers
 from disttrain_runtime.integrations.loops.layers import keep_own_state, list_layers, needs_variables
 from disttrain_runtime.integrations.loops.roots import LoopObjects, list_parameters
@@ -77,6 +82,7 @@ from disttrain_runtime.recovery.rank_state import (
 )
 from disttrain_runtime.recovery.save import CheckpointSaver, Draft
 from disttrain_runtime.recovery.session import TrainingSession
+from disttrain_runtime.recovery.snapshot.clocks import ClockChange, describe_clock
 from disttrain_runtime.recovery.snapshot.kinds import add_trainer_package
 from disttrain_runtime.serialization.digests import summarize_names
 from disttrain_runtime.system.patching import patch_attribute
@@ -138,6 +144,8 @@ class LoopCall(SessionClient):
 
     def __init__(self, loop: Loop, objects: LoopObjects) -> None:
         self._objects = objects
+        self._outputs = outputs.take()
+        self._clock = describe_clock(objects.variables.items())
         self._variables = FrameVariables(loop.assigned)
         self._loops = [_OpenLoop(loop, loop.key, 0)]
         iteration = find_iteration()
@@ -284,11 +292,20 @@ class LoopCall(SessionClient):
             self._rename_models()
             if self._offset is not None:
                 stack.enter_context(fallback.hold_final_rates())
+            self._restore_outputs(start)
             stack.enter_context(patch_attribute(cursor, "is_training", True))
             stack.callback(self._gradient_hooks.close)
             stack.callback(self._holders.clear)
             self._exit = stack.pop_all()
         self.is_open = True
+
+    def _restore_outputs(self, start: Start) -> None:
+        # A rank's set-up is not watched if its record cannot be read.
+        if not self._session.group.all_reduce_max([self._outputs is None])[0] and self._outputs is not None:
+            frame = self._loops[0].loop.frame
+            values, position = list_values(frame, self._objects), self._target.get("outputs") or {}
+            is_continued = start.checkpoint is None or start.checkpoint.is_verified
+            self._outputs.restore(self._session, frame, values, position, is_continued=is_continued)
 
     def _track_state(self) -> None:
         frame = self._loops[0].loop.frame
@@ -431,6 +448,8 @@ class LoopCall(SessionClient):
             self._load_if_passed(self._loops[0])
             self._raise_if_failed(self._loops[0])
             self._session.finish_steps()
+            if self._outputs is not None:
+                self._outputs.finish()
             is_saved = self._is_finished or (self._target.get("is_result") and not self._updates)
             if loop.can_skip and self._session.step and not is_saved:
                 self._save_result(self._loops[0])
@@ -547,7 +566,7 @@ class LoopCall(SessionClient):
     def _record_top(self, current: _OpenLoop) -> None:
         """Record what the code before an inner loop starts with. That walks the objects if a sync point may follow."""
         step = current.began = self._session.step
-        top: dict[str, Any] = {"numbers": read_scalars(current.loop.frame), "rng": capture_rng()}
+        top: dict[str, Any] = {"numbers": read_scalars(current.loop.frame), "rng": capture_rng(), "clock": self._clock}
         length = self._lengths.get(current.loop.key, math.inf) if self._step_key else math.inf
         if step + length >= self._find_sync_step(step + (self._stage is not _Stage.UPDATED)):
             began = time.monotonic()
@@ -753,6 +772,7 @@ class LoopCall(SessionClient):
             "initial_values": self._initial_values,
             "models": list(self._objects.models),
             "offset": self._offset,
+            "outputs": self._outputs and self._outputs.capture(),
             "is_result": not self.is_open,
         })  # fmt: skip
 
@@ -816,7 +836,8 @@ class LoopCall(SessionClient):
                 self._session.checks.add_unchecked(f"the state at the top of the loop in line {current.loop.line}")
             if current.top:
                 self._preview(current.top["row"])
-                write_frame(current.loop.frame, current.top["numbers"])
+                change = ClockChange(current.top.get("clock", ""), self._clock)
+                write_frame(current.loop.frame, {n: change.convert(n, v) for n, v in current.top["numbers"].items()})
                 restore_rng(current.top["rng"])
             return True
         if not target.get("is_result"):

@@ -101,6 +101,11 @@ def _describe_line(frame: FrameType) -> object:
     return frame.f_code.co_name, (lines[-1], lines.count(lines[-1])) if lines else frame.f_lineno
 
 
+def list_values(frame: FrameType, objects: LoopObjects) -> Iterator[tuple[str, Any]]:
+    """Return what a loop can reach from its variables, with the members of configurations, by name."""
+    return _walk(objects.variables | dict(list_outer_variables(frame)))
+
+
 def apply_hyperparameters(optimizers: Sequence[Optimizer], old: LoopEntry, new: LoopEntry) -> None:
     """Give restored optimizers the values that this run sets differently. A schedule keeps its progress."""
     for name, group, key in _list_hyperparameters(optimizers):

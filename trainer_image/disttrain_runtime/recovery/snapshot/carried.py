@@ -40,6 +40,7 @@ class Export:
         checksums: Those of the constants, which are the tensors that training has not changed.
         constants: The values of the smaller constants.
         not_restored: Descriptions of what no checkpoint can hold.
+        clock: See `StateTracker.clock`.
     """
 
     entries: dict[str, Encoded] = field(default_factory=dict)
@@ -47,6 +48,7 @@ class Export:
     constants: dict[str, Encoded] = field(default_factory=dict)
     not_restored: list[str] = field(default_factory=list)
     unchecked: list[str] = field(default_factory=list)
+    clock: str = ""
 
     @property
     def values(self) -> dict[str, Encoded]:
@@ -68,7 +70,7 @@ class Export:
     def from_state_dict(cls, state: Mapping[str, Any], base: Export | None = None) -> Export:
         """Invert `state_dict`. `base` has the shared values."""
         shared = base.values if base is not None else {}
-        values = {item.name: state[item.name] for item in fields(cls)}
+        values = {item.name: state[item.name] for item in fields(cls) if item.name in state}
         for name in ("entries", "constants"):
             values[name] = {
                 key: Encoded(item[0], item[1:]) if item else shared[key] for key, item in state[name].items()
@@ -146,6 +148,7 @@ class CarriedState:
                     entries=entries,
                     checksums=checksums,
                     constants=constants,
+                    clock=tracker.clock,
                     not_restored=list(dict.fromkeys([*self._inherited, *failures])),
                     unchecked=[f"the attributes of {model}"] if tracker.roots.is_opaque else [],
                 )
@@ -182,6 +185,10 @@ class CarriedState:
             with self._guard():
                 if names := self._load_and_compare(tracker, export):
                     problems.append(summarize_names(names))
+                if names := tracker.convert_clocks(export.entries, export.clock):
+                    checks.add_unchecked(
+                        f"{summarize_names(names)}, which may have been read from another node's clock"
+                    )
         self._inherited = problems
         self.report(replace(export, not_restored=problems), checks)
 
@@ -200,6 +207,7 @@ class CarriedState:
             with self._guard():
                 keys, values = _decode_counters(counters) if counters else (set(export.entries), {})
                 tracker.load({key: entry for key, entry in export.entries.items() if key in keys} | values, {})
+                tracker.convert_clocks(keys, export.clock)
 
     def report(self, export: Export, checks: RecoveryChecks) -> None:
         """Record what a restored state lacks."""

@@ -32,6 +32,7 @@ from disttrain_runtime.recovery.snapshot.adapters import (
     needs_state_dict,
 )
 from disttrain_runtime.recovery.snapshot.classes import is_buffer, is_remote, read_attributes
+from disttrain_runtime.recovery.snapshot.clocks import ClockChange, describe_clock
 from disttrain_runtime.recovery.snapshot.encoding import (
     Decoder,
     Encoded,
@@ -180,6 +181,7 @@ class StateTracker:
 
     Attributes:
         constants: Watches the tensors and arrays that have not changed.
+        clock: Describes the clock of this process, for `convert_clocks` in another.
     """
 
     def __init__(self, roots: StateRoots, device: torch.device, optimizer_ids: Collection[int] = ()) -> None:
@@ -210,6 +212,7 @@ class StateTracker:
         self._watch_tensors()
         self._watch_containers()
         self._watch_objects()
+        self.clock = describe_clock(item for variables in self._seen.values() for item in variables.items())
 
     def _watch_tensors(self) -> None:
         graph = self._graph
@@ -546,6 +549,20 @@ class StateTracker:
             self._initial[path] = _copy_values(self._graph.objects[path])
         self.forget_unreachable()
         return failures
+
+    def convert_clocks(self, keys: Iterable[str], clock: str) -> list[str]:
+        """Convert the readings of another process's clock in loaded entries, and return the names of doubtful ones."""
+        change = ClockChange(clock, self.clock)
+        for key in self._entries.keys() & keys if change else ():
+            value = self.get_value(key)
+            if (entry := self._entries[key]) is not None:
+                scope, name = entry
+                owner = self._graph.objects.get(scope.path.partition(":")[0], scope.owner)
+                variable = self.describe(key).rpartition(".")[2]
+                scope.set(name, change.convert(variable, value, owner))
+            if id(value) not in self._graph.paths or (entry is None and isinstance(value, dict)):
+                change.convert_members(value, self._graph.paths)
+        return sorted(set(change.unconverted))
 
     def _load_entry(self, key: str, encoded: Encoded, decoder: Decoder, *, is_constant: bool) -> None:
         if key.endswith(_STATE_DICT):

@@ -1,0 +1,141 @@
+"""The seeds, the checks of paths and the names of folders in a set-up that runs again."""
+
+from __future__ import annotations
+
+import json
+import os
+import pickle
+import random
+import runpy
+import shutil
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from disttrain_contract import env
+from disttrain_runtime.instrumentation.set_up import folders
+from disttrain_runtime.instrumentation.set_up.probes import PathProbes
+from disttrain_runtime.instrumentation.set_up.record import ProgramStart, SetUpRecord
+from disttrain_runtime.instrumentation.set_up.seeds import SetUpSeeds
+from disttrain_runtime.rank.training_start import StartKind
+
+
+def run_check(folder, source, earlier):
+    """Run a set-up, and return its probes and whether it has reached training or has resumed."""
+    script = folder / "train.py"
+    body = "".join(f"    {line}\n" for line in source.splitlines())
+    script.write_text(f"import os, sys\ndef main(out, args):\n{body}    return 'trains'\n")
+    main = runpy.run_path(str(script))["main"]
+    probes = PathProbes(earlier, may_hide=True, on_new_path=list)
+    try:
+        return probes, main(folder / "out", SimpleNamespace(resume=False, overwrite=False))
+    finally:
+        probes.close()
+
+
+@pytest.mark.parametrize(
+    ("source", "outcome"),
+    [
+        ("os.makedirs(out)", "trains"),
+        ("assert not out.exists()", "trains"),
+        ("if not args.resume and isinstance(out, os.PathLike) and out.is_dir(): raise FileExistsError", "trains"),
+        ("if os.path.exists(out / 'last.pt') and not args.resume:\n  print('exists')\n  return -1", "trains"),
+        ("os.makedirs(out, exist_ok=True)\nif len(os.listdir(out)) > 0: sys.exit(1)", "trains"),
+        ("out.mkdir(exist_ok=True)\nif any(os.scandir(out)): sys.exit(1)", "trains"),
+        ("found = out.exists()\nif found and not args.overwrite: raise ValueError", "trains"),
+        ("if out.exists():\n  if args.resume: load()\n  else: raise ValueError", "trains"),
+        ("if out.exists(): return str('resumes')", "resumes"),
+        ("if out.exists():\n  if not os.listdir(out): raise ValueError\n  return str('resumes')", "resumes"),
+        ("if not out.is_dir(): return 'trains'\nreturn 'resumes'", "resumes"),
+    ],
+)
+def test_folder_is_hidden_only_from_refusal(tmp_path, source, outcome):
+    first, _ = run_check(tmp_path, source, SetUpRecord(seed=""))
+    (tmp_path / "out").mkdir(exist_ok=True)
+    (tmp_path / "out/last.pt").touch()
+    earlier = SetUpRecord(seed="", absent=list(first.absent), created=list(first.created))
+    assert run_check(tmp_path, source, earlier)[1] == outcome
+
+
+@pytest.mark.parametrize("source", ["out.mkdir()", "if out.exists(): raise FileExistsError"])
+def test_folder_of_user_is_still_refused(tmp_path, source):
+    (tmp_path / "out").mkdir()
+    with pytest.raises(FileExistsError):
+        run_check(tmp_path, source, SetUpRecord(seed=""))
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "pairs"),
+    [
+        ("/o/exp", "/o/exp2", {"/o/exp2": "/o/exp"}),
+        ("/o/2030-01-01/23-59/w", "/o/2030-01-02/00-01/w", {"/o/2030-01-02/00-01": "/o/2030-01-01/23-59"}),
+        ("20300101", "20300102", {"/o/run-20300102": "/o/run-20300101"}),
+        ("/o/small", "/o/large", {}),
+    ],
+)
+def test_names_are_paired(old, new, pairs):
+    found = folders.find_pairs({"out": old}, {"out": new}, ["/o/run-20300101/best.pt"])
+    assert found == {Path(new): Path(old) for new, old in pairs.items()}
+
+
+def test_secrets_and_old_folders_are_not_recorded(tmp_path):
+    (tmp_path / "data.bin").touch()
+    os.utime(tmp_path / "data.bin", (1, 1))
+    variables = {"key": "abc/def", "data": tmp_path, "out": str(tmp_path / "out")}
+    assert list(folders.list_names({}, variables.items(), 2)) == ["out"]
+
+
+def test_only_continued_training_gets_same_seed(tmp_path, monkeypatch):
+    def start(job, incarnation, resume="Always"):
+        monkeypatch.setenv(env.JOB_DIR, str(tmp_path))
+        monkeypatch.setenv(env.PREFIX + "JOB_UID", job)
+        monkeypatch.setenv(env.INCARNATION, str(incarnation))
+        monkeypatch.setenv(env.RUN, json.dumps({"checkpoint": {"resume": resume}}))
+        return ProgramStart(["python", "-u", "train.py"], is_agents_child=True)
+
+    first = start("a", 1)
+    seed = first.record.seed
+    first.save_draft()
+    assert start("a", 2).record.seed != seed
+    first = start("a", 2)
+    first.save()
+    seed = first.record.seed
+    (tmp_path / "checkpoints/call-0001/step-00000001").mkdir(parents=True)
+    assert start("a", 3).record.seed == start("b", 1).record.seed == seed
+    assert seed not in (start("a", 2).record.seed, start("b", 1, "Never").record.seed)
+    shutil.rmtree(tmp_path / "checkpoints")
+    assert start("b", 1).record.seed != seed
+
+
+@pytest.mark.torch
+@pytest.mark.parametrize("habit", ["unseeded", "forks", "seeds", "loads"])
+def test_own_resume_repeats_only_numbers_that_script_has_chosen(habit):
+    import numpy as np
+    import torch
+
+    def get_states():
+        return random.getstate(), np.random.get_state(), torch.get_rng_state()
+
+    def draw():
+        return [random.random(), np.random.rand(), torch.rand((), dtype=torch.float64).item()]
+
+    saved = get_states()
+
+    def start():
+        seeds = SetUpSeeds("secret", is_repeated=True)
+        own = np.random.default_rng()
+        in_set_up = [*draw(), own.random()]
+        pickle.dumps(np.random.seed)
+        states = get_states() if habit == "forks" else saved
+        for seed in (random.seed, np.random.seed, torch.manual_seed) if habit in ("forks", "seeds") else ():
+            seed(1)
+        if habit in ("forks", "loads"):
+            for load, state in zip((random.setstate, np.random.set_state, torch.set_rng_state), states, strict=True):
+                load(state)
+        seeds.end(StartKind.NOT_RESTORED)
+        return in_set_up, draw(), own.random()
+
+    first, second = start(), start()
+    assert first[0] == second[0] and first[2] != second[2]
+    assert len({*first[1], *second[1]}) == (3 if habit in ("seeds", "loads") else 6)

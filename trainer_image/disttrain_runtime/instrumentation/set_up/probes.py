@@ -1,0 +1,151 @@
+"""Lets a set-up that insists on a new output folder accept the one that its own first start has created.
+
+No file is moved, so a kill at any moment is harmless, and a spare may run while the rank trains. A path appears to be
+missing only to a check that would end the script, and only if it was missing in the first start.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import pathlib
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from itertools import islice
+from types import FrameType
+from typing import Any
+
+from disttrain_runtime.instrumentation.set_up.patches import Patches
+from disttrain_runtime.instrumentation.set_up.record import FEATURE, SetUpRecord
+from disttrain_runtime.instrumentation.set_up.refusals import is_refusal
+from disttrain_runtime.rank.features import guarded
+
+MAX_PATHS = 1024
+_MAX_PATHS_PER_LINE = 16
+_MAX_DEPTH = 3
+"""How many functions may be between a check and the file system."""
+
+
+class PathProbes:
+    """Watches how the set-up tests for paths and creates folders, from its creation until `close`.
+
+    Attributes:
+        absent: The paths that were missing or empty.
+        created: The new folders.
+        requested: The folders that each function has asked for, whether they existed or not.
+        inspected: The other folders that were listed, and the paths that were missing only in the first start.
+    """
+
+    def __init__(self, earlier: SetUpRecord, *, may_hide: bool, on_new_path: Callable[[], object]) -> None:
+        """Start watching. `on_new_path` is called before the script can create a path that it may refuse later."""
+        self._on_new_path = on_new_path
+        self._was_absent = set(earlier.absent)
+        self._reusable = set(earlier.created if may_hide else ())
+        self._callers = earlier.callers or ["main"]
+        self._may_hide = may_hide
+        self.absent: set[str] = set()
+        self.created: set[str] = set()
+        self.requested: dict[str, list[str]] = {}
+        self.inspected: set[str] = set()
+        self._counts: dict[tuple[str, int], int] = {}
+        patches = Patches()
+        self.close = patches.close
+        handlers: dict[str, Callable[..., Any]] = {
+            "stat": self._stat, "listdir": self._list, "scandir": self._scan, "mkdir": self._create,
+        }  # fmt: skip
+        # In Python 3.10, pathlib has its own references.
+        for owner in filter(None, [os, vars(pathlib).get("_normal_accessor")]):
+            for name, handler in handlers.items():
+                patches.wrap(owner, name, handler)
+
+    def _stat(self, original: Callable[..., Any], path: Any, **options: Any) -> Any:
+        try:
+            status = original(path, **options)
+        except FileNotFoundError:
+            name = _normalize(path, options)
+            if self._note(self.absent, name) and (str(pathlib.Path(name).parent) in self.created or _is_for_script()):
+                self._on_new_path()
+            raise
+        if self._was_absent and self._is_hidden(_normalize(path, options)):
+            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), os.fspath(path))
+        return status
+
+    def _list(self, original: Callable[..., Any], path: Any = None) -> Any:
+        names = original(path)
+        self._note(self.inspected if names else self.absent, _normalize(path))
+        return [] if self._is_hidden(_normalize(path)) else names
+
+    def _scan(self, original: Callable[..., Any], path: Any = None) -> Any:
+        entries = original(path)
+        if self._note(self.inspected, name := _normalize(path)):
+            with suppress(OSError), original(path) as others:
+                self.absent.update(() if any(others) else [name])
+        if self._is_hidden(name):
+            entries.close()  # It then yields nothing.
+        return entries
+
+    def _create(self, original: Callable[..., None], path: Any, *args: Any, **options: Any) -> None:
+        name = _normalize(path, options)
+        if not os.path.lexists(name) and self._note(self.created, name):
+            self._on_new_path()
+        try:
+            original(path, *args, **options)
+        except FileExistsError:
+            self._note_request(name)
+            if name not in self._reusable:
+                raise
+        else:
+            self._note_request(name)
+        self._reusable.discard(name)
+
+    def _note(self, paths: set[str], path: str) -> bool:
+        """Add a path of the script. The limit for each line keeps a scan of the data from using up the room."""
+        if not path or len(paths) >= MAX_PATHS or (frame := next(_list_callers(), None)) is None:
+            return False
+        line = frame.f_code.co_filename, frame.f_lineno
+        self._counts[line] = self._counts.get(line, 0) + 1
+        if self._counts[line] <= _MAX_PATHS_PER_LINE:
+            paths.add(path)
+        return self._counts[line] <= _MAX_PATHS_PER_LINE
+
+    def _note_request(self, path: str) -> None:
+        if path and (frame := next(_list_callers(), None)) is not None:
+            paths = self.requested.setdefault(f"{frame.f_globals.get('__name__')}.{frame.f_code.co_name}", [])
+            # Whether the parents are asked for depends on whether they exist.
+            paths[:] = [other for other in paths if not (path + os.sep).startswith(other + os.sep)]
+            paths.extend([path] if len(paths) < MAX_PATHS else ())
+
+    @guarded(FEATURE)
+    def _is_hidden(self, path: str) -> bool:
+        if path not in self._was_absent:
+            return False
+        self.inspected.add(path)
+        return self._may_hide and any(is_refusal(frame, self._callers) for frame in islice(_list_callers(), _MAX_DEPTH))
+
+
+def _normalize(path: Any, options: dict[str, Any] | None = None) -> str:
+    if isinstance(path, str | bytes | os.PathLike) and (options or {}).get("dir_fd") is None:
+        with suppress(OSError):
+            return os.path.abspath(os.fsdecode(path))  # noqa: PTH100 - `resolve` would call the wrapped functions
+    return ""
+
+
+def _is_for_script() -> bool:
+    return "-packages/" not in next(_list_callers()).f_code.co_filename
+
+
+def _list_callers() -> Iterator[FrameType]:
+    """Yield the frames outside the standard library, unless the call is for the runtime or for a temporary file."""
+    frame: FrameType | None = sys._getframe()
+    while frame is not None and str(frame.f_globals.get("__name__")).startswith("disttrain_runtime."):
+        frame, previous = frame.f_back, frame
+        if previous.f_code.co_name == "__call__":
+            break
+    while frame is not None:
+        package = str(frame.f_globals.get("__name__")).partition(".")[0]
+        if package in ("disttrain_runtime", "tempfile", "importlib", "linecache"):
+            return
+        if package == "__main__" or package not in sys.stdlib_module_names:
+            yield frame
+        frame = frame.f_back

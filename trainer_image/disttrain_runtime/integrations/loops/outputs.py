@@ -1,0 +1,190 @@
+"""`OutputFiles`: gives a resumed loop the files that it had written, whatever the set-up has done to their folder."""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import os
+import sys
+import time
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from types import FrameType
+from typing import Any
+
+from disttrain_runtime.instrumentation.saves import journal
+from disttrain_runtime.instrumentation.saves.recorder import RECORDER
+from disttrain_runtime.instrumentation.set_up import folders, record
+from disttrain_runtime.instrumentation.set_up.cleared import ClearedFiles
+from disttrain_runtime.instrumentation.set_up.probes import PathProbes
+from disttrain_runtime.rank import spare, training_start
+from disttrain_runtime.rank.features import guard
+from disttrain_runtime.rank.identity import remove_times
+from disttrain_runtime.recovery.session import TrainingSession
+from disttrain_runtime.serialization.digests import summarize_names
+
+logger = logging.getLogger(__name__)
+
+_MAX_PERIODS = 64
+_pending: OutputFiles | None = None
+
+
+def install() -> None:
+    """Watch the set-up of this process."""
+    global _pending
+    if record.current is not None:
+        _pending = OutputFiles(record.current)
+
+
+def take() -> OutputFiles | None:
+    """End the set-up and return its files, if no earlier loop has taken them."""
+    global _pending
+    files, _pending = _pending, None
+    if files is not None:
+        files.close()
+    return files
+
+
+class OutputFiles:
+    """The files of a process's first training loop."""
+
+    def __init__(self, start: record.ProgramStart) -> None:
+        self._start = start
+        # A script's refusal protects the results of a finished job.
+        may_reuse = not (start.is_new_job and start.record.is_finished)
+        self._probes = PathProbes(start.record, may_hide=may_reuse, on_new_path=self._save_draft)
+        self._files = ClearedFiles(start.record, may_reuse=may_reuse)
+        self._names: dict[str, str] = {}
+        self._links: dict[str, str] = {}
+        self._rank = 0
+        training_start.add_listener(lambda _: self._end_set_up())
+        atexit.register(lambda: hasattr(sys, "last_value") or start.discard_draft())  # The program does not train.
+
+    def _end_set_up(self) -> None:
+        self.close()
+        if _pending is self:
+            self._start.discard_draft()
+
+    def _save_draft(self) -> None:
+        saved = self._start.record
+        if not saved.incarnation and not spare.is_waiting():
+            self._record_paths()
+            self._start.save_draft()
+
+    def _record_paths(self) -> None:
+        saved = self._start.record
+        saved.absent = sorted({*saved.absent, *self._probes.absent})
+        saved.created = sorted({*saved.created, *self._probes.created, *self._files.exclusive})
+
+    def close(self) -> None:
+        """Stop watching the set-up."""
+        self._probes.close()
+        self._files.close()
+
+    def capture(self) -> dict[str, Any]:
+        """Return the part of the loop's position that `restore` needs."""
+        return {"rank": self._rank, "names": self._names, "links": self._links, "tables": self._files.measure_tables()}
+
+    def restore(
+        self,
+        session: TrainingSession,
+        frame: FrameType,
+        variables: Iterable[tuple[str, Any]],
+        position: Mapping[str, Any],
+        *,
+        is_continued: bool,
+    ) -> None:
+        """Undo what the set-up has done to the files of training, and record it for the next start. Collective.
+
+        Args:
+            session: That of the loop.
+            frame: The frame of the loop.
+            variables: The values that the loop can reach, by name.
+            position: An earlier result of `capture`, or nothing.
+            is_continued: Whether the runtime restores the state of training.
+        """
+        group, files = session.group, self._files
+        self._rank = group.rank
+        position = position if position.get("rank") == group.rank else {}
+        # A script that loads its own saves may name a folder after their step, and remove the incomplete ones.
+        earliest, loaded_step = group.all_reduce_max([-int(files.began * 1000), RECORDER.loaded_step])
+        began = -earliest / 1000 - 0.05  # The times of files are coarse.
+        directory = os.path.realpath(os.curdir)
+        with guard(record.FEATURE):
+            self._names = folders.list_names(self._probes.requested, variables, began)
+        if is_continued:
+            group.barrier()
+            with guard(record.FEATURE):
+                self._join_folders(position, began, only_dates=loaded_step > 0)
+            group.barrier()
+            with suppress(OSError):
+                os.chdir(directory)  # It may have been a new folder, as under Hydra.
+        files.written = set(map(os.path.realpath, files.written))
+        written = {path: version for path in files.written if (version := journal.read_version(path))}
+        if is_continued:  # A file that is open must be put back by the rank that writes it.
+            files.put_back(files.written | files.list_open(), position.get("tables", {}))
+            group.barrier()
+            files.put_back(() if loaded_step else files.list_kept(), {})
+            group.barrier()
+            if files.lost:
+                session.checks.add_not_restored(f"the earlier contents of {summarize_names(files.lost)}")
+        if archive := files.set_aside():
+            logger.warning("the files of training that the script's set-up has removed are kept in %s", archive)
+        files.find_tables()
+        self._save_record(frame, written)
+
+    def finish(self) -> None:
+        """Record that the loop has ended. What the script writes from now on may tell it to skip the loop."""
+        saved = self._start.record
+        if not saved.is_finished:
+            saved.is_finished = True
+            saved.absent = list(filter(os.path.lexists, saved.absent))
+            self._start.save()
+
+    def _join_folders(self, position: Mapping[str, Any], began: float, *, only_dates: bool) -> None:
+        earlier = position.get("names", {})
+        pairs = folders.find_pairs(earlier, self._names, RECORDER.earlier_steps)
+        pairs = {new: old for new, old in pairs.items() if not self._start.is_new_job or self._is_generated(new, old)}
+        pairs = {new: old for new, old in pairs.items() if not only_dates or _is_dated(new, old)}
+        # A bucket does not store the links of earlier starts.
+        missing = {Path(new): Path(old) for new, old in position.get("links", {}).items()}
+        for new, old in (missing | pairs).items():
+            try:
+                if old.exists() and folders.is_new(new, began):
+                    folders.join(new, old, self._files)
+                    logger.info("%s is a link to %s, where training had put its files", new, old)
+                if new.is_symlink():
+                    self._links[str(new)] = str(old)
+            except OSError:
+                self._files.lost.append(str(old))
+        self._names = earlier | self._names
+        for key, old in earlier.items():  # The journal has only the first name.
+            if os.sep not in old and any(old in path for path in self._links.values()):
+                self._names[key] = old
+        if self._links:
+            folders.allow_removal(map(Path, self._links))
+
+    def _is_generated(self, new: Path, old: Path) -> bool:
+        """Return whether the script has made up a name, as opposed to a user who gives a new job another folder."""
+        has_searched = not self._probes.inspected.isdisjoint(map(str, (old, old.resolve(), old.parent)))
+        is_given = any(new.name in Path(argument.rpartition("=")[2]).parts for argument in sys.argv[1:])
+        return not is_given and (has_searched or _is_dated(new, old))
+
+    def _save_record(self, frame: FrameType | None, written: dict[str, str]) -> None:
+        saved = self._start.record
+        if not saved.periods:
+            self._record_paths()
+            saved.created = list(filter(os.path.lexists, saved.created))  # The others may be locks.
+        saved.callers = []
+        while frame is not None:
+            saved.callers.append(frame.f_code.co_name)
+            frame = frame.f_back
+        saved.written = written
+        saved.periods.append([self._files.began, time.time()])  # noqa: TID251 - it is compared with the times of files
+        del saved.periods[1:-_MAX_PERIODS]
+        self._start.save()
+
+
+def _is_dated(new: Path, old: Path) -> bool:
+    return remove_times(str(new)) == remove_times(str(old))

@@ -1,0 +1,31 @@
+"""Tells the instrumentation when a script's set-up has ended, because `recovery` may not import it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from enum import Enum, auto
+
+
+class StartKind(Enum):
+    """How the first training of a process begins."""
+
+    OBSERVED = auto()
+    """Without a `TrainingSession`."""
+    NOT_RESTORED = auto()
+    """In a session, at step 0 or from the state that the script or its framework has loaded."""
+    RESTORED = auto()
+
+
+_listeners: list[Callable[[StartKind], object]] = []
+
+
+def add_listener(listener: Callable[[StartKind], object]) -> None:
+    """Call `listener` once, when training begins."""
+    _listeners.append(listener)
+
+
+def announce(kind: StartKind) -> None:
+    """Call the listeners that have not been called."""
+    listeners, _listeners[:] = _listeners[:], []
+    for listener in listeners:
+        listener(kind)
