@@ -139,6 +139,7 @@ nav:
       - reference/checkpoints.md
       - reference/failures.md
       - reference/recovery-limits.md
+      - reference/set-up.md
       - reference/public-programs.md
       - reference/strategies.md
       - glossary.md

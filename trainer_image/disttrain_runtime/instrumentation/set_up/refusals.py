@@ -85,8 +85,10 @@ def _list_calls(node: ast.AST) -> Iterator[ast.Call]:
 def _evaluate(test: ast.expr, variables: dict[str, Any], results: Sequence[int] = ()) -> bool | None:
     """Return the value of a condition whose calls have these results, or None if that is unknown."""
     try:
-        names = {call: ast.Name(f"_result_{n}") for call, n in zip(_list_calls(test), results, strict=True)}
-        return bool(eval(ast.unparse(_replace(test, names)), variables, {"_result_0": 0, "_result_1": 1}))
+        names = {call: ast.Name(f"disttrain_result_{n}") for call, n in zip(_list_calls(test), results, strict=True)}
+        return bool(
+            eval(ast.unparse(_replace(test, names)), variables, {"disttrain_result_0": 0, "disttrain_result_1": 1})
+        )
     except Exception:  # The script's objects may fail in any way when they are inspected.
         return None
 

@@ -10,6 +10,7 @@ import time
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
+from traceback import walk_stack
 from types import FrameType
 from typing import Any
 
@@ -22,6 +23,7 @@ from disttrain_runtime.rank import spare, training_start
 from disttrain_runtime.rank.features import guard
 from disttrain_runtime.rank.identity import remove_times
 from disttrain_runtime.recovery.session import TrainingSession
+from disttrain_runtime.recovery.snapshot.kinds import is_script_module
 from disttrain_runtime.serialization.digests import summarize_names
 
 logger = logging.getLogger(__name__)
@@ -112,7 +114,7 @@ class OutputFiles:
         began = -earliest / 1000 - 0.05  # The times of files are coarse.
         directory = os.path.realpath(os.curdir)
         with guard(record.FEATURE):
-            self._names = folders.list_names(self._probes.requested, variables, began)
+            self._names = folders.list_names(self._list_requests(frame), variables, began)
         if is_continued:
             group.barrier()
             with guard(record.FEATURE):
@@ -141,6 +143,15 @@ class OutputFiles:
             saved.is_finished = True
             saved.absent = list(filter(os.path.lexists, saved.absent))
             self._start.save()
+
+    def _list_requests(self, frame: FrameType) -> dict[str, list[str]]:
+        """Return the folders that the program has asked for, without those of compilers, caches and trackers."""
+        packages = {str(each.f_globals.get("__name__")).partition(".")[0] for each, _ in walk_stack(frame)} - {"torch"}
+        return {
+            caller: paths
+            for caller, paths in self._probes.requested.items()
+            if caller.partition(".")[0] in packages or is_script_module(caller.rpartition(".")[0])
+        }
 
     def _join_folders(self, position: Mapping[str, Any], began: float, *, only_dates: bool) -> None:
         earlier = position.get("names", {})
@@ -171,15 +182,12 @@ class OutputFiles:
         is_given = any(new.name in Path(argument.rpartition("=")[2]).parts for argument in sys.argv[1:])
         return not is_given and (has_searched or _is_dated(new, old))
 
-    def _save_record(self, frame: FrameType | None, written: dict[str, str]) -> None:
+    def _save_record(self, frame: FrameType, written: dict[str, str]) -> None:
         saved = self._start.record
         if not saved.periods:
             self._record_paths()
             saved.created = list(filter(os.path.lexists, saved.created))  # The others may be locks.
-        saved.callers = []
-        while frame is not None:
-            saved.callers.append(frame.f_code.co_name)
-            frame = frame.f_back
+        saved.callers = [each.f_code.co_name for each, _ in walk_stack(frame)]
         saved.written = written
         saved.periods.append([self._files.began, time.time()])  # noqa: TID251 - it is compared with the times of files
         del saved.periods[1:-_MAX_PERIODS]

@@ -97,7 +97,7 @@ def find_readings(path: str) -> dict[str, set[int]]:
     """Return, for each name that a file assigns to, the units per second of the readings, and 0 for other values."""
     source = "".join(linecache.getlines(path))
     assignments: list[tuple[str, ast.expr]] = []
-    clocks = dict.fromkeys(_CLOCKS, 1) | {f"{name}_ns": 10**9 for name in _CLOCKS}
+    clocks = dict.fromkeys(_CLOCKS, 1) | {"monotonic_ns": 10**9, "perf_counter_ns": 10**9}
     with suppress(SyntaxError, ValueError):
         for node in ast.walk(ast.parse(source if any(name in source for name in _CLOCKS) else "")):
             assignments += _list_assignments(node)
