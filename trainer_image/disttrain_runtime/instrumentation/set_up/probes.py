@@ -139,8 +139,9 @@ def _list_callers() -> Iterator[FrameType]:
     """Yield the frames outside the standard library, unless the call is for the runtime or for a temporary file."""
     frame: FrameType | None = sys._getframe()
     while frame is not None and str(frame.f_globals.get("__name__")).startswith("disttrain_runtime."):
-        frame, previous = frame.f_back, frame
-        if previous.f_code.co_name == "__call__":
+        is_wrapper = frame.f_code.co_name == "__call__"
+        frame = frame.f_back
+        if is_wrapper:
             break
     while frame is not None:
         package = str(frame.f_globals.get("__name__")).partition(".")[0]

@@ -182,10 +182,9 @@ class LoopCall(SessionClient):
         self._initial_values = b""
         self._list_newer_values: Callable[[], list[str]] | None = None
         """Set on the way back from the script's own, later state. See `initial_values.restore_values`."""
-        self._has_own_resume = False
         self._follower = pacing.SaveFollower()
         self._num_written = RECORDER.num_written
-        self._has_captured = self._has_saved = False
+        self._has_own_resume = self._has_captured = self._has_saved = False
         self._gap = 1
         self._intervals: Sequence[int] = ()
         """Only the multiples of these and of `_gap` are sync points of the session. All ranks have the same."""
@@ -193,8 +192,7 @@ class LoopCall(SessionClient):
         """The most steps that an iteration of each loop has had."""
         self._num_steps = self._num_tops = self._watched_until = 0
         self._first_step_at = self._top_seconds = 0.0
-        self._is_finished = False
-        self.is_open = False
+        self._is_finished = self.is_open = False
 
     # The interface of a `SessionClient`
 

@@ -61,7 +61,7 @@ class OutputFiles:
         self._links: dict[str, str] = {}
         self._rank = 0
         training_start.add_listener(lambda _: self._end_set_up())
-        atexit.register(lambda: hasattr(sys, "last_value") or start.discard_draft())  # The program does not train.
+        atexit.register(lambda: None if hasattr(sys, "last_value") else start.discard_draft())  # It has not trained.
 
     def _end_set_up(self) -> None:
         self.close()
