@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import functools
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Protocol
 
+import torch
 from torch.utils.data import DataLoader, IterableDataset
 from torch.utils.data._utils.pin_memory import pin_memory as pin_memory
 from torch.utils.data._utils.worker import _ResumeIteration
-from torch.utils.data.dataloader import _BaseDataLoaderIter, _MultiProcessingDataLoaderIter
+from torch.utils.data.dataloader import _BaseDataLoaderIter, _DatasetKind
 from typing_extensions import override
 
+_HOOKS = "_disttrain_hooks"
 LOADER_ITERATOR = "_iterator"
 """The attribute in which a loader keeps the iterator of its persistent workers."""
 
@@ -26,50 +29,201 @@ def count_yielded(iterator: object) -> int:
     return iterator._num_yielded if isinstance(iterator, _BaseDataLoaderIter) else 0
 
 
-def can_skip_batches(iterator: object) -> bool:
-    """Return whether an iterator reads a map-style dataset that has no state, without workers."""
-    is_local = isinstance(iterator, _BaseDataLoaderIter) and hasattr(iterator, "_dataset_fetcher")
-    dataset = getattr(iterator, "_dataset", None)
-    return is_local and not isinstance(dataset, IterableDataset) and not hasattr(dataset, "state_dict")
+class IteratorHooks(Protocol):
+    """Takes part in one pass of a loader's iterator."""
+
+    @property
+    def reuses_workers(self) -> bool:
+        """Whether a new iterator stands for one of an earlier pass, so that creating it must have no effects."""
+
+    def on_create(self, iterator: Any, loader: Any, seed: int) -> tuple[int, FetcherFactory | None]:
+        """Return the base seed of a new iterator's workers, and what creates their fetchers."""
+
+    def on_reuse(self, iterator: Any, loader: Any, earlier: Any) -> None:
+        """Take over an iterator with persistent workers, given the hooks of its last pass or None."""
+
+    def skip(self) -> None:
+        """Run before the sampler is asked for indices."""
+
+    def take_batch(self, load: Callable[[], Any]) -> Any:
+        """Return the next batch."""
 
 
-def skip_batch(iterator: Any) -> Any:
-    """Return the indices of the next batch without loading it."""
-    indices = iterator._next_index()
+class FetcherFactory(Protocol):
+    """Creates the object that loads batches from a dataset, once for each pass. Each worker has a copy."""
+
+    def create_fetcher(self, create: Callable[[], Any], dataset: Any, collate: Any) -> Any:
+        """Return the result of `create`, which has `fetch`, and for a stream also `dataset_iter` and `ended`."""
+
+
+@dataclass
+class _Collate:
+    """Carries a factory to the workers in place of the collate function, with any start method."""
+
+    function: Any
+    factory: FetcherFactory
+
+    def __call__(self, samples: Any) -> Any:
+        return self.function(samples)
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        _hook_fetchers()
+
+
+@functools.cache
+def _hook_fetchers() -> None:
+    original: Any = _DatasetKind.create_fetcher
+
+    def create_fetcher(kind: int, dataset: Any, auto_collation: bool, collate_fn: Any, drop_last: bool) -> Any:
+        if not isinstance(collate_fn, _Collate):
+            return original(kind, dataset, auto_collation, collate_fn, drop_last)
+        create = functools.partial(original, kind, dataset, auto_collation, collate_fn.function, drop_last)
+        return collate_fn.factory.create_fetcher(create, dataset, collate_fn.function)
+
+    _DatasetKind.create_fetcher = staticmethod(create_fetcher)  # type: ignore[method-assign]
+
+
+class _InertLoader:
+    """A loader for which an iterator is created without using its sampler or its generator."""
+
+    def __init__(self, loader: Any) -> None:
+        self._loader = loader
+        self._index_sampler = ()
+        self.generator = torch.Generator(torch.get_default_device())
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader, name)
+
+
+@functools.cache
+def hook_iterators(find: Callable[[Any, bool], IteratorHooks | None]) -> None:
+    """Let `find` choose the hooks of each pass, given the loader and whether its iterator has had hooks before."""
+    _hook_fetchers()
+    base: Any = _BaseDataLoaderIter
+    create, reset, next_index, next_batch = base.__init__, base._reset, base._next_index, base.__next__
+
+    def create_with_hooks(self: Any, loader: Any) -> None:
+        hooks = find(loader, False)
+        create(self, _InertLoader(loader) if hooks and hooks.reuses_workers else loader)
+        if hooks:
+            vars(self)[_HOOKS] = hooks
+            self._index_sampler = loader._index_sampler
+            self._base_seed, factory = hooks.on_create(self, loader, self._base_seed)
+            if factory:
+                self._collate_fn = _Collate(self._collate_fn, factory)
+
+    def reset_with_hooks(self: Any, loader: Any, first_iter: bool = False) -> None:
+        reset(self, loader, first_iter)
+        earlier = get_hooks(self)
+        if not first_iter and (hooks := find(loader, earlier is not None)):
+            vars(self)[_HOOKS] = hooks
+            hooks.on_reuse(self, loader, earlier)
+
+    def next_index_with_hooks(self: Any) -> Any:
+        if hooks := get_hooks(self):
+            hooks.skip()
+        return next_index(self)
+
+    def next_with_hooks(self: Any) -> Any:
+        hooks = get_hooks(self)
+        return hooks.take_batch(functools.partial(next_batch, self)) if hooks else next_batch(self)
+
+    base.__init__, base._reset = create_with_hooks, reset_with_hooks
+    base._next_index, base.__next__ = next_index_with_hooks, next_with_hooks
+
+
+def get_hooks(iterator: object) -> Any:
+    """Return the hooks of an iterator's current pass, or None."""
+    return getattr(iterator, _HOOKS, None)
+
+
+def is_standard_class(cls: type[Any]) -> bool:
+    """Return whether the loaders of a class return an iterator of torch or torchdata, with nothing around it."""
+    modules = ("torch.utils.data.", "torchdata.stateful_dataloader.")
+    return issubclass(cls, DataLoader) and cls.__iter__.__module__.startswith(modules)
+
+
+def get_indices(iterator: Any) -> tuple[Iterator[Any], int]:
+    """Return the running iterator of a loader's sampler, and how many batches have been taken from it."""
+    return iterator._sampler_iter, getattr(iterator, "_send_idx", iterator._num_yielded)
+
+
+def has_consumed_all(iterator: Any) -> bool:
+    """Return whether an iterator has yielded every batch that its workers were asked for."""
+    return iterator is not None and bool(iterator._rcvd_idx == iterator._send_idx)
+
+
+def set_indices(iterator: Any, indices: Iterator[Any], count: int) -> None:
+    """Let a new iterator continue with the result of `get_indices`."""
+    iterator._sampler_iter, iterator._num_yielded = indices, count
+
+
+def skip_batch(iterator: Any) -> None:
+    """Drop the indices of the next batch. No worker may have been given a batch yet."""
+    iterator._next_index()
     iterator._num_yielded += 1  # A program may save this number as its position.
-    return indices
 
 
-def has_persistent_workers(loader: Any) -> bool:
-    """Return whether a loader of a map-style dataset has started workers that outlive a pass."""
-    is_started = type(vars(loader).get(LOADER_ITERATOR)) is _MultiProcessingDataLoaderIter
-    return is_started and not isinstance(loader.dataset, IterableDataset)
+def set_first_worker(iterator: Any, worker: int) -> None:
+    """Choose the worker that loads the first batch of a pass."""
+    for _ in range(worker):
+        next(iterator._worker_queue_idx_cycle)
+
+
+def is_torchdata_loader(loader: object) -> bool:
+    """Return whether this is a `StatefulDataLoader`."""
+    return "next_iter_state" in getattr(loader, "__dict__", {})
+
+
+def reset_loader(loader: Any, state: Any = None) -> None:
+    """Make the next pass create an iterator. That of a `StatefulDataLoader` starts from `state`."""
+    vars(loader)[LOADER_ITERATOR] = None
+    if is_torchdata_loader(loader):
+        vars(loader).update(next_iter_state=state, _initial_iter_for_state_dict=False)
+
+
+def has_position(loader: Any, state: Any) -> bool:
+    """Return whether a `StatefulDataLoader` can go to the state of its iterator without reading its stream again."""
+    parts = state["_snapshot"]["_worker_snapshots"].values() if loader.num_workers else [state]
+    return not isinstance(loader.dataset, IterableDataset) or all(
+        part["dataset_state"] is not None or (part["fetcher_state"] or {}).get("dataset_iter_state") is not None
+        for part in parts
+    )
 
 
 @dataclass(frozen=True, slots=True)
 class _Call:
     """Becomes the result of a call when it is unpickled."""
 
-    function: Callable[..., Any]
-    arguments: tuple[Any, ...]
+    function: Callable[[], Any]
 
     @override
     def __reduce__(self) -> tuple[Any, ...]:
-        return self.function, self.arguments
+        return self.function, ()
 
 
-def call_in_workers(loader: Any, function: Callable[..., Any], arguments: Sequence[tuple[Any, ...]]) -> list[Any]:
-    """Call a function in each persistent worker, with that worker's arguments. This ends the loader's current pass.
+def call_in_workers(iterator: Any, function: Callable[[], Any], on_result: Callable[[Any], None]) -> bool:
+    """Call a function in each persistent worker between two passes, and return whether that is possible.
 
-    A worker unpickles the message that starts a pass once it has finished its batches, and sends it back.
+    Use this in `on_reuse`. A worker unpickles the message that starts a pass once it has finished its batches, and
+    sends it back. Only a data pipe needs the seed in that message.
     """
-    iterator = vars(loader)[LOADER_ITERATOR]
-    for index, (queue, own) in enumerate(zip(iterator._index_queues, arguments, strict=True)):
-        payload: Any = (index, _Call(function, own))
-        queue.put(_ResumeIteration(payload))
-    results: dict[int, Any] = {}
-    while len(results) < len(arguments):
-        message, _ = iterator._get_data()
+    if iterator._shared_seed is not None:
+        return False
+    get_data = iterator._get_data
+    remaining = iterator._num_workers
+
+    def read_result() -> Any:
+        nonlocal remaining
+        iterator._shared_seed = None
+        message, data = get_data()
         if isinstance(message, _ResumeIteration):
-            results.update([vars(message)["seed"]])
-    return [results[index] for index in range(len(arguments))]
+            on_result(message.seed)
+            remaining -= 1
+            if not remaining:
+                del iterator._get_data
+        return message, data
+
+    iterator._shared_seed, iterator._get_data = _Call(function), read_result
+    return True

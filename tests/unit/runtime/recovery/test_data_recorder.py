@@ -19,7 +19,7 @@ from disttrain_runtime.errors import RecoveryError
 from disttrain_runtime.rank.checks import Check, RecoveryChecks
 from disttrain_runtime.recovery.data.attributes import LoadedStates
 from disttrain_runtime.recovery.data.digests import BatchDigests
-from disttrain_runtime.recovery.data.recorder import DataRecorder, ResumeMethod, has_random_workers
+from disttrain_runtime.recovery.data.recorder import DataRecorder, EpochSource
 
 pytestmark = pytest.mark.torch
 
@@ -103,10 +103,10 @@ class Rank:
             self.recorder.end_data(epoch, None)
         return batches, records
 
-    def resume(self, record: bytes, *methods: ResumeMethod) -> list[Any]:
+    def resume(self, record: bytes, **options: Any) -> list[Any]:
         self.checks.has_restored = True
         self.recorder.load(record)
-        resumed = self.recorder.resume(GROUP, self.loader, [*methods, ResumeMethod(0, partial(iter, self.loader))])
+        resumed = self.recorder.resume(GROUP, self.loader, EpochSource(partial(iter, self.loader), **options))
         self.recorder.finish_resume()
         return list(resumed.iterator)
 
@@ -136,7 +136,7 @@ def test_this_epoch_and_the_next_continue_exactly(kind: str, step: int) -> None:
 def test_wrong_method_is_followed_by_a_replay() -> None:
     rank = Rank(CountedPasses())
     batches, records = rank.train(1)
-    torch.testing.assert_close(rank.resume(records[2], ResumeMethod(2, partial(iter, rank.loader))), batches[3:])
+    torch.testing.assert_close(rank.resume(records[2], custom=(2, partial(iter, rank.loader))), batches[3:])
 
 
 def test_augmentation_is_not_a_wrong_position() -> None:
@@ -203,15 +203,3 @@ def test_digests_ignore_the_layout_and_later_changes() -> None:
     digests = BatchDigests({"image": copy})
     copy.zero_()
     assert digests.read() == BatchDigests({"image": image}).read() != BatchDigests({"image": copy}).read()
-
-
-@pytest.mark.parametrize("is_random", [False, True])
-def test_random_workers_are_found_without_loading_here(is_random):
-    loaded = []
-
-    def collate(samples):
-        loaded.append(samples)
-        return torch.rand(1) if is_random else 0
-
-    assert has_random_workers(torch.utils.data.DataLoader([1], num_workers=1, collate_fn=collate)) == is_random
-    assert not loaded

@@ -1,8 +1,7 @@
 """Records one rank's position in its training data, and returns a new iterator to that position.
 
 Lightning starts the data from the beginning when it resumes within an epoch, and gives a stateful loader the state of
-rank zero. Here a stateful loader gets the state that this rank's loader had before the batch. Any other loader, and
-one whose state proves incomplete, starts the epoch again and skips the consumed batches. `DataRecorder` verifies both.
+rank zero. Here `DataRecorder` returns each rank's loaders to their own position, and verifies it.
 """
 
 from __future__ import annotations
@@ -18,10 +17,10 @@ from types import ModuleType
 from typing import Any
 
 from disttrain_contract.stall import Phase
-from disttrain_runtime.recovery.data.attributes import LoadedStates
-from disttrain_runtime.recovery.data.recorder import DataRecorder, ResumeMethod, order_methods
+from disttrain_runtime.recovery.data.passes import Method
+from disttrain_runtime.recovery.data.recorder import DataRecorder, EpochSource
 from disttrain_runtime.recovery.session import TrainingSession
-from disttrain_runtime.torch_compat.data import can_skip_batches, skip_batch
+from disttrain_runtime.torch_compat.data import is_standard_class
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -43,13 +42,11 @@ class BatchPosition:
 
     Attributes:
         index: How many batches came before it from its iterator.
-        loader_states: The state of stateful loaders before it.
         record: The result of `DataRecorder.capture`, or empty if the data is now divided in another way.
     """
 
     start: EpochStart
     index: int
-    loader_states: list[Any] | None = None
     record: bytes = b""
 
 
@@ -64,9 +61,7 @@ class DataTracker:
         self._start_fetcher = self._fetcher_type.__iter__
         self._fetch = self._fetcher_type.__next__
         self._recorder = DataRecorder(session.checks)
-        self._loaded_states = LoadedStates()
         self._start = EpochStart()
-        self._states: dict[int, list[Any]] = {}
         self._reloaded: list[Any] = []
         """The batches that `resume_epoch` has verified, and that the fetcher returns next."""
         self._is_starting_epoch = False
@@ -91,12 +86,10 @@ class DataTracker:
             self._recorder.watch(self._loaders)
             return self._start_fetcher(fetcher) if fetcher.iterator is None else fetcher
         datamodule = self._trainer.datamodule
-        self._states = {}
         self._start = EpochStart(
             is_new_loader=not self._is_starting_epoch,
             datamodule=copy.deepcopy(datamodule.state_dict()) if datamodule is not None else {},
         )
-        self._loaded_states.forget(keep_position=True)
         self._recorder.start_epoch(self._loaders)
         self._start_fetcher(fetcher)
         if fetcher.length == 0:
@@ -111,7 +104,6 @@ class DataTracker:
             result = self._fetch(fetcher)
             fetcher.iterator = self._loop._combined_loader
             return result
-        self._record_states(self._recorder.batches)
         self._recorder.begin_load()
         try:
             result = self._fetch(fetcher)
@@ -121,18 +113,10 @@ class DataTracker:
         self._recorder.end_load(result[0])
         return result
 
-    def _record_states(self, index: int) -> None:
-        if all(hasattr(loader, "state_dict") and hasattr(loader, "load_state_dict") for loader in self._loaders):
-            # The fetcher reads one batch ahead in a stream, so the state before that one is needed too.
-            self._states.pop(index - 2, None)
-            self._states[index] = [copy.deepcopy(loader.state_dict()) for loader in self._loaders]
-
     def capture(self) -> BatchPosition:
         """Return the position of the batch that is being trained on."""
         index = self._recorder.batches - len(self._loop._data_fetcher.batches) - 1
-        return BatchPosition(
-            start=self._start, index=index, loader_states=self._states.get(index), record=self._recorder.capture()
-        )
+        return BatchPosition(start=self._start, index=index, record=self._recorder.capture())
 
     def start_epoch(self, on_run_start: Callable[[], None]) -> None:
         """Let the epoch loop start, which creates an iterator in every epoch but the first."""
@@ -151,14 +135,13 @@ class DataTracker:
         recorder.load(position.record)
         if not position.record:
             recorder.move_to(position.index + 1)
-        methods = [ResumeMethod(0, partial(self._open, position))]
-        if position.loader_states is not None:
-            from_state = ResumeMethod(position.index, partial(self._open, position, loads_states=True))
-            methods = order_methods(from_state, methods[0], self._loaders)
-        elif position.index and self._can_skip_indices():
-            methods.insert(0, ResumeMethod(0, partial(self._open, position, skips_indices=True)))
+        can_skip = all(is_standard_class(type(loader)) for loader in self._loaders)
+        methods = [method for method in Method if can_skip or method is not Method.SKIP]
         on_batch = partial(self._session.status.enter_phase, Phase.STARTING)
-        resumed = recorder.resume(self._session.group, self._loaders, methods, on_batch=on_batch)
+        source = EpochSource(
+            self._open, methods, rewind=partial(self._rewind, position), on_batch=on_batch, on_skip=on_batch
+        )
+        resumed = recorder.resume(self._session.group, self._loaders, source)
         self._reloaded = resumed.batches[position.index - recorder.batches :]
         self._is_resuming = False
         if fetcher.length is None and self._reloaded:
@@ -172,40 +155,28 @@ class DataTracker:
         """Record whether an epoch has lacked batches. Nothing else ends Lightning's loop early, except the script."""
         self._recorder.check_step_count(self._trainer.global_step, None)
 
-    def _open(
-        self, position: BatchPosition, *, loads_states: bool = False, skips_indices: bool = False
-    ) -> Iterator[Any]:
+    def _rewind(self, position: BatchPosition) -> None:
         if position.start.is_new_loader:
             self._loop._combined_loader.reset()  # Persistent workers draw their seed only when they are created.
             self._set_epoch(0)
         self.load_datamodule(position)
-        self._loaded_states.forget(keep_position=False)
-        self._states = {position.index: position.loader_states} if position.loader_states is not None else {}
-        if loads_states:
-            for loader, state in zip(self._loaders, self._states[position.index], strict=True):
-                self._loaded_states.load(loader, state)
-        self._start_fetcher(self._loop._data_fetcher)
-        return self._generate_batches(position, position.index if loads_states else 0, skips_indices=skips_indices)
 
-    def _generate_batches(self, position: BatchPosition, first: int, *, skips_indices: bool) -> Iterator[Any]:
-        combined = self._loop._combined_loader
+    def _open(self) -> Iterator[Any]:
+        fetcher = self._loop._data_fetcher
+        self._start_fetcher(fetcher)
         # Lightning sets the epoch after it has created an iterator, and has read ahead in a stream.
-        first_in_epoch = first + (self._loop._data_fetcher.length is None)
-        with suppress(StopIteration):
-            for index in itertools.count(first):
-                if index == first_in_epoch:
-                    self._set_epoch(self._loop.epoch_progress.current.processed)
-                if index > position.index:
-                    self._record_states(index)
-                if skips_indices and index < position.index:
-                    yield skip_batch(combined._iterator.iterators[0])
-                else:
-                    yield next(combined)[0]
+        set_epoch = partial(self._set_epoch, self._loop.epoch_progress.current.processed)
+        if fetcher.length is not None:
+            set_epoch()
 
-    def _can_skip_indices(self) -> bool:
-        """Return whether batches can be skipped without loading them. The random state of workers depends on them."""
-        iterators = self._loop._combined_loader._iterator.iterators
-        return len(iterators) == 1 and can_skip_batches(iterators[0])
+        def generate_batches() -> Iterator[Any]:
+            with suppress(StopIteration):
+                for count in itertools.count():
+                    if count == 1 and fetcher.length is None:
+                        set_epoch()
+                    yield next(self._loop._combined_loader)[0]
+
+        return generate_batches()
 
     def load_datamodule(self, position: BatchPosition) -> None:
         """Give the data module the state that it had at the start of the epoch."""

@@ -71,7 +71,7 @@ from disttrain_runtime.recovery.client import (
     Start,
     TrainingCall,
 )
-from disttrain_runtime.recovery.data.recorder import has_random_workers
+from disttrain_runtime.recovery.data.passes import has_unknown_workers
 from disttrain_runtime.recovery.load import convert_to_recovery_error
 from disttrain_runtime.recovery.rank_state import (
     capture_rng,
@@ -87,7 +87,6 @@ from disttrain_runtime.recovery.snapshot.kinds import add_trainer_package
 from disttrain_runtime.serialization.digests import summarize_names
 from disttrain_runtime.system.patching import patch_attribute
 from disttrain_runtime.torch_compat import ddp as ddp_compat
-from disttrain_runtime.torch_compat.data import LOADER_ITERATOR
 from disttrain_runtime.torch_compat.fsdp import list_sharded_parameters, reshard
 
 INTEGRATION = "Loop"
@@ -929,11 +928,11 @@ class LoopCall(SessionClient):
             )
 
     def _check_other_loaders(self) -> None:
-        """Report the persistent workers that no position covers, such as those of an evaluation."""
+        """Report the persistent workers whose state is unknown, as after an evaluation that has ended early."""
         cursors = self._list_cursors()
         for path, loader in self._objects.wrappers.items() if not self._is_finished else ():
-            is_started = isinstance(loader, DataLoader) and vars(loader).get(LOADER_ITERATOR) is not None
-            if is_started and not any(each.uses(loader) for each in cursors) and has_random_workers(loader):
+            is_unknown = isinstance(loader, DataLoader) and has_unknown_workers(loader)
+            if is_unknown and not any(each.uses(loader) for each in cursors):
                 self._session.checks.add_unchecked(f"the random state of the persistent workers of {path}")
 
 

@@ -17,12 +17,12 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from types import GeneratorType
 from typing import Any, cast
 
 import torch
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader
 
 from disttrain_runtime.distributed.group import SoloGroup
 from disttrain_runtime.errors import PositionError
@@ -30,17 +30,22 @@ from disttrain_runtime.integrations.loops import threads
 from disttrain_runtime.rank.checks import Check, RecoveryChecks
 from disttrain_runtime.rank.reporting import Reporter
 from disttrain_runtime.recovery.data.digests import BatchDigests
-from disttrain_runtime.recovery.data.recorder import DataRecorder, Match, Resumed, ResumeMethod, find_length
+from disttrain_runtime.recovery.data.passes import Method, Shift
+from disttrain_runtime.recovery.data.recorder import (
+    DataRecorder,
+    EpochSource,
+    Match,
+    Resumed,
+    find_length,
+)
 from disttrain_runtime.recovery.rank_state import capture_rng, restore_rng
 from disttrain_runtime.torch_compat.compiler import disable_dynamo
 from disttrain_runtime.torch_compat.data import (
-    LOADER_ITERATOR,
-    call_in_workers,
-    can_skip_batches,
     count_yielded,
+    get_indices,
     has_own_iterators,
-    has_persistent_workers,
-    skip_batch,
+    is_standard_class,
+    is_torchdata_loader,
 )
 from disttrain_runtime.torch_compat.pytree import tree_leaves, tree_map
 
@@ -212,7 +217,6 @@ class _Replay:
     batches: list[Any]
     rngs: list[bytes]
     """The global generators after the load of each of `batches`."""
-    workers: list[bytes]
     offset: int
     start: int
     placeholders: list[list[weakref.ref[Any]]] = field(default_factory=list)
@@ -236,11 +240,7 @@ def _list_alive(placeholders: Sequence[Sequence[weakref.ref[Any]]]) -> list[Any]
 
 
 class LoaderPass:
-    """Stands for the iterator of a `DataLoader`.
-
-    Attributes:
-        workers: The generators with which each persistent worker has begun this pass, unless it is their first.
-    """
+    """Stands for the iterator of a `DataLoader`."""
 
     def __init__(self, loader: Any) -> None:
         self.loader = loader
@@ -252,10 +252,7 @@ class LoaderPass:
         earlier = _recorders.get(id(loader))
         self.recorder = earlier.fork() if earlier else DataRecorder(_UNUSED_CHECKS)
         self.iterator: Iterator[Any] | None = None
-        self.workers: list[bytes] = []
         if (reader := _get_reader()) is None or not reader.is_replaying(loader):
-            if has_persistent_workers(loader):
-                self.workers = call_in_workers(loader, capture_rng, [()] * loader.num_workers)
             self.recorder.start_epoch(loader)
             self.iterator = open_loader(loader)
             self.start = count_yielded(self.iterator)
@@ -327,7 +324,6 @@ class LoaderPass:
         use.replay = None
         self.iterator = replay.iterator
         self.recorder = replay.recorder
-        self.workers = replay.workers
         self.start = replay.start
         self.length = None if self.length is None else self.length + replay.offset
         self.recorder.finish_resume()
@@ -509,7 +505,6 @@ class Cursor:
                 "lengths": list(use.lengths),
                 "length": use.current.length,
                 "record": use.current.recorder.capture(),
-                "workers": use.current.workers,
                 "start": use.current.start,
             }
             for use in self._uses.values()
@@ -695,69 +690,26 @@ class Cursor:
         def build_replay(resumed: Resumed, offset: int) -> _Replay:
             self._require_match(is_proven=resumed.match is not Match.DIFFERENT)
             lengths, batches = list(saved["lengths"]), resumed.batches or [None]
-            return _Replay(
-                lengths, recorder, resumed.iterator, batches, [*rngs], saved["workers"], offset, saved["start"]
-            )
+            return _Replay(lengths, recorder, resumed.iterator, batches, [*rngs], offset, saved["start"])
 
+        source = EpochSource(lambda: open_loader(loader), _list_methods(loader), on_batch=end_batch, on_skip=on_item)
         if current.iterator is not None and not saved["lengths"] and _has_one_pass(loader):
-            return build_replay(_continue_pass(current, current.iterator, recorder, end_batch), 0)
+            return build_replay(_continue_pass(current, current.iterator, recorder, source), 0)
         current.iterator = None  # This ends its workers, unless they are persistent.
-        has_worker_states = _restore_workers(loader, saved["workers"])
         # A program that resumes by itself may have made a shorter loader, which leaves out the first batches.
         offset = self._offset = max(0, (saved["length"] or 0) - (current.length or saved["length"] or 0))
-        skipped = recorder.count_skippable_batches(reads_ahead=True)
         if offset >= recorder.batches:
             recorder.move_to(offset)
-
-        def open_at(first: int) -> Iterator[Any]:
-            batches = open_loader(loader)
-            for _ in _skip(batches, saved["start"] - count_yielded(batches)):
-                on_item()
-            return _Prefixed(itertools.chain([None] * offset, _skip(batches, first - offset)), batches)
-
-        methods = [ResumeMethod(0, lambda: open_at(skipped))]
-        if skipped > offset and not loader.num_workers:  # Loading a sample may have changed the dataset.
-            methods.append(ResumeMethod(0, lambda: open_at(0)))
-        resumed = recorder.resume(_ALONE, loader, methods, on_batch=end_batch, has_worker_states=has_worker_states)
-        return build_replay(resumed, offset)
+        source = replace(source, shift=Shift(saved["start"] - offset))
+        return build_replay(recorder.resume(_ALONE, loader, source), offset)
 
 
-def _restore_workers(loader: Any, states: Sequence[bytes]) -> bool:
-    """Prepare persistent workers to repeat the pass that they began with `states`, and return whether they will."""
-    if not loader.persistent_workers or isinstance(loader.dataset, IterableDataset):
-        return False
-    if next(filter(has_own_iterators, type(loader).__mro__)) is not DataLoader:  # Its workers do not tell their states.
-        return False
-    if len(states) != loader.num_workers:  # In their first pass they are seeded when they start.
-        vars(loader)[LOADER_ITERATOR] = None
-        return not states
-    if not has_persistent_workers(loader):
-        open_loader(loader)
-    call_in_workers(loader, restore_rng, [(state,) for state in states])
-    return True
-
-
-class _Prefixed:
-    """Yields some items before those of a loader's iterator, whose attributes the program may read."""
-
-    def __init__(self, prefix: Iterator[Any], iterator: Iterator[Any]) -> None:
-        self._items = itertools.chain(prefix, iterator)
-        self._wrapped = iterator
-
-    def __iter__(self) -> _Prefixed:
-        return self
-
-    def __next__(self) -> Any:
-        return next(self._items)
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(vars(self).get("_wrapped"), name)
-
-
-def _skip(batches: Iterator[Any], count: int) -> Iterator[Any]:
-    """Advance a loader's iterator by one batch for each item, if possible without loading it."""
-    take = skip_batch if can_skip_batches(batches) else next
-    return map(take, itertools.repeat(batches, count))
+def _list_methods(loader: Any) -> list[Method]:
+    """Return the methods that apply to the result of `open_loader`."""
+    iterating = _find_iterating_class(loader)
+    # What a subclass puts around the iterator counts the placeholders, so it must not also load its count.
+    has_state = is_torchdata_loader(loader) or type(loader).__iter__ is iterating.__iter__
+    return [Method.STATE] * has_state + [Method.SKIP] * is_standard_class(iterating) + [Method.READ]
 
 
 def _has_one_pass(loader: Any) -> bool:
@@ -766,14 +718,19 @@ def _has_one_pass(loader: Any) -> bool:
     return any(type(value) is GeneratorType for each in samplers for value in getattr(each, "__dict__", {}).values())
 
 
-def _continue_pass(
-    current: LoaderPass, batches: Iterator[Any], recorder: DataRecorder, on_item: Callable[[], None]
-) -> Resumed:
+def _continue_pass(current: LoaderPass, batches: Iterator[Any], recorder: DataRecorder, source: EpochSource) -> Resumed:
     if current.count and current.count >= recorder.batches:
-        return recorder.resume_in_place(current.loader, batches, current.recorder)
-    skipped = _skip(batches, recorder.count_skippable_batches(reads_ahead=True) - current.count)
-    method = ResumeMethod(current.count, lambda: _Prefixed(skipped, batches))
-    return recorder.resume(_ALONE, current.loader, [method], on_batch=on_item)
+        resumed = recorder.resume_in_place(current.loader, batches, current.recorder)
+    else:
+        methods, shift = [Method.CUSTOM], Shift()
+        if Method.SKIP in source.methods:
+            indices, count = get_indices(batches)
+            methods, shift = [Method.SKIP, Method.CUSTOM], Shift(-count, indices)
+        source = replace(source, methods=methods, shift=shift, custom=(current.count, lambda: batches))
+        resumed = recorder.resume(_ALONE, current.loader, source)
+    if resumed.iterator is batches:
+        recorder.continue_pass(current.recorder)
+    return resumed
 
 
 def _read_counters(iterator: object) -> dict[str, int]:

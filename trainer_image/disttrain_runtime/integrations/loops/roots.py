@@ -24,8 +24,8 @@ from torch.utils.data import DataLoader, Dataset, Sampler
 from typing_extensions import override
 
 from disttrain_runtime.integrations.frames import read_frame
-from disttrain_runtime.integrations.loops.cursor import open_loader
 from disttrain_runtime.integrations.loops.variables import list_live_names
+from disttrain_runtime.recovery.data.passes import IdleWorkers
 from disttrain_runtime.recovery.dtensors import is_dtensor
 from disttrain_runtime.recovery.snapshot.graph import BASE_ATTRIBUTES, list_module_variables
 from disttrain_runtime.recovery.snapshot.kinds import (
@@ -37,7 +37,6 @@ from disttrain_runtime.recovery.snapshot.kinds import (
     is_script_module,
 )
 from disttrain_runtime.recovery.snapshot.tracker import StateRoots
-from disttrain_runtime.torch_compat.data import LOADER_ITERATOR
 from disttrain_runtime.torch_compat.fsdp import list_sharded_parameters
 from disttrain_runtime.torch_compat.tensors import list_gradient_hooks
 
@@ -270,12 +269,12 @@ def _as_function(frame: FrameType) -> types.FunctionType:
 class _Counters(Adapter):
     """The numbers and public flags that training changes in wrappers, such as the epoch of Accelerate's loader.
 
-    It also knows which loaders have started their persistent workers, because that draws a random number.
+    It also has the state of persistent workers between two passes, such as those of an evaluation.
     """
 
     def __init__(self, wrappers: Mapping[str, Any]) -> None:
         self._tables = {path: vars(value) for path, value in wrappers.items() if hasattr(value, "__dict__")}
-        self._loaders = {path: value for path, value in wrappers.items() if issubclass(type(value), DataLoader)}
+        self._workers = {path: IdleWorkers(v) for path, v in wrappers.items() if issubclass(type(v), DataLoader)}
         self._initial = self._read_all()
         self._changed: set[tuple[str, str]] = set()
 
@@ -291,7 +290,7 @@ class _Counters(Adapter):
     def read(self) -> Any:
         values = self._read_all()
         self._changed.update(key for key, _ in values.items() - self._initial.items())
-        started = [path for path, loader in self._loaders.items() if vars(loader).get(LOADER_ITERATOR) is not None]
+        started = [[path, state] for path, workers in self._workers.items() if (state := workers.capture())]
         return [[*key, values[key]] for key in sorted(self._changed & values.keys())], started
 
     @override
@@ -300,6 +299,6 @@ class _Counters(Adapter):
         values = {key: self._initial[key] for key in self._changed & self._initial.keys()}
         for (path, name), value in (values | {(path, name): value for path, name, value in numbers}).items():
             self._tables.get(path, {})[name] = value  # A single rank may have no DDP wrapper and no sampler.
-        for path in started:
-            if path in self._loaders and vars(self._loaders[path]).get(LOADER_ITERATOR) is None:
-                open_loader(self._loaders[path])
+        for path, workers in started:
+            if path in self._workers:
+                self._workers[path].restore(workers)

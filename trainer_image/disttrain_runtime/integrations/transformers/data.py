@@ -3,23 +3,17 @@
 from __future__ import annotations
 
 import math
-import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
-from torch.utils.data import IterableDataset
-
 from disttrain_contract.stall import Phase
-from disttrain_runtime.recovery.data.recorder import (
-    MAX_RELOADED_BATCHES,
-    DataRecorder,
-    ResumeMethod,
-    has_random_workers,
-)
+from disttrain_runtime.recovery.data.passes import Method, is_stream, unwrap_loader
+from disttrain_runtime.recovery.data.recorder import DataRecorder, EpochSource
 from disttrain_runtime.recovery.rank_state import capture_rng, restore_rng
 from disttrain_runtime.recovery.session import TrainingSession
+from disttrain_runtime.torch_compat.data import is_standard_class
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -73,11 +67,6 @@ def plan_remaining_training(
     return step + max(0, math.ceil(epochs * steps_per_epoch) - done), math.ceil(epochs)
 
 
-def is_stream(loader: Any) -> bool:
-    """Return whether batches can be skipped only by loading them."""
-    return isinstance(getattr(loader, "dataset", None), IterableDataset)
-
-
 def resume_epoch(
     session: TrainingSession, recorder: DataRecorder, loader: Any, epoch: int, skip: Callable[[Any, int], Any]
 ) -> Iterator[Any]:
@@ -88,7 +77,7 @@ def resume_epoch(
         recorder: The recorder, which has loaded the restored record.
         loader: The training data loader.
         epoch: The epoch of that record.
-        skip: Returns a loader without its first batches.
+        skip: Returns a loader without its first batches, for a loader that the recorder cannot advance.
     """
 
     def open_at(first: int) -> Iterator[Any]:
@@ -100,19 +89,17 @@ def resume_epoch(
     signal_progress = partial(session.status.enter_phase, Phase.STARTING)  # Skipping through a stream may take long.
     signal_progress()
     recorder.watch(loader)
-    first = recorder.count_skippable_batches(reads_ahead=True)
-    if first <= MAX_RELOADED_BATCHES and has_random_workers(loader):
-        first = 0
-    methods = [ResumeMethod(first, partial(open_at, first))]
-    if first and getattr(loader, "persistent_workers", False):
-        # Starting the workers in the next epoch would draw a number that no undisturbed run draws.
-        set_epoch(loader, epoch)
-        iter(getattr(loader, "base_dataloader", loader))
-    elif first and not is_stream(loader):  # A stream skips its batches by loading them anyway.
-        methods.append(ResumeMethod(0, partial(open_at, 0)))
-    resumed = recorder.resume(
-        session.group, loader, methods, on_batch=signal_progress, is_dispatched=_is_dispatcher(loader)
-    )
+    first = recorder.first_repeated
+    methods = [Method.STATE, Method.READ]
+    if is_standard := is_standard_class(type(unwrap_loader(loader))):
+        methods.append(Method.SKIP)
+    # The default `skip` reads a stream without showing progress, and does not restore the workers.
+    is_overridden = not str(getattr(skip, "__module__", "")).startswith(("transformers.", "accelerate."))
+    if first and (is_overridden or not (is_standard or is_stream(loader))):
+        methods.append(Method.CUSTOM)
+    custom = first, partial(open_at, first)
+    source = EpochSource(partial(open_at, 0), methods, custom, on_batch=signal_progress, on_skip=signal_progress)
+    resumed = recorder.resume(session.group, loader, source)
     recorder.finish_resume()
     restore_rng(rng)
     session.status.enter_phase(Phase.BETWEEN_STEPS)
@@ -124,9 +111,3 @@ def set_epoch(loader: Any, epoch: int) -> None:
     for target in (loader, getattr(getattr(loader, "batch_sampler", None), "batch_sampler", None)):
         if target is not None and hasattr(target, "set_epoch"):
             target.set_epoch(epoch)
-
-
-def _is_dispatcher(loader: object) -> bool:
-    """Return whether this is a loader of Accelerate with which rank zero loads the batches of all ranks."""
-    # A prepared loader reports the class of the loader that it wraps as its `__class__`.
-    return issubclass(type(loader), getattr(sys.modules.get("accelerate.data_loader"), "DataLoaderDispatcher", ()))

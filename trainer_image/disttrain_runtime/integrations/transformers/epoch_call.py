@@ -21,6 +21,7 @@ from disttrain_runtime.integrations.transformers.call import Method, TrainerCall
 from disttrain_runtime.integrations.transformers.data import Batching, EpochPosition
 from disttrain_runtime.integrations.transformers.loop_state import SavedLoop, StepStage
 from disttrain_runtime.rank.checks import Check
+from disttrain_runtime.recovery.data.passes import is_stream
 from disttrain_runtime.recovery.session import TrainingSession
 from disttrain_runtime.system.patching import patch_attribute
 from disttrain_runtime.torch_compat.ddp import find_ddp, impose_bucket_layout
@@ -164,7 +165,7 @@ class EpochTrainerCall(TrainerCall):
         trainer = self._trainer
         if trainer.control.should_training_stop:
             return iter(())
-        if trainer.args.ignore_data_skip and data.is_stream(self._loop.loader):
+        if trainer.args.ignore_data_skip and is_stream(self._loop.loader):
             self._loop.position = replace(self._loop.position, batches=0)
             self._session.checks.add_not_restored(
                 "the data position (ignore_data_skip starts the stream again)", Check.DATA_POSITION

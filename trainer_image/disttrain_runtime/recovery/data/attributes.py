@@ -14,7 +14,7 @@ import copy
 import os
 import sys
 from collections import Counter, deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache, partial
@@ -91,6 +91,8 @@ class LoaderAttributes:
         """The numbers that a running iterator advances. They must not be set while it runs."""
         self._caches: set[str] = set()
         """The objects whose numbers may describe something that cannot be restored, such as the shard in memory."""
+        self._offsets: Values = {}
+        """The numbers that only `load_state_dict` has changed, such as the sample at which a pass starts."""
 
     def find(self, loader: object) -> None:
         """Search for the attributes. This is too slow to be done in every step."""
@@ -135,6 +137,27 @@ class LoaderAttributes:
         """Whether any object has a random generator of its own."""
         return any(_is_generator(slot.read()) for slot in self._slots.values())
 
+    def read_numbers(self) -> Values:
+        """Return all numbers, including those that have not changed."""
+        return {path: slot.read() for path, slot in self._slots.items() if type(slot.read()) in _NUMBERS}
+
+    def find_offsets(self, recorded: Values) -> None:
+        """Note what loading a state has changed, given the attributes that had changed without it."""
+        numbers = self.read_numbers()
+        self._offsets = {
+            path: numbers[path]
+            for path in numbers.keys() - recorded.keys()
+            if self._initial[path] == 0 != numbers[path] and _is_sequential(self._slots[path].owner.value)
+        }
+        self._changing.difference_update(self._offsets)
+
+    def reset_offsets(self) -> None:
+        """Keep the next pass from starting at the loaded position again."""
+        offsets, self._offsets = self._offsets, {}
+        for path in (offsets.keys() - self._changing) & self._slots.keys():
+            if self._slots[path].read() is offsets[path]:
+                self._write(path, self._initial[path])
+
     def start_epoch(self) -> None:
         """Remember all values, because it is not known yet which of them the epoch will change."""
         self._epoch_start = {path: _encode(slot.read()) for path, slot in self._slots.items()}
@@ -176,15 +199,22 @@ class LoaderAttributes:
         for path, attributes, name, initial in self._constant:
             if (value := attributes.get(name, initial)) is not initial and path not in self._changing:
                 are_numbers = type(value) in _NUMBERS and type(initial) in _NUMBERS
-                if value not in (initial, os.getpid()) if are_numbers else _is_generator(value):
+                if (
+                    value not in (initial, os.getpid(), self._offsets.get(path))
+                    if are_numbers
+                    else _is_generator(value)
+                ):
                     self._changing.add(path)
 
     def restore_epoch_start(self, values: Values) -> None:
         """Put back the result of `get_epoch_start`. What has changed only since then gets its initial value."""
+        self.reset_offsets()
         self._find_changes()
         for path, initial in self._initial.items():
             if path not in values and (path in self._changing or isinstance(initial, list)):
                 self._write(path, initial)
+                if type(initial) in _NUMBERS:  # Only loading a state may have changed it.
+                    self._changing.discard(path)
         self.restore(values)
         self.start_epoch()
 
@@ -224,8 +254,8 @@ class LoadedStates:
     def __init__(self) -> None:
         self._loads: list[tuple[Any, list[Any], list[_Slot]]] = []
 
-    def load(self, loader: Any, state: Any) -> None:
-        """Give the loader a copy of a state."""
+    def load(self, loader: Any, state: Any, apply: Callable[[Any], None] | None = None) -> None:
+        """Give a loader or a dataset a copy of a state, through `apply` if that is given."""
         state = copy.deepcopy(state)
         unset = [
             _Slot(node, vars(node.value), name, value)
@@ -234,17 +264,18 @@ class LoadedStates:
             if value is None or value is False
         ]
         parts = [node.value for node in _walk(state, ()) if isinstance(node.value, dict)]
-        loader.load_state_dict(state)
+        (apply or loader.load_state_dict)(state)
         self._loads.append((loader, parts, [slot for slot in unset if slot.default is None or slot.read() is True]))
 
     def forget(self, loaders: Sequence[object] | None = None, *, keep_position: bool) -> None:
         """Clear the flags that loading has set, and the attributes that still hold a part of a loaded state.
 
         Args:
-            loaders: The loaders that are about to start another pass. The default is all.
+            loaders: The loaders or datasets that are about to start another pass. The default is all.
             keep_position: Whether to keep those on which the loader's current state depends.
         """
         identities = {id(load[0]) for load in self._loads} if loaders is None else set(map(id, loaders))
+        identities |= {id(own) for own, *_ in self._loads if id(getattr(own, "dataset", own)) in identities}
         loads = [load for load in self._loads if id(load[0]) in identities]
         self._loads = [load for load in self._loads if id(load[0]) not in identities]
         parts = [part for _, loaded, _ in loads for part in loaded]

@@ -2,7 +2,8 @@
 
 The batch that follows a failure has never been seen, so it cannot be verified. The loader is therefore returned to a
 position just before the last completed step, and must yield that step's batches again. Loading may draw random numbers,
-and a loader may read one batch ahead, so the last two loads are repeated with the state that they had.
+and a loader may read one batch ahead, so the last two loads are repeated with the state that they had. The
+earlier batches are not loaded, unless the loader has no other `Method` or the batches differ.
 
 A client calls `start_epoch`, puts `begin_load` and `end_load` around its loading, and keeps the result of `capture`
 with each sync point and checkpoint. After a recovery it calls `load`, `resume` and `finish_resume`.
@@ -13,14 +14,13 @@ from __future__ import annotations
 import copy
 import json
 import logging
+import time
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field, replace
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from itertools import islice
 from typing import Any
-
-import torch
-from torch.utils.data import DataLoader, IterableDataset
 
 from disttrain_contract.compat import IntEnum
 from disttrain_runtime.distributed.group import Group
@@ -28,16 +28,22 @@ from disttrain_runtime.errors import RecoveryError
 from disttrain_runtime.rank.checks import Check, RecoveryChecks
 from disttrain_runtime.recovery.data.attributes import LoaderAttributes, Values
 from disttrain_runtime.recovery.data.digests import BatchDigests
+from disttrain_runtime.recovery.data.passes import (
+    Method,
+    PassTracker,
+    Shift,
+    has_loader_state,
+    is_dispatcher,
+    unwrap_loader,
+)
+from disttrain_runtime.recovery.data.states import StateSchedule, decode_state, encode_state
 from disttrain_runtime.recovery.rank_state import capture_rng, join_parts, restore_rng, split_parts
 from disttrain_runtime.serialization.digests import summarize_names
+from disttrain_runtime.torch_compat.data import is_torchdata_loader
 
 logger = logging.getLogger(__name__)
 
-MAX_RELOADED_BATCHES = 1000
-"""The most batches that are loaded again only to reproduce random augmentation."""
-MAX_REPLAYED_BATCHES = 20_000
-"""The most batches that are loaded again because a faster method has reached a wrong position."""
-_PROBE_SECONDS = 30
+_LOG_SECONDS = 10
 _NO_RECORD = "the data position (there is no earlier batch to compare with)"
 
 
@@ -49,6 +55,8 @@ class Match(IntEnum):
     SAME_SAMPLES = 2
     """A field that identifies the samples is equal, so the others differ by random augmentation."""
     DIFFERENT = 3
+    FAILED = 4
+    """The attempt has ended before that batch."""
 
 
 def compare_batches(recorded: Mapping[str, int], live: Mapping[str, int], others: Sequence[Mapping[str, int]]) -> Match:
@@ -63,20 +71,33 @@ def compare_batches(recorded: Mapping[str, int], live: Mapping[str, int], others
 
 
 @dataclass(frozen=True, slots=True)
-class ResumeMethod:
-    """A way to iterate over the current epoch: `open` returns an iterator whose next batch has the index `first`."""
+class EpochSource:
+    """How a client iterates over the current epoch.
 
-    first: int
+    Attributes:
+        open: Begins a pass, which the recorder may have prepared to start at a later batch.
+        methods: The methods that suit the code around the loader.
+        custom: For `Method.CUSTOM`, the index of a batch and a function that returns an iterator from there.
+        rewind: Restores what the client knows about the start of the epoch, before a state is loaded.
+        on_batch: Runs after each batch, to show that the rank is not hung.
+        on_skip: Runs instead for a batch that is not loaded.
+    """
+
     open: Callable[[], Iterator[Any]]
+    methods: Collection[Method] = tuple(Method)
+    custom: tuple[int, Callable[[], Iterator[Any]]] | None = None
+    shift: Shift = field(default_factory=Shift)
+    rewind: Callable[[], None] = lambda: None
+    on_batch: Callable[[], None] = lambda: None
+    on_skip: Callable[[], None] = lambda: None
 
 
 @dataclass(frozen=True, slots=True)
 class Resumed:
-    """An iterator at the restored position, the last two batches that it has yielded, and where it began."""
+    """An iterator at the restored position, and the last two batches that it has yielded."""
 
     iterator: Iterator[Any]
     batches: list[Any]
-    first: int = 0
     match: Match = Match.UNKNOWN
 
 
@@ -88,6 +109,7 @@ class _Load:
     rng: bytes = b""
     values: Values = field(default_factory=dict)
     digests: dict[str, int] = field(default_factory=dict)
+    count: int = 1
     unread: BatchDigests | None = None
 
     def read_digests(self) -> dict[str, int]:
@@ -119,6 +141,12 @@ class DataRecorder:
         """The first load of the epoch and the last two."""
         self._values: Values = {}
         """The attributes at the latest `capture`."""
+        self._passes: list[PassTracker] = []
+        self._reads_ahead = False
+        self._has_states = False
+        self._states: dict[int, bytes] = {}
+        """The recent states of loaders with a `state_dict`, by the index of the batch that follows."""
+        self._schedule: StateSchedule | None = None
         self._shortest_epoch = 0
         self._missing_steps = ""
         self._doubtful_steps = ""
@@ -132,6 +160,14 @@ class DataRecorder:
         """Note the initial state of a loader. Call this if something uses it before `start_epoch` or `resume`."""
         self._loader = loader
         self._attributes.find(loader)
+        self._reads_ahead = unwrap_loader(loader) is not loader
+        self._has_states = all(map(has_loader_state, self._loaders))
+        # Any other `state_dict` may communicate, so all ranks must call it for the same batches.
+        self._schedule = StateSchedule() if all(map(is_torchdata_loader, self._loaders)) else None
+
+    @property
+    def _loaders(self) -> list[Any]:
+        return self._loader if isinstance(self._loader, list) else [self._loader]
 
     def release(self) -> None:
         """Drop the references to the loader until its next epoch, and keep what is known about it."""
@@ -156,6 +192,11 @@ class DataRecorder:
             self._checks.add_unchecked(_NO_RECORD)
         elif not self._is_live:  # A failure may have interrupted the first step.
             self._attributes.restore_epoch_start({})
+        self._attributes.reset_offsets()
+        self._passes = [PassTracker() for _ in self._loaders]
+        for tracker, part in zip(self._passes, self._loaders, strict=True):
+            tracker.start(part, batches)
+        self._states = {}
         self._attributes.start_epoch()
         self._start = _Load(rng=capture_rng())
         self._loads = []
@@ -165,7 +206,18 @@ class DataRecorder:
 
     def begin_load(self) -> None:
         """Record the state before one or more batches are loaded."""
+        for tracker in () if self._loads or self._reads_ahead else self._passes:
+            tracker.set_index(self.batches)
+        self._record_states(self.batches)
         self._next = _Load(self.batches, capture_rng(), self._attributes.capture())
+
+    def _record_states(self, index: int) -> None:
+        def encode() -> bytes:
+            return encode_state(lambda: list(map(PassTracker.read_state, self._passes, self._loaders)))
+
+        if self._has_states and index not in self._states:
+            state = self._schedule.take(encode) if self._schedule else encode()
+            self._states.update({index: state} if state else {})
 
     def end_load(self, batch: Any) -> None:
         """Record the batch that was loaded since `begin_load`. This does not wait for the device."""
@@ -175,9 +227,19 @@ class DataRecorder:
         if not self._loads:  # Some objects are created with the first batch.
             self._attributes.find(self._loader)
         self._attributes.find_positions(self._next.values)
-        self._next.unread = digests
+        self._next.unread, self._next.count = digests, count
         self._loads = [*self._loads[:1], *self._loads[1:][-1:], self._next]
         self.batches += count
+        first = self.first_repeated
+        for tracker in self._passes:
+            tracker.drop_before(first)
+        for index in [index for index in self._states if index <= first][:-1]:
+            del self._states[index]
+
+    @property
+    def first_repeated(self) -> int:
+        """The index of the first batch that `resume` has to load."""
+        return max(0, self._loads[-2:][0].first - self._reads_ahead if self._loads else self.batches - 1)
 
     @contextmanager
     def record_load(self, iterator: Iterator[Any]) -> Iterator[Iterator[Any]]:
@@ -207,20 +269,26 @@ class DataRecorder:
         for load in (self._start, _Load(values=self._values), *self._loads):
             numbers = {path: value for path, value in load.values.items() if not isinstance(value, str)}
             generators = {path: add(value.encode()) for path, value in load.values.items() if isinstance(value, str)}
-            rows.append([load.first, list(map(add, split_parts(load.rng))), numbers, generators, load.read_digests()])
+            rng = list(map(add, split_parts(load.rng)))
+            rows.append([load.first, rng, numbers, generators, load.read_digests(), load.count])
         header = [self.batches, self._shortest_epoch, self._missing_steps, self._doubtful_steps, rows]
-        return join_parts(json.dumps(header).encode(), *parts)
+        first = self.first_repeated
+        states = {index: state for index, state in self._states.items() if index <= first}
+        passes = encode_state(lambda: ([tracker.capture(first) for tracker in self._passes], states))
+        return join_parts(json.dumps(header).encode(), passes, *parts)
 
     # Resuming
 
     def load(self, record: bytes) -> None:
         """Take over the result of `capture`, or the initial state if `record` is empty. The loader is not touched."""
-        header, *parts = split_parts(record) or [b'[0, 0, "", "", []]']
+        header, passes, *parts = split_parts(record) or [b'[0, 0, "", "", []]', b""]
+        trackers, self._states = decode_state(passes) if passes else ([], {})
+        self._passes = list(map(PassTracker.load, trackers))
         self.batches, self._shortest_epoch, self._missing_steps, self._doubtful_steps, rows = json.loads(header)
         loads = []
-        for first, rng, numbers, generators, digests in rows:
+        for first, rng, numbers, generators, digests, count in rows:
             values = numbers | {path: parts[index].decode() for path, index in generators.items()}
-            loads.append(_Load(first, join_parts(*(parts[index] for index in rng)), values, digests))
+            loads.append(_Load(first, join_parts(*(parts[index] for index in rng)), values, digests, count))
         self._start, latest, *self._loads = loads or [_Load(), _Load()]
         self._values = latest.values
         self._is_live = False
@@ -229,65 +297,61 @@ class DataRecorder:
         """Let `resume` go to a position to which the recorded batches do not apply, as after a resize."""
         self.batches = batches
         self._loads = []
+        self._passes = []
+        self._states = {}
         self._values = {}
         self._shortest_epoch = 0
 
-    def count_skippable_batches(self, *, reads_ahead: bool) -> int:
-        """Return how many batches a `ResumeMethod` may leave out, given whether its iterator reads one batch ahead."""
-        repeated = self._loads[-2:] if reads_ahead else self._loads[-1:]
-        return max(0, (repeated[0].first if repeated else self.batches) - reads_ahead)
-
-    def resume(
-        self,
-        group: Group,
-        loader: object,
-        methods: Sequence[ResumeMethod],
-        *,
-        on_batch: Callable[[], None] = lambda: None,
-        is_dispatched: bool = False,
-        has_worker_states: bool = False,
-    ) -> Resumed:
+    def resume(self, group: Group, loader: object, source: EpochSource) -> Resumed:
         """Return the loader to the recorded position, and verify it. This changes the global generators. Collective.
 
         Args:
             group: All ranks take the same method, because loaders may communicate.
             loader: What is passed to `start_epoch`.
-            methods: The method to try first, and optionally another one for the case that its batches differ.
-            on_batch: Runs after each batch, to show that the rank is not hung.
-            is_dispatched: Whether rank zero loads the batches of all ranks.
-            has_worker_states: Whether the caller has restored the generators of the loader's workers.
+            source: How to iterate over it.
 
         Raises:
             RecoveryError: The position is wrong only in processes that have used their loader, so a restart may help.
         """
-        self._loader = loader
-        rows = group.all_gather_ints([self._has_iterated, len(methods), self.batches - methods[-1].first])
-        has_iterated, num_methods, costs = zip(*rows, strict=True)
+        self.watch(loader)
+        if len(self._passes) != len(self._loaders):
+            self._passes = [PassTracker() for _ in self._loaders]
+        is_dispatched = is_dispatcher(loader)
+        usable = [method in source.methods and self._can_use(method, source) for method in Method]
+        is_early = self.first_repeated < max(getattr(part, "num_workers", 0) for part in self._loaders)
+        rows = group.all_gather_ints([self._has_iterated, is_early and not source.shift.batches, *usable])
+        has_iterated, are_early, *votes = zip(*rows, strict=True)
         self._has_iterated = True
-        resumed, matches = self._try_method(group, methods[0], on_batch)
-        worst = max(matches)
-        limit = MAX_REPLAYED_BATCHES if worst is Match.DIFFERENT else MAX_RELOADED_BATCHES
-        if worst > Match.UNKNOWN and min(num_methods) > 1 and max(costs) <= limit:
-            if group.is_rank_zero:
-                logger.info("the data loader yields other batches than before, so %d are loaded again", max(costs))
-            del resumed  # This ends its workers.
-            resumed, matches = self._try_method(group, methods[1], on_batch)
-            if max(matches) > worst or max(matches) is Match.DIFFERENT:
-                del resumed
-                resumed, matches = self._try_method(group, methods[0], on_batch)
+        methods = [method for method in Method if all(votes[method][: 1 if is_dispatched else None])]
+        if source.shift.indices is not None:
+            del methods[1:]
+        elif any(are_early):  # The first batch of a worker says nothing about the other workers' states.
+            methods.sort(key=lambda method: method is Method.STATE)
+        resumed, matches = self._try_methods(group, methods, source)
         wrong = [rank for rank, match in enumerate(matches) if match is Match.DIFFERENT]
         if wrong and all(has_iterated[0 if is_dispatched else rank] for rank in wrong):
             raise RecoveryError(
                 f"the data loader of rank {wrong[0]} does not yield batch {self.batches} of the epoch again, so the "
                 "ranks restart with new loaders"
             )
-        self._report_position(matches[group.rank], self._digest_last_load(resumed))
-        if matches[group.rank] is Match.EQUAL and not has_worker_states:
-            # One batch may be equal by chance, although the workers have not drawn the same numbers as before.
-            for part in loader if isinstance(loader, list) else [loader]:
-                if (resumed.first or getattr(part, "persistent_workers", False)) and has_random_workers(part):
-                    self._checks.add_unchecked("the random state of the data loader's workers")
+        self._report_position(matches[group.rank], _digest_last(resumed.batches))
+        if not all(tracker.origin.is_known for tracker in self._passes):  # One batch may be equal by chance.
+            self._checks.add_unchecked("the random state of the data loader's workers")
         return resumed
+
+    def _can_use(self, method: Method, source: EpochSource) -> bool:
+        if method is Method.STATE:
+            return self._has_states and bool(self._states) and all(decode_state(self._states[max(self._states)]))
+        if method is Method.SKIP:
+            return self.first_repeated + source.shift.batches > 0 and all(
+                tracker.can_skip(part, self.first_repeated, is_recorded=bool(self._loads))
+                for tracker, part in zip(self._passes, self._loaders, strict=True)
+            )
+        return method is Method.READ or source.custom is not None
+
+    def continue_pass(self, live: DataRecorder) -> None:
+        """Follow the iterator that another recorder has started."""
+        self._passes = live._passes
 
     def resume_in_place(self, loader: object, iterator: Iterator[Any], live: DataRecorder) -> Resumed:
         """Verify an iterator that the program itself has advanced to the position, given its recorder."""
@@ -295,39 +359,132 @@ class DataRecorder:
         *others, recorded = [load.digests for load in self._loads] or [{}]
         match = compare_batches(recorded, live._loads[-1].read_digests() if live._loads else {}, others)
         self._report_position(match, recorded)  # The batch is not trained on again, so its augmentation may differ.
-        return Resumed(iterator, [], self.batches, match)
+        return Resumed(iterator, [], match)
 
-    def _try_method(
-        self, group: Group, method: ResumeMethod, on_batch: Callable[[], None]
-    ) -> tuple[Resumed, list[Match]]:
+    def _try_methods(self, group: Group, methods: list[Method], source: EpochSource) -> tuple[Resumed, list[Match]]:
+        """Take the first method that yields the recorded batch on all ranks, or else the best one."""
+        passes, states = self._passes, self._states
+        outcomes: dict[Method, Match] = {}
+
+        def run(method: Method, *, is_final: bool) -> tuple[Resumed, list[Match]]:
+            self._passes, self._states = passes, dict(states)
+            best = min(outcomes.values()) if outcomes and method is Method.READ and not is_final else None
+            try:
+                resumed = self._try_method(group, method, source, best)
+            except Exception as error:  # The script itself may never have called `load_state_dict`.
+                if is_final or method > Method.SKIP or is_dispatcher(self._loader):
+                    raise
+                logger.warning("the data loader cannot go to batch %d directly: %r", self.batches, error)
+                resumed = Resumed(iter(()), [], Match.FAILED)
+            return resumed, [Match(value) for value in group.all_gather_int(resumed.match)]
+
+        for method in methods:
+            if outcomes and method is Method.READ and group.is_rank_zero:
+                logger.info("the data loader yields other batches than before, so it starts its epoch again")
+            resumed, matches = run(method, is_final=len(methods) == 1)
+            worst = outcomes[method] = max(matches)
+            is_best = method is min(outcomes, key=outcomes.__getitem__) or worst is Match.SAME_SAMPLES
+            if worst <= Match.UNKNOWN or (method is methods[-1] and is_best):
+                return resumed, matches
+            del resumed  # This ends its workers.
+        return run(min(outcomes, key=outcomes.__getitem__), is_final=True)
+
+    def _try_method(self, group: Group, method: Method, source: EpochSource, best: Match | None) -> Resumed:
+        """Load the batches up to the position. With `best`, give up unless the epoch's first batch matches better."""
+        first, iterator = self._open(method, source, is_reader=group.is_rank_zero)
+        reloaded = self._reload(iterator, first, source, logs=group.is_rank_zero)
+        batches: deque[Any] = deque(maxlen=2)
+        loads = self._loads or [_Load(count=0)]
+
+        def compare(load: _Load) -> Match:
+            is_loaded = batches and batches[-1][0] == load.first + load.count - 1
+            live = _digest_last([batches[-1][1]] if is_loaded else [])
+            return compare_batches(load.digests, live, [other.digests for other in loads if other is not load])
+
+        if best is not None:
+            batches.extend(islice(reloaded, max(0, loads[0].first + loads[0].count - first)))
+            if max(group.all_gather_int(compare(loads[0]) if batches else Match.UNKNOWN)) >= best:
+                return Resumed(iterator, [], Match.FAILED)
+        batches.extend(reloaded)
+        if method <= Method.SKIP and self._loads:
+            self._attributes.find_offsets(self._start.values | self._values)
+        return Resumed(iterator, [batch for _, batch in batches], compare(loads[-1]))
+
+    def _prepare(self, method: Method, first: int, source: EpochSource) -> None:
+        self._passes = [
+            tracker.prepare(part, method, first, source.shift, source.on_skip)
+            for tracker, part in zip(self._passes, self._loaders, strict=True)
+        ]
         self._attributes.find(self._loader)
         self._attributes.restore_epoch_start(self._start.values)
         if self._start.rng:
             restore_rng(self._start.rng)
-        iterator = method.open()
-        loads = {load.first: load for load in self._loads}
-        batches: deque[Any] = deque(maxlen=2)
-        is_complete = True
-        for index in range(method.first, self.batches):
-            if (load := loads.get(index)) is not None:
-                self._attributes.restore(load.values)
-                if load.rng:
-                    restore_rng(load.rng)
-            try:
-                batches.append(next(iterator))
-            except StopIteration:
-                is_complete = False
-                break
-            on_batch()
-            if index == method.first:
-                self._attributes.find(self._loader)
-        resumed = Resumed(iterator, list(batches), method.first)
-        *others, recorded = [load.digests for load in self._loads] or [{}]
-        match = compare_batches(recorded, self._digest_last_load(resumed) if is_complete else {}, others)
-        return replace(resumed, match=match), [Match(value) for value in group.all_gather_int(match)]
+        source.rewind()
 
-    def _digest_last_load(self, resumed: Resumed) -> dict[str, int]:
-        return BatchDigests(resumed.batches[-1]).read() if resumed.batches else {}
+    def _open(self, method: Method, source: EpochSource, *, is_reader: bool) -> tuple[int, Iterator[Any]]:
+        """Return the index of a batch that is not after `first_repeated`, and an iterator from there."""
+        if method is Method.CUSTOM and source.custom:
+            self._prepare(method, 0, source)
+            return source.custom[0], source.custom[1]()
+        starts = {Method.STATE: max(self._states, default=0), Method.SKIP: self.first_repeated}
+        first = starts.get(method, max(0, -source.shift.batches))
+        # Accelerate's dispatcher completes the last batch of an epoch with samples of the first.
+        needs_first = method is Method.SKIP and is_dispatcher(self._loader)
+        prefix = self._load_first_batches(source) if needs_first and is_reader else []
+        self._prepare(method, first, source)
+        self._passes[0].prefix = prefix
+        if method is Method.STATE:
+            for tracker, part, state in zip(
+                self._passes, self._loaders, decode_state(self._states[first]), strict=True
+            ):
+                tracker.load_state(part, state)
+        iterator = source.open()
+        if self._loads and (method is Method.READ or any(tracker.is_skip_pending for tracker in self._passes)):
+            self._restore_load(self._loads[0])  # A sampler may draw its order when it is first asked.
+        for _ in islice(iterator, max(0, source.shift.batches) if method is Method.READ else 0):
+            source.on_batch()
+        for tracker in self._passes:
+            tracker.skip()
+            tracker.set_index(first)
+        return first - needs_first, iterator
+
+    def _load_first_batches(self, source: EpochSource) -> list[Any]:
+        passes = self._passes
+        self._prepare(Method.READ, 0, source)
+        source.open()  # This sets the epoch. The dispatcher itself would communicate at its first batch.
+        stride, self._passes = self._passes[0].stride, passes
+        return list(islice(unwrap_loader(self._loader), stride))
+
+    def _restore_load(self, load: _Load) -> None:
+        self._attributes.restore(load.values)
+        if load.rng:
+            restore_rng(load.rng)
+
+    def _reload(self, iterator: Iterator[Any], first: int, source: EpochSource, *, logs: bool) -> Iterator[Any]:
+        """Yield the index and the batch from `first` up to the position, and log the progress if that takes long."""
+        loads = {load.first: load for load in self._loads}
+        logged = time.monotonic()
+        for index in range(first, self.batches):
+            if index >= self.first_repeated:
+                self._record_states(index)
+            if index in loads:
+                self._restore_load(loads[index])
+            try:
+                batch = next(iterator)
+            except StopIteration:
+                return
+            source.on_batch()
+            if index == first:
+                self._attributes.find(self._loader)
+            if logs and time.monotonic() - logged >= _LOG_SECONDS:
+                logged = time.monotonic()
+                logger.info(
+                    "reading the data again up to its position: batch %d of %d. A dataset with a complete state_dict "
+                    "and load_state_dict avoids this",
+                    index + 1,
+                    self.batches,
+                )
+            yield index, batch
 
     def _report_position(self, match: Match, live: Mapping[str, int]) -> None:
         if match is Match.UNKNOWN:
@@ -382,28 +539,8 @@ class DataRecorder:
             self._checks.add_passed(Check.STEP_COUNT)
 
 
-def has_random_workers(loader: Any) -> bool:
-    """Return whether a map-style loader has workers, and loading a sample draws from a global generator.
-
-    The sample is loaded in a worker of its own, because a dataset may open a file that other workers must not inherit.
-    """
-    if not getattr(loader, "num_workers", 0) or isinstance(getattr(loader, "dataset", None), IterableDataset):
-        return False
-
-    def draws_numbers(_: object) -> bool:
-        before = capture_rng()
-        with suppress(Exception):  # The dataset may need its `worker_init_fn`.
-            loader.collate_fn([loader.dataset[0]])
-        return capture_rng() != before
-
-    requests: Any = [0]
-    options: dict[str, Any] = {"multiprocessing_context": "fork", "timeout": _PROBE_SECONDS}
-    with suppress(RuntimeError, OSError):
-        (result,) = DataLoader(
-            requests, num_workers=1, collate_fn=draws_numbers, generator=torch.Generator(), **options
-        )
-        return bool(result)
-    return True
+def _digest_last(batches: Sequence[Any]) -> dict[str, int]:
+    return BatchDigests(batches[-1]).read() if batches else {}
 
 
 def find_length(loader: Any) -> int | None:
@@ -412,12 +549,3 @@ def find_length(loader: Any) -> int | None:
         return len(loader)
     except (TypeError, NotImplementedError, AttributeError):
         return None
-
-
-def order_methods(from_state: ResumeMethod, replay: ResumeMethod, loaders: Sequence[object]) -> list[ResumeMethod]:
-    """Return the methods for loaders with a `state_dict`, in the order in which they are tried.
-
-    The first batch of a worker follows from its initial state, so it says nothing about the other workers' states.
-    """
-    num_workers = max(getattr(loader, "num_workers", 0) for loader in loaders)
-    return [replay, from_state] if from_state.first < num_workers else [from_state, replay]

@@ -1,0 +1,123 @@
+"""Turns the `state_dict` of a loader or a dataset into bytes without pickle, and limits how often that is done."""
+
+from __future__ import annotations
+
+import importlib
+import json
+import time
+from collections import Counter, OrderedDict, deque
+from collections.abc import Callable
+from pathlib import PosixPath
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from disttrain_runtime.recovery.rank_state import from_bytes, join_parts, split_parts, to_bytes
+from disttrain_runtime.recovery.snapshot.kinds import Kind, classify_type, decode_generator, encode_generator
+
+_SECONDS_PER_BATCH = 0.00025
+"""The mean CPU time that states may take. A larger state is taken less often, and the batches since are read again."""
+_PLAIN = {type(None), bool, int, float, str}
+_SEQUENCES: dict[str, Any] = {kind.__name__: kind for kind in (list, tuple, set, frozenset)}
+_MAPPINGS: dict[str, Any] = {kind.__name__: kind for kind in (dict, OrderedDict, Counter)}
+
+
+def has_state(value: object) -> bool:
+    """Return whether an object has a `state_dict` of its own. That of a module holds no position."""
+    kind = type(value)
+    return hasattr(kind, "load_state_dict") and getattr(kind, "state_dict", None) not in (None, nn.Module.state_dict)
+
+
+class StateSchedule:
+    """Decides for which batches a state is taken."""
+
+    def __init__(self) -> None:
+        self._seconds = 0.0
+        self._remaining = 0
+
+    def take(self, capture: Callable[[], bytes]) -> bytes | None:
+        """Return the result of `capture` if it is due for this batch."""
+        if self._remaining:
+            self._remaining -= 1
+            return None
+        start = time.thread_time()
+        state = capture()
+        earlier, self._seconds = self._seconds, time.thread_time() - start
+        self._remaining = int(min(earlier, self._seconds) / _SECONDS_PER_BATCH)  # One slow call may be an import.
+        return state
+
+
+def encode_state(read: Callable[[], Any]) -> bytes:
+    """Return the result of `read` as bytes, which are empty if it fails or holds objects of other classes."""
+    parts: list[bytes] = []
+    try:
+        return join_parts(json.dumps(_encode(read(), parts)).encode(), *parts)
+    except Exception:  # The script itself may never call `state_dict`. Without a state, the data is read again.
+        return b""
+
+
+def decode_state(data: bytes) -> Any:
+    """Invert `encode_state`."""
+    tree, *parts = split_parts(data)
+    return _decode(json.loads(tree), parts)
+
+
+def _encode(value: Any, parts: list[bytes]) -> Any:
+    kind: type = type(value)
+    if kind in _PLAIN:
+        return value
+    if kind is bytes:
+        parts.append(value)
+        return ["bytes", len(parts) - 1]
+    if kind in _SEQUENCES.values():
+        is_plain = set(map(type, value)) <= _PLAIN
+        return [kind.__name__, *(value if is_plain else (_encode(item, parts) for item in value))]
+    if kind in _MAPPINGS.values():
+        return [kind.__name__, *(_encode(part, parts) for pair in value.items() for part in pair)]
+    tag, *fields = _list_fields(value)
+    return [tag, *(_encode(field, parts) for field in fields)]
+
+
+def _list_fields(value: Any) -> list[Any]:
+    kind: type = type(value)
+    if kind is deque:
+        return ["deque", list(value), value.maxlen]
+    if kind is PosixPath:
+        return ["path", str(value)]
+    if kind is Tensor and value.is_cpu:
+        return ["tensor", to_bytes(value), str(value.dtype).removeprefix("torch."), list(value.shape)]
+    if kind.__module__ == "numpy" and value.dtype.kind not in "OV":
+        return ["array", value.tobytes(), value.dtype.str, value.shape]
+    if classify_type(kind) is Kind.GENERATOR:
+        return ["generator", encode_generator(value)]
+    raise TypeError(f"a {kind.__name__} cannot be saved without pickle")
+
+
+def _decode(node: Any, parts: list[bytes]) -> Any:
+    if not isinstance(node, list):
+        return node
+    tag, *items = (_decode(item, parts) for item in node)
+    if tag in _SEQUENCES:
+        return _SEQUENCES[tag](items)
+    if tag in _MAPPINGS:
+        return _MAPPINGS[tag](dict(zip(items[::2], items[1::2], strict=True)))
+    return parts[items[0]] if tag == "bytes" else _BUILDERS[tag](*items)
+
+
+def _build_tensor(data: bytes, name: str, shape: list[int]) -> Tensor:
+    dtype = getattr(torch, name)
+    return from_bytes(data).view(dtype).view(shape) if data else torch.empty(shape, dtype=dtype)
+
+
+def _build_array(data: bytes, dtype: str, shape: tuple[int, ...]) -> Any:
+    return importlib.import_module("numpy").frombuffer(bytearray(data), dtype).reshape(shape)[()]
+
+
+_BUILDERS: dict[str, Callable[..., Any]] = {
+    "deque": deque,
+    "path": PosixPath,
+    "tensor": _build_tensor,
+    "array": _build_array,
+    "generator": lambda text: decode_generator(text, None),
+}
