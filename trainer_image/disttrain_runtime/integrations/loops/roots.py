@@ -101,7 +101,7 @@ class LoopObjects:
         frame: FrameType,
         namespace: object,
         is_restored: Callable[[object], bool],
-        get_live: Callable[[], Mapping[str, object]],
+        get_live: Callable[[], Mapping[str, object]] = dict,
     ) -> StateRoots:
         """Return the roots, given the loop's frame and the object that holds the variables of all frames."""
         # An iterator has a cursor instead, and its workers must end when the program replaces it.
