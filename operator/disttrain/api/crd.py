@@ -163,8 +163,9 @@ def _fixed_size_rule() -> Schema:
         "rule": f"!has(oldSelf.status) || !has(oldSelf.status.instrumentation) || !has({fixed}) || "
         f"(self.spec.workers in [oldSelf.spec.workers, {fixed}] && "
         f"{_is_unchanged('processesPerWorker', 'self.spec', 'oldSelf.spec')})",
-        "message": "spec.workers and spec.processesPerWorker cannot be changed, because the job uses DeepSpeed ZeRO, "
-        "whose checkpoints need the same number of ranks. For another size, export the model and start a new job.",
+        "message": "spec.workers and spec.processesPerWorker cannot be changed, because the job needs the same "
+        "number of ranks to resume, as with DeepSpeed ZeRO or with a loop that is sharded or has requireExact. "
+        "For another size, export the model and start a new job.",
     }
 
 

@@ -141,7 +141,8 @@ class InstrumentationStatus(ApiModel):
     )
     fixed_workers: int | None = Field(
         None,
-        description="The number of workers that the job keeps, even with spec.elastic, because it uses DeepSpeed ZeRO.",
+        description="The number of workers that the job keeps, even with spec.elastic, because it uses DeepSpeed ZeRO, "
+        "or its own loop with a sharded model or with requireExact.",
     )
 
 

@@ -124,6 +124,7 @@ def test_other_number_of_ranks_continues(tmp_path, before, after, last_step):
     assert list_steps(run) == [*range(14, last_step + 1)] and f"step={last_step}" in run.log
     assert f"global batch from {4 * before} to {4 * after}" in run.status["instrumentation"]["message"]
     assert_epoch_restarted(run, "the number of ranks has changed")
+    assert len(set(run.digests.values())) == 1
     assert len(run.status["recovery"]["checks"]["notRestored"]) == 1
 
 

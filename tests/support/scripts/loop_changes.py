@@ -25,7 +25,7 @@ def read_batches(loader, step):
     return loader
 
 
-def train_epoch(step, rank):
+def train_epoch(model, step, rank):
     for batch in read_batches(loader, step):
         step += 1
         reach(step)
@@ -58,7 +58,7 @@ for epoch in range(3):
     loader.sampler.set_epoch(epoch)
     if args.kind == "fails-to-seek" and count_restarts() in (1, 2):
         raise ZeroDivisionError
-    step = train_epoch(step, dist.get_rank())
+    step = train_epoch(model, step, dist.get_rank())
 weights = [parameter.tolist() for parameter in model.parameters() if args.kind != "sharded"]
 digest = hashlib.sha256(repr(weights).encode()).hexdigest()[:12]
 updates = int(next(iter(optimizer.state.values()))["step"])

@@ -2187,7 +2187,7 @@ spec:
                   fixedWorkers:
                     type: integer
                     description: The number of workers that the job keeps, even with spec.elastic, because it uses DeepSpeed
-                      ZeRO.
+                      ZeRO, or its own loop with a sharded model or with requireExact.
               checkpoint:
                 description: The checkpoints from which the job can restore.
                 type: object
@@ -2622,5 +2622,6 @@ spec:
             || (self.spec.workers in [oldSelf.spec.workers, oldSelf.status.instrumentation.fixedWorkers] && has(self.spec.processesPerWorker)
             == has(oldSelf.spec.processesPerWorker) && (!has(self.spec.processesPerWorker) || self.spec.processesPerWorker
             == oldSelf.spec.processesPerWorker))'
-          message: spec.workers and spec.processesPerWorker cannot be changed, because the job uses DeepSpeed ZeRO, whose
-            checkpoints need the same number of ranks. For another size, export the model and start a new job.
+          message: spec.workers and spec.processesPerWorker cannot be changed, because the job needs the same number of ranks
+            to resume, as with DeepSpeed ZeRO or with a loop that is sharded or has requireExact. For another size, export
+            the model and start a new job.

@@ -289,13 +289,13 @@ def test_rejection_lasts_until_the_ranks_start(state: AgentState, use: SnapshotU
     assert (job.status.incarnation, job.status.snapshot_use) == (4, use)
 
 
-def test_stored_snapshot_gets_two_attempts() -> None:
+def test_stored_snapshot_gets_two_exact_attempts() -> None:
     job, stored = CommandJob(workers=1), Restore(step=25, source="volume", is_stored_snapshot=True)
     job.plan(10, training(0, step=25))
     job.plan(20, crashed(0, failure=KILLED))
-    for number, use in ((2, SnapshotUse.RETRIED), (3, SnapshotUse.REJECTED)):
+    for number, use in ((2, SnapshotUse.RETRIED), (3, SnapshotUse.RETRIED), (4, SnapshotUse.REJECTED)):
         job.plan(20 + number, training(0, number, AgentState.FAILED, restore=stored, failure=failed("transient")))
-        assert job.status.snapshot_use is use and not job.recovery.uses_plain_resume
+        assert job.status.snapshot_use is use and job.recovery.uses_plain_resume == (number > 2)
 
 
 def test_shrink_deletes_a_pod_after_its_ranks_exit() -> None:

@@ -242,8 +242,6 @@ def rate_match(record: CallRecord, call: CallRecord, *, allow_changes: bool) -> 
         return 0
     if old.entry is not None and new.entry is not None:
         is_edited = old.entry.source != new.entry.source
-        if is_edited and not allow_changes and record.job_uid != call.job_uid:
-            return 0
         if old.entry.loop != new.entry.loop and (not is_edited or old.entry.loop in new.entry.loops):
             return 0
         rate = _rate_finished_loop if record.is_finished else _rate_unfinished_loop
@@ -283,7 +281,7 @@ def _rate_finished_loop(
     if (old.data, old.schedule) != (new.data, new.schedule) and not is_only_resized:
         return 0
     may_differ = is_edited or (allow_changes and old.run != new.run)
-    if may_differ and record.is_exhausted:
+    if may_differ and record.is_exhausted and (allow_changes or record.job_uid == call.job_uid):
         return _rate_program(record, call) if is_same_place else 0
     if is_only_resized:
         return 4
@@ -299,8 +297,10 @@ def _rate_unfinished_loop(
     is_unique = new.is_named if call.identity.iteration else not (old.is_repeated or new.is_repeated)
     is_same_position = record.position == call.position and (new.is_named or call.position == 1)
     is_same_place = is_same_position or (is_unique and old.callers == new.callers)
-    is_changed = (old.run, old.source) != (new.run, new.source)
-    if is_changed and (allow_changes or record.job_uid == call.job_uid):  # A suspended job can be edited.
+    is_changed = (old.run, old.source) != (new.run, new.source)  # A suspended job can be edited too.
+    # The resume policy has already refused an edit wherever the source is a part of the run.
+    is_only_edited = old.source != new.source and record.program_without_times == call.program_without_times
+    if is_only_edited or (is_changed and (allow_changes or record.job_uid == call.job_uid)):
         # Only the script knows which of its new settings count after its own resume.
         return _rate_program(record, call) if is_same_place and not new.has_resumed_since(old) else 0
     if record.program_without_times != call.program_without_times:

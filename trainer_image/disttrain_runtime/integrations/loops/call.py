@@ -850,7 +850,7 @@ class LoopCall(SessionClient):
         frames = self._list_frames()
         self._holders.prepare_load(frames, self._list_loop_cursors(), self._target)
         self._session.preview(counters)
-        self._variables.write(frames)
+        self._write_variables()
 
     def _seek(self, items: Cursor, position: Mapping[str, Any], top: Mapping[str, Any] | None = None) -> Any:
         def restore_variables() -> None:
@@ -885,8 +885,8 @@ class LoopCall(SessionClient):
     def _load(self, rng: bytes) -> None:
         self._holders.prepare_load(self._list_frames(), self._list_loop_cursors(), self._target)
         self._session.restore()
-        self._adapt_variables()
-        self._variables.write(self._list_frames())
+        self._report_edit()
+        self._write_variables()
         self._variables.clear()
         if self._list_newer_values is not None and (names := self._list_newer_values()):
             self._session.checks.add_unchecked(f"what the script's own resume has set ({summarize_names(names)})")
@@ -902,16 +902,20 @@ class LoopCall(SessionClient):
         self._stage = _Stage.COMPUTING
         self._session.status.enter_phase(Phase.BETWEEN_STEPS)
 
-    def _adapt_variables(self) -> None:
-        """Fit the loaded variables to a run with other settings, another source or another number of ranks."""
+    def _report_edit(self) -> None:
         earlier, frames, checks = self._earlier_entry, self._list_frames(), self._session.checks
         if self._entry.source != earlier.source:
             checks.add_unchecked("the effect of the edit of the script")
             if not self._is_finished and (names := self._variables.list_removed(frames)):
                 checks.add_not_restored(f"the variables that the edit has removed ({summarize_names(names)})")
-        if not self._entry.is_same_run(earlier):
+
+    def _write_variables(self) -> None:
+        frames = self._list_frames()
+        if not self._entry.is_same_run(self._earlier_entry):
             assigned = [name for each in self._loops if each.loop.frame is not frames[0] for name in each.loop.assigned]
-            self._variables.keep_settings(frames, assigned, only_arguments=self._restart is None)
+            wrappers = set(map(id, self._objects.wrappers.values()))
+            self._variables.keep_settings(frames, assigned, wrappers, only_arguments=self._restart is None)
+        self._variables.write(frames)
 
     def _apply_new_settings(self) -> None:
         """Let the values that this run sets differently take effect, and report them."""

@@ -20,6 +20,7 @@ from disttrain_runtime.checkpoint.framework.calls import LoopEntry
 from disttrain_runtime.errors import WorkerError, classify_failure
 from disttrain_runtime.instrumentation.observer import count_updates
 from disttrain_runtime.instrumentation.saves.recorder import RECORDER
+from disttrain_runtime.integrations.loops.cursor import count_loaders
 from disttrain_runtime.system.patching import patch_attribute
 
 
@@ -52,7 +53,7 @@ def plan_restart(position: Mapping[str, Any], old: LoopEntry, new: LoopEntry) ->
     """Return the place nearest to a position that does not depend on the data."""
     cursors = [loop["cursor"] for loop in position["loops"]]
     last = len(cursors) - 1
-    depth = next((index for index, each in enumerate(cursors) if each and each["loaders"]), last)
+    depth = next((index for index, each in enumerate(cursors) if each and count_loaders(each)), last)
     if is_restructured(position, old, new):
         if old.target != new.target:  # The outermost loop may count something else now.
             return EpochRestart()
@@ -61,9 +62,9 @@ def plan_restart(position: Mapping[str, Any], old: LoopEntry, new: LoopEntry) ->
         return EpochRestart(depth=depth)
     is_interrupted = depth < last or position["is_inside"]
     count = cursor["count"] - is_interrupted
-    if not depth and not cursor["loaders"] and cursor["number"] is not None:
+    if not depth and not count_loaders(cursor) and cursor["number"] is not None:
         return EpochRestart(count=count, number=cursor["number"] + (not is_interrupted))
-    if not cursor["loaders"] and (depth < last or position["is_result"]):
+    if not count_loaders(cursor) and (depth < last or position["is_result"]):
         return EpochRestart(count=count)
     is_complete = position["is_result"] or (depth > 0 and [each["length"] for each in cursor["loaders"]] == [count])
     return EpochRestart(depth=depth, is_complete=is_complete, offset=0 if depth else count)

@@ -117,7 +117,12 @@ class LoopObjects:
             models=self.models,
             objects=objects,
             get_optimizers=lambda: self.optimizers,
-            excluded={path: value for path, value in self.wrappers.items() if not isinstance(value, Sampler)},
+            excluded={
+                # A model keeps its saved name, which may be that of its wrapper now.
+                f"the wrapper of {path}" if path in self.models else path: value
+                for path, value in self.wrappers.items()
+                if not isinstance(value, Sampler)
+            },
             is_sharded=self.is_sharded,
             is_restored=is_restored,
             get_live=get_live,

@@ -89,13 +89,15 @@ class FrameVariables:
         }
         return [key.removeprefix("__main__.") for key in vars(self.namespace) if key not in known]
 
-    def keep_settings(self, frames: Sequence[FrameType], assigned: Collection[str], *, only_arguments: bool) -> None:
-        """Keep this run's plain values in the inner frames, such as a rank or a rate, unless a loop assigns to them."""
+    def keep_settings(
+        self, frames: Sequence[FrameType], assigned: Collection[str], wrappers: Collection[int], *, only_arguments: bool
+    ) -> None:
+        """Keep this run's rank, rates or DDP wrapper in the inner frames, unless a loop assigns to the variable."""
         for prefix, frame in list(_name_frames(frames))[1:]:
             code = frame.f_code
             names = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount if only_arguments else None]
             for name, value in read_frame(frame, {*names} - {*assigned, *code.co_cellvars}).items():
-                if classify(value) is Kind.VALUE:
+                if classify(value) is Kind.VALUE or id(value) in wrappers:
                     vars(self.namespace).pop(prefix + name, None)
 
     def clear(self) -> None:

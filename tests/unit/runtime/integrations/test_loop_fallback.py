@@ -1,0 +1,53 @@
+"""Tests which edits keep a loop's position, and where training continues without one."""
+
+import ast
+from types import SimpleNamespace
+
+import pytest
+
+from disttrain_runtime.instrumentation.loops.rewrite import rewrite_loops
+from disttrain_runtime.integrations.loops.fallback import EpochRestart, advance_counters, plan_restart, skip_items
+
+pytestmark = pytest.mark.torch
+SOURCE = "for epoch in range(3):\n    for batch in loader:\n        optimizer.step()\n"
+
+
+@pytest.mark.parametrize(
+    ("edited", "is_kept"),
+    [
+        ("import os\n" + SOURCE.replace("3", "4"), True),
+        (SOURCE + "    for batch in validation:\n        model(batch)", True),
+        (SOURCE.replace("for batch in", "while"), False),
+        (SOURCE * 2, False),
+    ],
+)
+def test_keys_follow_the_structure(edited, is_kept):
+    old, new = (rewrite_loops(ast.parse(text), "train.py", searches=True).keys() for text in (SOURCE, edited))
+    assert len(old & new) == (2 if is_kept else 0)
+
+
+def at(count, number=None, length=None):
+    return {"count": count, "number": number, "loaders": [{"length": length}] if length else [], "feed": None}
+
+
+@pytest.mark.parametrize(
+    ("cursors", "expected"),
+    [
+        ([at(2, 1), at(3, length=10)], EpochRestart(depth=1)),
+        ([at(2, 1), at(10, length=10)], EpochRestart(depth=1, is_complete=True)),
+        ([at(2, 1), at(10, length=10), at(1, 0)], EpochRestart(depth=1)),
+        ([at(7, 6)], EpochRestart(count=7, number=7)),
+        ([at(7, length=10)], EpochRestart(offset=7)),
+        ([None], EpochRestart()),
+    ],
+)
+def test_data_starts_again(cursors, expected):
+    position = {"loops": [{"name": "", "cursor": each} for each in cursors], "is_inside": False, "is_result": False}
+    entry = SimpleNamespace(loop="", source="")
+    assert plan_restart(position, entry, entry) == expected
+
+
+def test_counters_go_on():
+    assert next(advance_counters(enumerate("ab", 1), 7)) == (8, "a")
+    assert list(advance_counters(zip(range(8), "ab", strict=False), 7)) == [(7, "a")]
+    assert [skip_items(iter(range(5, end)), 7, 7) for end in (7, 9)] == [[], [7]]
