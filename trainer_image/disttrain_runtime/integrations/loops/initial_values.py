@@ -113,7 +113,7 @@ def _describe(key: object, value: Any) -> Any:
 
 
 def _list_tables(frame: FrameType, objects: LoopObjects) -> Iterator[_Table]:
-    roots = objects.build_roots(frame, SimpleNamespace(), lambda _: False)
+    roots = objects.build_roots(frame, SimpleNamespace(), lambda _: False, dict)
     graph = build_graph(roots)
     name = frame.f_code.co_name.replace("<module>", "__main__")
 
