@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from dev.overlays import ensure_overlay
+from tests.support.cases import more
 from tests.support.harness.local_run import (
     ONE_POD,
     OUT,
@@ -36,7 +37,7 @@ def build_overlay_environment(arguments: str) -> dict[str, str]:
     return {"PYTHONPATH": f"{ensure_overlay('libraries')}{os.pathsep}{build_environment()['PYTHONPATH']}"}
 
 
-def run_with_faults(folder: Path, arguments: str, faults: str) -> LocalRun:
+def run_with_faults(folder: Path, arguments: str, faults: str, interval: int = 1) -> LocalRun:
     # For the script itself, the fork server would import the libraries of all cases.
     imports = [line for word, line in IMPORTS.items() if word in arguments.split()]
     start = f"runpy.run_path({str(SCRIPTS / SCRIPT)!r}, run_name='__main__')"
@@ -44,6 +45,7 @@ def run_with_faults(folder: Path, arguments: str, faults: str) -> LocalRun:
     command = ["python", folder / "main.py", "--output-dir", OUT, *arguments.split()]
     env = {"FAULTS": faults, **build_overlay_environment(arguments)}
     recovery = {"budget": {"failures": 20}, "spares": False, "resumeLoops": arguments.startswith("loop")}
+    recovery["snapshotEverySteps"] = interval
     with LocalRun(folder, command, env=env, checkpoint={"everySteps": 5}, recovery=recovery, **ONE_POD) as run:
         assert run.wait()["status"]["state"] == "Succeeded"
     assert set(re.findall(r"fault: (\S+)", run.log)) == set(faults.split())
@@ -78,6 +80,36 @@ def test_failures_do_not_change_the_batches(tmp_path, arguments):
     assert_restored(run.job)
     assert "data position" in condition["message"]
     assert "number of steps" in condition["message"]
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        "trainer generators --loader-workers 2 --persistent",
+        "lightning generators --loader-workers 2 --persistent --plain",
+        *more("loop generators --loader-workers 2 --persistent --plain"),
+        *more("loop rows --loader-workers 2"),
+        *more("lightning rows --loader-workers 2"),
+        *more("trainer rows --loader-workers 2"),
+    ],
+)
+def test_workers_continue_without_reading_again(tmp_path, arguments):
+    run = run_with_faults(tmp_path, arguments, "1:28 0:33", interval=5)
+    assert run.digests == reference_digests(SCRIPT, *arguments.split())
+    assert re.findall(r"resuming at step (\d+)", run.log) == ["25", "30"]
+    assert "batches again" not in run.log
+    assert run.condition("RecoveryExact")["status"] == "True"
+
+
+def test_stream_that_the_script_has_resumed_goes_to_the_snapshot(tmp_path):
+    script = "resumed_stream.py"
+    recovery = {"resumeLoops": True, "snapshotEverySteps": 7}
+    command = ["python", SCRIPTS / script, "--output-dir", OUT, "--fault", "18"]
+    with LocalRun(tmp_path, command, recovery=recovery, **ONE_POD) as run:
+        assert run.wait()["status"]["state"] == "Succeeded"
+    assert run.digests == reference_digests(script)
+    assert re.findall(r"resuming at step (\d+)", run.log) == ["14"]
+    assert run.condition("RecoveryExact")["status"] == "True"
 
 
 @pytest.mark.more

@@ -20,7 +20,7 @@ from unittest.mock import patch
 import numpy as np
 import torch
 import torch.distributed as dist
-from torch.utils.data import DataLoader, Dataset, IterableDataset
+from torch.utils.data import DataLoader, Dataset, IterableDataset, get_worker_info
 
 SAMPLES = 128
 SHARDS = 8
@@ -31,11 +31,12 @@ RANK = int(os.environ["RANK"])
 parser = argparse.ArgumentParser()
 parser.add_argument("loop", choices=["loop", "lightning", "trainer"])
 parser.add_argument(
-    "source", choices=["generators", "passes", "clock", "shrinking", "webdataset", "datasets", "litdata"]
+    "source", choices=["generators", "rows", "passes", "clock", "shrinking", "webdataset", "datasets", "litdata"]
 )
 parser.add_argument("--output-dir", type=Path, required=True)
 parser.add_argument("--loader-workers", type=int, default=0)
 parser.add_argument("--plain", action="store_true", help="use torch's DataLoader")
+parser.add_argument("--persistent", action="store_true")
 args = parser.parse_args()
 # The Trainer reads a stream on rank zero, and deals out the batches.
 PART, PARTS = (0, 1) if args.loop == "trainer" else (RANK, 2)
@@ -69,6 +70,26 @@ class Shuffled(IterableDataset):
             random.Random(time.time_ns()).shuffle(order)
         if args.source != "shrinking" or self.passes < EPOCHS:
             yield from ({"ids": index} for index in order)
+
+
+class Rows(IterableDataset):
+    """Has a complete state. The last batch of the Trainer is too short, so Accelerate adds samples of the first."""
+
+    def __init__(self):
+        self.rest = []
+
+    def __iter__(self):
+        worker = get_worker_info()
+        rows = range(PART, SAMPLES - 3 * (PARTS == 1), PARTS)
+        self.rest = self.rest or list(rows[worker.id :: worker.num_workers] if worker else rows)
+        while self.rest:
+            yield {"ids": self.rest.pop(), "scale": torch.rand(()).item()}
+
+    def state_dict(self):
+        return {"rest": list(self.rest)}
+
+    def load_state_dict(self, state):
+        self.rest = list(state["rest"])
 
 
 def write_shards(folder):
@@ -109,7 +130,7 @@ def open_dataset():
 
         data = load_dataset("json", data_files=files, split="train", streaming=True)
         return split_dataset_by_node(data, PART, PARTS).shuffle(seed=1, buffer_size=24)
-    return Augmented() if args.source == "generators" else Shuffled()
+    return {"generators": Augmented, "rows": Rows}.get(args.source, Shuffled)()
 
 
 def open_loader():
@@ -119,7 +140,7 @@ def open_loader():
         from litdata import StreamingDataLoader as kind
     else:
         from torchdata.stateful_dataloader import StatefulDataLoader as kind
-    return kind(open_dataset(), batch_size=BATCH, num_workers=args.loader_workers)
+    return kind(open_dataset(), batch_size=BATCH, num_workers=args.loader_workers, persistent_workers=args.persistent)
 
 
 def inject_fault(step):
@@ -196,6 +217,7 @@ def train_with_trainer(tally):
     arguments = TrainingArguments(
         str(args.output_dir), max_steps=48, per_device_train_batch_size=BATCH, use_cpu=True, ddp_backend="gloo",
         optim="sgd", save_strategy="no", report_to=[], disable_tqdm=True, dataloader_num_workers=args.loader_workers,
+        dataloader_persistent_workers=args.persistent,
         # See findings/accelerate-dispatcher-raises-on-an-empty-epoch.sh.
         accelerator_config={"dispatch_batches": False} if args.source == "shrinking" else None,
     )  # fmt: skip

@@ -379,8 +379,9 @@ class DataRecorder:
             return resumed, [Match(value) for value in group.all_gather_int(resumed.match)]
 
         for method in methods:
-            if outcomes and method is Method.READ and group.is_rank_zero:
-                logger.info("the data loader yields other batches than before, so it starts its epoch again")
+            if method is Method.READ and self.first_repeated and group.is_rank_zero:
+                cause = "yields other batches when it skips" if outcomes else "has no state from which to skip"
+                logger.info("reading %d batches again, because the data loader %s", self.batches, cause)
             resumed, matches = run(method, is_final=len(methods) == 1)
             worst = outcomes[method] = max(matches)
             is_best = method is min(outcomes, key=outcomes.__getitem__) or worst is Match.SAME_SAMPLES
