@@ -1,0 +1,1 @@
+"""Benchmarks of a recovery late in an epoch."""
