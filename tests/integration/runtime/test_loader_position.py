@@ -172,7 +172,7 @@ def _take_every_state(monkeypatch):
     monkeypatch.setattr(states, "_SECONDS_PER_BATCH", 60)
 
 
-@pytest.mark.parametrize("kind", [DataLoader, StatefulDataLoader])
+@pytest.mark.parametrize("kind", [DataLoader, pytest.param(StatefulDataLoader, marks=pytest.mark.more)])
 @pytest.mark.parametrize(
     ("dataset", "options"),
     [
@@ -185,7 +185,7 @@ def _take_every_state(monkeypatch):
     ],
 )
 def test_earlier_batches_are_not_loaded(kind, dataset, options):
-    steps = [19, 41, 60, 61] if dataset is Rows else [19, 40, 41, 60, 61, 75]
+    steps = [19, 40, 41, 60, 61, 75]  # A stream's first worker has ended in the last of these.
 
     assert max(resume_repeatedly(lambda: kind(dataset(), **options), steps)) <= 10
 
@@ -220,7 +220,7 @@ def test_unseeded_data_is_not_read_again():
 def test_slow_state_is_taken_less_often(kind, monkeypatch):
     monkeypatch.setattr(states, "time", Mock(thread_time=itertools.count(step=180).__next__))
 
-    assert max(resume_repeatedly(lambda: kind(Offset(), num_workers=2), [20, 21, 78])) < 16
+    assert max(resume_repeatedly(lambda: kind(Offset(), num_workers=2), [20, 21, 78])) < 20
 
 
 @pytest.mark.parametrize("method", ["fork", pytest.param("spawn", marks=pytest.mark.more)])

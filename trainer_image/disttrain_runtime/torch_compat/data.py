@@ -184,7 +184,9 @@ def reset_loader(loader: Any, state: Any = None) -> None:
 
 
 def has_position(loader: Any, state: Any) -> bool:
-    """Return whether a `StatefulDataLoader` can go to the state of its iterator without reading its stream again."""
+    """Return whether a `StatefulDataLoader` can go to the state of its iterator without loading batches."""
+    if state.get("_steps_since_snapshot"):
+        return False
     parts = state["_snapshot"]["_worker_snapshots"].values() if loader.num_workers else [state]
     return not isinstance(loader.dataset, IterableDataset) or all(
         part["dataset_state"] is not None or (part["fetcher_state"] or {}).get("dataset_iter_state") is not None

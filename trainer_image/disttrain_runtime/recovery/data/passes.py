@@ -186,12 +186,14 @@ class PassTracker:
             self._count = index * self.stride
 
     def read_state(self, loader: Any) -> Any:
-        """Return the state of a loader that has a `state_dict`, and the states of its workers."""
+        """Return the `state_dict` of a loader and the states of its workers. Raises LookupError if it is of no use."""
         if not compat.is_torchdata_loader(loader):
             return loader.state_dict(), self._point.to_list()
         iterator = self._get_iterator()  # The method of a subclass may communicate.
         state = (vars(loader)[compat.LOADER_ITERATOR] if iterator is None else iterator).state_dict()
-        return (state, self._point.to_list()) if compat.has_position(loader, state) else None
+        if not compat.has_position(loader, state):
+            raise LookupError("the state does not hold the position")
+        return state, self._point.to_list()
 
     def drop_before(self, index: int) -> None:
         """Forget the positions before a batch."""
@@ -272,7 +274,7 @@ class PassTracker:
             states[worker] = states[worker]._replace(has_ended=True)
             worker = (worker + 1) % len(states)
         old = states[batch.worker]
-        states[batch.worker] = old._replace(lag=old.lag + 1) if batch.state.lag else batch.state
+        states[batch.worker] = batch.state if batch.state.has_begun else old._replace(lag=old.lag + 1)
         self._is_random = self._is_random or old.process not in (b"", batch.state.process)
         self._point = _Point((batch.worker + 1) % len(states), tuple(states))
         return batch.batch

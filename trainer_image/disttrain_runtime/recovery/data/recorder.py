@@ -341,7 +341,7 @@ class DataRecorder:
 
     def _can_use(self, method: Method, source: EpochSource) -> bool:
         if method is Method.STATE:
-            return self._has_states and bool(self._states) and all(decode_state(self._states[max(self._states)]))
+            return self._has_states and bool(self._states)
         if method is Method.SKIP:
             return self.first_repeated + source.shift.batches > 0 and all(
                 tracker.can_skip(part, self.first_repeated, is_recorded=bool(self._loads))

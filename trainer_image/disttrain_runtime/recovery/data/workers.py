@@ -32,7 +32,7 @@ class WorkerState(NamedTuple):
         process: The global generators, and the attributes of the dataset and the collator.
         dataset: The `state_dict` of the dataset and of its iterator, if they have one.
         lag: How many batches of a stream have been loaded since those two were taken.
-        has_begun: Whether the worker has loaded a batch in this pass.
+        has_begun: Whether they were taken after the first batch of the pass.
         has_ended: Whether its stream has ended.
     """
 
@@ -43,9 +43,12 @@ class WorkerState(NamedTuple):
     has_ended: bool = False
 
 
+_UNCHANGED = WorkerState(lag=1)
+
+
 @dataclass(slots=True)
 class WorkerBatch:
-    """A batch and the state after it. A state with a lag only adds that to the worker's previous state."""
+    """A batch and the state after it. A state that has not begun only adds its lag to the previous one."""
 
     batch: Any
     worker: int
@@ -108,6 +111,7 @@ class DatasetReader:
         self._pending = WorkerState()
         """What remains to be restored at the next batch."""
         self._schedule = StateSchedule()
+        self._unsent = _UNCHANGED
         self._has_fetched = False
 
     def create_fetcher(self, create: Callable[[], Any], dataset: Any, collate: Any) -> Any:
@@ -115,6 +119,7 @@ class DatasetReader:
         if self._dataset is None:
             self._start(dataset, collate)
         self._schedule = StateSchedule()
+        self._unsent = _UNCHANGED
         self._has_fetched = False
         fetcher = self._open_stream(create) if self._is_stream else create()
         # A reference cycle would delay the `finally` blocks of a stream.
@@ -196,13 +201,14 @@ class DatasetReader:
         self._attributes.find_positions(self._values)
         if not self._saves_stream:
             return WorkerState(self._capture_process(), has_begun=True, has_ended=fetcher.ended)
-        if fetcher.ended:  # Its state may already be that of the next pass.
-            dataset = None
-        else:
-            dataset = self._schedule.take(lambda: capture_dataset(self._dataset, fetcher.dataset_iter))
-        if dataset is None:
-            return WorkerState(lag=1)
-        return WorkerState(self._capture_process() if dataset else b"", dataset, has_begun=True)
+        state = _UNCHANGED
+        dataset = self._schedule.take(lambda: capture_dataset(self._dataset, fetcher.dataset_iter))
+        if dataset is not None and not fetcher.ended:
+            process = self._capture_process() if dataset else b""
+            state = WorkerState(process, dataset, lag=int(self._is_worker), has_begun=True)
+        if self._is_worker:  # After its last sample, the state of a stream may be the same as before its first.
+            state, self._unsent = self._unsent, state
+        return state
 
     def _capture_process(self) -> bytes:
         if not self._is_worker:
