@@ -94,7 +94,7 @@ def test_failures_do_not_change_the_batches(tmp_path, arguments):
     ],
 )
 def test_workers_continue_without_reading_again(tmp_path, arguments):
-    run = run_with_faults(tmp_path, arguments, "1:28 0:33", interval=5)
+    run = run_with_faults(tmp_path, arguments, "1:28 0:34", interval=5)
     assert run.digests == reference_digests(SCRIPT, *arguments.split())
     assert re.findall(r"resuming at step (\d+)", run.log) == ["25", "30"]
     assert "batches again" not in run.log

@@ -68,7 +68,7 @@ def find_attributes(dataset: object, collate: object) -> LoaderAttributes:
 
 def capture_dataset(dataset: Any, iterator: Any = None) -> bytes:
     """Return the states of a dataset and of its iterator, or nothing if they have none."""
-    owners = [dataset, None if iterator is dataset else iterator]
+    owners: list[Any] = [dataset, None if iterator is dataset else iterator]
     if not any(map(has_state, owners)):
         return b""
     return encode_state(lambda: [owner.state_dict() if has_state(owner) else None for owner in owners])
