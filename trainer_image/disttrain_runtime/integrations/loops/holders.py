@@ -20,7 +20,7 @@ from torch import nn
 
 from disttrain_runtime.errors import PositionError
 from disttrain_runtime.integrations.frames import read_frame, write_frame
-from disttrain_runtime.integrations.loops import cursor, expressions, threads
+from disttrain_runtime.integrations.loops import cursor, expressions, streams, threads
 from disttrain_runtime.integrations.loops.cursor import Cursor, LoaderPass
 from disttrain_runtime.integrations.loops.layers import Layer, list_layers
 from disttrain_runtime.integrations.loops.variables import list_live_names
@@ -115,6 +115,7 @@ class Holders:
         return {
             "iterators": {text: each.capture() for text, each in self._cursors.items()},
             "passes": {text: paths.get(id(it.loader)) for text, it in iterators.items() if type(it) is LoaderPass},
+            "streams": {t: streams.capture_stream(c.iterator) for t, c in self._cursors.items() if not c.has_loaders},
             "queues": {text: threads.capture_queue(queue) for text, queue in self._queues.items()},
             "held": list(self._held),
         }
@@ -148,6 +149,9 @@ class Holders:
             items = cursor.rename(iterator, text)
             if type(iterator) is LoaderPass:
                 items = cursor.named[text] = Cursor.from_pass(text, iterator, max_count=position["count"])
+            elif streams.load_stream(text, iterator, target.get("streams", {}).get(text, b""), checks):
+                items.count = position["count"]
+                continue
             # The attributes of the script's own iterator are tracked, so it needs only its loaders.
             if cursor.count_loaders(position) or classify(iterator) is not Kind.OBJECT:
                 seek_cursor(items, position)

@@ -102,7 +102,9 @@ class StateDict(Adapter):
 def has_own_state_dict(cls: type) -> bool:
     """Return whether a class has `state_dict` methods, other than those that a framework defines or calls."""
     has_methods = all(callable(getattr(cls, name, None)) for name in ("state_dict", "load_state_dict"))
-    return has_methods and not is_service(cls) and FRAMEWORKS.isdisjoint(map(get_package, cls.__mro__))
+    # torch's `Stateful` only declares the methods. Apart from loaders, its subclasses usually wrap the whole model.
+    bases = (base for base in cls.__mro__ if base.__name__ != "Stateful" or not hasattr(cls, "__iter__"))
+    return has_methods and not is_service(cls) and FRAMEWORKS.isdisjoint(map(get_package, bases))
 
 
 def needs_state_dict(owner: object, is_restored: Callable[[object], bool]) -> bool:
