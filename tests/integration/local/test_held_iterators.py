@@ -45,3 +45,13 @@ def test_loop_is_exact(kinds, ranks, tmp_path):
 def test_thread_skips_batches_in_each_recovery(tmp_path):
     run = recover(tmp_path, ["thread", "thread"], [24, 29, 34, 39], ranks=1)
     assert 5 < run.log.count("start 5 loads a batch") < 20
+
+
+def test_step_and_generators_in_another_file(tmp_path):
+    script = SCRIPTS / "split_loop/main.py"
+    recovery = {"resumeLoops": True, "snapshotEverySteps": 5}
+    with LocalRun(tmp_path, ["python", script], env={"KILL": "1"}, workers=1, recovery=recovery) as run:
+        assert run.wait()["status"]["state"] == "Succeeded"
+    assert "resuming at step 15" in run.log
+    assert [run.condition(kind)["status"] for kind in ("Recoverable", "RecoveryExact")] == ["True", "True"]
+    assert run.digests == reference_digests(script, ranks=1)

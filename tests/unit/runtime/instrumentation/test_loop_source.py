@@ -8,7 +8,8 @@ import traceback
 
 import pytest
 
-from disttrain_runtime.instrumentation.loops import marks
+from disttrain_runtime.instrumentation.loops import loading, marks
+from disttrain_runtime.instrumentation.loops.imports import find_imported_steps
 from disttrain_runtime.instrumentation.loops.rewrite import rewrite_loops
 
 
@@ -33,6 +34,38 @@ def rewrite(source: str, *, searches: bool = True) -> ast.Module:
 )
 def test_training_loops_are_found(source: str, lines: list[int]) -> None:
     assert sorted(node.lineno for node in ast.walk(rewrite(source)) if isinstance(node, ast.With)) == lines
+
+
+def test_steps_are_found_through_imports(tmp_path) -> None:
+    (tmp_path / "models").mkdir()
+    for name, source in {
+        "main.py": "import os, procedure as p",
+        "procedure.py": "from models import (\n create)\ndef one_pass(m): m.fitBatch()\ndef log_all(m): m.update()",
+        "models/__init__.py": "",
+        "models/gan.py": "class M:\n def fitBatch(self): self.opt.step()\n def update(self): self.opt.step()",
+        "models/broken.py": "opt.step(",
+        "unused.py": "def other_pass(): opt.step()",
+    }.items():
+        (tmp_path / name).write_text(source)
+    assert find_imported_steps(str(tmp_path / "main.py")) == {"fitBatch", "one_pass"}
+
+
+@pytest.mark.torch
+def test_next_in_another_file_is_counted_unless_compiled(monkeypatch) -> None:
+    import torch
+
+    source = b'''"""Text."""
+from __future__ import annotations
+def take(items): return next(items)
+def forward(x): return take(x * n for n in (2, 3))
+'''
+    monkeypatch.setenv(loading.SEARCH_VARIABLE, "1")
+    monkeypatch.setattr(marks, "advance", lambda _, text, __: text)
+    monkeypatch.setattr(marks, "is_compiling", torch.compiler.is_dynamo_compiling)
+    module = {}
+    exec(loading.compile_rewritten(source, "model.py"), module)
+    assert (module["__doc__"], module["forward"](1), module["take"](iter([5]))) == ("Text.", "items", 5)
+    assert torch.compile(module["forward"], backend="eager", fullgraph=True)(torch.ones(())) == 2
 
 
 def test_only_marked_loops_count_without_the_option() -> None:

@@ -41,14 +41,18 @@ def is_searching() -> bool:
 
 
 def compile_rewritten(source: bytes, path: str) -> CodeType | None:
-    """Return the code of a module with its loops rewritten, or None if it has none that may train."""
+    """Return the code of a module with its loops and `next` calls rewritten, or None if nothing needs that."""
     has_loop = b"for " in source or b"while " in source
-    if not has_loop or not (b"resumable(" in source or (is_searching() and any(word in source for word in _WORDS))):
+    has_loop = has_loop and (b"resumable(" in source or (is_searching() and any(word in source for word in _WORDS)))
+    is_own = is_searching() and not _is_installed_file(path)
+    has_next = is_own and b"next(" in source
+    if not has_loop and not has_next:
         return None
     import ast
     import hashlib
 
-    from disttrain_runtime.instrumentation.loops.rewrite import rewrite_loops
+    from disttrain_runtime.instrumentation.loops.imports import find_imported_steps
+    from disttrain_runtime.instrumentation.loops.rewrite import rewrite_advances, rewrite_loops
 
     try:
         tree = ast.parse(source, path)
@@ -57,11 +61,17 @@ def compile_rewritten(source: bytes, path: str) -> CodeType | None:
     source_id = hashlib.sha256(source).hexdigest()[:12]
     code = None
     with guard(FEATURE):
-        if digests := rewrite_loops(tree, path.rpartition("/")[2], searches=is_searching()):
+        name = path.rpartition("/")[2]
+        digests = rewrite_loops(tree, name, searches=is_searching()) if has_loop else {}
+        if has_loop and is_own and not digests and (imported := find_imported_steps(path)):
+            digests = rewrite_loops(tree, name, searches=True, imported=imported)
+        if digests:
             code = compile(tree, path, "exec", dont_inherit=True)
             source_ids.extend([] if _is_installed_file(path) else [source_id])
             loop_digests.update(digests)
             on_rewrite()
+        elif has_next and rewrite_advances(tree):
+            code = compile(tree, path, "exec", dont_inherit=True)
     return code
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterable, Iterator
-from types import FrameType, TracebackType
+from types import FrameType, GeneratorType, TracebackType
 from typing import Any, Protocol, TypeVar
 
 T = TypeVar("T")
@@ -61,6 +61,14 @@ find_driver: Callable[[Loop], LoopDriver | None] = lambda _: None  # noqa: E731 
 record_metrics: Callable[[dict[str, Any]], None] = lambda _: None  # noqa: E731 - likewise
 advance: Callable[..., Any] = lambda next_, _, *arguments: next_(*arguments)  # noqa: E731 - likewise
 """Takes the place of `next(name)`, and gets `next`, the text of the name and the arguments."""
+is_compiling: Callable[[], bool] = lambda: False  # noqa: E731 - likewise
+
+
+def advance_generator(next_: Callable[..., Any], text: str, iterator: Any, *default: Any) -> Any:
+    """Take the place of `next(name)` in a file without training loops, which may have a model that is compiled."""
+    if is_compiling() or type(iterator) is not GeneratorType:
+        return next_(iterator, *default)
+    return advance(next_, text, iterator, *default)
 
 
 class Loop:

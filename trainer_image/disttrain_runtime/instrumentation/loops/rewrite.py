@@ -5,7 +5,8 @@
                                       ...
 
 A loop may train if its header calls `resumable`. When loops are searched for, it also may if it calls `backward`, an
-optimizer's `step`, a function of its module that does, or a function that is named like one.
+optimizer's `step`, a function of its module that does, or a function that is named like one. A module without
+such a loop is searched again for calls of the imported functions that step an optimizer.
 """
 
 from __future__ import annotations
@@ -25,15 +26,18 @@ _Function = ast.FunctionDef | ast.AsyncFunctionDef
 _Loop = ast.For | ast.While
 
 
-def rewrite_loops(tree: ast.Module, file_name: str, *, searches: bool) -> dict[str, str]:
+def rewrite_loops(
+    tree: ast.Module, file_name: str, *, searches: bool, imported: Collection[str] = ()
+) -> dict[str, str]:
     """Rewrite a module in place, and return a digest of the code of each loop that may train, by its key.
 
     Args:
         tree: The parsed module.
         file_name: The name of its file, which becomes part of each loop's key.
         searches: Whether to choose loops that have no mark.
+        imported: The names of further functions and methods that train, whichever module or object has them.
     """
-    rewriter = _Rewriter(_find_training_functions(tree) if searches else None)
+    rewriter = _Rewriter(_find_training_functions(tree, imported) if searches else None, imported)
     if not (loops := {node for node in ast.walk(tree) if isinstance(node, _Loop) and rewriter.may_train(node)}):
         return {}
     nests = list(_list_nests(tree, loops, file_name))
@@ -46,6 +50,63 @@ def rewrite_loops(tree: ast.Module, file_name: str, *, searches: bool) -> dict[s
     digests = {key: _hash(ast.unparse(loop)) for loop, key in rewriter.keys.items()}
     ast.fix_missing_locations(rewriter.visit(tree))
     return digests
+
+
+def rewrite_advances(tree: ast.Module) -> bool:
+    """Make a module without training loops count the items of the generators that it holds or is given.
+
+    Returns:
+        Whether the module has changed.
+    """
+    calls = list(_list_advances(tree, None))
+    for call in calls:
+        call.args[:0] = [call.func, ast.Constant(_name_iterator(call))]
+        call.func = ast.Name("_disttrain_advance", ast.Load())
+    if calls:  # Dynamo can trace a global function, but not `__import__`.
+        index = next(i for i, node in enumerate(tree.body) if not _is_preamble(node))
+        tree.body[index:index] = ast.parse(f"from {MARKS_MODULE} import advance_generator as _disttrain_advance").body
+        ast.fix_missing_locations(tree)
+    return bool(calls)
+
+
+def find_stepping_functions(tree: ast.Module, known: Collection[str]) -> set[str]:
+    """Return the functions that call an optimizer's `step` or one of `known`.
+
+    A name of one word is left out, because any object may have a method such as `update`.
+    """
+    return {
+        node.name
+        for node in ast.walk(tree)
+        if isinstance(node, _Function) and re.search("[a-zA-Z]_[a-zA-Z]|[a-z][A-Z]", node.name)
+        if any(_is_step(call) or _get_name(call.func) in known for call in _list_calls(node))
+    }
+
+
+def _is_preamble(node: ast.stmt) -> bool:
+    is_docstring = isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)
+    return is_docstring or (isinstance(node, ast.ImportFrom) and node.module == "__future__")
+
+
+def _is_compiled(node: ast.AST) -> bool:
+    decorators = node.decorator_list if isinstance(node, _Function | ast.ClassDef) else []
+    return any(_COMPILERS.search(ast.unparse(decorator)) for decorator in decorators)
+
+
+def _list_advances(node: ast.AST, function: _Function | None) -> Iterator[ast.Call]:
+    """Yield each `next` in a function whose argument is not a variable that the function assigns to."""
+    if function is not None and isinstance(node, ast.Call) and (text := _name_iterator(node)):
+        names = (each for each in ast.walk(function) if isinstance(each, ast.Name))
+        if not any(each.id == text and isinstance(each.ctx, ast.Store) for each in names):
+            yield node
+    for child in () if _is_compiled(node) else ast.iter_child_nodes(node):
+        yield from _list_advances(child, node if isinstance(node, _Function) else function)
+
+
+def _name_iterator(call: ast.Call) -> str:
+    """Return the variable or attribute that a call passes to `next`, or an empty string."""
+    is_next = isinstance(call.func, ast.Name) and call.func.id == "next" and call.args and not call.keywords
+    text = ast.unparse(call.args[0]) if is_next else ""
+    return text if re.fullmatch(r"""[\w.]+(\[(\d+|'\w+')\])?""", text) else ""
 
 
 def _hash(text: str) -> str:
@@ -70,11 +131,16 @@ def _list_calls(node: ast.AST) -> Iterator[ast.Call]:
     return (child for child in ast.walk(node) if isinstance(child, ast.Call))
 
 
-def _may_update(call: ast.Call, functions: Collection[str]) -> bool:
+def _is_step(call: ast.Call) -> bool:
+    is_step = _get_name(call.func) == "step" and "opt" in ast.unparse(call).lower()
+    return is_step and "sched" not in ast.unparse(call.func).lower()
+
+
+def _may_update(call: ast.Call, functions: Collection[str], imported: Collection[str]) -> bool:
     name = _get_name(call.func)
     owner = ast.unparse(call.func.value).lower() if isinstance(call.func, ast.Attribute) else ""
     arguments = [ast.unparse(argument).lower() for argument in (*call.args, *call.keywords)]
-    if name == "backward" or (name == "step" and "opt" in " ".join([owner, *arguments]) and "sched" not in owner):
+    if name == "backward" or name in imported or _is_step(call):
         return True
     if name in functions and owner in ("", "self", "super()"):
         return True
@@ -84,10 +150,10 @@ def _may_update(call: ast.Call, functions: Collection[str]) -> bool:
     return bool(_TRAINING_NAME.match(name)) or (has_both and not re.search("save|checkpoint|log|print", name))
 
 
-def _find_training_functions(tree: ast.Module) -> set[str]:
+def _find_training_functions(tree: ast.Module, imported: Collection[str]) -> set[str]:
     calls = [(node.name, list(_list_calls(node))) for node in ast.walk(tree) if isinstance(node, _Function)]
     names: set[str] = set()
-    while new := {n for n, own in calls if n not in names and any(_may_update(call, names) for call in own)}:
+    while new := {n for n, own in calls if n not in names and any(_may_update(call, names, imported) for call in own)}:
         names |= new
     return names
 
@@ -118,21 +184,20 @@ def _parse_call(text: str, at: ast.AST) -> ast.Call:
 class _Rewriter(ast.NodeTransformer):
     _MARKS = f"__import__({MARKS_MODULE!r}, None, None, ('Loop',))"
 
-    def __init__(self, functions: Collection[str] | None) -> None:
+    def __init__(self, functions: Collection[str] | None, imported: Collection[str]) -> None:
         self.keys: dict[ast.AST, str] = {}
         self._functions = functions
+        self._imported = imported
 
     def may_train(self, loop: _Loop) -> bool:
         header = loop.iter if isinstance(loop, ast.For) else loop.test
         if any(_get_name(call.func) == MARK for call in _list_calls(header)):
             return True
         functions = self._functions
-        return functions is not None and any(_may_update(call, functions) for call in _list_calls(loop))
+        return functions is not None and any(_may_update(call, functions, self._imported) for call in _list_calls(loop))
 
     def visit(self, node: ast.AST) -> ast.AST:  # type: ignore[explicit-override]  # Any Python loads this.
-        if isinstance(node, _Function | ast.ClassDef) and _COMPILERS.search(
-            " ".join(map(ast.unparse, node.decorator_list))
-        ):
+        if _is_compiled(node):
             return node
         self.generic_visit(node)
         if isinstance(node, _Loop) and node in self.keys:
@@ -166,12 +231,7 @@ class _Rewriter(ast.NodeTransformer):
 
     def _rewrite_next(self, call: ast.Call) -> ast.Call:
         """Count the items that are taken from an iterator in a variable."""
-        text = (
-            ast.unparse(call.args[0])
-            if call.args and isinstance(call.func, ast.Name) and call.func.id == "next"
-            else ""
-        )
-        if not re.fullmatch(r"""[\w.]+(\[(\d+|'\w+')\])?""", text) or call.keywords:
+        if not (text := _name_iterator(call)):
             return call
         counted = _parse_call(f"{self._MARKS}.advance(next, {text!r})", call)
         counted.args += call.args

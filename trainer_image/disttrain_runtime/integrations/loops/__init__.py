@@ -64,6 +64,7 @@ def install() -> None:
     marks.find_driver = _find_driver
     marks.record_metrics = disable_dynamo(_record_metrics)
     marks.advance = cursor.advance_named
+    marks.is_compiling = torch.compiler.is_dynamo_compiling
     cursor.install()
     script_group.install()
     outputs.install()

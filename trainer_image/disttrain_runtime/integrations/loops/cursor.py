@@ -521,7 +521,7 @@ class Cursor:
             self._digests = BatchDigests(self._unrecorded)
         self._unrecorded = None
         digests = self._digests.read() if self._digests is not None else {}
-        rng = [] if self._uses else [self._first_rng, b"" if self.feed else self._last_rng]
+        rng = [self._first_rng, b"" if self.has_loaders else self._last_rng]  # The first item may create the data.
         return {
             "count": self.count,
             "number": self._number,
@@ -556,7 +556,7 @@ class Cursor:
             PositionError: The iterator ends before that position, keeps earlier batches, or `must_match` and its item
                 there differs.
         """
-        self._first_rng, self._last_rng = position["rng"] or (b"", b"")
+        self._first_rng, self._last_rng = position["rng"]
         if position["number"] is not None and not position["loaders"]:
             item = self._seek_number(position["number"], position["count"], position["stride"], on_first_item)
             if counters := position["counters"]:  # The program may read them, and its own resume may be ahead.
