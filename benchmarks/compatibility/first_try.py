@@ -28,6 +28,7 @@ from benchmarks.targets import record_target
 RESULTS = REPOSITORY / "benchmarks/results/first_tries.json"
 PAGE = REPOSITORY / "docs/reference/public-programs.md"
 BEGIN, END = "<!-- first tries: begin -->\n", "<!-- first tries: end -->\n"
+COMMAND = "python -m benchmarks.compatibility.first_try"
 EXACT, DIFFERENT = "Exact", "Other weights"
 
 
@@ -156,11 +157,45 @@ def publish(results: Mapping[str, Result]) -> None:
     """Write the table and the targets."""
     before, _, rest = PAGE.read_text().partition(BEGIN)
     PAGE.write_text(before + BEGIN + format_table(results) + END + rest.partition(END)[2])
+    batch = max(result["batch"] for result in results.values())
+    first = [result["tries"][0] | {"batch": result["batch"]} for result in results.values()]
+    last = [row for row in first if row["batch"] == batch]
+    passed, all_passed = (sum(row["outcome"] == EXACT for row in rows) for rows in (last, first))
+    tries = [row for result in results.values() for row in result["tries"]]
+    details = {"baseline": "torchrun", "n": 1, "command": COMMAND}
+    record_target(
+        "first_try_share",
+        passed / len(last),
+        ">= 0.8",
+        ours=f"{passed} of {len(last)} programs of batch {batch}",
+        commit=_join_commits(last),
+        note=f"{all_passed} of {len(first)} in all batches, each with one SIGKILL.",
+        **details,
+    )
+    verified = json.loads(PROGRAMS.read_text())
+    silent = sum(map(_is_silent, tries)) + count_cells(verified).silent
+    record_target(
+        "loop_silent_differences",
+        silent,
+        "<= 0",
+        ours=f"{silent} in {len(results) + len(verified)} programs",
+        commit=_join_commits([*tries, *verified.values()]),
+        note=f"{len(verified)} of them are earlier results of `disttrain verify`.",
+        **details,
+    )
+
+
+def _is_silent(row: Result) -> bool:
+    return row["outcome"] == DIFFERENT and "False" not in (row["recoveryExact"], row["recoverable"])
+
+
+def _join_commits(rows: list[Result]) -> str:
+    return ", ".join(sorted({row["commit"] for row in rows}))
 
 
 def main() -> None:
     """Run the controls or the tries of the given folders."""
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.compatibility.first_try", description=__doc__)
+    parser = argparse.ArgumentParser(prog=COMMAND, description=__doc__)
     parser.add_argument("folders", nargs="*", type=Path, metavar="FOLDER")
     parser.add_argument("--control", action="store_true", help="run under torchrun, which a try needs first")
     options = parser.parse_args()
