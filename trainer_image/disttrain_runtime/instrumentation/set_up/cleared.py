@@ -7,7 +7,9 @@ the archive wins, so any start may be killed. All ranks share the archive, becau
 from __future__ import annotations
 
 import fcntl
+import filecmp
 import gc
+import hashlib
 import io
 import os
 import re
@@ -82,11 +84,23 @@ class ClearedFiles:
             return
         if self.is_result(path):
             self.keep(path, is_overwritten=is_overwritten)
+        elif action != "remove" and self._earlier.periods:
+            with suppress(OSError):
+                _get_marks().mkdir(parents=True, exist_ok=True)
+                _locate_mark(path).touch()
         if action != "remove" and len(self.written) < MAX_FILES:
             self.written.add(path)
 
     def is_result(self, path: str) -> bool:
         """Return whether a file was last changed during training. An empty one may be a flag that asks for a stop."""
+        # Another rank, or a start that was killed, may have written half of the file. It has left its mark before.
+        return self._has_changed(path) and (path in RECORDER.earlier_steps or not os.path.lexists(_locate_mark(path)))
+
+    def remove_marks(self) -> None:
+        """Let the files that a set-up has written become results again, because training begins."""
+        shutil.rmtree(_get_marks(), ignore_errors=True)
+
+    def _has_changed(self, path: str) -> bool:
         periods = self._earlier.periods
         if not periods or journal.read_version(path) in ("", self._earlier.written.get(path)):
             return False
@@ -173,6 +187,14 @@ def _locate(path: str) -> Path:
     return _get_archive() / path.lstrip(os.sep)
 
 
+def _get_marks() -> Path:
+    return records.get_records_directory() / "rewritten"
+
+
+def _locate_mark(path: str) -> Path:
+    return _get_marks() / hashlib.sha256(os.fsencode(path)).hexdigest()
+
+
 def _measure(path: Path, length: int) -> list[int]:
     with path.open("rb") as file:
         file.seek(max(0, length - _TAIL_BYTES))
@@ -195,6 +217,9 @@ def _put_back(kept: Path, path: Path, length: Sequence[int] | None) -> None:
         if not path.samefile(kept):
             _prepend(kept, path, descriptors)
     else:
+        if path.is_file() and path.stat().st_size and not (kept.is_file() and filecmp.cmp(kept, path)):
+            newer = backups.locate(backups.get_archive("replaced", journal.get_group()), str(path))
+            backups.keep(path, newer, is_overwritten=False, reserve=0, is_permanent=True)
         if length and kept.stat().st_size > length[0] and _measure(kept, length[0]) == list(length):
             whole = backups.locate(backups.get_archive("repeated", journal.get_group()), str(path))
             if backups.keep(kept, whole, is_overwritten=True, reserve=0, is_permanent=True):
@@ -212,7 +237,10 @@ def _prepend(kept: Path, path: Path, descriptors: Collection[int]) -> None:
                     stream.flush()
     new = path.read_bytes()
     with kept.open("rb") as source, path.open("r+b") as target:
-        is_header = source.read(len(new)) == new
+        start = source.read(len(new) + 1)
+        if new.startswith(start):  # The file was kept as a precaution, and the script has only appended to it.
+            return
+        is_header = start.startswith(new)
         source.seek(0)
         shutil.copyfileobj(source, target)
         target.write(b"" if is_header else new)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import atexit
 import logging
 import os
+import re
 import sys
 import time
 from collections.abc import Iterable, Mapping
@@ -29,6 +30,8 @@ from disttrain_runtime.serialization.digests import summarize_names
 logger = logging.getLogger(__name__)
 
 _MAX_PERIODS = 64
+_PADDED_STEP = re.compile(r"(?<!\d)00\d{6,}")
+_NUMBERING = re.compile(r"[-_.() \d]")
 _pending: OutputFiles | None = None
 
 
@@ -66,6 +69,7 @@ class OutputFiles:
     def _end_set_up(self) -> None:
         self.close()
         if _pending is self:
+            self._files.remove_marks()
             self._start.discard_draft()
 
     def _save_draft(self) -> None:
@@ -133,6 +137,7 @@ class OutputFiles:
                 session.checks.add_not_restored(f"the earlier contents of {summarize_names(files.lost)}")
         if archive := files.set_aside():
             logger.warning("the files of training that the script's set-up has removed are kept in %s", archive)
+        files.remove_marks()
         files.find_tables()
         self._save_record(frame, written)
 
@@ -180,7 +185,8 @@ class OutputFiles:
         """Return whether the script has made up a name, as opposed to a user who gives a new job another folder."""
         has_searched = not self._probes.inspected.isdisjoint(map(str, (old, old.resolve(), old.parent)))
         is_given = any(new.name in Path(argument.rpartition("=")[2]).parts for argument in sys.argv[1:])
-        return not is_given and (has_searched or _is_dated(new, old))
+        is_numbered = _NUMBERING.sub("", str(new)) == _NUMBERING.sub("", str(old))
+        return not is_given and ((has_searched and is_numbered) or _is_dated(new, old))
 
     def _save_record(self, frame: FrameType, written: dict[str, str]) -> None:
         saved = self._start.record
@@ -195,4 +201,5 @@ class OutputFiles:
 
 
 def _is_dated(new: Path, old: Path) -> bool:
-    return remove_times(str(new)) == remove_times(str(old))
+    is_same_step = _PADDED_STEP.findall(str(new)) == _PADDED_STEP.findall(str(old))
+    return is_same_step and remove_times(str(new)) == remove_times(str(old))

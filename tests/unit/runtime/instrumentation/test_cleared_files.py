@@ -1,0 +1,69 @@
+"""Which version of a file a repeated set-up ends with."""
+
+from pathlib import Path
+
+import pytest
+
+from disttrain_contract import env
+from disttrain_runtime.instrumentation.saves import journal
+from disttrain_runtime.instrumentation.set_up.cleared import ClearedFiles
+from disttrain_runtime.instrumentation.set_up.record import SetUpRecord
+from disttrain_runtime.integrations.loops.outputs import _is_dated
+from disttrain_runtime.rank import spare
+
+pytestmark = pytest.mark.torch
+
+
+@pytest.fixture
+def path(tmp_path):
+    return tmp_path / "table.csv"
+
+
+@pytest.fixture
+def start(path, monkeypatch):
+    """Return a function that starts a later set-up, which is about to write the file."""
+    monkeypatch.setenv(env.JOB_DIR, str(path.parent))
+    monkeypatch.setattr(spare, "call_when_promoted", lambda _: None)
+    path.write_text("header")
+    record = SetUpRecord(seed="", written={str(path): journal.read_version(path)}, periods=[[1, 2]])
+
+    def begin():
+        files = ClearedFiles(record, may_reuse=True)
+        files._note_change(str(path), "write", True)
+        return files
+
+    return begin
+
+
+def test_half_written_file_of_other_set_up_is_not_put_back(path, start):
+    start()
+    path.write_text("he")
+    files = start()
+    path.write_text("header")
+    files.put_back([str(path)], {})
+    assert path.read_text() == "header"
+
+
+def test_result_is_put_back_and_replaced_file_is_kept(path, start):
+    start().remove_marks()
+    path.write_text("header row")
+    files = start()
+    path.write_text("other")
+    files.put_back([str(path)], {})
+    assert path.read_text() == "header row"
+    assert [file.read_text() for file in path.parent.glob("**/replaced-*/**/table.csv")] == ["other"]
+
+
+@pytest.mark.parametrize(("mode", "text", "end"), [("a", " new", " new"), ("w", " new", " new"), ("w", "header", "")])
+def test_open_log_has_each_row_once(path, start, mode, text, end):
+    path.write_text("header row")
+    files = start()
+    with path.open(mode) as log:
+        log.write(text)
+        files.put_back([str(path)], {})
+    assert path.read_text() == "header row" + end
+
+
+def test_padded_step_is_not_a_date():
+    assert not _is_dated(Path("step-00000200.pt"), Path("step-00000100.pt"))
+    assert _is_dated(Path("20300102-000100"), Path("20300101-235900"))
