@@ -8,6 +8,7 @@ import time
 import pytest
 import torch
 
+from disttrain_runtime.recovery.snapshot.clocks import ClockChange
 from disttrain_runtime.recovery.snapshot.tracker import StateRoots, StateTracker
 
 pytestmark = pytest.mark.torch
@@ -37,3 +38,12 @@ def test_only_readings_are_converted(shift):
     assert (new.total, new.duration, new.mixed) == (old.total, old.duration, old.mixed)
     moved = new.last - old.last, new.deadline - old.deadline, (new.times["evaluated"] - old.times["evaluated"]) / 1e9
     assert moved == pytest.approx([shift] * 3)
+
+
+def test_other_value_with_name_of_reading_is_not_converted(tmp_path):
+    script = tmp_path / "train.py"
+    script.write_text("t = x = spent = time.monotonic()\nt = 0\nt += 1\nspent -= began\nfor x in rates: pass\n")
+    change = ClockChange("[86400, 0, {}]", "[0, 0, {}]")
+    values = {"t": 7, "x": 0.5, "spent": 2.5}
+    assert {name: change.convert(name, value, {"__file__": script}) for name, value in values.items()} == values
+    assert change.unconverted == list(values)

@@ -62,7 +62,7 @@ class ClockChange:
         unit = max(units, default=0)
         if not unit or not abs(value) < _MIN_WALL_SECONDS * unit:
             return value
-        if len(units) > 1:
+        if len(units) > 1 or (unit == 1 and type(value) is int):  # A counter may have the name of a reading.
             self.unconverted.append(name)
             return value
         return value + type(value)(shift * unit)
@@ -118,6 +118,8 @@ def _list_assignments(node: ast.AST) -> list[tuple[str, ast.expr]]:
         return [(node.name, part.value) for part in ast.walk(node) if isinstance(part, ast.Return) and part.value]
     if isinstance(node, ast.Dict):
         return [(_get_name(key), value) for key, value in zip(node.keys, node.values, strict=True)]
+    if isinstance(node, ast.For) or (isinstance(node, ast.AugAssign) and not isinstance(node.op, ast.Add)):
+        return [(_get_name(part), ast.Name("")) for part in getattr(node.target, "elts", [node.target])]
     if isinstance(node, ast.keyword):
         return [(node.arg or "", node.value)]
     if not isinstance(node, ast.Assign | ast.AnnAssign | ast.NamedExpr) or node.value is None:
