@@ -88,3 +88,10 @@ def test_second_job_does_not_take_a_later_program(program, expected):
     }
     call = replace(describe_loop(run="b"), program_without_times=program)
     assert choose_directories([call], records, allow_changes=True) == [f"call-{expected:04d}"]
+
+
+@pytest.mark.parametrize(("seed", "is_skipped"), [(42, False), (2**60, True)])
+def test_edited_seed_is_another_experiment(seed, is_skipped):
+    record = replace(describe_loop(seed=str(seed)), is_finished=True, is_exhausted=True)
+    call = describe_loop(run="b", source="b", weights=1, seed=str(seed + 1))
+    assert bool(rate_match(record, call, allow_changes=True)) is is_skipped

@@ -19,6 +19,8 @@ from disttrain_contract.paths import CALL_PREFIX
 from disttrain_runtime.rank.identity import join_stable_arguments
 from disttrain_runtime.serialization.digests import summarize_names
 
+_MIN_DRAWN_SEED_DIGITS = 10
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LoopEntry:
@@ -272,7 +274,9 @@ def _rate_finished_loop(
     # Other weights mean that there is no seed, unless they may be an earlier job's result or another model's start.
     is_same_start = old.weights == new.weights or (old.run == new.run and new.is_named)
     is_edited, is_resized = old.source != new.source, old.world_size != new.world_size
-    is_same_start |= (is_edited or is_resized) and old.seed != new.seed and not new.has_resumed_since(old)
+    # A short seed was chosen by the user, who then wants another experiment.
+    is_unseeded = old.seed != new.seed and min(len(old.seed), len(new.seed)) >= _MIN_DRAWN_SEED_DIGITS
+    is_same_start |= (is_edited or is_resized) and is_unseeded and not new.has_resumed_since(old)
     is_same_place = record.position == call.position
     # The lengths of the data and of the schedule, and many other values, may follow from the number of ranks.
     is_only_resized = is_resized and is_same_place and (record.program, old.loops) == (call.program, new.loops)
