@@ -1,11 +1,15 @@
 """Tests which edits keep a loop's position, and where training continues without one."""
 
 import ast
+import sys
 from types import SimpleNamespace
 
 import pytest
+import torch
 
 from disttrain_runtime.instrumentation.loops.rewrite import rewrite_loops
+from disttrain_runtime.instrumentation.saves.recorder import SaveRecorder
+from disttrain_runtime.integrations.loops import fallback
 from disttrain_runtime.integrations.loops.fallback import EpochRestart, advance_counters, plan_restart, skip_items
 
 pytestmark = pytest.mark.torch
@@ -51,3 +55,21 @@ def test_counters_go_on():
     assert next(advance_counters(enumerate("ab", 1), 7)) == (8, "a")
     assert list(advance_counters(zip(range(8), "ab", strict=False), 7)) == [(7, "a")]
     assert [skip_items(iter(range(5, end)), 7, 7) for end in (7, 9)] == [[], [7]]
+
+
+@pytest.mark.parametrize(("name", "is_resume"), [("scores.json", False), ("last.pt", True)])
+def test_own_resume_needs_weights(tmp_path, monkeypatch, name, is_resume):
+    recorder = SaveRecorder()
+    recorder.earlier_steps, recorder.on_read = {str(tmp_path / name): 10}, str
+    recorder.record_read(tmp_path / name)
+    monkeypatch.setattr(fallback, "RECORDER", recorder)
+    monkeypatch.setattr(fallback, "count_updates", int)
+    assert fallback.has_own_resume(SimpleNamespace(is_later_call=False, has_optimizer_state=False), 0) is is_resume
+
+
+def test_opacus_gets_new_noise(monkeypatch):
+    monkeypatch.setitem(sys.modules, "opacus", SimpleNamespace())
+    with torch.random.fork_rng(devices=[]):
+        torch.manual_seed(0)
+        fallback.renew_privacy_noise()
+        assert torch.initial_seed() != 0

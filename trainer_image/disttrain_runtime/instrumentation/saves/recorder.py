@@ -65,6 +65,7 @@ class SaveRecorder:
         loaded_step: The newest of these steps whose files this process has read.
         earlier_step_seconds: The mean duration of a step before the last of those saves, or 0 if it is unknown.
         num_written: How many files with tensors the script has written on this rank since training began.
+        has_loaded_state: Whether the script has read a file of an earlier save that may hold tensors.
         saved_step: The last step that this rank has saved or resumed from, if that is known.
         observer: That of this rank, once it trains.
         on_read: Is told which files the script reads before its first step.
@@ -76,6 +77,7 @@ class SaveRecorder:
         self.loaded_step = self.num_written = 0
         self.earlier_step_seconds = self._first_step_at = self._step_seconds = 0.0
         self._repeats_saves = False
+        self.has_loaded_state = False
         self.saved_step: int | None = None
         self.on_read: Callable[[str], object] | None = None
         self.on_change: Callable[[str, Action, bool], object] | None = None
@@ -182,6 +184,7 @@ class SaveRecorder:
         """Note that the script reads a file."""
         if self.on_read is not None and (path := journal.resolve_path(file)) is not None:
             self.loaded_step = max(self.loaded_step, self.earlier_steps.get(path, 0))
+            self.has_loaded_state |= bool(self.earlier_steps.get(path)) and is_state(path)
             self.on_read(path)
 
     def _handle_event(self, event: str, arguments: tuple[Any, ...]) -> None:

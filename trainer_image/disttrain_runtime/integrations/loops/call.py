@@ -896,6 +896,8 @@ class LoopCall(SessionClient):
         self._apply_new_settings()
         self._check_other_loaders()
         restore_rng(rng)
+        if self._restart is not None:
+            fallback.renew_privacy_noise()
         self._restart = None
         self._synced_passes = self._backward_passes
         self._holders.clear()

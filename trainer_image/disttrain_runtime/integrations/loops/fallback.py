@@ -7,12 +7,14 @@ loops that count keep their count, and the data starts again. No batch is skippe
 from __future__ import annotations
 
 import itertools
+import sys
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
+import torch
 from torch.optim.lr_scheduler import OneCycleLR
 
 from disttrain_contract.failures import FailureClass
@@ -95,8 +97,16 @@ def has_own_resume(entry: LoopEntry, own_step: int) -> bool:
     """Return whether the script has loaded a save of this training, and not a file from which it always starts."""
     if count_updates() or entry.is_later_call:  # The state may be that of a warm-up or of an earlier loop.
         return bool(RECORDER.loaded_step) and entry.has_optimizer_state
+    if not entry.has_optimizer_state:  # It may have read only a table of its scores.
+        return RECORDER.has_loaded_state
     saved = RECORDER.earlier_steps.values()
-    return bool(RECORDER.loaded_step) or (entry.has_optimizer_state and (not saved or own_step in saved))
+    return bool(RECORDER.loaded_step) or not saved or own_step in saved
+
+
+def renew_privacy_noise() -> None:
+    """Keep Opacus from adding the noise of the lost steps to other batches, which would let it cancel out."""
+    if "opacus" in sys.modules:
+        torch.seed()
 
 
 def is_script_error(error: BaseException | None) -> bool:
