@@ -152,3 +152,40 @@ def test_elastic_job_shrinks_and_grows(tmp_path):
     assert "global batch from 8 to 4" in run.log
     assert "global batch from 4 to 8" in run.status["instrumentation"]["message"]
     assert_epoch_restarted(run, "the number of ranks has changed")
+
+
+WITHOUT_EPOCHS = """
+import torch
+from planned_faults import reach
+
+torch.distributed.init_process_group("gloo")
+torch.manual_seed(torch.distributed.get_rank())
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+loader = torch.utils.data.DataLoader(torch.ones(20, 1))
+step = 0
+{header}
+    assert step < 7 or torch.distributed.get_world_size() == 2
+    reach(step)
+    print(f"computing {{step}} with {{torch.rand(1).item()}}\\n", end="", flush=True)
+    optimizer.zero_grad()
+    model(torch.ones(1)).backward()
+    optimizer.step()
+torch.distributed.barrier()
+torch.distributed.destroy_process_group()
+"""
+
+
+@pytest.mark.more
+@pytest.mark.parametrize(
+    "header",
+    ["for step in range(1, 17):", "for step, _ in zip(range(1, 17), loader):", "while step < 16:\n    step += 1"],
+)
+def test_loop_without_epochs_keeps_its_step(tmp_path, header):
+    edits = {SCRIPT.read_text(): WITHOUT_EPOCHS.format(header=header)}
+    submit(tmp_path, edits, ranks=1, checkpoint={"everySteps": 6, "async": False})
+    run = submit(tmp_path, edits, checkpoint={}, env={"FAULTS": "1@14"}, recovery={"snapshotEverySteps": 5})
+    assert {*list_steps(run)} == {*range(7, 17)} and run.status["progress"]["step"] == 16
+    assert len({*re.findall(r"computing \d+ with (\S+)", run.log)}) == 20, "each rank draws its own numbers"
+    assert run.status["recovery"]["last"]["restoredStep"] == 10
+    assert_epoch_restarted(run, "the number of ranks has changed")

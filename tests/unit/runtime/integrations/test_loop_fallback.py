@@ -51,7 +51,7 @@ def test_data_starts_again(cursors, expected):
     assert plan_restart(position, entry, entry) == expected
 
 
-def test_counters_go_on():
+def test_counters_continue():
     assert next(advance_counters(enumerate("ab", 1), 7)) == (8, "a")
     assert list(advance_counters(zip(range(8), "ab", strict=False), 7)) == [(7, "a")]
     assert [skip_items(iter(range(5, end)), 7, 7) for end in (7, 9)] == [[], [7]]
