@@ -17,6 +17,9 @@ from typing_extensions import override
 _HOOKS = "_disttrain_hooks"
 LOADER_ITERATOR = "_iterator"
 """The attribute in which a loader keeps the iterator of its persistent workers."""
+NEXT_DATA = "_next_data"
+"""The method of an iterator that some scripts call instead of `next`."""
+_STANDARD_MODULES = ("torch.utils.data.", "torchdata.stateful_dataloader.")
 
 
 def has_own_iterators(cls: type[DataLoader[Any]]) -> bool:
@@ -140,8 +143,14 @@ def get_hooks(iterator: object) -> Any:
 
 def is_standard_class(cls: type[Any]) -> bool:
     """Return whether the loaders of a class return an iterator of torch or torchdata, with nothing around it."""
-    modules = ("torch.utils.data.", "torchdata.stateful_dataloader.")
-    return issubclass(cls, DataLoader) and cls.__iter__.__module__.startswith(modules)
+    return issubclass(cls, DataLoader) and cls.__iter__.__module__.startswith(_STANDARD_MODULES)
+
+
+def reads_own_batches(iterator: object) -> bool:
+    """Return whether a subclass of an iterator sees the results of its fetchers before `take_batch` does."""
+    names = {NEXT_DATA, "_process_data", "_get_data", "_try_get_data"}
+    subclasses = [cls for cls in type(iterator).__mro__ if not cls.__module__.startswith(_STANDARD_MODULES)]
+    return any(names & vars(cls).keys() for cls in subclasses)
 
 
 def get_indices(iterator: Any) -> tuple[Iterator[Any], int]:

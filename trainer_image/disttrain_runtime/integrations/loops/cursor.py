@@ -41,6 +41,7 @@ from disttrain_runtime.recovery.data.recorder import (
 from disttrain_runtime.recovery.rank_state import capture_rng, restore_rng
 from disttrain_runtime.torch_compat.compiler import disable_dynamo
 from disttrain_runtime.torch_compat.data import (
+    NEXT_DATA,
     count_yielded,
     get_indices,
     has_own_iterators,
@@ -275,7 +276,7 @@ class LoaderPass:
         return len(self.loader)
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(vars(self).get("iterator"), name)
+        return self.__next__ if name == NEXT_DATA else getattr(vars(self).get("iterator"), name)
 
     def __next__(self) -> Any:
         if _is_main_thread() or _main_thread is None:

@@ -121,9 +121,9 @@ class LoaderAttributes:
                     if num_generators > _MAX_GENERATORS:
                         continue
                     self._changing.add(path)
-                self._slots[path] = slot
-                if path not in self._initial:
+                if path not in self._initial:  # This may fail, as for a GPU's generator in a forked worker.
                     self._initial[path] = _encode(slot.read())
+                self._slots[path] = slot
 
     def _detect_cache(self, node: _Node) -> None:
         references = _identify_references(node.value)

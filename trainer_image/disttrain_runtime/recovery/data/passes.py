@@ -19,7 +19,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from disttrain_contract.compat import IntEnum
 from disttrain_runtime.recovery.data.attributes import Values
-from disttrain_runtime.recovery.data.states import decode_state, encode_state, has_state
+from disttrain_runtime.recovery.data.states import decode_state, encode_state, has_collective_state, has_state
 from disttrain_runtime.recovery.data.workers import (
     LOADED_STATES,
     DatasetReader,
@@ -117,7 +117,13 @@ def is_stream(loader: Any) -> bool:
 
 def has_loader_state(loader: Any) -> bool:
     """Return whether a loader has a `state_dict`. Those of Accelerate have the method even without a state."""
+    if compat.is_torchdata_loader(loader) and has_collective_state(loader.dataset):
+        return False
     return has_state(loader) and unwrap_loader(loader) is loader
+
+
+def _list_nested_loaders(dataset: object) -> list[Any]:
+    return [value for value in getattr(dataset, "__dict__", {}).values() if issubclass(type(value), DataLoader)]
 
 
 def _find_tracker(loader: Any, is_required: bool) -> PassTracker | None:
@@ -153,6 +159,8 @@ class PassTracker:
         self._is_ordered_stream = False
         self._is_random = False
         self._is_resumed = False
+        self._is_idle = False
+        """Whether it holds the restored state of `IdleWorkers`."""
 
     # Recording
 
@@ -162,13 +170,15 @@ class PassTracker:
         LOADED_STATES.forget([inner, getattr(inner, "dataset", inner)], keep_position=True)
         if not isinstance(inner, DataLoader):
             return
-        if (idle := _expected.get(inner)) and idle.reuses_workers and not idle._is_resumed:
+        if (idle := _expected.get(inner)) and idle._is_idle:
             self.origin, self._start, self._point = replace(idle.origin), idle._start, idle._start
         elif (earlier := _get_tracker(inner)) and earlier.origin.is_copy:
             compat.reset_loader(inner)
         self._expect(loader)
         self.origin.is_copy = batches > 0
-        self.origin.dataset = b"" if inner.num_workers else capture_dataset(inner.dataset)
+        # Asking a nested loader for its state would start its pass early, with another seed.
+        is_nested = any(map(compat.is_torchdata_loader, _list_nested_loaders(inner.dataset)))
+        self.origin.dataset = b"" if inner.num_workers or is_nested else capture_dataset(inner.dataset)
         self._count = 0 if is_stream(inner) else batches * self.stride
 
     def _expect(self, loader: Any) -> None:
@@ -219,6 +229,8 @@ class PassTracker:
             self.origin.seed = seed
         self._get_iterator = weakref.ref(iterator)
         if not (loader.num_workers or (self._saves_stream if is_stream(loader) else has_state(loader.dataset))):
+            return self.origin.seed, None
+        if compat.reads_own_batches(iterator):
             return self.origin.seed, None
         if len(self._point.states) != (count := max(1, loader.num_workers)):
             self._point = _Point(self._point.worker % count, (WorkerState(),) * count)
@@ -369,7 +381,7 @@ class IdleWorkers:
             return b""
         if vars(loader).get(compat.LOADER_ITERATOR) is None:
             idle = _expected.get(loader)
-            return encode_state(partial(idle.capture, 0)) if idle and idle.reuses_workers else b""
+            return encode_state(partial(idle.capture, 0)) if idle and idle._is_idle else b""
         last, idle = _get_tracker(loader) or PassTracker(), PassTracker()
         is_complete = last.is_complete(loader)
         idle.origin = replace(last.origin, is_reused=True, is_known=is_complete or not last._is_random)
@@ -384,7 +396,7 @@ class IdleWorkers:
         is_started = vars(loader).get(compat.LOADER_ITERATOR) is not None
         if not is_started or (last and not last._is_resumed and last.is_complete(loader)):
             vars(loader)[compat.LOADER_ITERATOR] = None
-            idle._point = idle._start
+            idle._point, idle._is_idle = idle._start, True
             idle._expect(loader)
         elif last and not last._is_resumed:
             last.origin.is_known = idle.origin.is_known and not last._is_random

@@ -337,6 +337,8 @@ class DataRecorder:
         self._report_position(matches[group.rank], _digest_last(resumed.batches))
         if not all(tracker.origin.is_known for tracker in self._passes):  # One batch may be equal by chance.
             self._checks.add_unchecked("the random state of the data loader's workers")
+        if any(_is_unordered(unwrap_loader(part)) for part in self._loaders):
+            self._checks.add_unchecked("which batches a data loader with in_order=False had yielded")
         return resumed
 
     def _can_use(self, method: Method, source: EpochSource) -> bool:
@@ -357,8 +359,10 @@ class DataRecorder:
         """Verify an iterator that the program itself has advanced to the position, given its recorder."""
         self.watch(loader)
         *others, recorded = [load.digests for load in self._loads] or [{}]
-        match = compare_batches(recorded, live._loads[-1].read_digests() if live._loads else {}, others)
-        self._report_position(match, recorded)  # The batch is not trained on again, so its augmentation may differ.
+        digests = live._loads[-1].read_digests() if live._loads else {}
+        match = compare_batches(recorded, digests, others)
+        # The batch is not trained on again, so its augmentation matters only for workers, which keep their generators.
+        self._report_position(match, digests if getattr(loader, "num_workers", 0) else recorded)
         return Resumed(iterator, [], match)
 
     def _try_methods(self, group: Group, methods: list[Method], source: EpochSource) -> tuple[Resumed, list[Match]]:
@@ -538,6 +542,10 @@ class DataRecorder:
             self._checks.add_unchecked(f"the number of steps ({self._doubtful_steps})")
         else:
             self._checks.add_passed(Check.STEP_COUNT)
+
+
+def _is_unordered(loader: object) -> bool:
+    return getattr(loader, "num_workers", 0) > 1 and not getattr(loader, "in_order", True)
 
 
 def _digest_last(batches: Sequence[Any]) -> dict[str, int]:

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import functools
 import importlib
+import inspect
 import json
+import re
 import time
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable
@@ -18,6 +21,7 @@ from disttrain_runtime.recovery.snapshot.kinds import Kind, classify_type, decod
 
 _SECONDS_PER_BATCH = 0.00025
 """The mean CPU time that states may take. A larger state is taken less often, and the batches since are read again."""
+_COLLECTIVE = re.compile(r"all_gather|all_reduce|gather_object|broadcast(_object|$)|barrier")
 _PLAIN = {type(None), bool, int, float, str}
 _SEQUENCES: dict[str, Any] = {kind.__name__: kind for kind in (list, tuple, set, frozenset)}
 _MAPPINGS: dict[str, Any] = {kind.__name__: kind for kind in (dict, OrderedDict, Counter)}
@@ -27,6 +31,22 @@ def has_state(value: object) -> bool:
     """Return whether an object has a `state_dict` of its own. That of a module holds no position."""
     kind = type(value)
     return hasattr(kind, "load_state_dict") and getattr(kind, "state_dict", None) not in (None, nn.Module.state_dict)
+
+
+def has_collective_state(value: object) -> bool:
+    """Return whether the `state_dict` of an object, or a method that it calls, names a collective."""
+    kind: type = type(value)
+    return _names_collective(kind)
+
+
+@functools.cache
+def _names_collective(kind: type) -> bool:
+    names = ["state_dict"]
+    for name in names:
+        for method in filter(inspect.isfunction, (vars(base).get(name) for base in kind.__mro__)):
+            code = getattr(inspect.unwrap(method), "__code__", method.__code__)
+            names += [each for each in code.co_names if each not in names]
+    return any(map(_COLLECTIVE.match, names))
 
 
 class StateSchedule:

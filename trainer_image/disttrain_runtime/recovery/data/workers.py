@@ -15,12 +15,21 @@ from typing import Any, NamedTuple
 from torch.utils.data import IterableDataset, get_worker_info
 
 from disttrain_runtime.recovery.data.attributes import LoadedStates, LoaderAttributes, Values
-from disttrain_runtime.recovery.data.states import StateSchedule, decode_state, encode_state, has_state
+from disttrain_runtime.recovery.data.states import (
+    StateSchedule,
+    decode_state,
+    encode_state,
+    has_collective_state,
+    has_state,
+)
 from disttrain_runtime.recovery.rank_state import capture_rng, restore_rng
 from disttrain_runtime.torch_compat.data import pin_memory
 
 LOADED_STATES = LoadedStates()
 """One for the process, because a dataset may outlive its loader."""
+_MAX_MAP_STATE_BYTES = 256 * 1024
+_sample_stores: set[type] = set()
+"""The map-style datasets whose state is too large to be taken with every batch, as when it holds the samples."""
 _reader: DatasetReader | None = None
 """The reader of this process, if it is a worker."""
 
@@ -69,9 +78,14 @@ def find_attributes(dataset: object, collate: object) -> LoaderAttributes:
 def capture_dataset(dataset: Any, iterator: Any = None) -> bytes:
     """Return the states of a dataset and of its iterator, or nothing if they have none."""
     owners: list[Any] = [dataset, None if iterator is dataset else iterator]
-    if not any(map(has_state, owners)):
+    # The ranks take their states at different batches, so a collective would hang.
+    if not any(map(has_state, owners)) or any(map(has_collective_state, owners)) or type(dataset) in _sample_stores:
         return b""
-    return encode_state(lambda: [owner.state_dict() if has_state(owner) else None for owner in owners])
+    state = encode_state(lambda: [owner.state_dict() if has_state(owner) else None for owner in owners])
+    if len(state) > _MAX_MAP_STATE_BYTES and not isinstance(dataset, IterableDataset):
+        _sample_stores.add(type(dataset))
+        return b""
+    return state
 
 
 def rewind_dataset(dataset: Any, state: bytes) -> None:
