@@ -25,7 +25,7 @@ class Benchmark:
 
 BENCHMARKS = {
     "first-run": Benchmark("first_run", "The first `make demo` and `make test`, against an older commit"),
-    "data_position": Benchmark("data_position", "Time and loaded batches of a recovery late in an epoch"),
+    "data-position": Benchmark("data_position", "Time and loaded batches of a recovery late in an epoch"),
     "snapshots": Benchmark("snapshots", "Time and memory of snapshots, against torchrun and version 0.3.0"),
     "trainer-recovery": Benchmark("scripts.recovery trainer", "Recovery of a Trainer script, against torchrun"),
     "lightning-recovery": Benchmark("scripts.recovery lightning", "The same for Lightning"),

@@ -84,7 +84,7 @@ def compare_recoveries(trials: int, step: int) -> None:
         baseline=f"{median(groups[BASELINE]):.1f} s ({BASELINE})",
         n=trials,
         note=f"Includes {min(repeated)} to {max(repeated)} repeated steps.",
-        command="make bench NAME=data_position OPTIONS=time",
+        command="make bench NAME=data-position OPTIONS=time",
     )
     rows = [[arm, *(f"{f(times):.1f}" for f in (median, min, max))] for arm, times in groups.items()]
     columns = ("system", "p50 (s)", "fastest", "slowest")
@@ -120,7 +120,7 @@ def compare_counts(batch: int) -> None:
         baseline="none",
         n=1,
         note="One rank with two workers. Each job ended with torchrun's weights.",
-        command="make bench NAME=data_position OPTIONS=count",
+        command="make bench NAME=data-position OPTIONS=count",
     )
     print(f"reloaded_batches: {result.ours} (target {target})")
     if batch == BATCH:
