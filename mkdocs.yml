@@ -140,6 +140,7 @@ nav:
       - reference/failures.md
       - reference/recovery-limits.md
       - reference/set-up.md
+      - reference/library-objects.md
       - reference/public-programs.md
       - reference/strategies.md
       - glossary.md
