@@ -14,7 +14,7 @@ import sys
 import threading
 import time
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, ValuesView
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any, NoReturn
@@ -397,19 +397,45 @@ def _record_calls(load_state_dict: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _is_initializing_state(optimizer: Optimizer) -> bool:
-    """Return whether this call is the empty step with which torch's distributed checkpoint creates the state."""
-    if optimizer.state or "torch.distributed.checkpoint.state_dict" not in sys.modules:
+    """Return whether this call is an empty step that creates the state, into which a checkpoint is then loaded."""
+    if optimizer.state or not (_is_called_by_checkpoint() or _is_empty_first_step(optimizer)):
         return False
-    frame: Any = sys._getframe()
+    _initialized_by_empty_step.add(optimizer)
+    return True
+
+
+def _is_called_by_checkpoint() -> bool:
+    frame: Any = sys._getframe() if "torch.distributed.checkpoint.state_dict" in sys.modules else None
     while frame is not None and frame.f_code.co_name != INIT_OPTIMIZER_STATE:
         frame = frame.f_back
-    if frame is not None:
-        _initialized_by_empty_step.add(optimizer)
     return frame is not None
 
 
+def _is_empty_first_step(optimizer: Optimizer) -> bool:
+    """Return whether all learning rates and gradients are zero before training. Reading them waits for the device."""
+    connection, groups = get_connection(), optimizer.param_groups
+    is_training = _observer is not None or (connection is not None and connection.is_taken_over)
+    if is_training or is_capturing_graph() or any(group.get("lr") != 0 for group in groups):
+        return False
+    gradients = [weights.get_local_values(p.grad) for group in groups for p in group["params"] if p.grad is not None]
+    readable = [values for values in gradients if values is not None]
+    return bool(readable) and not any(values.any() for values in readable)
+
+
 def read_optimizer_step(optimizer: Optimizer) -> int | None:
-    """Return the step count in the optimizer's state: 0 if there is no state, and None if it has no count."""
+    """Return the step count in the optimizer's state: 0 if there is no state, and None if it has no count.
+
+    An optimizer without state may only hold the real ones, which are then read instead.
+    """
+    if (step := _read_own_step(optimizer)) != 0:
+        return step
+    attributes = (value.values() if type(value) is dict else value for value in vars(optimizer).values())
+    held = (item for each in attributes for item in (each if isinstance(each, list | tuple | ValuesView) else [each]))
+    steps = [_read_own_step(item) for item in held if isinstance(item, Optimizer) and vars(item).get("state")]
+    return max(filter(None, steps), default=None if None in steps else 0)
+
+
+def _read_own_step(optimizer: Optimizer) -> int | None:
     states = [state for state in optimizer.state.values() if state]
     counts = [
         state["step"] for state in (*states, *optimizer.param_groups) if isinstance(state, dict) and "step" in state
