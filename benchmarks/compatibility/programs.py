@@ -3,7 +3,8 @@
     python -m benchmarks.compatibility.programs FOLDER...
 
 Each folder has `report.json`, the output of `disttrain verify --baseline --resume-loops --output=json`, and
-`about.json` with the keys `program`, `version`, `changes`, `commit`, `is_held_out` and `first_try`.
+`about.json` with the keys `program`, `version`, `changes`, `commit`, `is_held_out` and `first_try`. Afterward,
+`python -m benchmarks.compatibility.first_try` counts the silent differences of all programs.
 """
 
 from __future__ import annotations
@@ -37,7 +38,6 @@ def main(folders: list[str]) -> None:
         "command": "disttrain verify --baseline --resume-loops",
     }
     cells = f"of {counts.total} cells of {len(results)} programs"
-    record_target("loop_silent_differences", counts.silent, "<= 0", ours=f"{counts.silent} {cells}", **details)
     share = counts.identical / counts.total
     record_target("loop_exact_share", share, ">= 0.9", ours=f"{counts.identical} {cells}", **details)
 

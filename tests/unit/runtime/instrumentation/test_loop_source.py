@@ -37,14 +37,16 @@ def test_training_loops_are_found(source: str, lines: list[int]) -> None:
 
 
 def test_steps_are_found_through_imports(tmp_path) -> None:
+    step = "loss.backward(); opt.step()"
     (tmp_path / "models").mkdir()
     for name, source in {
         "main.py": "import os, procedure as p",
         "procedure.py": "from models import (\n create)\ndef one_pass(m): m.fitBatch()\ndef log_all(m): m.update()",
         "models/__init__.py": "",
-        "models/gan.py": "class M:\n def fitBatch(self): self.opt.step()\n def update(self): self.opt.step()",
-        "models/broken.py": "opt.step(",
-        "unused.py": "def other_pass(): opt.step()",
+        "models/gan.py": f"class M:\n def fitBatch(self): {step}\n def update(self): {step}",
+        "models/saving.py": "def state_dict(): opt.step()  # without backward",
+        "models/broken.py": f"{step}(",
+        "unused.py": f"def other_pass(): {step}",
     }.items():
         (tmp_path / name).write_text(source)
     assert find_imported_steps(str(tmp_path / "main.py")) == {"fitBatch", "one_pass"}

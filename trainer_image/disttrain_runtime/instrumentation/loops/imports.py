@@ -13,7 +13,7 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
-from disttrain_runtime.instrumentation.loops.rewrite import find_stepping_functions
+from disttrain_runtime.instrumentation.loops.rewrite import STEP, list_callees
 
 _MAX_FILES = 300
 _IMPORT = re.compile(r"^[ \t]*(?:from (\.*)([\w.]*) )?import (\([^)]*|.*)", re.MULTILINE)
@@ -24,13 +24,14 @@ def find_imported_steps(path: str) -> set[str]:
     files = [Path(path).absolute()]
     seen = set(files)
     for file in files:
-        files += [each for each in _list_imports(file) if each not in seen][: _MAX_FILES - len(files)]
-        seen.update(_list_imports(file))
+        if len(files) < _MAX_FILES:
+            new = _list_imports(file) - seen
+            files += sorted(new)
+            seen |= new
     names: set[str] = set()
-    words = {".step("}
+    words = {STEP}
     while words:
-        trees = [_parse(file) for file in files if any(word in _read(file) for word in words)]
-        words = {name for tree in trees for name in find_stepping_functions(tree, names)} - names
+        words = {name for file in files for word in words for name in _list_callers(file, word)} - names
         names |= words
     return names
 
@@ -43,16 +44,23 @@ def _read(file: Path) -> str:
         return ""
 
 
-@functools.lru_cache(maxsize=32)
-def _parse(file: Path) -> ast.Module:
-    try:
-        return ast.parse(_read(file))
-    except (SyntaxError, ValueError):
-        return ast.Module([], [])
+@functools.cache
+def _list_callers(file: Path, callee: str) -> list[str]:
+    if callee not in _read(file) or (callee == STEP and "backward" not in _read(file)):
+        return []
+    return [name for name, callees in _list_functions(file) if callee in callees]
 
 
 @functools.cache
-def _list_imports(file: Path) -> list[Path]:
+def _list_functions(file: Path) -> list[tuple[str, set[str]]]:
+    try:
+        return list(list_callees(ast.parse(_read(file))))
+    except (SyntaxError, ValueError):
+        return []
+
+
+@functools.cache
+def _list_imports(file: Path) -> set[Path]:
     # A registry imports the modules of its package by their names.
     found = set(file.parent.glob("*.py")) if file.name == "__init__.py" else set()
     root = next((folder for folder in file.parents if not _exists(folder, "__init__.py")), file.parent)
@@ -60,7 +68,7 @@ def _list_imports(file: Path) -> list[Path]:
         for folder in file.parents[len(dots) - 1 : len(dots)] if dots else (root, root.parent):
             for name in re.findall(r"[\w.*]+", names):
                 found.update(_resolve(folder, f"{package}.{name}"))
-    return sorted(found)
+    return found
 
 
 @functools.cache

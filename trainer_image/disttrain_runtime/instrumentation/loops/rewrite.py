@@ -18,6 +18,8 @@ from collections.abc import Collection, Iterator
 
 MARKS_MODULE = "disttrain_runtime.instrumentation.loops.marks"
 MARK = "resumable"
+STEP = ".step("
+"""Stands for a training step among the names of functions. Like them, it occurs in the source of its callers."""
 _TRAINING_NAME = re.compile(
     r"^_*(run_|do_)?(train|training|fit)(_(one_|an_|single_)?(epoch|step|batch|iter\w*|loop))?$"
 )
@@ -69,17 +71,17 @@ def rewrite_advances(tree: ast.Module) -> bool:
     return bool(calls)
 
 
-def find_stepping_functions(tree: ast.Module, known: Collection[str]) -> set[str]:
-    """Return the functions that call an optimizer's `step` or one of `known`.
+def list_callees(tree: ast.Module) -> Iterator[tuple[str, set[str]]]:
+    """Yield each function's name and what it calls, with `STEP` if that is a backward pass and an optimizer's step.
 
     A name of one word is left out, because any object may have a method such as `update`.
     """
-    return {
-        node.name
-        for node in ast.walk(tree)
-        if isinstance(node, _Function) and re.search("[a-zA-Z]_[a-zA-Z]|[a-z][A-Z]", node.name)
-        if any(_is_step(call) or _get_name(call.func) in known for call in _list_calls(node))
-    }
+    for node in ast.walk(tree):
+        if isinstance(node, _Function) and re.search("[a-zA-Z]_[a-zA-Z]|[a-z][A-Z]", node.name):
+            calls = list(_list_calls(node))
+            names = {_get_name(call.func) for call in calls}
+            is_step = any("backward" in name for name in names) and any(map(_is_step, calls))
+            yield node.name, names | {STEP} if is_step else names
 
 
 def _is_preamble(node: ast.stmt) -> bool:
