@@ -57,7 +57,7 @@ def time_recovery(folder: Path, source: Path, step: int) -> dict[str, Any]:
     """Measure the time from the kill to the end of the first new step."""
     program = prepare_script(folder, "slow_script.py", step + _LATER_STEPS, step)
     env = {"PYTHONPATH": checkout.build_environment(source)["PYTHONPATH"]}
-    restored = run_job(folder, program, workers=2, env=env, recovery={"resumeLoops": True, "snapshotEverySteps": None})
+    restored = run_job(folder, program, env=env, cli=["--workers=2", "--resume-loops", "--", "python", *program])
     log = read_log(folder)
     seconds = float(log[str(step)][0]) - float(log["kill"][0])
     return {"seconds": seconds, "repeated": step - 1 - restored, "digest": log["digest"][0]}
