@@ -67,7 +67,8 @@ def _keeps_iterator(method: Any) -> bool:
     match _parse_body(method):
         case [ast.Return(ast.Attribute(ast.Name()))]:
             return True
-    return False
+        case _:
+            return False
 
 
 @functools.cache
