@@ -26,6 +26,8 @@ from benchmarks.compatibility.table import Result, count_cells
 from benchmarks.targets import record_target
 
 RESULTS = REPOSITORY / "benchmarks/results/first_tries.json"
+REFERENCES = REPOSITORY / "benchmarks/results/reference_programs.json"
+"""A hand-written summary of the page's section on the reference programs."""
 PAGE = REPOSITORY / "docs/reference/public-programs.md"
 BEGIN, END = "<!-- first tries: begin -->\n", "<!-- first tries: end -->\n"
 COMMAND = "python -m benchmarks.compatibility.first_try"
@@ -172,14 +174,14 @@ def publish(results: Mapping[str, Result]) -> None:
         note=f"{all_passed} of {len(first)} in all batches, each with one SIGKILL.",
         **details,
     )
-    verified = json.loads(PROGRAMS.read_text())
-    silent = sum(map(_is_silent, tries)) + count_cells(verified).silent
+    verified, references = (json.loads(path.read_text()) for path in (PROGRAMS, REFERENCES))
+    silent = sum(map(_is_silent, tries)) + count_cells(verified).silent + len(references["silent"])
     record_target(
         "loop_silent_differences",
         silent,
         "<= 0",
-        ours=f"{silent} in {len(results) + len(verified)} programs",
-        commit=_join_commits([*tries, *verified.values()]),
+        ours=f"{silent} in {len(results) + len(verified) + len(references['programs'])} programs",
+        commit=_join_commits([*tries, references, *verified.values()]),
         note=f"{len(verified)} of them are earlier results of `disttrain verify`.",
         **details,
     )
