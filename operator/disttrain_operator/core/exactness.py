@@ -18,7 +18,7 @@ from disttrain_operator.core.status import CHECKS_PENDING, NO_REPEATED_STEPS, se
 SCRIPT_STATE = "the state that the program loaded with its own code"
 _NOT_CONFIRMED = (
     "the restored state matches, but fewer than two repeated steps could be compared, which is normal after a planned "
-    "stop or just after a snapshot"
+    "stop, just after a snapshot, or if all pods are new"
 )
 
 
