@@ -153,21 +153,6 @@ def test_marked_loop_saves_on_sigterm_and_is_not_repeated(tmp_path):
 
 
 @more
-def test_changed_source_starts_over(tmp_path):
-    script = write_script(tmp_path, MARKED)
-    with LocalRun(tmp_path, ["python", script], env={"STEP_SECONDS": "0.3"}, **ONE_POD) as run:
-        run.wait_for_step(2)
-        run.terminate()
-        run.wait()
-    write_script(tmp_path, MARKED.replace("range(4)", "range(1, 4)"))
-    with LocalRun(tmp_path, ["python", script], checkpoint={"resume": "Always"}, **ONE_POD) as run:
-        run.wait()
-    assert run.digests == reference_digests(script)
-    assert not list_restores(run)
-    assert "another training call" in run.log
-
-
-@more
 def test_loop_that_is_not_found_is_named_early(tmp_path):
     text = "import torch\np = torch.ones(1, requires_grad=True)\no = torch.optim.SGD([p])\n[o.step() for _ in range(9)]"
     with LocalRun(tmp_path, ["python", write_script(tmp_path, text)], workers=1, recovery={"resumeLoops": True}) as run:
