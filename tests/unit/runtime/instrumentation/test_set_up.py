@@ -8,6 +8,7 @@ import pickle
 import random
 import runpy
 import shutil
+import sys
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -110,7 +111,7 @@ def test_only_continued_training_gets_same_seed(tmp_path, monkeypatch):
 
 @pytest.mark.torch
 @pytest.mark.parametrize("habit", ["unseeded", "forks", "seeds", "loads"])
-def test_own_resume_repeats_only_numbers_that_script_has_chosen(habit):
+def test_own_resume_repeats_only_numbers_that_script_has_chosen(monkeypatch, habit):
     import numpy as np
     import torch
 
@@ -120,6 +121,7 @@ def test_own_resume_repeats_only_numbers_that_script_has_chosen(habit):
     def draw():
         return [random.random(), np.random.rand(), torch.rand((), dtype=torch.float64).item()]
 
+    monkeypatch.delitem(sys.modules, "opacus", raising=False)  # With it, torch is always seeded again.
     saved = get_states()
 
     def start():

@@ -259,6 +259,9 @@ class FitCall(SessionClient):
             callbacks = snapshot.list_model_checkpoints(self._package, trainer) if trainer.is_global_zero else []
             paths = [path for callback in callbacks for path in files.list_checkpoints(callback.dirpath)]
             self._files = frozenset(trainer.strategy.broadcast(paths))
+            checkpoint, batches = self._start.checkpoint, trainer.fit_loop.epoch_loop.batch_progress
+            if checkpoint is not None and checkpoint.is_plain and batches.total.processed < batches.total.started:
+                batches.increment_processed()  # A sync point precedes this, so Lightning would add a step to the epoch.
         else:
             self._files = point.shared.files
             if point.is_end:
