@@ -41,6 +41,8 @@ def flatten_to_bytes(tensor: Tensor) -> Tensor:
 
 def list_dense_parts(tensor: Tensor) -> list[Tensor]:
     """Return the ordinary, non-empty tensors that hold the values of a sharded, quantized, sparse or ordinary one."""
+    if type(tensor) is torch.nn.Parameter:
+        tensor = tensor.detach()
     is_plain = type(tensor) is Tensor and tensor.layout is torch.strided and not tensor.requires_grad
     if is_plain and not (tensor.is_quantized or tensor.is_meta or tensor.is_conj()):  # The common case is kept fast.
         return [tensor] if _has_values(tensor) else []

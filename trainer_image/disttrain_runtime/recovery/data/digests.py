@@ -100,10 +100,10 @@ def _copy_elements(leaf: Any) -> Tensor | bytes:
     """Copy some of the elements, because the training step may change the batch in place."""
     if isinstance(leaf, Tensor):
         stride = _choose_stride(leaf.numel())
+        if stride == 1:
+            return leaf.clone(memory_format=torch.contiguous_format)
         if leaf.is_contiguous():
             return leaf.view(-1)[::stride].clone()
-        if stride == 1:
-            return leaf.contiguous()
         indices = torch.arange(0, leaf.numel(), stride, device=leaf.device)
         # `torch.unravel_index` would wait for the device.
         return leaf[tuple(indices // math.prod(leaf.shape[dim + 1 :]) % size for dim, size in enumerate(leaf.shape))]

@@ -315,15 +315,18 @@ class ExactEncoder(Encoder):
 
     @override
     def _encode(self, value: Any) -> Any:
-        if type(value) not in SCALAR_TYPES and id(value) not in self._graph.paths:
+        if type(value) in SCALAR_TYPES:
+            return ["address", *place] if (place := self._addresses.locate(value)) else value
+        if id(value) not in self._graph.paths:
             cls = value if isinstance(value, type) else type(value)
             if cls.__module__ not in self._modules or "<locals>" in cls.__qualname__:
                 raise EncodingError(value)
-        return ["address", *place] if (place := self._addresses.locate(value)) else super()._encode(value)
+        return super()._encode(value)
 
     @override
     def _encode_list(self, items: list[Any], *, are_keys: bool = False) -> list[Any]:
-        return super()._encode_list(items, are_keys=True)  # Any number may be an ID or an address.
+        # Any number may be an ID or an address.
+        return super()._encode_list(items, are_keys=True) if items else []
 
     @override
     def _encode_new(self, value: Any, kind: Kind) -> list[Any]:
