@@ -109,6 +109,7 @@ class TaskState(SessionClient):
             return StateRoots(
                 models={},
                 is_sharded=strategy.is_sharded,
+                is_opaque=True,
                 is_tracked=False,
                 read_state=strategy.comparable_state,
                 describe_layout=lambda: json.dumps([strategy.config.synchronization.method, strategy.layout()]),

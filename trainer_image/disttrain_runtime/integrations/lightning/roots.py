@@ -15,6 +15,7 @@ from typing_extensions import override
 from disttrain_runtime.recovery.snapshot.graph import Scope, list_assigned_attributes
 from disttrain_runtime.recovery.snapshot.kinds import Adapter
 from disttrain_runtime.recovery.snapshot.tracker import StateRoots, build_graph
+from disttrain_runtime.torch_compat.fsdp import is_fully_sharded
 
 _MODEL = "model"
 _TRACKED_ATTRIBUTES = {"_hparams", "_average_model", "n_averaged", "_latest_update_epoch", "_latest_update_step"}
@@ -43,6 +44,7 @@ def find_state_roots(package: ModuleType, trainer: Any, **objects: object) -> St
         excluded |= {f"{name}[{index}]": value for index, value in enumerate(values)}
     kinds = package.strategies
     is_deepspeed = isinstance(strategy, kinds.DeepSpeedStrategy)
+    is_sharded = is_deepspeed or not isinstance(strategy, kinds.DDPStrategy | kinds.SingleDeviceStrategy)
     return StateRoots(
         models={_MODEL: model},
         objects=objects,
@@ -50,7 +52,8 @@ def find_state_roots(package: ModuleType, trainer: Any, **objects: object) -> St
         excluded=excluded,
         ignored=ignored,
         finds_optimizers=True,
-        is_sharded=is_deepspeed or not isinstance(strategy, kinds.DDPStrategy | kinds.SingleDeviceStrategy),
+        is_sharded=is_sharded,
+        is_opaque=is_sharded and not is_fully_sharded(model),
     )
 
 

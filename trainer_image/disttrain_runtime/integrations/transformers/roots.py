@@ -8,6 +8,7 @@ from transformers import Trainer, trainer_callback
 
 from disttrain_runtime.recovery.snapshot.graph import list_assigned_attributes
 from disttrain_runtime.recovery.snapshot.tracker import StateRoots
+from disttrain_runtime.torch_compat.fsdp import is_fully_sharded
 
 _BASE_ATTRIBUTES = frozenset(list_assigned_attributes(Trainer) - {"compute_loss_func", "compute_metrics"})
 """What the base class keeps. The integration restores that itself, whereas the attributes of a subclass are tracked."""
@@ -34,6 +35,7 @@ def find_state_roots(trainer: Any, *, is_sharded: bool) -> StateRoots:
         excluded=excluded,
         ignored={"trainer": _BASE_ATTRIBUTES | methods},
         is_sharded=is_sharded,
+        is_opaque=is_sharded and not is_fully_sharded(trainer.model),
         finds_optimizers=True,
     )
 

@@ -65,7 +65,7 @@ from disttrain_runtime.recovery.snapshot.watchers import (
 )
 from disttrain_runtime.serialization.digests import flatten_to_bytes, list_dense_parts, summarize_names
 from disttrain_runtime.serialization.frozen import identify_view
-from disttrain_runtime.torch_compat.fsdp import is_fully_sharded, list_sharded_parameters
+from disttrain_runtime.torch_compat.fsdp import list_sharded_parameters
 from disttrain_runtime.torch_compat.modules import get_buffer_table, get_non_persistent_names, get_parameter_table
 from disttrain_runtime.torch_compat.optimizers import HAS_STEPPED, list_hook_tables
 
@@ -94,12 +94,14 @@ class StateRoots:
         excluded: Objects that the client restores, such as a scheduler or the data. They are not entered.
         ignored: Attributes that the client restores, by the name of their owner in `models` or `objects`.
         is_sharded: Whether the ranks hold different parts of the models or of the optimizers.
+        is_opaque: Whether the models are not entered, because a wrapper such as FSDP1 replaces their parameters.
         has_modes: Whether `module.training` and `requires_grad` are part of the state.
         finds_optimizers: Whether any other optimizer of the process is part of the state once it has stepped.
         is_restored: Returns whether the client restores an iterator.
         get_live: Returns objects that each process creates during training and must keep, such as one with a thread,
             by names that are the same in every process. Their contents are loaded in place.
-        is_tracked: Whether `models` and the optimizers are given. Otherwise the client saves all of its state.
+        is_tracked: Whether `models` and the optimizers are given. Otherwise the client saves all of its state,
+            and sets `is_opaque`.
         omits_frozen: Whether snapshots may leave out frozen weights, for which tracking must precede the restore.
         read_state: Returns nested state that the client itself saves and loads, so that it is only
             compared. A difference under the key "model" rejects the source of the state.
@@ -112,6 +114,7 @@ class StateRoots:
     excluded: Mapping[str, object] = field(default_factory=dict)
     ignored: Mapping[str, Collection[str]] = field(default_factory=dict)
     is_sharded: bool = False
+    is_opaque: bool = False
     has_modes: bool = True
     finds_optimizers: bool = False
     is_restored: Callable[[object], bool] = lambda _: False
@@ -120,11 +123,6 @@ class StateRoots:
     omits_frozen: bool = True
     read_state: Callable[[], Mapping[str, Any]] = dict
     describe_layout: Callable[[], str] = str
-
-    @property
-    def is_opaque(self) -> bool:
-        """Whether the models are not entered, as when something other than FSDP2 has sharded them."""
-        return not self.is_tracked or (self.is_sharded and not any(map(is_fully_sharded, self.models.values())))
 
     def list_weights(self) -> dict[str, Tensor]:
         """Return the parameters, under FSDP2 the sharded ones, and the persistent buffers. No hook runs."""
