@@ -195,11 +195,11 @@ def test_snapshot_leaves_out_frozen_weights(tmp_path):
 
 
 @pytest.mark.more
-def test_sharded_model_restarts_from_the_checkpoint(tmp_path):
+def test_unknown_strategy_restarts_from_the_checkpoint(tmp_path):
     run, status = run_variant(tmp_path, "sharded", "1:forward:18", checkpoint={"everySteps": 7})
     assert list_restores(run) == ["checkpoint 14"]
     assert status["instrumentation"]["recovery"] == "Checkpoint"
-    assert "ModelParallelStrategy" in status["instrumentation"]["message"]
+    assert "OwnStrategy" in status["instrumentation"]["message"]
 
 
 @pytest.mark.more

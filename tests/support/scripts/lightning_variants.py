@@ -356,7 +356,10 @@ def train_callback():
 
 
 def train_sharded():
-    strategy = pl.strategies.ModelParallelStrategy(data_parallel_size=WORLD_SIZE, tensor_parallel_size=1)
+    class OwnStrategy(pl.strategies.ModelParallelStrategy):
+        pass
+
+    strategy = OwnStrategy(data_parallel_size=WORLD_SIZE, tensor_parallel_size=1)
     return fit(Sharded(), make_loader(80, shuffle=True), max_epochs=3, strategy=strategy), []
 
 

@@ -17,8 +17,9 @@ import torch
 from torch import Tensor, nn
 
 from disttrain_runtime.errors import RecoveryError
-from disttrain_runtime.recovery.dtensors import is_dtensor
+from disttrain_runtime.recovery.dtensors import get_local_tensor, is_dtensor, load_local_tensors
 from disttrain_runtime.serialization.digests import list_dense_parts
+from disttrain_runtime.torch_compat.fsdp import list_sharded_parameters, reshard
 from disttrain_runtime.torch_compat.modules import get_buffer_table, get_non_persistent_names
 
 _PYTHON_STATE = struct.Struct("=625Id")
@@ -97,6 +98,18 @@ def export_weights(model: nn.Module) -> dict[str, Tensor]:
         else:  # One of bitsandbytes has memory of its own.
             weights[name] = data.as_subclass(Tensor) if _has_own_memory(data) else data
     return weights
+
+
+def export_shard(model: nn.Module) -> dict[str, Tensor]:
+    """Return this rank's part of each weight, also while FSDP2 has gathered some after an evaluation."""
+    weights = export_weights(model) | list_sharded_parameters(model)
+    return {name: get_local_tensor(value).detach() for name, value in weights.items()}
+
+
+def load_shard(model: nn.Module, weights: Mapping[str, Tensor]) -> None:
+    """Copy the result of `export_shard` into the model. Raises RecoveryError if it does not fit."""
+    reshard(model)  # The next forward pass would use the gathered initial weights.
+    load_local_tensors(export_shard(model), weights)
 
 
 def _has_own_memory(tensor: Tensor) -> bool:

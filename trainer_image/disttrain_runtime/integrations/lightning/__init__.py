@@ -7,6 +7,7 @@ or None, a script can call `install` itself. Outside a job it changes nothing.
 - `roots`: the module and the callbacks, whose state the session tracks.
 - `snapshot`, `data`: the state of the loops and of the data loader after an optimizer step.
 - `resume`: that state in a checkpoint, and in a snapshot.
+- `shards`: one rank's part of the state under `ModelParallelStrategy`.
 - `files`: the checkpoints that the script itself saves.
 - `support`, `private_api`: what identifies a call, and what rules out a recovery from memory.
 """

@@ -30,19 +30,28 @@ from torch import Tensor
 from typing_extensions import override
 
 from disttrain_runtime.errors import RecoveryError
-from disttrain_runtime.integrations.lightning import files, resume, snapshot, support
+from disttrain_runtime.integrations.lightning import files, resume, shards, snapshot, support
 from disttrain_runtime.integrations.lightning.data import DataTracker
 from disttrain_runtime.integrations.lightning.resume import ResumePoint
 from disttrain_runtime.integrations.lightning.roots import InitialObjects, find_state_roots
 from disttrain_runtime.rank.checks import Check
 from disttrain_runtime.rank.features import guard, switch_off
 from disttrain_runtime.recovery.client import Capture, SaveReason, SessionClient, Start, TrainingCall
+from disttrain_runtime.recovery.dtensors import get_local_tensor
 from disttrain_runtime.recovery.load import convert_to_recovery_error
-from disttrain_runtime.recovery.rank_state import capture_rng, export_weights, load_weights, restore_rng
+from disttrain_runtime.recovery.rank_state import (
+    capture_rng,
+    export_shard,
+    export_weights,
+    load_shard,
+    load_weights,
+    restore_rng,
+)
 from disttrain_runtime.recovery.save import Draft
 from disttrain_runtime.recovery.session import TrainingSession, connect_for_training
 from disttrain_runtime.system.patching import patch_attribute
 from disttrain_runtime.torch_compat.data import LOADER_ITERATOR
+from disttrain_runtime.torch_compat.fsdp import list_sharded_parameters
 from disttrain_runtime.torch_compat.optimizers import HAS_STEPPED
 from disttrain_runtime.torch_compat.pytree import tree_leaves, tree_map_only
 
@@ -118,8 +127,12 @@ class FitCall(SessionClient):
         self._packed: Mapping[str, Any] = {}
         self._saved_weights: Mapping[str, Tensor] = {}
         """Lightning's checkpoint and the weights of a snapshot, until they are restored."""
-        self._has_gradients = not self._model.automatic_optimization and support.is_replicated(
-            package, trainer.strategy
+        self._is_parallel = support.is_model_parallel(package, trainer.strategy)
+        self._has_gradients = not self._model.automatic_optimization and (
+            self._is_parallel or support.is_replicated(package, trainer.strategy)
+        )
+        self._num_replicas = (
+            trainer.strategy.distributed_sampler_kwargs["num_replicas"] if self._is_parallel else trainer.world_size
         )
         self._outputs: Mapping[str, Any] = {}
         self._files: frozenset[str] = frozenset()
@@ -164,8 +177,8 @@ class FitCall(SessionClient):
 
     @override
     def list_weights(self) -> Sequence[Tensor]:
-        """Return the parameters."""
-        return list(self._model.parameters())
+        """Return this rank's part of each parameter."""
+        return list(map(get_local_tensor, list_sharded_parameters(self._model).values()))
 
     @override
     def list_wrappers(self) -> Sequence[torch.nn.Module]:
@@ -179,9 +192,17 @@ class FitCall(SessionClient):
         for logger in trainer.loggers:  # A failure ends the process without their `finalize`.
             with suppress(Exception):
                 logger.save()
-        with patch_attribute(trainer.strategy, "optimizer_state", lambda _: {"state": {}, "param_groups": []}):
+        with ExitStack() as patches:
+            _hook(patches, trainer.strategy, "optimizer_state", lambda *_: {"state": {}, "param_groups": []})
+            if self._is_parallel:
+                _hook(
+                    patches,
+                    trainer.strategy,
+                    "lightning_module_state_dict",
+                    lambda _: shards.read_state_dict(self._model),
+                )
             checkpoint = self._dump_checkpoint()
-        weights = export_weights(self._model)
+        weights = self._export_weights()
         point = {
             "shared": snapshot.capture_shared(trainer, self._files),
             "own": snapshot.capture_rank(self._package, trainer, self._outputs, self._data.capture()),
@@ -194,25 +215,33 @@ class FitCall(SessionClient):
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Load the weights."""
         self._saved_weights = state
-        load_weights(self._model, state)
+        (load_shard if self._is_parallel else load_weights)(self._model, state)
 
     @override
     def save_files(self, draft: Draft) -> None:
         """Write Lightning's checkpoint, and what it lacks for an exact resume."""
         trainer = self._trainer
         path = draft.path / resume.CHECKPOINT_FILE
+        supplement = shards.capture_supplement(trainer, self._session.group) if self._is_parallel else None
         if support.is_replicated(self._package, trainer.strategy):
             checkpoint = self._dump_checkpoint()
             if trainer.is_global_zero:  # The script's CheckpointIO may write elsewhere, or in the background.
                 with path.open("wb") as file:
                     torch.save(checkpoint, file)
         else:
-            with draft.catch_collective_errors(), _preserve_rng():
+            with (
+                draft.catch_collective_errors(),
+                _preserve_rng(),
+                shards.keep_optimizers_empty(trainer) if self._is_parallel else nullcontext(),
+            ):
                 type(trainer).save_checkpoint(trainer, path, False)
         shared = snapshot.capture_shared(trainer, self._files)
         data = None if draft.is_result else self._data.capture()
         own = snapshot.capture_rank(self._package, trainer, self._outputs, data)
-        resume.write_resume_point(draft.path, trainer.global_rank, shared, own, self._read_gradients())
+        resume.write_resume_point(draft.path, trainer.global_rank, shared, own, self._read_gradients(), supplement)
+
+    def _export_weights(self) -> dict[str, Tensor]:
+        return export_shard(self._model) if self._is_parallel else export_weights(self._model)
 
     def _dump_checkpoint(self) -> dict[str, Any]:
         with _preserve_rng():  # This runs hooks of the script at steps at which they would not run otherwise.
@@ -221,8 +250,8 @@ class FitCall(SessionClient):
 
     def _read_gradients(self) -> dict[str, Tensor]:
         """Return the gradients that a batch with manual optimization leaves to the next one."""
-        parameters = self._model.named_parameters() if self._has_gradients else ()
-        return {name: parameter.grad for name, parameter in parameters if parameter.grad is not None}
+        parameters = list_sharded_parameters(self._model).items() if self._has_gradients else ()
+        return {name: get_local_tensor(p.grad) for name, p in parameters if p.grad is not None}
 
     # The loops
 
@@ -382,10 +411,10 @@ class FitCall(SessionClient):
                 loss = next((logged[name] for name in _LOSS_NAMES if name in logged), None)
                 scale = 1
             if isinstance(loss, Tensor) and loss.numel() == 1:
-                progress.add_loss(loss.detach().reshape(()) * scale, 1)
+                progress.add_loss(get_local_tensor(loss).detach().reshape(()) * scale, 1)
             leaves = tree_leaves(dict(batch) if isinstance(batch, Mapping) else batch)
             size = next((len(leaf) for leaf in leaves if isinstance(leaf, Tensor) and leaf.dim()), 0)
-            progress.add_samples(size * trainer.world_size)
+            progress.add_samples(size * self._num_replicas)
 
     def _update_status(self) -> None:
         trainer = self._trainer
@@ -407,11 +436,12 @@ class FitCall(SessionClient):
         point = self._point
         snapshot.restore_checkpoint_fields(self._trainer, point.own)
         if point.file is not None:
-            restore(*args, **kwargs)
+            with self._apply_supplement(point):
+                restore(str(point.file), **self._options)  # Lightning omits them if it restores after the set-up.
         else:
             # The set-up hooks must see the initial weights, as they did the first time.
             with (
-                self._provide_checkpoint(export_weights(self._model)),
+                self._provide_checkpoint(self._export_weights()),
                 patch_attribute(self._trainer.strategy, "load_model_state_dict", _skip),
             ):
                 restore(*args, **kwargs)
@@ -435,6 +465,18 @@ class FitCall(SessionClient):
             with patch_attribute(self._trainer.strategy, "load_checkpoint", lambda *_, **__: checkpoint):
                 yield
 
+    @contextmanager
+    def _apply_supplement(self, point: ResumePoint) -> Iterator[None]:
+        """Complete the sharded checkpoint that Lightning loads inside the block."""
+        trainer = self._trainer
+        with ExitStack() as patches:
+            if self._is_parallel and point.supplement is not None:
+                load = partial(
+                    shards.load_checkpoint, trainer, point.supplement, point.world_size != trainer.world_size
+                )
+                _hook(patches, trainer.strategy, "load_checkpoint", load)
+            yield
+
     def _restore_datamodule(self, restore: Callable[[], None]) -> None:
         if self._point is not None and self._point.is_end:  # Within an epoch, `DataTracker` does this.
             restore()
@@ -450,12 +492,15 @@ class FitCall(SessionClient):
         is_last_batch = trainer.fit_loop.epoch_loop.batch_progress.is_last_batch
         self._load_tensors(point)
         if self._has_gradients:
-            for name, parameter in self._model.named_parameters():
-                parameter.grad = point.gradients[name].to(parameter.device) if name in point.gradients else None
+            if self._is_parallel and point.gradients and point.world_size != trainer.world_size:
+                self._session.checks.add_not_restored("the sharded gradients that the last batch has left")
+                point.gradients.clear()
+            shards.load_gradients(self._model, point.gradients)
         snapshot.restore(trainer, point.shared, point.own, self._session.checks)
         self._point = None
         self._finish_resume()
         snapshot.check_schedule(trainer, point.shared, self._session.checks)
+        (point.supplement or {}).clear()
         point.gradients.clear()  # They may be as large as the model, and `point` lives as long as `fit`.
         trainer.fit_loop.epoch_loop.batch_progress.is_last_batch = is_last_batch
         self._data.finish_resume()
@@ -470,7 +515,7 @@ class FitCall(SessionClient):
     def _load_tensors(self, point: ResumePoint) -> None:
         """Load the weights and the optimizers, which hooks and the repeated batch may have changed."""
         trainer = self._trainer
-        with self._provide_checkpoint(self._saved_weights) if point.file is None else nullcontext():
+        with self._provide_checkpoint(self._saved_weights) if point.file is None else self._apply_supplement(point):
             trainer._checkpoint_connector.restore(str(point.file or _MEMORY_PATH), **self._options)
 
     def _finish_resume(self) -> None:

@@ -37,6 +37,7 @@ class ResumePoint:
     Attributes:
         file: Lightning's checkpoint with the weights and the optimizers, or None for a snapshot.
         gradients: With manual optimization, the gradients that the step has left behind.
+        supplement: See `shards.capture_supplement`.
         world_size: The size of the group that made the step.
     """
 
@@ -45,6 +46,7 @@ class ResumePoint:
     world_size: int
     file: Path | None = None
     gradients: dict[str, Tensor]
+    supplement: dict[str, Any] | None = None
 
     @property
     def is_end(self) -> bool:
@@ -117,10 +119,17 @@ class _Unpickler(pickle.Unpickler):
 
 
 def write_resume_point(
-    directory: Path, rank: int, shared: SharedSnapshot, own: bytes, gradients: Mapping[str, Tensor]
+    directory: Path,
+    rank: int,
+    shared: SharedSnapshot,
+    own: bytes,
+    gradients: Mapping[str, Tensor],
+    supplement: dict[str, Any] | None = None,
 ) -> None:
     """Write this rank's files next to Lightning's checkpoint."""
-    files: dict[str, Any] = {_RANK_FILE.format(rank): {"snapshot": from_bytes(own), "gradients": gradients}}
+    files: dict[str, Any] = {
+        _RANK_FILE.format(rank): {"snapshot": from_bytes(own), "gradients": gradients, "supplement": supplement}
+    }
     if rank == 0:
         files[_SHARED_FILE] = {"checkpoint": CHECKPOINT_FILE, "snapshot": shared}
     for file_name, contents in files.items():
@@ -138,6 +147,7 @@ def read_resume_point(directory: Path, rank: int, world_size: int) -> ResumePoin
         world_size=world_size,
         file=directory / shared["checkpoint"],
         gradients=own["gradients"],
+        supplement=own.get("supplement"),
     )
 
 

@@ -12,6 +12,7 @@ from typing import Any
 
 from typing_extensions import override
 
+from disttrain_runtime.integrations.lightning.support import is_model_parallel
 from disttrain_runtime.recovery.snapshot.graph import Scope, list_assigned_attributes
 from disttrain_runtime.recovery.snapshot.kinds import Adapter
 from disttrain_runtime.recovery.snapshot.tracker import StateRoots, build_graph
@@ -53,7 +54,7 @@ def find_state_roots(package: ModuleType, trainer: Any, **objects: object) -> St
         ignored=ignored,
         finds_optimizers=True,
         is_sharded=is_sharded,
-        is_opaque=is_sharded and not is_fully_sharded(model),
+        is_opaque=is_sharded and not (is_model_parallel(package, strategy) or is_fully_sharded(model)),
     )
 
 
@@ -72,12 +73,16 @@ class InitialObjects:
         self._package = package
         self._trainer = trainer
         roots = find_state_roots(package, trainer)
-        self._is_sharded = roots.is_sharded
+        self._is_opaque = roots.is_opaque
         self._scopes = {_MODEL: Scope(_MODEL, vars(trainer.lightning_module)), **build_graph(roots).scopes}
-        self._variables = {path: scope.read() for path, scope in self._scopes.items()}
+        # Other values would keep the whole parameters in memory after `configure_model` has sharded them.
+        self._variables = {
+            path: {name: value for name, value in scope.read().items() if type(value) in (int, float)}
+            for path, scope in self._scopes.items()
+        }
 
     def find_assigned_numbers(self) -> Adapter:
-        """Return the numbers that the set-up hooks have assigned, and all of a sharded module, which is not tracked."""
+        """Return the numbers that the set-up hooks have assigned, and all of a module that is not tracked."""
         # A scheduler or an optimizer that was built before `fit` was found then, but the integration restores it.
         graph = build_graph(find_state_roots(self._package, self._trainer))
         tracked = {id(scope.owner) for scope in graph.scopes.values()}
@@ -87,7 +92,7 @@ class InitialObjects:
             if path == _MODEL or id(scope.owner) in tracked
             for name, value in scope.read().items()
             if type(value) in (int, float) and name not in scope.ignored
-            if value is not self._variables[path].get(name) or (self._is_sharded and path == _MODEL)
+            if value is not self._variables[path].get(name) or (self._is_opaque and path == _MODEL)
         ]
         trainer = self._trainer
         return _Numbers(self._scopes, variables, [trainer.world_size, trainer.max_epochs, trainer.max_steps])

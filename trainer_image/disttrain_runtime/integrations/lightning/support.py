@@ -46,6 +46,11 @@ def is_replicated(package: ModuleType, strategy: Any) -> bool:
     return type(strategy) in (package.strategies.DDPStrategy, package.strategies.SingleDeviceStrategy)
 
 
+def is_model_parallel(package: ModuleType, strategy: Any) -> bool:
+    """Return whether the module shards itself into DTensors, with FSDP2, tensor parallelism or both."""
+    return type(strategy) is getattr(package.strategies, "ModelParallelStrategy", None)
+
+
 def has_script_hook(package: ModuleType, trainer: Any, *names: str) -> bool:
     """Return whether code other than Lightning's implements one of these hooks in the module or in a callback."""
     hooks = (getattr(owner, name) for owner in (trainer.lightning_module, *trainer.callbacks) for name in names)
@@ -55,7 +60,8 @@ def has_script_hook(package: ModuleType, trainer: Any, *names: str) -> bool:
 def find_snapshot_obstacle(package: ModuleType, trainer: Any) -> str:
     """Return why only checkpoints can restore the call, or an empty string."""
     strategy = trainer.strategy
-    return "" if is_replicated(package, strategy) else f"{type(strategy).__name__} does not support them"
+    is_supported = is_replicated(package, strategy) or is_model_parallel(package, strategy)
+    return "" if is_supported else f"{type(strategy).__name__} does not support them"
 
 
 def identify_call(trainer: Any, model: Any) -> CallIdentity:

@@ -1,0 +1,57 @@
+"""Lightning's ModelParallelStrategy recovers from memory and from checkpoints, and ends with torchrun's weights."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from disttrain.sdk.errors import BadInput
+from disttrain.sdk.export import FolderSource, export_model
+from tests.support.harness.local_run import OUT, SCRIPTS, LocalRun, assert_restored, reference_digests
+
+pytestmark = [pytest.mark.torch, pytest.mark.timeout(400)]
+SCRIPT = SCRIPTS / "sharded_lightning.py"
+
+
+def recover(folder: Path, faults: str, *arguments: str, **spec: Any) -> list[dict[str, Any]]:
+    """Check that the job ends with the undisturbed weights, and return its recoveries."""
+    command = ["python", SCRIPT, "--output-dir", OUT, *arguments]
+    spec |= {"checkpoint": {"everySteps": 10}, "recovery": {"snapshotEverySteps": 5, "spares": False}}
+    with LocalRun(folder, command, env={"FAULTS": faults}, workers=2, **spec) as run:
+        status = run.wait(300)["status"]
+    assert status["state"] == "Succeeded"
+    assert "not saved" not in run.log
+    assert run.digests == reference_digests(SCRIPT, *arguments, ranks=2 * spec.get("processesPerWorker", 1))
+    if not faults:
+        return []
+    assert_restored(run.job)
+    assert run.condition("RecoveryExact")["status"] == run.condition("Recoverable")["status"] == "True"
+    return [*status["recovery"].get("history", ()), status["recovery"]["last"]]
+
+
+def list_restores(recoveries: list[dict[str, Any]]) -> list[tuple[str, int]]:
+    return [(each["method"], each["restoredStep"]) for each in recoveries]
+
+
+def test_drain_and_killed_rank(tmp_path: Path) -> None:
+    """The sanity check leaves FSDP2's root gathered before each restore."""
+    drain, kill = recover(tmp_path, "1:0:6:drain 2:1:18:rank")
+    assert (drain["method"], drain["lostSteps"]) == ("Memory", 0)
+    assert list_restores([kill]) == [("Memory", 15)]
+    with pytest.raises(BadInput, match="format of Lightning"):
+        export_model(FolderSource(tmp_path / "job"), tmp_path / "model")
+
+
+@pytest.mark.more
+@pytest.mark.parametrize(
+    ("arguments", "processes"),
+    [("--manual", 1), ("--tensor=2 --one-file --loader-workers=1", 1), ("--tensor=2", 2)],
+    ids=["gathered-root", "tensor", "mesh"],
+)
+def test_loss_of_all_pods_and_of_one(tmp_path: Path, arguments: str, processes: int) -> None:
+    recoveries = recover(tmp_path, "1:all:13:pod 2:0:18:pod", *arguments.split(), processesPerWorker=processes)
+    assert list_restores(recoveries) == [("Checkpoint", 10), ("Memory", 15)]
+    if arguments == "--manual":  # A second submission loads the result.
+        recover(tmp_path, "", arguments, processesPerWorker=processes)
