@@ -56,6 +56,7 @@ OVERLAYS = {
     "reinforcement": ("gymnasium", "torchrl==0.15.*"),
     "trackers": ("mlflow-skinny", "tensorboard", "wandb"),
     "deepspeed": ("deepspeed",),
+    "deepspeed-0.19": ("deepspeed==0.19.*",),
     "transformers-4.57": ("transformers==4.57.*",),
     # transformers 5.6 cannot be imported beside the newer `kernels` of the virtual environment.
     "transformers-5.6": ("transformers[kernels]==5.6.*",),
