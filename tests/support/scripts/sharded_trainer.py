@@ -19,6 +19,9 @@ parser.add_argument("--resume", action="store_true")
 parser.add_argument("--tied", action="store_true")
 parser.add_argument("--lora", metavar="BASE", help="Train an adapter, and save its base model there.")
 parser.add_argument("--tokenizer")
+parser.add_argument("--steps", type=int, default=20)
+parser.add_argument("--bf16", action="store_true", help="For ZeRO.")
+parser.add_argument("--clipping", type=float, default=1.0)
 options = parser.parse_args()
 is_zero = options.sharding.startswith("zero")
 
@@ -28,7 +31,9 @@ if is_zero:
     deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # It would be compiled, and is not needed.
     zero = {"stage": int(options.sharding[-1]), "reduce_bucket_size": 100_000, "allgather_bucket_size": 100_000}
     automatic = ("train_micro_batch_size_per_gpu", "gradient_accumulation_steps", "gradient_clipping")
-    sharding = {"deepspeed": {"zero_optimization": zero, **dict.fromkeys(automatic, "auto")}}
+    sharding = {
+        "deepspeed": {"zero_optimization": zero, "bf16": {"enabled": "auto"}, **dict.fromkeys(automatic, "auto")}
+    }
 else:
     # Accelerate uses FSDP only on accelerators. These two lines make it take the same path on CPU ranks.
     os.environ["ACCELERATE_USE_CPU"] = "false"
@@ -42,7 +47,9 @@ else:
 torch.set_num_threads(1)
 arguments = TrainingArguments(
     options.output_dir,
-    max_steps=20,
+    max_steps=options.steps,
+    max_grad_norm=options.clipping,
+    bf16=options.bf16,
     save_steps=5,
     save_total_limit=2,
     logging_steps=5,
@@ -81,7 +88,7 @@ for parameter in model.parameters():
                 full = parameter.clone()
     else:
         full = parameter.full_tensor() if hasattr(parameter, "full_tensor") else parameter
-    digest.update(full.detach().numpy().tobytes())
+    digest.update(full.detach().float().numpy().tobytes())
 wrapper = type(trainer.model_wrapped).__name__
 print(
     f"final rank={arguments.process_index} world={arguments.world_size} step={trainer.state.global_step} digest={digest.hexdigest()[:16]} wrapper={wrapper}\n",

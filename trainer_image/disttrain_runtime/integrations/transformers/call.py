@@ -40,7 +40,7 @@ from disttrain_runtime.integrations.transformers.best_model import (
     record_best_model,
 )
 from disttrain_runtime.integrations.transformers.export import ShardedExport
-from disttrain_runtime.integrations.transformers.live_state import LiveShard, LiveState, uses_fsdp2
+from disttrain_runtime.integrations.transformers.live_state import LiveEngine, LiveShard, LiveState, uses_fsdp2
 from disttrain_runtime.integrations.transformers.loop_state import (
     TRAINED_FIELDS,
     LoopState,
@@ -118,6 +118,8 @@ class TrainerCall(SessionClient):
         self._has_stepped = False
         self._layout: BucketLayout | None = None
         self._live = LiveShard(trainer) if uses_fsdp2(trainer) else LiveState(trainer)
+        if trainer.is_deepspeed_enabled:
+            self._live = LiveEngine(trainer)
 
     def run(self) -> Any:
         """Train, and return the trainer's result. Collective."""
@@ -143,6 +145,7 @@ class TrainerCall(SessionClient):
             (handler, "on_log", self._on_log),
             (trainer, "_save_checkpoint", self._save_for_script),
             (trainer, "_load_from_checkpoint", self._load_weights),
+            (sys.modules["transformers.trainer"], "deepspeed_load_checkpoint", self._load_engine),
             (trainer, "_load_rng_state", self._load_rng_state),
             (trainer, "_load_optimizer_and_scheduler", self._load_optimizer),
             (trainer, "_load_best_model", self._load_best_model),
@@ -249,7 +252,7 @@ class TrainerCall(SessionClient):
         checkpoint = self._start.checkpoint
         if checkpoint is not None and checkpoint.path is not None and not weights.has_adapters(self._trainer.model):
             roots = replace(roots, omits_frozen=False)  # The trainer has replaced what the set-up builds.
-        self._session.track_state(roots)
+        self._session.track_state(self._live.prepare_tracking(self._session, roots))
         self._has_begun = True
         for logs in self._trainer.state.log_history:
             self._record_metrics({name: value for name, value in logs.items() if name != "step"})
@@ -342,6 +345,10 @@ class TrainerCall(SessionClient):
         if is_named and (missing := names.find_missing(model, path)):
             self._report_not_restored(f"the weights {summarize_names(missing)}", f"{path} lacks them", Check.WEIGHTS)
 
+    def _load_engine(self, original: Method, *args: Any, **kwargs: Any) -> None:
+        if not self._is_snapshot_pending:
+            original(*args, **kwargs)
+
     def _report_not_restored(self, state: str, reason: str, *parts: Check) -> None:
         """Say in the status that the result differs from that of an undisturbed run."""
         self._session.status.add_note(f"{state} could not be restored: {reason}")
@@ -363,7 +370,7 @@ class TrainerCall(SessionClient):
         has_no_optimizer = (
             self._saved is not None and not self._is_sharded and not Path(checkpoint or "", OPTIMIZER_NAME).exists()
         )
-        if checkpoint and (self._start.loads_optimizers or has_no_optimizer):
+        if checkpoint and (self._start.loads_optimizers or has_no_optimizer) and not self._trainer.is_deepspeed_enabled:
             self._trainer.lr_scheduler.load_state_dict(torch.load(Path(checkpoint, SCHEDULER_NAME), weights_only=True))
             rates: list[Any] = getattr(self._trainer.lr_scheduler, "get_last_lr", list)() if has_no_optimizer else []
             for group, rate in zip(self._trainer.optimizer.param_groups, rates, strict=False):

@@ -3,13 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any
 
 from torch import Tensor
 from typing_extensions import override
 
+from disttrain_runtime.errors import RecoveryError
+from disttrain_runtime.integrations.deepspeed.state import ZeroState
+from disttrain_runtime.integrations.deepspeed.support import describe_overridden_settings, find_obstacle, is_engine
 from disttrain_runtime.recovery import dtensors
 from disttrain_runtime.recovery.rank_state import export_weights, load_weights
+from disttrain_runtime.recovery.session import TrainingSession
+from disttrain_runtime.recovery.snapshot.tracker import StateRoots
 from disttrain_runtime.torch_compat.fsdp import list_sharded_parameters, reshard
 
 
@@ -23,6 +29,10 @@ class LiveState:
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
+
+    def prepare_tracking(self, session: TrainingSession, roots: StateRoots) -> StateRoots:
+        """Return the roots to track, once the trainer has wrapped its model."""
+        return roots
 
     def count_shards(self, world_size: int) -> int:
         """Return the n for which rank r holds shard r modulo n."""
@@ -77,3 +87,51 @@ class LiveShard(LiveState):
         trainer = self._trainer
         reshard(trainer.model)  # The next forward pass would use the gathered initial weights.
         dtensors.load_local_tensors(export_weights(trainer.model), weights)
+
+
+class LiveEngine(LiveState):
+    """The state of a trainer with DeepSpeed, whose engine exists only when training begins."""
+
+    _zero: ZeroState | None = None
+    _obstacle = ""
+
+    @override
+    def prepare_tracking(self, session: TrainingSession, roots: StateRoots) -> StateRoots:
+        engine = self._trainer.model_wrapped
+        self._obstacle = find_obstacle(engine) if is_engine(engine) else "the Trainer has no DeepSpeed engine"
+        if is_engine(engine) and (note := describe_overridden_settings(engine)):
+            session.status.add_note(note)
+        if self._obstacle:
+            session.disable_snapshots(self._obstacle)
+            return roots
+        zero = self._zero = ZeroState(engine)
+        # The tracker enters no engine, but a reference model inside one may follow the trained model.
+        engines = {name: value for name, value in vars(self._trainer).items() if is_engine(value)}
+        others = {f"trainer.{name}.module": value.module for name, value in engines.items() if value is not engine}
+        return replace(
+            roots,
+            objects={**roots.objects, **others, "the counters of DeepSpeed": zero.counters},
+            get_optimizers=lambda: [zero.optimizer],
+            get_partitions=lambda _: zero.list_partitions(),
+            is_opaque=False,
+            describe_layout=lambda: "/zero",  # The record of a job that had an obstacle has other names.
+        )
+
+    @override
+    def count_shards(self, world_size: int) -> int:
+        return world_size
+
+    @override
+    def list_weights(self) -> list[Tensor]:
+        return self._zero.list_weights() if self._zero is not None else super().list_weights()
+
+    @override
+    def _export(self) -> Mapping[str, Tensor]:
+        assert self._zero is not None
+        return self._zero.state_dict()
+
+    @override
+    def _load(self, weights: Mapping[str, Tensor]) -> None:
+        if self._zero is None:
+            raise RecoveryError(f"the snapshot cannot be loaded: {self._obstacle}")
+        self._zero.load_state_dict(weights)

@@ -40,8 +40,8 @@ def plan_call(trainer: Any, arguments: Mapping[str, Any]) -> tuple[type[TrainerC
         return None
     has_known_loop = _has_known_loop(trainer)
     obstacle = ""
-    if is_sharded(trainer) and not (uses_fsdp2(trainer) and has_known_loop):
-        obstacle = "the model is sharded by FSDP, DeepSpeed or another form of parallelism"
+    if is_sharded(trainer) and not trainer.is_deepspeed_enabled and not (uses_fsdp2(trainer) and has_known_loop):
+        obstacle = "the model is sharded by FSDP or another form of parallelism"
     elif trainer.args.device.type not in private_api.DEVICES:
         obstacle = f"the random state of {trainer.args.device.type} devices cannot be captured"
     call = TrainingCall(

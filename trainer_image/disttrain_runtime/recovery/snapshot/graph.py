@@ -27,7 +27,7 @@ from disttrain_runtime.recovery.snapshot.kinds import (
     get_first_item,
     is_script_module,
 )
-from disttrain_runtime.torch_compat import fsdp
+from disttrain_runtime.torch_compat import fsdp, zero
 from disttrain_runtime.torch_compat.modules import (
     BUFFER_TABLE,
     COMPILED_CALL,
@@ -198,13 +198,15 @@ class ObjectGraph:
     def _enter_tensor(self, path: str, tensor: Tensor) -> Iterator[tuple[str, Any]]:
         hooks = list_hooks(tensor)
         yield from ((f"{path}.hooks[{index}]", hook) for index, hook in enumerate(hooks))
-        if type(tensor) is nn.Parameter and any(map(is_script_function, hooks)):  # They may keep their state in it.
+        if (partition := zero.get_partition(tensor)) is not None:
+            yield f"{path}.ds_tensor", partition
+        elif type(tensor) is nn.Parameter and any(map(is_script_function, hooks)):  # They may keep their state in it.
             yield from self._add_scope(Scope(f"{path}:attributes", vars(tensor), is_script=False))
 
     def _enter_object(self, path: str, value: Any, ignored: Collection[str]) -> Iterator[tuple[str, Any]]:
         is_script = is_script_module(fsdp.get_original_class(value).__module__)
         if isinstance(value, nn.Module):
-            ignored = [*ignored, *fsdp.list_internal_attributes(value)]
+            ignored = [*ignored, *fsdp.list_internal_attributes(value), *zero.list_internal_attributes(value)]
             ignored = {*ignored, *_MODULE_INTERNALS} if ignored else _MODULE_INTERNALS
             yield from self._enter_module(path, value)
         if type(value).__dictoffset__:

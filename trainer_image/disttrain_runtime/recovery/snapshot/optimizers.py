@@ -56,6 +56,8 @@ _PROCESS_LOCAL = (Kind.FUNCTION, Kind.RESOURCE)
 _TABLES = {"state": dict, "param_groups": list, "defaults": dict}
 _WRAPPER_PACKAGES = ("accelerate", "lightning", "lightning_fabric", "pytorch_lightning", "transformers")
 _MAX_INITIAL_BYTES = 64 * 1024
+_MAX_TESTED_BYTES = 128 * 1024 * 1024
+"""The device may have no room for a copy of a larger piece, such as the moments of ZeRO's flat master weights."""
 _DETAILS = re.compile(r'\["(path|id|label|address|storage of)", "[^"]*"|-?\b\d[\d.e+-]*(, )?')
 """What two encoded pieces of the same kind may differ in."""
 
@@ -451,6 +453,8 @@ class OptimizerState:
                 cause = f"a {error} cannot be copied"
                 failures.setdefault((_find_subject(encoder, piece), cause), []).append(_name_owner(piece))
                 continue
+            if encoded.nbytes > _MAX_TESTED_BYTES:
+                continue
             kind = piece.section + _DETAILS.sub("", encoded.text)
             if kind not in self._tested and (kind not in smallest or encoded.nbytes < smallest[kind][0]):
                 smallest[kind] = (encoded.nbytes, piece)
@@ -646,6 +650,8 @@ def _has_plain_tables(optimizer: Any) -> bool:
     if not all(name in vars(optimizer) for name in ("state", "param_groups")) or has_state_dict_hooks(optimizer):
         return False
     groups = {id(parameter): group for group in optimizer.param_groups for parameter in group["params"]}
+    # ZeRO-3 fills the groups only for a step, a save or a load.
+    groups = groups or {id(parameter): optimizer.defaults for parameter in optimizer.state}
     for parameter, state in optimizer.state.items():
         if id(parameter) not in groups or type(state) is not dict:
             return False

@@ -12,7 +12,7 @@ import operator
 import sys
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from types import SimpleNamespace
 from typing import Any
 
@@ -68,6 +68,7 @@ from disttrain_runtime.serialization.frozen import identify_view
 from disttrain_runtime.torch_compat.fsdp import list_sharded_parameters
 from disttrain_runtime.torch_compat.modules import get_buffer_table, get_non_persistent_names, get_parameter_table
 from disttrain_runtime.torch_compat.optimizers import HAS_STEPPED, list_hook_tables
+from disttrain_runtime.torch_compat.zero import get_partition
 
 MODES = "training modes"
 _MAX_ARRAY_BYTES = 256 * 1024 * 1024
@@ -91,6 +92,8 @@ class StateRoots:
         models: The modules whose parameters and persistent buffers the client itself saves and loads, by name.
         objects: Further objects to search, by names that are the same in every process.
         get_optimizers: Returns the optimizers whose state dicts the client itself saves and loads.
+        get_partitions: Returns the tensors that the client saves and loads in place of a model's parameters, such as
+            the master weights of ZeRO, or None.
         excluded: Objects that the client restores, such as a scheduler or the data. They are not entered.
         ignored: Attributes that the client restores, by the name of their owner in `models` or `objects`.
         is_sharded: Whether the ranks hold different parts of the models or of the optimizers.
@@ -111,6 +114,7 @@ class StateRoots:
     models: Mapping[str, nn.Module]
     objects: Mapping[str, object] = field(default_factory=dict)
     get_optimizers: Callable[[], Sequence[Optimizer]] = tuple
+    get_partitions: Callable[[nn.Module], Mapping[str, Tensor] | None] = lambda _: None
     excluded: Mapping[str, object] = field(default_factory=dict)
     ignored: Mapping[str, Collection[str]] = field(default_factory=dict)
     is_sharded: bool = False
@@ -128,7 +132,8 @@ class StateRoots:
         """Return the parameters, under FSDP2 the sharded ones, and the persistent buffers. No hook runs."""
         weights: dict[str, Tensor] = {}
         for name, model in self.models.items():
-            weights.update(list_sharded_parameters(model, name))
+            partitions = {f"{name}.{key}": value for key, value in (self.get_partitions(model) or {}).items()}
+            weights.update(partitions or list_sharded_parameters(model, name))
             for prefix, module in model.named_modules(prefix=name):
                 for key, buffer in get_buffer_table(module).items():
                     if buffer is not None and key not in get_non_persistent_names(module):
@@ -167,10 +172,14 @@ def build_graph(roots: StateRoots) -> ObjectGraph:
     if roots.is_opaque:
         excluded |= {path: m for name, model in roots.models.items() for path, m in model.named_modules(prefix=name)}
         excluded |= roots.list_weights()
+    partitioned = {name: model for name, model in roots.models.items() if roots.get_partitions(model)}
+    parameters = {path: p for name, model in partitioned.items() for path, p in model.named_parameters(name)}
+    excluded |= {f"{path}.ds_tensor": get_partition(parameter) for path, parameter in parameters.items()}
     graph = ObjectGraph(excluded, ignored)
     graph.add({**roots.models, **roots.objects, **late})
     graph.add(registered)
-    graph.add(roots.list_weights())  # TorchScript keeps them outside its attributes.
+    # TorchScript keeps the weights outside its attributes.
+    graph.add(replace(roots, get_partitions=lambda _: None).list_weights())
     return graph
 
 
@@ -221,6 +230,7 @@ class StateTracker:
         self._memory = _WeightMemory()
         self._locate_weights()
         restored = _list_parameters(value for value in roots.excluded.values() if isinstance(value, nn.Module))
+        restored += [part for model in roots.models.values() for part in (roots.get_partitions(model) or {}).values()]
         known = {*map(id, parameters), *map(id, restored)}
         groups = [] if roots.is_opaque else [g for o in roots.get_optimizers() for g in o.param_groups]
         if external := [p for group in groups for p in group["params"] if id(p) not in known]:
@@ -262,7 +272,7 @@ class StateTracker:
 
     def _has_own_values(self, value: Any) -> bool:
         if isinstance(value, Tensor):
-            return self._memory.storages.isdisjoint(_list_storages(value))
+            return get_partition(value) is None and self._memory.storages.isdisjoint(_list_storages(value))
         return bool(value.dtype.kind not in "OT")
 
     def _watch_containers(self) -> None:
