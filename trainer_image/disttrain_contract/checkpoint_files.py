@@ -255,6 +255,12 @@ class StoredCheckpoint:
                         raise ValueError(f"{name} was truncated while it was being read")
         return data
 
+    def read_shape(self, part: StoredSlice) -> Shape:
+        """Return the sizes of a region."""
+        if (location := self._read_header(part.file).get(part.name)) is None:
+            raise ValueError(f"{part.file} has no tensor {part.name}")
+        return location.shape
+
     def read_static_file(self, name: str) -> bytes | None:
         """Return a file that all checkpoints of the run share, or None if the checkpoint does not have it."""
         return self._read(STATIC_PREFIX + name) if STATIC_PREFIX + name in self.files else None

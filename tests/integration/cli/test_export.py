@@ -162,7 +162,7 @@ def test_loop_exports_only_its_model(cli: Cli, job_dir: Path) -> None:
     assert cli("export", "mnist", "out").code == 0
     assert read_files(Path("out")) == {"model.safetensors": b"weights"}
     write_checkpoint(job_dir, 20, {"position.json": b"{}"}, "Loop")
-    assert "not sharded" in cli("export", str(job_dir), "other").err
+    assert "neither model.safetensors nor shards" in cli("export", str(job_dir), "other").err
 
 
 def write_sharded_checkpoint(job_dir: Path, shard: str = "pytorch_model_fsdp_0/.metadata") -> Path:

@@ -125,6 +125,7 @@ class TrainingSession:
         call: What is trained.
         connection: The default is that of a script, for which `connect_for_training` must have succeeded.
         checkpoints: The default is for the files of a framework.
+        group: The result of `link_ranks`, if the client has needed it to describe the call.
 
     Attributes:
         group: The process group.
@@ -136,7 +137,11 @@ class TrainingSession:
     _restorer: StateRestorer
 
     def __init__(
-        self, call: TrainingCall, connection: Connection | None = None, checkpoints: CheckpointManager | None = None
+        self,
+        call: TrainingCall,
+        connection: Connection | None = None,
+        checkpoints: CheckpointManager | None = None,
+        group: Group | None = None,
     ) -> None:
         connection = connection or connect()
         assert connection is not None, "there is no agent"
@@ -147,7 +152,7 @@ class TrainingSession:
         self._heartbeat.enter(Phase.STARTING)
         self.checks = runtime.checks
         self.checks.reset()
-        group = self.group = link_ranks(call.device)
+        group = self.group = group or link_ranks(call.device)
         checkpoints = self._checkpoints = checkpoints or _begin_call(connection, call, group)
         state = self._state = CheckedState(
             call.device,

@@ -48,7 +48,8 @@ def add_backward_listener(listener: BackwardListener) -> Callable[[], None]:
     return functools.partial(_listeners.remove, listener)
 
 
-def _notify_listeners(tensors: object) -> None:
+def notify_backward_listeners(tensors: object) -> None:
+    """Tell the listeners that a backward pass starts from these tensors."""
     for listener in _listeners:
         listener(tensors)
 
@@ -56,11 +57,11 @@ def _notify_listeners(tensors: object) -> None:
 @functools.cache
 def _wrap_backward() -> None:
     original = torch.autograd.backward
-    notify_uncompiled = disable_dynamo(_notify_listeners)
+    notify_uncompiled = disable_dynamo(notify_backward_listeners)
 
     @functools.wraps(original)
     def backward(tensors: Any, *args: Any, **kwargs: Any) -> None:
-        (notify_uncompiled if "torch._dynamo" in sys.modules else _notify_listeners)(tensors)
+        (notify_uncompiled if "torch._dynamo" in sys.modules else notify_backward_listeners)(tensors)
         original(tensors, *args, **kwargs)
 
     torch.autograd.backward = backward

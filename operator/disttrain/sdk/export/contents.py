@@ -10,6 +10,7 @@ from functools import partial
 from pathlib import Path
 
 from disttrain.sdk.export.conversion import Conversion
+from disttrain.sdk.export.loop_shards import JoinedModel, NoModelError
 from disttrain.sdk.volume.destination import check_name
 from disttrain_contract.checkpoint_files import StoredCheckpoint, StoredTensor
 from disttrain_contract.export import (
@@ -23,6 +24,7 @@ from disttrain_contract.export import (
     encode_safetensors,
     find_shards,
 )
+from disttrain_contract.loop_shards import SHARD_INDEX
 
 _CHUNK = 4 * 1024 * 1024
 _TRAINER_STATE = re.compile(
@@ -32,10 +34,6 @@ _TRAINER_STATE = re.compile(
 """What the Trainer, DeepSpeed, FSDP and the runtime save besides the files of `save_pretrained`."""
 
 Chunks = Callable[[], Iterator[bytes | bytearray]]
-
-
-class NoModelError(Exception):
-    """The checkpoint is intact, but has no model that can be exported. The message refers to it as "it"."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -131,17 +129,23 @@ def _list_copied(folder: Path, checkpoint: StoredCheckpoint, *, with_base: bool)
 
 
 def _list_loop_model(folder: Path, checkpoint: StoredCheckpoint, *, with_base: bool) -> Contents:
-    """Copy the weights of a resumable loop. Its other files are the state of the training."""
-    if MODEL_WEIGHTS not in checkpoint.files:
-        raise NoModelError(f"it has no {MODEL_WEIGHTS}, which a loop saves only for a model that is not sharded")
-    files: dict[str, Chunks] = {
-        MODEL_WEIGHTS: partial(_read_verified, folder, MODEL_WEIGHTS, checkpoint.files[MODEL_WEIGHTS].sha256)
-    }
+    """Copy or join the weights of a resumable loop. Its other files are the state of the training."""
+    files: dict[str, Chunks]
+    if SHARD_INDEX.format(0) in checkpoint.files:
+        model = JoinedModel(folder, checkpoint)
+        files, needed, warnings = {MODEL_WEIGHTS: model.encode}, model.files, model.warnings
+    elif MODEL_WEIGHTS in checkpoint.files:
+        files = {MODEL_WEIGHTS: partial(_read_verified, folder, MODEL_WEIGHTS, checkpoint.files[MODEL_WEIGHTS].sha256)}
+        needed, warnings = frozenset(files), []
+    else:
+        raise NoModelError(
+            f"it has neither {MODEL_WEIGHTS} nor shards that can be joined. Let the script save the model"
+        )
     warning = (
         "this is a checkpoint of the script's loop. A model that the script saves itself may differ from it, as an "
         "average of the weights does. Use disttrain cp for that one"
     )
-    return Contents(files=files, needed=frozenset(files), warnings=[warning, *_check_base(files, with_base)])
+    return Contents(files=files, needed=needed, warnings=[warning, *warnings, *_check_base(files, with_base)])
 
 
 def _read_trainer_plan(folder: Path, checkpoint: StoredCheckpoint) -> ExportPlan:

@@ -10,7 +10,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from disttrain.sdk import errors
-from disttrain.sdk.export.contents import Contents, NoModelError, list_contents, verify_files
+from disttrain.sdk.export.contents import Contents, list_contents, verify_files
+from disttrain.sdk.export.loop_shards import NoModelError
 from disttrain.sdk.export.sources import Candidate, CheckpointSource
 from disttrain.sdk.volume.destination import STAGING, Destination, check_name
 from disttrain_contract.checkpoint_files import STATIC_PREFIX, is_index_file

@@ -44,6 +44,7 @@ class LoopEntry:
         target: The text of its variables, such as "epoch".
         batch_size: That of one rank's loaders, or 0 if it is unknown.
         can_resize: Whether another number of ranks can load its state.
+        partition: A hash of which part of the model each rank holds.
         loops: A digest of the code of each known loop, by its key.
         seed: That of torch's default generator.
         is_later_call: Whether the process has entered a training loop before.
@@ -67,6 +68,7 @@ class LoopEntry:
     world_size: int = 1
     batch_size: int = 0
     can_resize: bool = True
+    partition: str = ""
     loops: Mapping[str, str] = field(default_factory=dict, compare=False)
     seed: str = field(default="", compare=False)
     is_later_call: bool = field(default=False, compare=False)
@@ -77,8 +79,14 @@ class LoopEntry:
 
     def describe_size_conflict(self, old: LoopEntry) -> str:
         """Return why these ranks cannot load the state of an earlier run, or an empty string."""
-        if self.world_size == old.world_size or (self.can_resize and old.can_resize):
+        if (self.world_size, self.partition) == (old.world_size, old.partition) or (self.can_resize and old.can_resize):
             return ""
+        if self.world_size == old.world_size:
+            return (
+                "the model is sharded, and its mesh, its stages or its shapes differ from those of the saved state, "
+                "which therefore cannot be loaded. It is kept. Divide the same model in the same way, or set "
+                "spec.checkpoint.resume to Never to start over"
+            )
         return (
             f"the model or the optimizer is sharded, so the state that {old.world_size} ranks have saved cannot be "
             f"loaded by {self.world_size}. It is kept. Use {old.world_size} ranks, or set spec.checkpoint.resume to "
@@ -204,6 +212,24 @@ def describe_other_call(record: CallRecord, call: CallRecord) -> str:
     if old.entry and new.entry and old.entry.run != new.entry.run and record.is_finished and not record.is_exhausted:
         return "its loop was left early or has ended at a learning rate of 0, so a changed run cannot continue it"
     return f"it belongs to {'a finished' if record.is_finished else 'another'} training call, which differs in {names}"
+
+
+def describe_shard_conflict(record: CallRecord, call: CallRecord, *, is_match: bool) -> str:
+    """Return why a loop must neither load the state of a record nor start over beside it, or an empty string.
+
+    With another partition, the ranks have other shapes and weights, so even the record of the same loop is no match.
+    """
+    old, new = record.identity.entry, call.identity.entry
+    if old is None or new is None or new.has_optimizer_state:  # The script may have resharded its own checkpoint.
+        return ""
+    if not is_match:
+        if (record.position, record.identity.iteration, old.loop) != (call.position, call.identity.iteration, new.loop):
+            return ""
+        if old.world_size == new.world_size and (record.is_finished or new.is_repeated):  # It may be another model.
+            return ""
+        if record.is_finished and record.job_uid == call.job_uid:  # It may be an earlier program of the command.
+            return ""
+    return new.describe_size_conflict(old)
 
 
 def hash_without_times(arguments: Sequence[str]) -> str:

@@ -24,6 +24,7 @@ from disttrain_runtime.checkpoint.framework.calls import (
     CallRecord,
     choose_directories,
     describe_other_call,
+    describe_shard_conflict,
     encode_call,
     find_used_directories,
     hash_description,
@@ -109,7 +110,7 @@ class FrameworkCheckpoints(CheckpointManager):
     def _find_starting_point(self, fence: Fence, named: Path | None) -> tuple[StartingPoint, Restore]:
         root = self._store.volume
         volume, recorded = self._locate_call()
-        _check_size(volume, recorded, self._calls[-1])
+        self._check_shards(volume, recorded)
         self._volume = volume
         volume.create()
         sync_directory(root.checkpoints)
@@ -226,6 +227,14 @@ class FrameworkCheckpoints(CheckpointManager):
         name = self.call_name or name
         return Volume(self._config.job_dir, name), records.get(name)
 
+    def _check_shards(self, own: Volume, recorded: CallRecord | None) -> None:
+        """Refuse to go on if these ranks cannot load a loop's state, which they would then delete or abandon."""
+        for name, record in ({own.call: recorded} if recorded else read_call_records(own.job_dir)).items():
+            conflict = describe_shard_conflict(record, self._calls[-1], is_match=recorded is not None)
+            volume = Volume(own.job_dir, name)
+            if conflict and name not in (self._used or ()) and (volume.steps() or list(list_stored(volume))):
+                raise EntrypointError(conflict)
+
     def _describe_other_calls(self) -> list[str]:
         """Say why the current call does not continue the checkpoints that could be taken for its own."""
         job_dir = self._store.volume.job_dir
@@ -259,6 +268,10 @@ class FrameworkCheckpoints(CheckpointManager):
         if record.is_finished:
             finished_calls.append(record.identity)
         self._store.volume.discard(path)
+        if record.identity not in finished_calls and (
+            conflict := describe_shard_conflict(record, call, is_match=False)
+        ):
+            raise EntrypointError(conflict)
         raise RejectedError(describe_other_call(record, call))
 
     def _make_starting_point(self, volume: Volume, found: VerifiedCheckpoint) -> StartingPoint:
@@ -288,15 +301,6 @@ class FrameworkCheckpoints(CheckpointManager):
     @property
     def _expected(self) -> ExpectedCheckpoint:
         return ExpectedCheckpoint(job=self._config.identity.job, sampling=NO_SAMPLING, fingerprint=NO_FINGERPRINT)
-
-
-def _check_size(volume: Volume, recorded: CallRecord | None, call: CallRecord) -> None:
-    """Refuse to go on if this number of ranks cannot load a loop's state, which its saves would then delete."""
-    old, new = recorded.identity.entry if recorded is not None else None, call.identity.entry
-    if old is None or new is None or new.has_optimizer_state:  # The script may have resharded its own checkpoint.
-        return
-    if (conflict := new.describe_size_conflict(old)) and (volume.steps() or list(list_stored(volume))):
-        raise EntrypointError(conflict)
 
 
 def _describe_torn_drafts(volume: Volume, restored_step: int) -> list[str]:

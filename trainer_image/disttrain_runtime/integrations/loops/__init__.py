@@ -6,6 +6,7 @@ position is that of the open loops, and its state is what the variables of their
 - `call`: steps, sync points and checkpoints, and the way back to a position.
 - `entry`: what the outermost loop starts with, which tells its executions apart.
 - `roots`: finds the models, the optimizers and the other objects when the outermost loop starts.
+- `partition`, `pipelines`: which part of the model each rank holds, and the extra forward pass of a pipeline.
 - `variables`, `liveness`: reads and writes the variables that are still needed, in the frames of the open loops.
 - `cursor`: the position of an iterator, and of the data loaders behind it.
 - `holders`, `threads`: the iterators and queues in variables and objects, and the threads that fill those queues.
@@ -48,6 +49,8 @@ _STEPS_WITHOUT_LOOP = 3
 """After this many optimizer calls outside a protected loop, they are no longer taken for a warm-up."""
 _ARRIVAL_SECONDS = 30
 """How long a rank waits for the others at a loop that may be its own."""
+_STAGE_ARRIVAL_SECONDS = 120
+"""The same for a pipeline, in which only some ranks may have to prepare the data."""
 
 _call: weakref.ref[LoopCall] | None = None
 """The latest call. Its outermost loop owns it, so that the script can free the model afterward."""
@@ -110,8 +113,10 @@ def _find_driver(loop: marks.Loop) -> LoopCall | None:
     obstacle = objects.obstacle
     if not obstacle and connect_for_training(dist.get_world_size() if dist.is_initialized() else 1) is None:
         obstacle = "the loop does not run in the main thread of a rank that is in the job's process group"
-    if not obstacle and not objects.is_collective and not _wait_for_ranks(loop.key):
-        obstacle = f"not all ranks have entered the loop in line {loop.line} within {_ARRIVAL_SECONDS} s"
+    # Each stage may have a loop of its own.
+    key, seconds = ("pipeline", _STAGE_ARRIVAL_SECONDS) if objects.stages else (loop.key, _ARRIVAL_SECONDS)
+    if not obstacle and not _wait_for_ranks(key, seconds, is_certain=objects.is_collective):
+        obstacle = f"not all ranks have entered the loop in line {loop.line} with an optimizer within {seconds} s"
     if obstacle:
         _refused.add(loop.key)
         switch_off(FEATURE, f"{obstacle}, so a failure restarts the script")
@@ -123,15 +128,15 @@ def _find_driver(loop: marks.Loop) -> LoopCall | None:
     return call
 
 
-def _wait_for_ranks(key: str) -> bool:
-    """Return whether all ranks enter a loop. Those that do get the same answer."""
+def _wait_for_ranks(key: str, seconds: float, *, is_certain: bool) -> bool:
+    """Return whether all ranks enter a loop. Those that do get the same answer, even if only some are certain."""
     if not dist.is_initialized() or dist.get_world_size() == 1:
         return True
     _arrivals[key] += 1
     name = f"disttrain/loops/{key}/{_arrivals[key]}"
     store = get_default_store()
-    is_last = store.add(f"{name}/ranks", 1) == dist.get_world_size()
-    deadline = time.monotonic() + _ARRIVAL_SECONDS
+    is_last = is_certain or store.add(f"{name}/ranks", 1) == dist.get_world_size()
+    deadline = time.monotonic() + seconds
     while not is_last and not store.check([name]) and time.monotonic() < deadline:
         time.sleep(0.01)
     return bytes(store.compare_set(name, "", str(is_last))) == b"True"

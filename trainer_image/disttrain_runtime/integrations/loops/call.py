@@ -12,7 +12,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from enum import Enum, auto
 from pathlib import Path
 from types import FrameType
@@ -24,11 +24,13 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 from typing_extensions import override
 
+from disttrain_contract.loop_shards import SHARD_INDEX
 from disttrain_contract.paths import parse_call_number
 from disttrain_contract.stall import Phase
-from disttrain_runtime.checkpoint.framework import CallIdentity, hash_description
+from disttrain_runtime.checkpoint.framework import CallIdentity
 from disttrain_runtime.checkpoint.framework.calls import LoopEntry
 from disttrain_runtime.config import WorkerConfig
+from disttrain_runtime.distributed.linked_group import link_ranks
 from disttrain_runtime.errors import (
     EntrypointError,
     InexactRecoveryError,
@@ -53,6 +55,8 @@ from disttrain_runtime.integrations.loops.entry import (
 )
 from disttrain_runtime.integrations.loops.holders import Holders, list_named_layers
 from disttrain_runtime.integrations.loops.layers import keep_own_state, list_layers, needs_variables
+from disttrain_runtime.integrations.loops.partition import describe_shard, find_partition, list_named_weights
+from disttrain_runtime.integrations.loops.pipelines import ShapeInference
 from disttrain_runtime.integrations.loops.roots import LoopObjects, list_parameters
 from disttrain_runtime.integrations.loops.variables import (
     FrameVariables,
@@ -61,6 +65,7 @@ from disttrain_runtime.integrations.loops.variables import (
 )
 from disttrain_runtime.rank.checks import Check
 from disttrain_runtime.rank.connection import get_connection, report_fixed_workers
+from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery import dtensors
 from disttrain_runtime.recovery.client import (
     Capture,
@@ -70,12 +75,12 @@ from disttrain_runtime.recovery.client import (
     SessionClient,
     Start,
     TrainingCall,
+    WeightReview,
 )
 from disttrain_runtime.recovery.data.passes import has_unknown_workers
 from disttrain_runtime.recovery.load import convert_to_recovery_error
 from disttrain_runtime.recovery.rank_state import (
     capture_rng,
-    export_weights,
     from_bytes,
     restore_rng,
     to_bytes,
@@ -87,7 +92,8 @@ from disttrain_runtime.recovery.snapshot.kinds import add_trainer_package
 from disttrain_runtime.serialization.digests import summarize_names
 from disttrain_runtime.system.patching import patch_attribute
 from disttrain_runtime.torch_compat import ddp as ddp_compat
-from disttrain_runtime.torch_compat.fsdp import list_sharded_parameters, reshard
+from disttrain_runtime.torch_compat.fsdp import reshard
+from disttrain_runtime.torch_compat.pipelining import report_split_backward
 
 INTEGRATION = "Loop"
 _GRADIENT_CHECK_UPDATES = 3
@@ -147,10 +153,8 @@ class LoopCall(SessionClient):
         self._clock = describe_clock(objects.variables.items())
         self._variables = FrameVariables(loop.assigned)
         self._loops = [_OpenLoop(loop, loop.key, 0)]
-        iteration = find_iteration()
-        self._entry = describe_entry(loop, objects, iteration)
-        self._encoded_entry = json.dumps(asdict(self._entry)).encode()
-        self._session = TrainingSession(_describe_call(objects, iteration.key, self._entry))
+        self._create_session(loop, objects)
+        self._inference = ShapeInference(objects.schedules)
         self._exit = ExitStack()
         self._stage = _Stage.COMPUTING
         self._step_loop: _OpenLoop | None = None
@@ -161,7 +165,7 @@ class LoopCall(SessionClient):
         self._is_accumulating = False
         """Whether the step loop has ended with gradients that no update has used."""
         self._updates: Counter[int] = Counter()
-        self._parameter_ids = {id(p) for each in objects.optimizers for p in list_parameters(each)}
+        self._parameter_ids = objects.trained_ids
         self._failure: BaseException | None = None
         self._depth = self._calls = 0
         self._calls_per_step = 1
@@ -193,6 +197,23 @@ class LoopCall(SessionClient):
         self._first_step_at = self._top_seconds = 0.0
         self._is_finished = self.is_open = False
 
+    def _create_session(self, loop: Loop, objects: LoopObjects) -> None:
+        """Agree with the other ranks on what the loop trains. Collective."""
+        iteration = find_iteration()
+        entry = describe_entry(loop, objects, iteration)
+        _get_runtime().heartbeat.enter(Phase.STARTING)
+        group = link_ranks(objects.device)
+        partition = self._partition = find_partition(group, objects, entry.weights)
+        objects.has_own_part = partition.is_sharded
+        loop.can_skip = not group.all_reduce_max([not loop.can_skip])[0]  # The ranks may be in different loops.
+        self._entry = replace(entry, can_resize=objects.can_resize, partition=partition.digest)
+        self._encoded_entry = json.dumps(asdict(self._entry)).encode()
+        self._session = TrainingSession(
+            _describe_call(objects, partition.model, iteration.key, self._entry), group=group
+        )
+        self._has_diverged = False
+        """Whether parameters that were equal at first differ between the ranks now, as those of experts may."""
+
     # The interface of a `SessionClient`
 
     @override
@@ -217,6 +238,14 @@ class LoopCall(SessionClient):
         self._gap = self._session.group.all_reduce_max([gap])[0]
 
     @override
+    def check_weights(self, review: WeightReview) -> None:
+        self._has_diverged = not (review.are_replicas_equal or self._partition.is_replicated)
+        if self._has_diverged and self._entry.can_resize:
+            self._entry = replace(self._entry, can_resize=False)
+            self._encoded_entry = json.dumps(asdict(self._entry)).encode()
+            report_fixed_workers(self._session.group.world_size // self._session.group.local_world_size)
+
+    @override
     def capture(self) -> Capture:
         self._has_captured = True
         return Capture(position={"loops": from_bytes(self._capture_position())}, state=self._list_local_weights())
@@ -238,6 +267,8 @@ class LoopCall(SessionClient):
         (draft.path / files.POSITION_FILE.format(group.rank)).write_bytes(self._capture_position())
         if group.is_rank_zero or self._shard is not None:
             files.write_weights(draft.path, self._shard, self._list_local_weights())
+        if self._shard is not None:
+            (draft.path / SHARD_INDEX.format(group.rank)).write_bytes(describe_shard(self._objects))
 
     @override
     def read_position(self, directory: Path) -> Mapping[str, Any]:
@@ -246,21 +277,13 @@ class LoopCall(SessionClient):
 
     @override
     def load_files(self, directory: Path) -> None:
-        weights = files.read_weights(directory, self._shard)
+        weights = files.read_weights(directory, self._session.group.rank)
         with convert_to_recovery_error("the weights cannot be loaded"):
             self.load_state_dict(weights)
 
     def _list_local_weights(self) -> dict[str, Tensor]:
-        """Return the weights by the names of their state dicts, with the name of the model if there are several."""
-        models = self._objects.models
-        weights: dict[str, Tensor] = {}
-        for path, model in models.items():
-            own = export_weights(model) | (list_sharded_parameters(model) if self._objects.is_sharded else {})
-            prefix = f"{path}." if len(models) > 1 else ""
-            weights |= {
-                prefix + n.replace(":", ".").lstrip("."): dtensors.get_local_tensor(t).detach() for n, t in own.items()
-            }
-        return weights
+        weights = list_named_weights(self._objects.models, is_sharded=self._objects.is_sharded)
+        return {name: dtensors.get_local_tensor(tensor).detach() for name, tensor in weights.items()}
 
     # The call
 
@@ -293,6 +316,8 @@ class LoopCall(SessionClient):
             stack.enter_context(patch_attribute(cursor, "is_training", True))
             stack.callback(self._gradient_hooks.close)
             stack.callback(self._holders.clear)
+            stack.callback(self._inference.close)
+            stack.enter_context(report_split_backward())
             self._exit = stack.pop_all()
         self.is_open = True
 
@@ -402,7 +427,7 @@ class LoopCall(SessionClient):
 
     @property
     def _shard(self) -> int | None:
-        return self._session.group.rank if self._objects.is_sharded else None
+        return self._session.group.rank if self._objects.is_sharded or self._has_diverged else None
 
     def enter(self, loop: Loop) -> None:
         """Add a loop inside the open ones."""
@@ -765,6 +790,7 @@ class LoopCall(SessionClient):
             "functions": self._variables.functions,
             "calls": self._calls_per_step,
             "layouts": self._layouts,
+            "schedules": self._inference.capture(),
             "entry": self._encoded_entry,
             "initial_values": self._initial_values,
             "models": list(self._objects.models),
@@ -885,6 +911,7 @@ class LoopCall(SessionClient):
     def _load(self, rng: bytes) -> None:
         self._holders.prepare_load(self._list_frames(), self._list_loop_cursors(), self._target)
         self._session.restore()
+        self._inference.restore(self._target.get("schedules", {}))
         self._report_edit()
         self._write_variables()
         self._variables.clear()
@@ -942,10 +969,14 @@ class LoopCall(SessionClient):
                 self._session.checks.add_unchecked(f"the random state of the persistent workers of {path}")
 
 
-def _get_config() -> WorkerConfig:
+def _get_runtime() -> RankRuntime:
     connection = get_connection()
     assert connection is not None
-    return connection.runtime.config
+    return connection.runtime
+
+
+def _get_config() -> WorkerConfig:
+    return _get_runtime().config
 
 
 def _read_own_step(objects: LoopObjects) -> int:
@@ -963,21 +994,18 @@ def _identify(optimizer: Optimizer) -> int:
     return id(next(list_parameters(optimizer), optimizer))
 
 
-def _describe_call(objects: LoopObjects, iteration: str, entry: LoopEntry) -> TrainingCall:
-    parameters = objects.parameters
-    shapes = [None if torch.nn.parameter.is_lazy(p) else list(p.shape) for p in parameters]
+def _describe_call(objects: LoopObjects, model: str, iteration: str, entry: LoopEntry) -> TrainingCall:
     identity = CallIdentity(
         framework=INTEGRATION,
-        model=hash_description(shapes),
+        model=model,
         settings={},
         output_dir="",
         iteration=iteration,
         entry=entry,
     )
-    device = next((p.device for p in parameters if not p.is_cpu), torch.device("cpu"))
     return TrainingCall(
         identity=identity,
-        device=device,
+        device=objects.device,
         is_sharded=objects.is_sharded,
         checks_data_position=True,
         saves_optimizers=False,

@@ -10,6 +10,7 @@ from typing import Any
 import safetensors.torch
 from torch import Tensor
 
+from disttrain_contract.loop_shards import SHARD_WEIGHTS
 from disttrain_runtime.recovery.rank_state import join_parts, split_parts
 from disttrain_runtime.serialization.digests import flatten_to_bytes, split_into_chunks
 from disttrain_runtime.serialization.tensor_file import compute_layout
@@ -33,7 +34,7 @@ def decode_position(data: bytes) -> dict[str, Any]:
 
 
 def _get_weights_path(directory: Path, shard: int | None) -> Path:
-    return directory / ("model.safetensors" if shard is None else f"disttrain_shard_{shard}.safetensors")
+    return directory / ("model.safetensors" if shard is None else SHARD_WEIGHTS.format(shard))
 
 
 def write_weights(directory: Path, shard: int | None, weights: Mapping[str, Tensor]) -> None:
@@ -46,6 +47,7 @@ def write_weights(directory: Path, shard: int | None, weights: Mapping[str, Tens
                 file.write(view_bytes(flatten_to_bytes(chunk).cpu()))
 
 
-def read_weights(directory: Path, shard: int | None) -> dict[str, Tensor]:
-    """Return what `write_weights` wrote."""
+def read_weights(directory: Path, rank: int) -> dict[str, Tensor]:
+    """Return what `write_weights` wrote for a rank."""
+    shard = rank if _get_weights_path(directory, 0).exists() else None
     return safetensors.torch.load_file(_get_weights_path(directory, shard))

@@ -37,6 +37,7 @@ from disttrain_runtime.recovery.snapshot.kinds import (
     is_script_module,
 )
 from disttrain_runtime.recovery.snapshot.tracker import StateRoots
+from disttrain_runtime.torch_compat import pipelining
 from disttrain_runtime.torch_compat.fsdp import list_sharded_parameters
 from disttrain_runtime.torch_compat.tensors import list_gradient_hooks
 
@@ -60,6 +61,9 @@ class LoopObjects:
         models: The modules that have the optimizers' parameters, without their wrappers.
         others: Schedulers, loss scalers, generators and further modules.
         wrappers: The objects of frameworks, DDP wrappers, loaders and samplers. Only their counters are state.
+        stages: This rank's stages of a pipeline.
+        schedules: The schedules of a pipeline.
+        has_own_part: Whether the ranks have agreed that each has state of its own. See `partition`.
         obstacle: Why the loop cannot be resumed, or an empty string.
     """
 
@@ -68,6 +72,9 @@ class LoopObjects:
     models: dict[str, nn.Module] = field(default_factory=dict)
     others: dict[str, object] = field(default_factory=dict)
     wrappers: dict[str, Any] = field(default_factory=dict)
+    stages: list[Any] = field(default_factory=list)
+    schedules: dict[str, Any] = field(default_factory=dict)
+    has_own_part: bool = False
     obstacle: str = ""
 
     @property
@@ -76,9 +83,25 @@ class LoopObjects:
         return [parameter for model in self.models.values() for parameter in list_sharded_parameters(model).values()]
 
     @property
+    def trained_ids(self) -> set[int]:
+        """The IDs of the optimizers' parameters."""
+        return {id(parameter) for optimizer in self.optimizers for parameter in list_parameters(optimizer)}
+
+    @property
+    def external_parameters(self) -> list[Tensor]:
+        """The optimizers' parameters that belong to none of the models."""
+        known = set(map(id, self.parameters))
+        return [p for optimizer in self.optimizers for p in list_parameters(optimizer) if id(p) not in known]
+
+    @property
+    def device(self) -> torch.device:
+        """The device on which this rank trains."""
+        return next((p.device for p in self.parameters if not p.is_cpu), torch.device("cpu"))
+
+    @property
     def is_sharded(self) -> bool:
         """Whether the ranks hold different parts of a model."""
-        return any(map(is_dtensor, self.parameters))
+        return self.has_own_part or any(map(is_dtensor, self.parameters))
 
     @property
     def can_resize(self) -> bool:
@@ -113,6 +136,7 @@ class LoopObjects:
         objects[frame.f_code.co_name.replace("<module>", "__main__")] = SimpleNamespace(**variables)
         objects["the loop's function"] = _as_function(frame)
         objects |= self.others | {"the counters of the wrappers": _Counters(self.wrappers)}
+        objects |= {f"the loss of {path}": pipelining.get_loss_function(x) for path, x in self.schedules.items()}
         return StateRoots(
             models=self.models,
             objects=objects,
@@ -146,6 +170,10 @@ def find_objects(frame: FrameType) -> LoopObjects:
             found.optimizers.append(value)
         elif issubclass(kind, nn.Module):
             modules[path] = value
+        elif pipelining.is_stage(value):
+            found.stages.append(value)
+        elif pipelining.is_schedule(value):
+            found.schedules[path] = value
         elif issubclass(kind, LRScheduler | torch.amp.GradScaler) or classify_type(kind) is Kind.GENERATOR:
             found.others[path] = value
     found.optimizers = found.optimizers or _find_hook_optimizers(modules.values())
@@ -168,6 +196,12 @@ def list_parameters(optimizer: Optimizer) -> Iterator[Tensor]:
     return (parameter for group in getattr(optimizer, "param_groups", ()) for parameter in group["params"])
 
 
+def unwrap_stage(stage: Any) -> nn.Module:
+    """Return the module of a pipeline stage, without the wrappers of DDP and `torch.compile`."""
+    module: nn.Module = next((each for each in stage.submod.modules() if not _is_wrapper(each)), stage.submod)
+    return module
+
+
 def _find_hook_optimizers(modules: Iterable[nn.Module]) -> list[Optimizer]:
     """Return the optimizers that step in the backward pass, to which only the parameters and their hooks refer."""
     parameters = [parameter for module in modules for parameter in module.parameters()]
@@ -183,9 +217,13 @@ def _uses_join(path: str) -> bool:
 
 
 def _divide_modules(found: LoopObjects, modules: Mapping[str, nn.Module]) -> None:
-    trained = {id(parameter) for optimizer in found.optimizers for parameter in list_parameters(optimizer)}
+    # A frozen stage is a part of the model too.
+    staged = {id(p) for stage in found.stages for p in list_sharded_parameters(stage.submod).values()}
+    trained = found.trained_ids | staged
     members = {path: list(module.modules()) for path, module in modules.items()}
     plain = {path: own for path, own in members.items() if not any(map(_is_wrapper, own))}
+    if staged:  # A rank may have built the whole model on the meta device, and given memory only to its stages.
+        plain = {path: own for path, own in plain.items() if not any(p.is_meta for p in own[0].parameters())}
     children = {id(child) for own in plain.values() for child in own[1:]}
     for path, (module, *_) in plain.items():
         if id(module) not in children:
@@ -236,6 +274,8 @@ def _list_children(value: Any) -> Iterator[tuple[str, Any]]:
         yield from ((name, item) for name, item in vars(value).items() if name not in BASE_ATTRIBUTES)
         if any(map(_is_wrapper, value.modules())):
             yield from value.named_children()
+    elif pipelining.is_schedule(value) or pipelining.is_stage(value):
+        yield from pipelining.list_members(value).items()
     elif _is_wrapper(value) or package == "types" or classify_type(kind) in (Kind.OBJECT, Kind.FOREIGN):
         skipped = ("state", "param_groups") if issubclass(kind, Optimizer) else ()
         yield from ((n, item) for n, item in vars(value).items() if n not in skipped and not isinstance(item, Dataset))

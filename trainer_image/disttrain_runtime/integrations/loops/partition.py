@@ -1,0 +1,162 @@
+"""Finds out whether the ranks of a loop hold different parts of its model, and describes each part for an export.
+
+A script does not declare that. Stages, `DTensor`s and DDP on a subgroup show it, and so do parameters whose shapes or
+initial values differ between the ranks, as those of experts or of hand-written tensor parallelism do.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass
+from math import prod
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+
+from disttrain_contract.loop_shards import ShardIndex, ShardTensor
+from disttrain_runtime.checkpoint.framework import hash_description
+from disttrain_runtime.checkpoint.task.slices import DimSplit, compute_slice_bounds
+from disttrain_runtime.distributed.group import Group
+from disttrain_runtime.integrations.loops.roots import LoopObjects, unwrap_stage
+from disttrain_runtime.recovery.dtensors import get_local_tensor, is_dtensor
+from disttrain_runtime.recovery.rank_state import export_weights
+from disttrain_runtime.recovery.weights import digest_tensors
+from disttrain_runtime.torch_compat.fsdp import list_sharded_parameters
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Partition:
+    """What the ranks agree on when they enter a loop.
+
+    Attributes:
+        model: The value for `CallIdentity.model`.
+        digest: The value for `LoopEntry.partition`.
+        is_sharded: Whether each rank has state of its own.
+        is_replicated: Whether DDP keeps all trained parameters on all ranks. If neither is true, the weights are equal
+            so far, and only training shows whether they stay so.
+    """
+
+    model: str
+    digest: str
+    is_sharded: bool
+    is_replicated: bool
+
+
+def find_partition(group: Group, objects: LoopObjects, weights_digest: int) -> Partition:
+    """Compare the ranks' models, given the digest of this rank's `objects.parameters`. Collective."""
+    parameters, external = objects.parameters, objects.external_parameters
+    subgroups = [w.process_group for w in objects.ddp_wrappers if w.process_group.size() < group.world_size]
+    structure = [sorted({s.stage_index for s in objects.stages}), list(map(dist.get_process_group_ranks, subgroups))]
+    is_split = objects.is_sharded or any(map(is_dtensor, external)) or any(structure)
+    is_replicated = not is_split and _is_synchronized(objects)
+    values = [get_local_tensor(p) for p in external if not (nn.parameter.is_lazy(p) or p.is_meta)]
+    row = [
+        hash_description(list(map(_get_shape, parameters))),
+        hash_description([structure, *map(_describe_layout, [] if is_replicated else parameters + external)]),
+        "" if is_replicated else hash_description([weights_digest, digest_tensors(values)[0]]),
+        is_split,
+        is_replicated,
+    ]
+    rows = map(json.loads, group.all_gather_bytes(json.dumps(row).encode()))
+    models, layouts, weights, are_split, are_replicated = zip(*rows, strict=True)
+    return Partition(
+        model=models[0] if len({*models}) == 1 else hash_description(models),
+        digest=hash_description(layouts),
+        is_sharded=any(are_split) or len({*zip(models, layouts, weights, strict=True)}) > 1,
+        is_replicated=all(are_replicated),
+    )
+
+
+def _is_synchronized(objects: LoopObjects) -> bool:
+    return objects.is_collective and not any(
+        parameter.requires_grad and name in wrapper.parameters_to_ignore
+        for wrapper in objects.ddp_wrappers
+        for name, parameter in wrapper.module.named_parameters()
+    )
+
+
+def _get_shape(parameter: Tensor) -> list[int] | None:
+    return None if torch.nn.parameter.is_lazy(parameter) else list(parameter.shape)
+
+
+def _describe_layout(parameter: Any) -> object:
+    if not is_dtensor(parameter):
+        return _get_shape(parameter)
+    mesh = parameter.device_mesh
+    dimensions = [getattr(placement, "dim", None) for placement in parameter.placements]
+    return _get_shape(parameter), dimensions, mesh.shape, mesh.get_coordinate()
+
+
+def list_named_weights(models: Mapping[str, nn.Module], *, is_sharded: bool) -> dict[str, Tensor]:
+    """Return the weights by the names of their state dicts, with the name of the model if there are several."""
+    weights: dict[str, Tensor] = {}
+    for path, model in models.items():
+        own = export_weights(model) | (list_sharded_parameters(model) if is_sharded else {})
+        prefix = f"{path}." if len(models) > 1 else ""
+        weights |= {prefix + name.replace(":", ".").lstrip("."): tensor for name, tensor in own.items()}
+    return weights
+
+
+def describe_shard(objects: LoopObjects) -> bytes:
+    """Return the `ShardIndex` of this rank's `list_named_weights`. This does not communicate."""
+    live = {
+        f"{path}.{name}" if len(objects.models) > 1 else name: tensor
+        for path, model in objects.models.items()
+        for name, tensor in _list_members(model).items()
+    }
+    keys = {id(tensor): key for key, tensor in live.items()}
+    stages = {stage.stage_index: _list_members(unwrap_stage(stage)) for stage in objects.stages}
+    rest = live
+    if stages:  # A rank may also hold the layers of the other stages, which it has never trained.
+        outside = objects.trained_ids - {id(tensor) for own in stages.values() for tensor in own.values()}
+        rest = {key: tensor for key, tensor in live.items() if id(tensor) in outside}
+    if objects.external_parameters:
+        return ShardIndex(obstacle="the loop trains parameters that belong to no module").encode()
+    tensors = []
+    for stage, own in [*stages.items(), (None, rest)]:
+        for name, tensor in own.items():
+            if id(tensor) not in keys or (offsets := _find_offsets(tensor)) is None:
+                return ShardIndex(obstacle=f"{name} is stored in a layout that cannot be joined").encode()
+            tensors.append(
+                ShardTensor(
+                    key=keys[id(tensor)],
+                    name=name,
+                    stage=stage,
+                    dtype=str(tensor.dtype).removeprefix("torch."),
+                    shape=tuple(tensor.shape),
+                    offsets=offsets,
+                    is_buffer=not isinstance(tensor, nn.Parameter),
+                )
+            )
+    return ShardIndex(tensors=tuple(tensors)).encode()
+
+
+def _list_members(model: nn.Module) -> dict[str, Tensor]:
+    """Return the parameters and the persistent buffers themselves, not views of them."""
+    saved = list_named_weights({"": model}, is_sharded=True)
+    buffers = {name: buffer for name, buffer in model.named_buffers(remove_duplicate=False) if name in saved}
+    return list_sharded_parameters(model) | buffers
+
+
+def _find_offsets(tensor: Any) -> tuple[int, ...] | None:
+    """Return where this rank's part of a tensor starts, or None unless it is one block of the values."""
+    if not is_dtensor(tensor) or (coordinate := tensor.device_mesh.get_coordinate()) is None:
+        return (0,) * tensor.dim()
+    splits: list[DimSplit] = []
+    axes = zip(tensor.placements, tensor.device_mesh.shape, coordinate, strict=True)
+    # FSDP shards the result of tensor parallelism although its axis comes first, so strided shards apply last.
+    for placement, size, index in sorted(axes, key=lambda axis: getattr(axis[0], "split_factor", 0)):
+        if placement.is_replicate():
+            continue
+        if (dimension := getattr(placement, "dim", None)) is None:
+            return None
+        earlier = prod(split.ranks for split in splits if split.dimension == dimension)
+        if getattr(placement, "split_factor", earlier) != earlier:
+            return None
+        splits.append(DimSplit(dimension, size, index))
+    offsets, sizes = compute_slice_bounds(tensor.shape, splits)
+    local = get_local_tensor(tensor)
+    return offsets if sizes == tuple(local.shape) or prod(sizes) == local.numel() == 0 else None
