@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 import re
+import runpy
 import subprocess
 import sys
 from pathlib import Path
@@ -12,9 +14,12 @@ import pytest
 
 pytest.importorskip("torch")
 
+from safetensors.torch import load_file
+
 from disttrain_contract.env import CheckpointConfig, EvaluationConfig, RunConfig
 from disttrain_contract.strategy import StrategyConfig
 from support.harness.gloo_ranks import Ranks
+from support.harness.local_run import CLI, LocalRun, assert_restored, build_environment
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(240)]
 
@@ -98,3 +103,23 @@ def test_plain_script_resumes_from_checkpoint(tmp_path: Path) -> None:
 def test_ddp_example_learns_under_torchrun() -> None:
     output = torchrun("examples/ddp/train.py", "--epochs=5")
     assert re.search(r"test accuracy 0\.9\d+, weights sha256:", output), output
+
+
+@pytest.mark.more
+def test_pipeline_example_recovers_and_exports(tmp_path: Path) -> None:
+    command = [str(ROOT / "examples/pipeline/train.py"), "--steps=600"]
+    expected = re.findall(r"weights sha256:(\w+)", torchrun(*command))[0]
+    recovery = {"resumeLoops": True, "snapshotEverySteps": None}
+    with LocalRun(tmp_path, ["python", *command], workers=2, recovery=recovery) as run:
+        run.wait_for_log("step 100, loss")
+        run.kill_worker(1)
+        job = run.wait()
+    assert job["status"]["recovery"]["last"]["method"] == "Memory"
+    assert_restored(job)
+    assert expected in run.log
+
+    subprocess.run([*CLI, "export", str(run.job_dir), str(tmp_path / "model")], env=build_environment(), check=True)
+    model = runpy.run_path(command[0])["build_model"]()
+    model.load_state_dict(load_file(tmp_path / "model/model.safetensors"))
+    weights = b"".join(parameter.detach().numpy().tobytes() for parameter in model.parameters())
+    assert hashlib.sha256(weights).hexdigest() == expected
