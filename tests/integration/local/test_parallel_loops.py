@@ -86,7 +86,7 @@ SLOW_CASES = (
 )  # fmt: skip
 
 
-@pytest.mark.parametrize("case", ["stages", *map(more, SLOW_CASES)])
+@pytest.mark.parametrize("case", ["stages", *more(*SLOW_CASES)])
 def test_recovers_from_each_source(tmp_path: Path, case: str) -> None:
     expected = reference_digests(SCRIPT, *list_arguments(case), ranks=4 if "+" in case else 2)
     with start(tmp_path, case, "10 25 32") as run:
