@@ -47,9 +47,9 @@ from disttrain_runtime.checkpoint.manifest import (
 )
 from disttrain_runtime.checkpoint.search import find_latest
 from disttrain_runtime.checkpoint.sharing import FileWriter, repair_shared_files
+from disttrain_runtime.checkpoint.task.files import TaskFiles
 from disttrain_runtime.checkpoint.task.lazy import read_tensors
 from disttrain_runtime.checkpoint.task.restore import read_checkpoint, verify
-from disttrain_runtime.checkpoint.task.snapshot import SnapshotBuffers
 from disttrain_runtime.checkpoint.volume import Volume
 from disttrain_runtime.distributed.group import SoloGroup
 from disttrain_runtime.serialization.structure import TensorSlice
@@ -100,11 +100,11 @@ class CorruptibleVolume:
     def _write(self, step: int) -> None:
         kind = self.kind
         names = dict.fromkeys(FROZEN_NAMES, torch.empty(0))  # A capture needs only the names.
-        files = {} if kind.is_sharded else SnapshotBuffers().capture(make_state(step, kind), {"model": names})
+        files = {} if kind.is_sharded else TaskFiles().capture(make_state(step, kind), {"model": names})
         for shard in (0, 1) if kind.is_sharded else ():
             key = f"part_{shard}"
             frozen = {key: {f"model.{name}": value for name, value in names.items()}}
-            files |= SnapshotBuffers().capture({key: make_state(step, kind, shard)}, frozen, shard=shard)
+            files |= TaskFiles().capture({key: make_state(step, kind, shard)}, frozen, shard=shard)
         draft = self.volume.create_draft(step)
         manifest = Manifest(
             job="job", job_uid="uid", incarnation=1, step=step, world_size=1, epoch=0, position=0, sampling=SAMPLING,
@@ -367,7 +367,7 @@ def classify_restore(job: CorruptibleVolume) -> str:
     try:
         result = find_latest(job.volume, expected, verify)
         if own and result.list_reasons(FrozenFileError):
-            repair_shared_files(job.volume, SnapshotBuffers().capture(own, own))
+            repair_shared_files(job.volume, TaskFiles().capture(own, own))
             result = find_latest(job.volume, expected, verify)
         if (found := result.verified) is None:
             return "none usable" if job.is_older_damaged and value != 1.0 else "no checkpoint was found"

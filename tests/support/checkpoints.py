@@ -76,9 +76,9 @@ def make_checkpoint_dir(job_dir: Path) -> CheckpointDir:
 
 def capture(state: Mapping[str, Any], shard: int | None = None) -> dict[str, SnapshotFile]:
     """Return the files of a state without frozen parameters."""
-    from disttrain_runtime.checkpoint.task.snapshot import SnapshotBuffers
+    from disttrain_runtime.checkpoint.task.files import TaskFiles
 
-    return SnapshotBuffers().capture(state, {}, shard=shard)
+    return TaskFiles().capture(state, {}, shard=shard)
 
 
 def state_of(value: float) -> dict[str, Any]:

@@ -365,6 +365,7 @@ class App:
         self._supervisor.wait_for_descendants = self._agent.graceful and not self._runs_task
         if self._agent.graceful and not self._agent.killed and self._agent.stop_reason is sm.StopReason.STOP:
             self._stop_deadline = self._agent.kill_at or 0.0
+            self._supervisor.announce_deadline(self._stop_deadline)
             if self._early_save is None:
                 seconds = self._stop_deadline - self._loop.time()
                 self._early_save = self._loop.create_task(self._evictor.save_during_stop(seconds, self._is_stop_late))

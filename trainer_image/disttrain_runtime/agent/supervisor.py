@@ -109,6 +109,11 @@ class Supervisor:
         shard_files = self._snapshot_memory.get_paths(processes) if self._snapshot_memory is not None else ""
         return RankProcess(spec, self._listener, self._loop, launch, shard_files)
 
+    def announce_deadline(self, at: float) -> None:
+        """Tell the ranks when they will be killed because the pod terminates."""
+        for rank in self._ranks.values():
+            rank.heartbeat_page.set_deadline(at)
+
     def start_spare(self, spec: RankSpec) -> None:
         """Start a spare if the fork server is ready. Without the fork server, do nothing."""
         if self._fork_server is None or not self._fork_server.ready:

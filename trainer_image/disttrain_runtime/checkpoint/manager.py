@@ -7,6 +7,7 @@ broadcast what rank zero returns.
 
 from __future__ import annotations
 
+import errno
 import logging
 import math
 import os
@@ -113,6 +114,7 @@ class CheckpointManager(ABC):
         self._executor = ThreadPoolExecutor(1, "disttrain-checkpoint", self._start_thread)
         self._thread_id = self._io_bytes = 0
         self._progressed_at = 0.0
+        self._write_progress: tuple[int, float] | None = None
         self._verifier = ReadBackVerifier(is_urgent=lambda: self._is_waiting)
         self._is_waiting = False
         self._pending: deque[Future[Checkpoint | CheckpointProblem | None]] = deque()
@@ -142,6 +144,7 @@ class CheckpointManager(ABC):
         self._store.last_save = StepTime(0, self._clock())
         self._store.history = None
         self._has_failed = False
+        self._commit_seconds = 0.0
         self.call_name = ""
         self.committed_step: int | None = None
 
@@ -154,6 +157,12 @@ class CheckpointManager(ABC):
     def is_committing(self) -> bool:
         """Whether a draft is open or the background thread is at work."""
         return bool(self._drafts) or not all(commit.done() for commit in self._pending)
+
+    @property
+    def save_seconds(self) -> float:
+        """The duration of the last save until its commit, or a lower bound, or 0. Only rank zero knows it."""
+        history = self._store.history
+        return self._commit_seconds or (history.save_seconds if history is not None else self._store.save_seconds)
 
     @property
     def problem(self) -> CheckpointProblem | None:
@@ -409,6 +418,7 @@ class CheckpointManager(ABC):
             self._make_room()
             return write()
 
+        self._write_progress = None
         return self._executor.submit(write_or_make_room)
 
     def seal_files(
@@ -426,11 +436,11 @@ class CheckpointManager(ABC):
         self._slow_seconds = math.inf  # The background thread is idle, and the upload has its own time limits.
         return self._store.upload_files(draft, step, files)
 
-    def create_draft(self, step: int) -> Path | None:
+    def create_draft(self, step: int, *, is_lazy: bool = False) -> Path | None:
         """Return an empty directory on the volume for the checkpoint of `step`, into which any rank may write.
 
         For a checkpoint that the script writes elsewhere, call this before the script's save. If that is interrupted,
-        the draft shows it.
+        the draft shows it. With `is_lazy`, the directory is left to `write_files`.
 
         Returns:
             None if there is no volume, or if it has failed, which is then reported.
@@ -442,7 +452,7 @@ class CheckpointManager(ABC):
         name = ""
         try:
             name = self.name_draft(step)
-            return self.open_call().open_draft(name)
+            return self.open_call().draft_path(name) if is_lazy else self.open_call().open_draft(name)
         except OSError as error:
             if name:  # No save is due while a draft is open.
                 self.discard(self.open_call().draft_path(name))
@@ -458,6 +468,7 @@ class CheckpointManager(ABC):
         is_finished: bool = False,
         written: Callable[[], Sequence[FileEntry]] | None = None,
         stalled_seconds: float | None = None,
+        idle_seconds: float = 0.0,
     ) -> None:
         """Start committing a draft, once every rank has closed its files. `poll` or `wait` reports the outcome.
 
@@ -467,8 +478,9 @@ class CheckpointManager(ABC):
             source: A file or directory that the script has just written. Its files are added to those of the draft.
             is_finished: Whether this is the result of the call. It never shares files with `source`, which the next
                 call may overwrite.
-            written: Returns the results of `write_files` on all ranks. Without it, the files are read and hashed.
+            written: Returns the results of `write_files` on all ranks. Any other files are read and hashed.
             stalled_seconds: How long training has waited for this save, if that is less than the age of the draft.
+            idle_seconds: How long the complete files have waited for a sync point, which does not count as saving.
         """
         fence = self._store.fence
         assert fence is not None, "only rank zero commits, after `restore` or `resume`"
@@ -477,6 +489,7 @@ class CheckpointManager(ABC):
         except OSError as error:
             self.abandon(draft, step, error)
             return
+        self._drafts[draft] += idle_seconds
         seconds = time.monotonic() - self._drafts[draft] if stalled_seconds is None else stalled_seconds
         if source is None:  # The script would have waited for its own save anyway.
             self._store.save_seconds = seconds
@@ -500,7 +513,8 @@ class CheckpointManager(ABC):
         def seal() -> Manifest:
             try:
                 self._sweep(volume, fence)
-                sealed = replace(describe(draft), files=tuple(written()) if written else seal_draft(draft, script))
+                known = written() if written else ()
+                sealed = replace(describe(draft), files=seal_draft(draft, script, known))
                 if self._store.is_remote_only and not all((draft / entry.name).exists() for entry in sealed.files):
                     (draft / PARTIAL_MARKER).touch()
                 return sealed
@@ -536,6 +550,13 @@ class CheckpointManager(ABC):
             self._slow_seconds = math.inf
             message = f"the save has made no progress for {waited:.0f} s: the volume hangs"
             self._report(CheckpointProblem(step=self._last_draft.step, reason="IOError", message=message))
+
+    def is_write_hung(self) -> bool:
+        """Return whether this rank's `write_files` has made no progress for `SLOW_SAVE_SECONDS`."""
+        io_bytes, now = procfs.read_thread_io_bytes(self._thread_id), self._clock()
+        if self._write_progress is None or io_bytes != self._write_progress[0]:
+            self._write_progress = io_bytes, now
+        return now - self._write_progress[1] > SLOW_SAVE_SECONDS
 
     def _poll_progress(self) -> bool:
         """Return whether the background thread has read or written data since the last call."""
@@ -574,7 +595,7 @@ class CheckpointManager(ABC):
 
     def _commit(
         self, volume: Volume, fence: Fence, draft: Path, step: int, seal: Callable[[], Manifest], is_finished: bool
-    ) -> Checkpoint | CheckpointProblem:
+    ) -> Checkpoint | CheckpointProblem | None:
         """Commit a draft and apply retention. Runs in the background thread."""
         try:
             committed = commit_draft(volume, fence, draft, seal())
@@ -621,10 +642,13 @@ class CheckpointManager(ABC):
             self._make_room_after_commits()
         if isinstance(event, Checkpoint):
             self.committed_step = event.step
+            self._commit_seconds = event.seconds
             self._slow_seconds = max(SLOW_SAVE_SECONDS, 3 * event.seconds)
 
-    def _describe_problem(self, step: int, error: BaseException | str) -> CheckpointProblem:
+    def _describe_problem(self, step: int, error: BaseException | str) -> CheckpointProblem | None:
         assert self._config.job_dir is not None
+        if isinstance(error, OSError) and error.errno == errno.ECANCELED:  # A stop has a newer state.
+            return None
         if isinstance(error, OSError):
             message = describe_os_error(error, Volume(self._config.job_dir))
             return CheckpointProblem(step=step, reason=classify_os_error(error), message=message)

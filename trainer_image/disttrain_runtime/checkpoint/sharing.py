@@ -11,8 +11,9 @@ from __future__ import annotations
 
 import hashlib
 import logging
+import mmap
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -20,7 +21,7 @@ from pathlib import Path
 from disttrain_contract.checkpoint_files import is_shared_file
 from disttrain_runtime.checkpoint.manifest import FileEntry, RejectedError
 from disttrain_runtime.checkpoint.volume import CheckpointReader, Volume
-from disttrain_runtime.system.durable import CHUNK, sync_directory, write_file
+from disttrain_runtime.system.durable import CHUNK, LARGE_BYTES, sync_directory, write_file
 
 logger = logging.getLogger(__name__)
 
@@ -29,16 +30,52 @@ _Signature = tuple[int, int, int]
 
 
 @dataclass(frozen=True, slots=True)
+class LazyPart:
+    """`size` bytes that are read only when they are written. `read` may be called again, and raises OSError."""
+
+    size: int
+    read: Callable[[], Iterable[bytes | memoryview]]
+
+    def __len__(self) -> int:
+        return self.size
+
+
+@dataclass(frozen=True, slots=True)
 class SnapshotFile:
     """The contents of one file of a checkpoint, in memory.
 
     Attributes:
-        parts: The buffers to write, in order.
+        parts: What to write, in order.
         version: For a shared file, a digest that changes whenever the contents do.
     """
 
-    parts: Sequence[bytes | memoryview]
+    parts: Sequence[bytes | memoryview | LazyPart]
     version: str = ""
+
+    @property
+    def size(self) -> int:
+        """The number of bytes."""
+        return sum(map(len, self.parts))
+
+    def read(self) -> Iterator[bytes | memoryview]:
+        """Yield the contents in chunks."""
+        for part in self.parts:
+            yield from part.read() if isinstance(part, LazyPart) else [part]
+
+    def read_blocks(self) -> Iterator[bytes | memoryview]:
+        """Yield the contents in the form that `write_file` writes fastest. Each block is valid until the next one."""
+        if self.size <= LARGE_BYTES:
+            yield from self.read()
+            return
+        block, used = memoryview(mmap.mmap(-1, LARGE_BYTES)), 0
+        for chunk in self.read():
+            rest = memoryview(chunk)
+            while count := min(len(rest), len(block) - used):
+                block[used : used + count] = rest[:count]
+                rest, used = rest[count:], (used + count) % len(block)
+                if not used:
+                    yield block
+        yield block[:used]
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +97,7 @@ class FileWriter:
         """Create a durable file in a draft, as a link if a checkpoint has the same one. Raises OSError."""
         target = draft / name
         if not is_shared_file(name):
-            return FileEntry(name, *write_file(target, file.parts))
+            return FileEntry(name, *write_file(target, file.read_blocks()))
         entry = None
         suspects = []
         different: set[_Signature] = set()
@@ -78,7 +115,7 @@ class FileWriter:
             target.unlink()
             different.add(signature)
             suspects.append(checkpoint)
-        entry = entry or FileEntry(name, *write_file(target, file.parts))
+        entry = entry or FileEntry(name, *write_file(target, file.read_blocks()))
         self._known[name] = _KnownFile(file.version, _get_signature(target), entry)
         for checkpoint in suspects:
             _replace_if_listed(checkpoint, target, entry)
@@ -89,14 +126,14 @@ class FileWriter:
         known = self._known.get(path.name)
         if known is not None and known.signature == signature:
             return known.entry if known.version == file.version else None
-        size = sum(len(part) for part in file.parts)
+        size = file.size
         digest = hashlib.sha256()
         if signature[1] != size:
             return None
         try:
             with CheckpointReader(path.parent) as reader, reader.open_files([path.name]) as (stored,):
                 os.posix_fadvise(stored.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)  # Read the disk, not the cache.
-                for part in file.parts:
+                for part in file.read():
                     for start in range(0, len(part), CHUNK):
                         chunk = bytes(part[start : start + CHUNK])
                         if stored.read(len(chunk)) != chunk:

@@ -99,13 +99,18 @@ def broadcast_state(state: Mapping[str, Any], group: Group, src_rank: int) -> Ma
     return unflatten_state(structure, tensors)
 
 
+def split_state(state: Mapping[str, Any]) -> tuple[bytes, list[Tensor]]:
+    """Return the start of the result of `pack_state`, and the tensors whose bytes follow it."""
+    header, tensors = _encode_header(state)
+    return len(header).to_bytes(_LENGTH_BYTES, "little") + header, tensors
+
+
 def pack_state(state: Mapping[str, Any], max_bytes: int) -> Tensor | None:
     """Return small nested state as one uint8 tensor on the CPU, or None if that would exceed `max_bytes`."""
-    header, tensors = _encode_header(state)
-    prefix = bytearray(len(header).to_bytes(_LENGTH_BYTES, "little") + header)
+    prefix, tensors = split_state(state)
     if len(prefix) + sum(tensor.nbytes for tensor in tensors) > max_bytes:
         return None
-    return _pack([torch.frombuffer(prefix, dtype=torch.uint8), *tensors])
+    return _pack([torch.frombuffer(bytearray(prefix), dtype=torch.uint8), *tensors])
 
 
 def unpack_state(packed: Tensor) -> dict[str, Any]:

@@ -7,6 +7,7 @@ in this order:
 - the current step and phase, and the durations of recent steps, for hang detection;
 - a liveness lock, which the rank holds until it dies;
 - a semaphore with which the agent asks for the pending collective, and the answer;
+- the time at which the agent of a terminating pod kills the rank;
 - after the page, the stack that the rank dumps when it receives `STACK_SIGNAL`.
 
 The liveness lock is a robust mutex; see pthread_mutexattr_setrobust(3) and futex(2). A parent receives SIGCHLD only
@@ -67,6 +68,7 @@ _ANSWER = struct.Struct("=127s?d")
 """The pending collective, whether it is known, and the start time of the phase in which it was read."""
 _IS_ASKED_OFFSET = _ANSWER_OFFSET + _ANSWER.size
 _NEW_GROUP_OFFSET = _IS_ASKED_OFFSET + 1
+_DEADLINE_OFFSET = _NEW_GROUP_OFFSET + 1
 _MAX_ENDED_CALLS = 127
 _PTHREAD_PROCESS_SHARED = _PTHREAD_MUTEX_ROBUST = 1
 _libc = ctypes.CDLL(None)
@@ -182,6 +184,11 @@ class Heartbeat:
     def ended_calls(self) -> int:
         """The number of `mark_ended_call` calls on this page, which starts again at 1 after 127."""
         return self._page[_FINISHED_OFFSET]
+
+    def read_seconds_left(self) -> float | None:
+        """Return the time until this rank is killed, or None unless its pod is terminating."""
+        deadline: float = _DURATION.unpack_from(self._page, _DEADLINE_OFFSET)[0]
+        return max(0.0, deadline - self._clock()) if deadline else None
 
     def mark_ended_call(self) -> None:
         """Record that a framework's `train()` or `fit()` has returned or raised."""
@@ -310,6 +317,11 @@ class HeartbeatPage:
             _libc.pthread_mutex_unlock(lock)
 
         Thread(target=wait, name="liveness-lock", daemon=True).start()
+
+    def set_deadline(self, at: float) -> None:
+        """Tell the rank when it will be killed because its pod terminates, on CLOCK_MONOTONIC."""
+        if not self._page.closed:
+            _DURATION.pack_into(self._page, _DEADLINE_OFFSET, at)
 
     def request_collective(self) -> None:
         """Ask the rank to set `HeartbeatRecord.collective`."""

@@ -6,6 +6,7 @@ import _thread
 import os
 import signal
 import sys
+import threading
 import time
 from collections.abc import Callable
 from types import FrameType
@@ -13,6 +14,7 @@ from typing import NoReturn
 
 from disttrain_contract import env
 from disttrain_contract import env as contract
+from disttrain_contract.exits import ExitCode
 from disttrain_contract.failures import SECONDARY_CLASSES
 from disttrain_contract.messages import Failure
 from disttrain_contract.stall import Phase
@@ -131,6 +133,19 @@ class RankRuntime:
         """Report an error and end the process, as torchrun would. The script's handlers would delay the next group."""
         flush_writers()
         os._exit(self.report_failure(error, step))
+
+    def exit_after(self, seconds: float) -> threading.Timer:
+        """End a stopping process after some time, even inside a write, unless the returned timer is cancelled."""
+
+        def leave() -> None:
+            if self.stop_requested:
+                os.write(2, b"the checkpoint has outlasted the grace period, so training continues from the snapshot\n")
+                os._exit(ExitCode.STOPPED)
+
+        timer = threading.Timer(seconds, leave)
+        timer.daemon = True
+        timer.start()
+        return timer
 
     def report_failure(self, error: BaseException, step: int | None = None) -> int:
         """Report a fatal error to the agent and return the exit code. Only the first call acts."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
 from pathlib import Path
@@ -14,7 +14,7 @@ from torch import Tensor
 
 from disttrain_runtime.checkpoint.framework import CallIdentity
 from disttrain_runtime.checkpoint.manager import StartingPoint
-from disttrain_runtime.recovery.save import CheckpointSaver, Draft
+from disttrain_runtime.recovery.save import CheckpointSaver, Draft, TakenSnapshot
 
 
 class PlainResume(Enum):
@@ -107,13 +107,12 @@ class SaveRequest:
     """One checkpoint.
 
     Attributes:
-        borrow_snapshot: Returns views of this step's `Capture.state` if a snapshot has it. No further snapshot is taken
-            until the files of a sharded save are written. All ranks or none must call it.
+        snapshot: The one that has just been taken, or None on all ranks.
     """
 
     step: int
     reason: SaveReason
-    borrow_snapshot: Callable[[], Mapping[str, Any] | None]
+    snapshot: TakenSnapshot | None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -185,8 +184,6 @@ class SessionClient(ABC):
         with saver.save(request.step, is_finished=request.reason is SaveReason.RESULT) as draft:
             if draft is not None:
                 self.save_files(draft)
-        if request.reason is SaveReason.STOP and saver.has_shards:
-            saver.wait()
 
     def repair_checkpoints(self) -> None:  # noqa: B027 - Optional.
         """Write the damaged files again that `StartingPoint.needs_repair` is about."""

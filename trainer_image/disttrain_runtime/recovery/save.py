@@ -1,8 +1,8 @@
 """`CheckpointSaver`: the one place where the ranks write a checkpoint.
 
-A framework writes its own files while training waits (`save`). A `Task` hands over a copy in memory, which a background
-thread writes (`start_save`). Each way adds the records with which a restore is checked, and ends in
-`CheckpointManager.commit`.
+A framework writes its own files while training waits (`save`). A loop or a `Task` describes its files, and a background
+thread writes them from the snapshot (`start_save`). Each way adds the records with which a restore is checked, and ends
+in `CheckpointManager.commit`.
 
 Without a volume, each pod uploads its large files itself, and rank zero commits when all have done so.
 """
@@ -12,24 +12,23 @@ from __future__ import annotations
 import json
 import logging
 import math
-import mmap
 import os
 import shutil
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent import futures
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
-from dataclasses import astuple, dataclass
+from dataclasses import astuple, dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from torch import Tensor
 
 from disttrain_contract.stall import Phase
-from disttrain_runtime.checkpoint.drafts import seal_draft
 from disttrain_runtime.checkpoint.manager import CheckpointManager
 from disttrain_runtime.checkpoint.manifest import FileEntry
 from disttrain_runtime.checkpoint.pod_transfer import Gathered, list_signatures
@@ -37,6 +36,7 @@ from disttrain_runtime.checkpoint.remote.mirror import FileUpload, make_remote_e
 from disttrain_runtime.checkpoint.remote.mirror_request import MirrorResponse
 from disttrain_runtime.checkpoint.script_record import SCRIPT_RECORD, add_checkpoint
 from disttrain_runtime.checkpoint.sharing import SnapshotFile
+from disttrain_runtime.checkpoint.tensor_source import LIVE_TENSORS, TensorSource
 from disttrain_runtime.checkpoint.volume import WRITING
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.state_transfer import pack_state, unpack_state
@@ -44,15 +44,24 @@ from disttrain_runtime.errors import StorageError, is_device_failure, is_peer_fa
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.collective_save import catch_collective_errors
 from disttrain_runtime.recovery.job_directory import JobDirectory
-from disttrain_runtime.recovery.rank_state import from_bytes, to_bytes
-from disttrain_runtime.recovery.snapshot.records import RECORD_FILE, CheckedState
+from disttrain_runtime.recovery.rank_state import from_bytes, join_parts, split_parts, to_bytes
+from disttrain_runtime.recovery.snapshot.records import CheckedState
+from disttrain_runtime.recovery.snapshot.watchers import Hashes, reuse_hashes
 from disttrain_runtime.recovery.weights import digest_tensors
-from disttrain_runtime.system import syscalls
+
+if TYPE_CHECKING:
+    from disttrain_runtime.recovery.client import Capture
 
 logger = logging.getLogger(__name__)
 
 STATE_FILE = "disttrain_state"
 """The file in a checkpoint with what the framework's own files lack for an exact resume. It holds no pickle."""
+MAX_COPIED_BYTES = 16 * 1024 * 1024
+"""A rank copies files up to this total size, so that neither training nor the next snapshot waits for the volume."""
+MAX_GATHERED_BYTES = 256 * 1024
+"""Rank zero writes the files of replicas that have no more than this, so that the commit needs no later sync point."""
+MAX_READING_FRACTION = 0.2
+"""The fraction of the time for which checkpoints may delay snapshots, unless their interval is a number of steps."""
 _POLL_SECONDS = 0.1
 _NO_FILES: Future[list[FileEntry]] = Future()
 _NO_FILES.set_result([])
@@ -75,6 +84,34 @@ class Draft:
     has_own_optimizers: bool
     catch_write_errors: Callable[[], AbstractContextManager[None]]
     catch_collective_errors: Callable[[], AbstractContextManager[None]]
+
+
+@dataclass(frozen=True, slots=True)
+class TakenSnapshot:
+    """The live state from which a snapshot has just been taken. It is valid until training goes on.
+
+    Attributes:
+        capture: The client's part.
+        checked: The result of `CheckedState.pack`.
+        open_source: Returns the copies of their tensors, given a function that says when to cancel the reads.
+        hashes: The digests that were computed for it.
+    """
+
+    capture: Capture
+    checked: Mapping[str, Any]
+    open_source: Callable[[Callable[[], bool]], TensorSource]
+    hashes: Hashes | None = None
+
+
+class _Write:
+    """The times of this rank's write in the background thread."""
+
+    def __init__(self, written: Future[list[FileEntry]], *, reads_snapshot: bool = False) -> None:
+        self.written = written
+        self.reads_snapshot = reads_snapshot
+        self.began = time.monotonic()
+        self.ended = math.inf
+        written.add_done_callback(lambda _: setattr(self, "ended", time.monotonic()))
 
 
 @dataclass(slots=True)
@@ -112,6 +149,9 @@ class CheckpointSaver:
         """Prepare the saves. `list_replicated` returns the weights that must be finite."""
         self._owns_job_dir = directory.is_owner
         self._sharded: _ShardedSave | None = None
+        self._write = _Write(_NO_FILES)
+        self._cancelled = threading.Event()
+        self._is_stopping = runtime.is_cancelled
         self._config = runtime.config
         self._heartbeat = runtime.heartbeat
         self._group = group
@@ -147,17 +187,15 @@ class CheckpointSaver:
             self.wait()
         self._heartbeat.enter(Phase.SAVING)
         began = time.monotonic()
-        created = checkpoints.create_draft(step) if group.is_rank_zero else None
-        name = group.broadcast_bytes(os.path.relpath(created, self.job_dir).encode() if created else b"").decode()
-        draft = self.job_dir / name if name and self.job_dir is not None else None
+        draft = self._create_draft(step)
         self._write_error = None
         with self._gather_files(draft, source) as gathered:
             with self.catch_write_errors() if source is None else ExitStack():
                 yield self._open_draft(draft, is_finished=is_finished) if draft is not None else None
             if draft is not None:
-                write_record = self._state.prepare_save(group)
+                build_records = self._state.prepare_save(group)
                 with self.catch_write_errors():
-                    write_record(draft.joinpath)
+                    write_directly(draft, build_records())
         group.wait_for_device()  # Sharded weights are gathered inside the block.
         if draft is not None:
             stalled = time.monotonic() - began if source is None else 0.0
@@ -165,6 +203,12 @@ class CheckpointSaver:
             if not self._config.run.checkpoint.asynchronous:
                 self.wait()
         self._heartbeat.enter(phase)
+
+    def _create_draft(self, step: int, *, is_lazy: bool = False) -> Path | None:
+        group = self._group
+        created = self._checkpoints.create_draft(step, is_lazy=is_lazy) if group.is_rank_zero else None
+        name = group.broadcast_bytes(os.path.relpath(created, self.job_dir).encode() if created else b"").decode()
+        return self.job_dir / name if name and self.job_dir is not None else None
 
     def _open_draft(self, path: Path, *, is_finished: bool) -> Draft:
         state = self._state
@@ -184,7 +228,7 @@ class CheckpointSaver:
         checkpoints = self._checkpoints
         self.is_spread = any(each.is_spread for each in gathered)
         if group.is_rank_zero:
-            self._write_error = self._write_error or self._check_weights()
+            self.check_weights(self._list_replicated())
             self._record_script_checkpoint(save, source)
         if self.is_spread and (group.is_rank_zero or any(each.kept for each in gathered)):
             names = None if group.is_rank_zero else gathered[0].kept
@@ -212,40 +256,122 @@ class CheckpointSaver:
             elif source is not None:
                 add_checkpoint(record, self._config.identity.job_uid, self.job_dir, source)
 
-    def start_save(self, step: int, capture: Callable[[], Mapping[str, SnapshotFile]]) -> None:
+    def wait_for_earlier(self, *, is_optional: bool) -> bool:
+        """Return whether `start_save` can follow. SIGTERM ends the wait for an optional save. Collective."""
+        if self._sharded is not None:
+            self._sharded.is_superseded = True
+        return self._checkpoints.is_enabled and self.wait(is_cancelled=lambda: is_optional and self._is_stopping())
+
+    def start_save(
+        self,
+        step: int,
+        snapshot: TakenSnapshot | None,
+        build: Callable[[TensorSource], Mapping[str, SnapshotFile]],
+        *,
+        is_finished: bool = False,
+    ) -> None:
         """Save `step` in the background. Collective. The volume must be idle, as after `wait`.
 
         If only rank zero has files, it commits them at once. Otherwise `commit_shards` does at a later sync point.
 
         Args:
             step: The number of completed steps.
-            capture: Returns this rank's files, which must not change until the save has ended.
+            snapshot: That of this step. Without one, this returns when the files are written.
+            build: Returns this rank's files. It may use `catch_write_errors` and `check_weights`.
+            is_finished: Whether this is the result of a script's call.
         """
         group = self._group
         checkpoints = self._checkpoints
         group.wait_for_device()
         self._heartbeat.enter(Phase.SAVING)
         began = time.monotonic()
-        files = {**capture(), **_capture_writes(self._state.prepare_save(group))}
-        records = group.gather_bytes(b"".join(files.pop(RECORD_FILE.format(group.rank)).parts))
-        if group.is_rank_zero:
-            files |= {RECORD_FILE.format(rank): SnapshotFile([record]) for rank, record in enumerate(records)}
-        is_sharded = group.all_reduce_max([bool(files) and not group.is_rank_zero])[0]
-        name = group.broadcast_bytes(checkpoints.name_draft(step).encode() if group.is_rank_zero else None)
-        draft = checkpoints.open_call().draft_path(name.decode())
-        if is_sharded or group.is_rank_zero:
-            written = checkpoints.write_files(draft, files)
-            if is_sharded:
-                self._sharded = _ShardedSave(draft, step, written, time.monotonic() - began)
-            else:
-                checkpoints.commit(draft, step, written=written.result, stalled_seconds=time.monotonic() - began)
-        if not self._config.run.checkpoint.asynchronous:
+        if (draft := self._create_draft(step, is_lazy=True)) is None:
+            return
+        files = self._build_files(snapshot, build)
+        if self._abandon_after_error(draft, step):
+            return
+        size = sum(file.size for file in files.values())
+        writes_own = not group.is_rank_zero and (self._state.is_sharded or size > MAX_GATHERED_BYTES)
+        is_lazy = size > MAX_COPIED_BYTES
+        is_sharded, must_wait = group.all_reduce_max([writes_own, is_lazy and snapshot is None])
+        if not is_lazy:
+            files = {name: replace(file, parts=[b"".join(file.read())]) for name, file in files.items()}
+        if not is_sharded:
+            files, self.is_spread = self._send_to_rank_zero(files), False
+        group.wait_for_device()  # The background thread uses another stream.
+        written = checkpoints.write_files(draft, files) if files else _NO_FILES
+        self._write = _Write(written, reads_snapshot=is_lazy and snapshot is not None)
+        if must_wait:
+            self.wait_for_files()
+        stalled = time.monotonic() - began
+        if is_sharded:
+            self._sharded = _ShardedSave(draft, step, written, stalled, is_finished)
+        elif group.is_rank_zero:
+            checkpoints.commit(draft, step, is_finished=is_finished, written=written.result, stalled_seconds=stalled)
+        self._complete_save(is_written=bool(must_wait), is_finished=is_finished)
+
+    def _complete_save(self, *, is_written: bool, is_finished: bool) -> None:
+        self._failed_upload = None
+        if is_written and self._transfer is None:
+            self.commit_shards()
+        if is_finished or not self._config.run.checkpoint.asynchronous:
             self.wait()
+        if is_finished:
+            self.check_result()
+
+    def _abandon_after_error(self, draft: Path, step: int) -> bool:
+        problem = _find_write_error(self._group.all_gather_int(self._errno))
+        if problem and self._group.is_rank_zero:
+            self._checkpoints.abandon(draft, step, self._write_error or problem)
+        return bool(problem)
+
+    def _build_files(
+        self, snapshot: TakenSnapshot | None, build: Callable[[TensorSource], Mapping[str, SnapshotFile]]
+    ) -> dict[str, SnapshotFile]:
+        self._write_error = None
+        self._cancelled = threading.Event()
+        source = snapshot.open_source(self._cancelled.is_set) if snapshot else LIVE_TENSORS
+        with reuse_hashes(snapshot.hashes if snapshot else None):
+            files = dict(build(source))
+            build_records = self._state.prepare_save(self._group, snapshot.checked if snapshot else None, source)
+            with self.catch_write_errors():
+                files |= build_records()
+        return files
+
+    def _send_to_rank_zero(self, files: Mapping[str, SnapshotFile]) -> dict[str, SnapshotFile]:
+        kept, sent = (dict(files), {}) if self._group.is_rank_zero else ({}, files)
+        message = join_parts(*(join_parts(name.encode(), *map(bytes, file.read())) for name, file in sent.items()))
+        for row in self._group.gather_bytes(message):
+            kept |= {name.decode(): SnapshotFile(parts) for name, *parts in map(split_parts, split_parts(row))}
+        return kept
 
     @property
-    def is_writing(self) -> bool:
-        """Whether this rank's files of a sharded save are not on the volume yet."""
-        return self._sharded is not None and not self._sharded.written.done()
+    def is_reading(self) -> bool:
+        """Whether this rank writes files from the snapshot, so that the next one could fail the checkpoint."""
+        return self._write.reads_snapshot and not self._write.written.done() and not self._cancelled.is_set()
+
+    @property
+    def write_seconds(self) -> float:
+        """For how long this rank has written the files of the last `start_save`."""
+        return min(self._write.ended, time.monotonic()) - self._write.began
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a save would now wait for the last one, or delay snapshots too often. Rank zero only."""
+        write = self._write
+        is_recent = write.reads_snapshot and time.monotonic() < write.began + self.write_seconds / MAX_READING_FRACTION
+        return is_recent or (write.written is not _NO_FILES and self._checkpoints.is_committing)
+
+    def cancel(self) -> None:
+        """Give up the checkpoint unless this rank has read all that it needs from the snapshot."""
+        self._cancelled.set()
+
+    def wait_for_files(self, seconds: float | None = None) -> None:
+        """Wait until all ranks have written their files of `start_save`, or for `seconds`. Collective."""
+        self._heartbeat.enter(Phase.SAVING)
+        futures.wait([self._write.written], seconds)
+        self._heartbeat.enter(Phase.REPORTING)
+        self._group.barrier()
 
     def is_saving(self, step: int) -> bool:
         """Return whether the save for which `has_shards` is true is that of `step`."""
@@ -284,7 +410,8 @@ class CheckpointSaver:
         with self.catch_write_errors():
             entries = list(map(astuple, save.written.result()))
         upload = (save.upload and save.upload.result) or MirrorResponse()
-        row = json.dumps([self._errno, entries, upload.reason, upload.message])
+        idle = max(0.0, time.monotonic() - self._write.ended) if save.upload is None else 0.0
+        row = json.dumps([self._errno, entries, upload.reason, upload.message, idle])
         rows = list(map(json.loads, self._group.gather_bytes(row.encode())))
         lost = ""
         if self._transfer is not None and not save.is_gathered:
@@ -304,7 +431,8 @@ class CheckpointSaver:
             save.draft,
             save.step,
             is_finished=save.is_finished,
-            written=partial(seal_draft, save.draft, None, files) if save.is_gathered else lambda: files,
+            written=lambda: files,
+            idle_seconds=min(row[4] for row in rows),
             stalled_seconds=save.stalled_seconds + time.monotonic() - began,
         )
 
@@ -367,12 +495,14 @@ class CheckpointSaver:
             for path in draft.parent.glob(f"{WRITING}*"):
                 shutil.rmtree(path, ignore_errors=True)
 
-    def _check_weights(self) -> Exception | None:
-        return None if digest_tensors(self._list_replicated())[1] else ValueError("the weights are NaN or infinite")
+    def check_weights(self, weights: Sequence[Tensor]) -> None:
+        """Fail the current save unless these tensors are finite."""
+        if self._write_error is None and not digest_tensors(weights)[1]:
+            self._write_error = ValueError("the weights are NaN or infinite")
 
     @contextmanager
     def catch_write_errors(self) -> Iterator[None]:
-        """Let an error inside the block fail the current `save` instead of the script."""
+        """Let an error inside the block fail the current save instead of the script."""
         try:
             yield
         except Exception as error:
@@ -385,18 +515,11 @@ class CheckpointSaver:
         self._write_error = self._write_error or error.with_traceback(None)  # Its frames hold the gathered state.
 
 
-def _capture_writes(write: Callable[[Callable[[str], Path]], None]) -> dict[str, SnapshotFile]:
-    """Return the files that `write` creates at the paths that it asks for, without touching a disk."""
-    descriptors: dict[str, int] = {}
-    with ExitStack() as cleanup:
-
-        def locate(name: str) -> Path:
-            descriptors[name] = syscalls.memfd_create("checkpoint")
-            cleanup.callback(os.close, descriptors[name])
-            return Path(f"/proc/self/fd/{descriptors[name]}")
-
-        write(locate)
-        return {name: SnapshotFile([memoryview(mmap.mmap(fd, 0))]) for name, fd in descriptors.items()}
+def write_directly(directory: Path, files: Mapping[str, SnapshotFile]) -> None:
+    """Write files in this thread. The commit makes them durable."""
+    for name, file in files.items():
+        with (directory / name).open("wb") as writer:
+            writer.writelines(file.read())
 
 
 def _find_write_error(codes: Sequence[int]) -> OSError | str | None:

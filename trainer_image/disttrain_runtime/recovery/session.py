@@ -303,6 +303,7 @@ class TrainingSession:
             runtime.report_failure(error, step)
 
     def _release(self) -> None:
+        self._saver.cancel()  # After an error, nothing would commit the shards, and the exit would wait for them.
         self._heartbeat.mark_ended_call()
         if self._is_finished:  # After an error, the snapshot is still the source of a recovery.
             self._points.announce(is_training=False)

@@ -3,17 +3,22 @@
 At most sync points, a rank only compares counters and reads the clock. The ranks have a barrier at their first ones,
 at fixed intervals of steps, and where a `StepCoordinator` has chosen one. There they review their state, take a
 snapshot, write a checkpoint and stop, as far as any rank asks for that. No checkpoint is newer than the snapshot.
+
+While a checkpoint is written from the snapshot, the next one is put off. That of a stop cancels the checkpoint instead.
 """
 
 from __future__ import annotations
 
+import json
 import logging
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from enum import IntFlag, auto
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import NoReturn
 
+from disttrain_contract.env import compute_stop_seconds
 from disttrain_contract.messages import RecoveryMode
 from disttrain_contract.stall import Phase
 from disttrain_runtime.checkpoint.manager import CheckpointManager
@@ -24,14 +29,17 @@ from disttrain_runtime.recovery.check import Reviewer
 from disttrain_runtime.recovery.client import SaveReason, SaveRequest, SessionClient
 from disttrain_runtime.recovery.coordinator import StepCoordinator
 from disttrain_runtime.recovery.memory.snapshots import Snapshots
-from disttrain_runtime.recovery.save import CheckpointSaver, Draft
+from disttrain_runtime.recovery.save import CheckpointSaver, Draft, TakenSnapshot
 from disttrain_runtime.recovery.snapshot.watchers import reuse_hashes
 from disttrain_runtime.recovery.status import CallStatus
+from disttrain_runtime.recovery.stop import StopPlan, plan_stop
 
 logger = logging.getLogger(__name__)
 
 FIRST_REVIEWS = (1, 2, 4, 8)
 """The sync points of a process at which it always reviews its state, so that the status names a problem early."""
+SLOW_WRITE_SECONDS = 30.0
+"""The status says so if a snapshot that is due has waited this long for a checkpoint."""
 CALL_LISTENERS: list[Callable[[SyncPoints], None]] = []
 """They are told when a training call begins. Only `disttrain verify` adds one."""
 
@@ -46,6 +54,8 @@ class Request(IntFlag):
     """The rank is still writing or uploading its files of a checkpoint."""
     READING = auto()
     """It writes them from the last snapshot, which must not change."""
+    BUSY = auto()
+    """A checkpoint that was asked for must wait for a later step."""
 
 
 _NOTHING = Request(0)
@@ -85,8 +95,10 @@ class SyncPoints:
         intervals = [run.snapshot_every_steps or 0, run.checkpoint.every_steps or 0]
         # Pods that were created at different times may have different settings.
         self._snapshot_steps, self._save_steps = group.all_reduce_max(intervals if group.is_rank_zero else [0, 0])
+        self._stop_seconds = compute_stop_seconds(run.grace_seconds)
         self._requests = _NOTHING
-        self._is_snapshot_lent = self._is_commit_requested = False
+        self._is_snapshot_lent = self._is_commit_requested = self._is_save_put_off = self._is_script_save_slow = False
+        self._snapshot_put_off_at: float | None = None
         self._synced_at = runtime.clock()
         self.step = self.count = self._synced_step = 0
 
@@ -147,6 +159,9 @@ class SyncPoints:
         has_barrier = self._barriers.advance()
         must_report = self._reports.advance()
         fixed = Request.REVIEW if self.count in FIRST_REVIEWS or is_last else _NOTHING
+        if needs_snapshot and self._group.all_reduce_max([self._saver.is_reading])[0]:
+            self._saver.wait_for_files()
+        needs_snapshot |= script_saves and self._is_script_save_slow  # A drain could not wait for the end of that save.
         if needs_snapshot or self._has_passed(self._snapshot_steps) or (is_last and self._snapshots.latest is not None):
             fixed |= Request.SNAPSHOT
         if has_barrier or fixed or self._has_passed(self._save_steps):
@@ -154,7 +169,7 @@ class SyncPoints:
         self._reviewer.repeats.read_outcomes()
         if must_report:
             self._status.report(self.step, waits=False)
-            if self._is_snapshot_lent:  # The files may be written long before they are uploaded.
+            if self._snapshot_put_off_at is not None:
                 self.request_barrier()
             if self._snapshots.is_memory_short():
                 self.request(Request.SNAPSHOT)
@@ -178,7 +193,7 @@ class SyncPoints:
             return
         if self._status.progress.is_report_due(self.step + 1, at):
             self._reports.request()
-        if self._checkpoints.is_due(self.step) and not script_saves:
+        if self._is_save_due() and not script_saves:
             self.request_barrier()
         if self._is_snapshot_due(at) and not script_saves:
             self.request(Request.SNAPSHOT)
@@ -186,17 +201,25 @@ class SyncPoints:
             self.request(Request.REVIEW)
 
     def _is_snapshot_due(self, at: float) -> bool:
-        return not self._snapshot_steps and not self._is_snapshot_lent and self._snapshots.is_due(at)
+        return not self._snapshot_steps and self._snapshot_put_off_at is None and self._snapshots.is_due(at)
+
+    def _is_save_due(self) -> bool:
+        is_due = self._checkpoints.is_due(self.step)
+        return (is_due and bool(self._save_steps)) or ((is_due or self._is_save_put_off) and not self._saver.is_busy)
 
     def _reduce_requests(self, own: Request) -> tuple[Request, bool]:
         """Return what any rank asks for, and whether any must stop."""
         own, self._requests = own | self._requests, _NOTHING
         if self._saver.poll_shards():
             own |= Request.UPLOADING
-        if self._is_snapshot_lent and self._saver.is_writing:
+        if self._saver.is_reading and not self._checkpoints.is_write_hung():
             own |= Request.READING
-        if self._group.is_rank_zero and self._checkpoints.is_due(self.step):
+        if self._snapshot_put_off_at is not None:
+            own |= Request.SNAPSHOT
+        if self._group.is_rank_zero and self._is_save_due():
             own |= Request.SAVE
+        elif self._group.is_rank_zero and self._saver.is_busy:
+            own |= Request.BUSY
         if self._group.is_rank_zero and self._is_snapshot_due(self._runtime.clock()):
             own |= Request.SNAPSHOT
         must_stop, *bits = self._group.all_reduce_max([self._runtime.stop_requested, *(own & bit for bit in Request)])
@@ -215,7 +238,9 @@ class SyncPoints:
         if must_stop:
             fixed |= Request.SNAPSHOT
             agreed |= fixed
-        if Request.SAVE in agreed and not (script_saves or is_last):
+            self._cancel_save()
+        self._put_off(agreed)
+        if Request.SAVE in agreed and not (script_saves or is_last or Request.BUSY in agreed):
             self.save(SaveReason.PERIODIC)
         elif Request.SNAPSHOT in agreed and self._snapshots.is_enabled and not self._is_snapshot_lent:
             # Only the default interval asks again for a snapshot that has waited for its memory.
@@ -224,6 +249,24 @@ class SyncPoints:
             self._review()
         if self._has_outdated_snapshot and not is_last:
             self.save(SaveReason.PERIODIC)
+
+    def _put_off(self, agreed: Request) -> None:
+        """Remember the requests that must wait for the checkpoint that is being written."""
+        now = self._runtime.clock()
+        self._is_save_put_off |= Request.SAVE in agreed and Request.BUSY in agreed
+        if not (Request.SNAPSHOT in agreed and self._is_snapshot_lent):
+            self._snapshot_put_off_at = None
+        elif self._snapshot_put_off_at is None:
+            self._snapshot_put_off_at = now
+        elif now - self._snapshot_put_off_at > SLOW_WRITE_SECONDS:
+            self._status.add_note(
+                f"a snapshot has waited for over {SLOW_WRITE_SECONDS:g} s while a checkpoint was written from the "
+                "previous one, so a failure at such a time repeats more steps. Use a faster volume"
+            )
+
+    def _cancel_save(self) -> None:
+        self._saver.cancel()
+        self._is_snapshot_lent = False
 
     def _complete_start(self) -> None:
         """Check the first step. It completes a recovery, so it is reported only afterward."""
@@ -236,53 +279,48 @@ class SyncPoints:
         self._group.wait_for_device()
         return self._reviewer.review(self.client, self.step)
 
-    def _take_snapshot(self, *, can_wait: bool = False, is_stop: bool = False) -> None:
+    def _take_snapshot(self, *, can_wait: bool = False, is_stop: bool = False) -> TakenSnapshot | None:
         """Review the state, and copy it unless it may be wrong."""
         snapshots = self._snapshots
         if not self.count:  # The source of the restored state stays until a new step has passed its checks.
-            return
+            return None
+        taken = None
         self._group.wait_for_device()
         began = self._runtime.clock()
-        with reuse_hashes():
+        with reuse_hashes() as hashes:
             if not self._reviewer.review(self.client, self.step):
                 snapshots.postpone(began)
                 self._status.add_note("some weights have been NaN or infinite, and no snapshot is taken while they are")
             elif snapshots.is_enabled and not self._is_snapshot_lent:
-                snapshots.take(self.client, self.step, began, can_wait=can_wait, is_stop=is_stop)
+                self._snapshot_put_off_at = None
+                taken = snapshots.take(self.client, self.step, began, can_wait=can_wait, is_stop=is_stop)
                 self._reviewer.repeats.note_snapshot(self.step)
                 self.announce()
         if snapshots.obstacle and snapshots.latest is None:
             snapshots.drop()
         self._requests &= ~Request.SNAPSHOT
+        return replace(taken, hashes=hashes) if taken else None
 
     def save(self, reason: SaveReason) -> None:
         """Take a snapshot, and have the client write a checkpoint."""
         phase = self._runtime.heartbeat.phase
-        self._is_commit_requested = False
-        if not self.client.prepare_save(self._saver, reason):
-            self._take_snapshot(is_stop=reason is SaveReason.STOP)
-            if reason is SaveReason.PERIODIC and not self._checkpoints.is_enabled:
-                self._drop_outdated_snapshot()
-            return
-        self._is_snapshot_lent &= self._saver.has_shards
-        if reason is not SaveReason.RESULT:
-            self._take_snapshot(is_stop=reason is SaveReason.STOP)
-        # The save may fail, and it may need the memory. Storing the snapshot needs none.
-        if self._has_outdated_snapshot and not self._is_snapshot_lent and self._snapshots.store():
-            self._snapshots.drop()
-        self.client.save_checkpoint(self._saver, SaveRequest(self.step, reason, self._lend_snapshot))
-        self._reviewer.repeats.note_checkpoint(self.step)
-        if reason is SaveReason.PERIODIC:
+        self._is_commit_requested = self._is_save_put_off = False
+        if can_save := self.client.prepare_save(self._saver, reason):
+            self._is_snapshot_lent = False
+            self._write_checkpoint(reason, self._take_snapshot() if reason is not SaveReason.RESULT else None)
+        elif reason is not SaveReason.RESULT:
+            self._is_snapshot_lent = bool(self._group.all_reduce_max([self._saver.is_reading])[0])
+            self._take_snapshot()
+        if reason is SaveReason.PERIODIC and (can_save or not self._checkpoints.is_enabled):
             self._drop_outdated_snapshot()
         self._runtime.heartbeat.enter(phase)
 
-    def _lend_snapshot(self) -> Mapping[str, Any] | None:
-        if (latest := self._snapshots.latest) is None or latest.step != self.step or not self.count:
-            return None
-        if self._snapshots.obstacle:  # The state may have changed since then, as in an evaluation of the same step.
-            return None
-        self._is_snapshot_lent = True
-        return self._snapshots.open_latest().read_state()
+    def _write_checkpoint(self, reason: SaveReason, taken: TakenSnapshot | None) -> None:
+        # The save may fail, and it may need the memory. Storing the snapshot needs none.
+        if self._has_outdated_snapshot and self._snapshots.store():
+            self._snapshots.drop()
+        self.client.save_checkpoint(self._saver, SaveRequest(self.step, reason, taken))
+        self._reviewer.repeats.note_checkpoint(self.step)
 
     @property
     def _has_outdated_snapshot(self) -> bool:
@@ -304,7 +342,10 @@ class SyncPoints:
         phase = self._runtime.heartbeat.phase
         self._is_commit_requested = False
         with self._saver.save(self.step, source=source) as draft:
+            began = self._runtime.clock()
             yield draft
+            is_slow = self._runtime.clock() - began > self._stop_seconds / 2
+            self._is_script_save_slow = bool(self._group.all_reduce_max([is_slow])[0])
             self._take_snapshot()
             self._runtime.heartbeat.enter(Phase.SAVING)
         self._reviewer.repeats.note_checkpoint(self.step)
@@ -316,13 +357,49 @@ class SyncPoints:
         runtime = self._runtime
         rank = self._group.all_reduce_max([self._group.rank if runtime.stop_requested else 0])[0]
         self._status.report(self.step, is_final=True)
-        self.save(SaveReason.STOP)
-        with suppress(RuntimeError, WorkerError):  # The checkpoint has this step too.
-            self._snapshots.wait()
-        runtime.heartbeat.enter(Phase.SAVING)
-        self._checkpoints.finish(is_result=False)
+        self._save_for_stop()
         if self._group.is_rank_zero:
             logger.info("stopped at step %d after SIGTERM", self.step)
         if runtime.stop_requested:
             raise TrainingStopped
         raise PeerStoppedError(f"rank {rank} was asked to stop, so the group stopped at step {self.step}")
+
+    def _plan_stop(self) -> tuple[StopPlan, bool]:
+        """Return the plan, and whether a checkpoint that is being written from the snapshot is worth a wait."""
+        group, saver, checkpoints = self._group, self._saver, self._checkpoints
+        checkpoints.poll()
+        save_seconds = max(checkpoints.save_seconds, saver.write_seconds)
+        own = [self._runtime.heartbeat.read_seconds_left(), save_seconds, saver.is_reading, checkpoints.is_saving_best]
+        rows = map(json.loads, group.all_gather_bytes(json.dumps(own).encode()))
+        left, saves, is_reading, is_best = zip(*rows, strict=True)
+        has_volume = not self._runtime.config.run.checkpoint.is_remote_only
+        plan = plan_stop(left[:: group.local_world_size], max(saves), has_volume=has_volume)
+        return plan, any(is_reading) and (any(is_best) or (plan.is_too_slow and not plan.is_drain))
+
+    def _save_for_stop(self) -> None:
+        """Hand the snapshot over before anything waits for the volume, and then write a checkpoint if there is time."""
+        runtime = self._runtime
+        plan, waits = self._plan_stop()
+        began = runtime.clock()
+        seconds = self._stop_seconds if plan.seconds is None else plan.seconds
+        if waits:
+            self._saver.wait(seconds / 2)
+        self._cancel_save()
+        taken = self._take_snapshot(is_stop=True)
+        timer = None
+        if taken and plan.is_drain:
+            self._snapshots.wait()
+            timer = runtime.exit_after(began + seconds - runtime.clock())
+        if taken and not plan.writes_checkpoint:
+            if self._group.is_rank_zero:
+                logger.warning("a checkpoint would outlast the grace period, so step %d has only a snapshot", self.step)
+        elif self.client.prepare_save(self._saver, SaveReason.STOP):
+            self._write_checkpoint(SaveReason.STOP, taken)
+            if self._saver.has_shards:
+                self._saver.wait()
+        with suppress(RuntimeError, WorkerError):  # The volume gets this step too.
+            self._snapshots.wait()
+        runtime.heartbeat.enter(Phase.SAVING)
+        self._checkpoints.finish(is_result=False)
+        if timer is not None:
+            timer.cancel()  # The script's own handler runs next.

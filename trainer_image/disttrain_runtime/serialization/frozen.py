@@ -37,6 +37,12 @@ def identify_view(tensor: Tensor) -> Hashable | None:
     return tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
 
 
+def identify_bytes(tensor: Tensor) -> Hashable | None:
+    """Return a key like `identify_view` that contiguous views of the same memory share, whatever their shape."""
+    view = identify_view(tensor)
+    return (tensor.device, tensor.data_ptr(), tensor.nbytes) if view and tensor.is_contiguous() else view
+
+
 def digest_each(tensors: Mapping[str, Tensor], on_tensor: Callable[[], None] = lambda: None) -> dict[str, str]:
     """Return a digest of the dtype, shape and values of each tensor. `on_tensor` runs after each."""
     digests: dict[str, str] = {}

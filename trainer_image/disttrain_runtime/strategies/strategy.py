@@ -541,21 +541,14 @@ class Strategy:
         key, prefix = (self._shard_key, f"{MODEL}.") if self.is_sharded else (MODEL, "")
         return {key: find_frozen_parameters(unwrap_compiled(self.model), prefix)}
 
-    def checkpoint_state(
-        self, shared: Mapping[str, Any] | None = None, rank_local: Mapping[str, Any] | None = None
-    ) -> Mapping[str, Any]:
-        """Return this rank's contribution to a checkpoint of this sync point. No two ranks use the same key.
-
-        Args:
-            shared: A copy of `state_dict`, to refer to instead of the live tensors.
-            rank_local: Likewise for `rank_local_state`.
-        """
-        shared = shared or self.state_dict()
+    def checkpoint_state(self) -> Mapping[str, Any]:
+        """Return this rank's contribution to a checkpoint of this sync point. No two ranks use the same key."""
+        shared = self.state_dict()
         state: dict[str, Any] = {}
         if self.group.rank < self.num_shards:
             state = {self._shard_key: self._to_checkpoint(shared)} if self.is_sharded else dict(shared)
         if self.has_rank_local_state:
-            entry = dict(rank_local or self.rank_local_state())
+            entry = dict(self.rank_local_state())
             # The synchronizer's shared state has shapes that depend on the layout, so it cannot be resharded.
             if self.is_sharded:
                 entry |= {_SYNC_STATE: {key: shared[key] for key in self.sync.state_dict()}, _LAYOUT: self.layout()}

@@ -12,6 +12,7 @@ from disttrain_runtime.checkpoint import space
 from disttrain_runtime.checkpoint.interval import MAX_SAVE_FRACTION
 from disttrain_runtime.checkpoint.sharing import SnapshotFile
 from disttrain_runtime.checkpoint.task.checkpoints import TaskCheckpoints
+from disttrain_runtime.checkpoint.tensor_source import TensorSource
 from disttrain_runtime.errors import STAYED_FULL, StorageError
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.client import SaveReason, SaveRequest
@@ -33,7 +34,7 @@ class TaskSaver:
         checkpoints: TaskCheckpoints,
         strategy: Strategy,
         runtime: RankRuntime,
-        capture: Callable[[SaveRequest], Mapping[str, SnapshotFile]],
+        capture: Callable[[TensorSource], Mapping[str, SnapshotFile]],
     ) -> None:
         self._checkpoints = checkpoints
         self._strategy = strategy
@@ -47,12 +48,10 @@ class TaskSaver:
         """Wait for the previous save, and return whether it has ended in time for this one."""
         if not self._checkpoints.is_enabled:
             return False
-        if reason is SaveReason.RESULT:
+        if reason in (SaveReason.RESULT, SaveReason.STOP):
             return saver.wait()
         if reason is SaveReason.BEST:
             return self._prepare_best(saver)
-        if reason is SaveReason.STOP:
-            self._begin_stop()
         return saver.wait(is_cancelled=self._is_stop_overdue)
 
     def _prepare_best(self, saver: CheckpointSaver) -> bool:
@@ -65,15 +64,12 @@ class TaskSaver:
             logger.warning("the volume is busy, so the best evaluation so far has no checkpoint")
         return is_idle
 
-    def _begin_stop(self) -> None:
+    def _is_stop_overdue(self) -> bool:
         """Leave half of the grace period for the snapshot, in case the volume hangs."""
         runtime = self._runtime
-        self._stop_deadline = min(self._stop_deadline, runtime.clock() + runtime.config.run.grace_seconds / 2)
-
-    def _is_stop_overdue(self) -> bool:
-        if self._runtime.stop_requested:
-            self._begin_stop()
-        return self._runtime.clock() >= self._stop_deadline
+        if runtime.stop_requested:
+            self._stop_deadline = min(self._stop_deadline, runtime.clock() + runtime.config.run.grace_seconds / 2)
+        return runtime.clock() >= self._stop_deadline
 
     def save(self, saver: CheckpointSaver, request: SaveRequest) -> None:
         """Start a save after `prepare`. For the result, also wait for it and for its copy to remote storage.
@@ -85,13 +81,11 @@ class TaskSaver:
             self._save_result(saver, request)
             return
         self._start(saver, request)
-        if request.reason is SaveReason.STOP and saver.has_shards:
-            saver.wait()
 
     def _start(self, saver: CheckpointSaver, request: SaveRequest) -> None:
         is_missing = self._group.is_rank_zero and self._checkpoints.committed_step != request.step
         if self._group.all_reduce_max([is_missing])[0]:
-            saver.start_save(request.step, lambda: self._capture(request))
+            saver.start_save(request.step, request.snapshot, self._capture)
 
     def _save_result(self, saver: CheckpointSaver, request: SaveRequest) -> None:
         checkpoints = self._checkpoints

@@ -19,8 +19,9 @@ from typing_extensions import override
 from disttrain_runtime.checkpoint.manifest import ExpectedCheckpoint, Sampling
 from disttrain_runtime.checkpoint.sharing import SnapshotFile
 from disttrain_runtime.checkpoint.task.checkpoints import TaskCheckpoints
+from disttrain_runtime.checkpoint.task.files import TaskFiles, make_static_files
 from disttrain_runtime.checkpoint.task.lazy import read_tensors
-from disttrain_runtime.checkpoint.task.snapshot import SnapshotBuffers, make_static_files
+from disttrain_runtime.checkpoint.tensor_source import TensorSource
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.client import Capture, SaveReason, SaveRequest, SessionClient, WeightReview
 from disttrain_runtime.recovery.save import CheckpointSaver
@@ -72,7 +73,7 @@ class TaskState(SessionClient):
         self._order = order
         self._evaluations = evaluations
         self._static_files = make_static_files(static_files)
-        self._buffers = SnapshotBuffers()
+        self._files = TaskFiles()
         self._fingerprint = strategy.fingerprint()
         sync = strategy.sync
         # With privacy, an attribute may hold activations, which must not leave this rank without noise.
@@ -193,20 +194,19 @@ class TaskState(SessionClient):
 
     def check_checkpoint(self) -> None:
         """Raise `TaskError` now if the state could not be saved later. Call this when the optimizer has its state."""
-        self._buffers.record_frozen(self._strategy.checkpoint_state(), self._strategy.frozen_tensors())
+        self._files.record_frozen(self._strategy.checkpoint_state(), self._strategy.frozen_tensors())
 
-    def _capture_files(self, request: SaveRequest) -> dict[str, SnapshotFile]:
-        """Return this rank's files of a checkpoint. Those of a shard refer to this step's snapshot if there is one."""
+    def _capture_files(self, source: TensorSource) -> dict[str, SnapshotFile]:
+        """Return this rank's files of a checkpoint."""
         strategy = self._strategy
         group = strategy.group
-        copy = request.borrow_snapshot() if strategy.num_shards > 1 else None
-        state = strategy.checkpoint_state(*((copy[_STRATEGY], copy[_RANK_LOCAL]) if copy is not None else ()))
+        state = strategy.checkpoint_state()
         if group.is_rank_zero:
             state = {**state, **self._get_stream_state(), **self._evaluations.state_dict()}
         if not state:
             return {}
         shard = group.rank if strategy.is_sharded or strategy.has_rank_local_state else None
-        files = self._buffers.capture(state, strategy.frozen_tensors(), shard=shard, is_stable=copy is not None)
+        files = self._files.capture(state, strategy.frozen_tensors(), shard=shard, source=source)
         return files | self._static_files if group.is_rank_zero else files
 
     def _get_stream_state(self) -> dict[str, Any]:

@@ -15,6 +15,7 @@ from torch.distributed.tensor import DTensor
 from disttrain_runtime.distributed.group import SoloGroup
 from disttrain_runtime.rank.checks import RecoveryChecks
 from disttrain_runtime.recovery.dtensors import clone_state
+from disttrain_runtime.recovery.save import write_directly
 from disttrain_runtime.recovery.snapshot.records import CheckedState
 from disttrain_runtime.recovery.snapshot.tracker import StateRoots
 from support.harness.gloo_group import run_on_ranks
@@ -114,7 +115,7 @@ def carry(join_group, folder):
     old = Loop().train(3)
     old.evaluate()
     old.model.train()
-    old.state.prepare_save(group)(folder.joinpath)
+    write_directly(folder, old.state.prepare_save(group)())
     group.barrier()
     from_memory, from_checkpoint, from_other_rank = (old.create_replacement() for _ in range(3))
     from_memory.state.load(clone_state(old.state.pack()[0]), is_resized=False, can_refuse=True)

@@ -62,7 +62,7 @@ def test_only_first_replica_writes(tmp_path: Path) -> None:
 
 
 def test_checkpoint_from_snapshot_equals_one_from_live_tensors(tmp_path: Path) -> None:
-    """Training goes on while rank 1 has not read the snapshot of step 5, and another one is due after step 6."""
+    """Training goes on while rank 1 has not written its files of step 5, and a snapshot follows step 6."""
     run_job(tmp_path, "baseline", replace(FULL, recovers_from_memory=False), 2)
     config, write_gate = with_slow_write(FULL, tmp_path)
     ranks, gate = start_paused(tmp_path, config, 2, 7)
@@ -82,8 +82,8 @@ def test_failure_during_shard_write_loses_only_that_checkpoint(tmp_path: Path) -
     config, _ = with_slow_write(FULL, tmp_path)
     ranks, gate = start_paused(tmp_path, config, 3, 7)
     kill_and_recover(ranks, gate, 1)
-    assert list_restores(ranks) == [(0, "none"), (5, "memory")]  # The snapshot of step 6 waits for the write.
-    assert [commit.step for commit in ranks.reports.checkpoints] == [6, 10, STEPS]
+    assert list_restores(ranks) == [(0, "none"), (6, "memory")]  # Files this small do not delay a snapshot.
+    assert [commit.step for commit in ranks.reports.checkpoints] == [7, 10, STEPS]
     assert_bitwise_equal(tmp_path)
 
 

@@ -8,7 +8,7 @@ import pytest
 import torch
 import xxhash
 
-from disttrain_runtime.checkpoint.task.snapshot import SnapshotBuffers
+from disttrain_runtime.checkpoint.task.files import TaskFiles
 from disttrain_runtime.recovery.data.digests import BatchDigests
 from disttrain_runtime.recovery.memory.state_file import StateFile
 from disttrain_runtime.recovery.rank_state import to_bytes
@@ -88,8 +88,8 @@ def check_unpinned():
         values.pin_memory()
     assert torch.equal(HostCopy([values.to(DEVICE)]).read()[0], values)
     assert [item.item() for item in load_items(values, [3, 1], 1, DEVICE)] == [3, 1]
-    files = SnapshotBuffers().capture({"model": {"weight": values.to(DEVICE)}}, {})
-    assert bytes(files["model.safetensors"].parts[1]) == to_bytes(values)
+    files = TaskFiles().capture({"model": {"weight": values.to(DEVICE)}}, {})
+    assert b"".join(files["model.safetensors"].read()).endswith(to_bytes(values))
 
 
 if __name__ == "__main__":

@@ -26,7 +26,7 @@ from disttrain_runtime.checkpoint.read_back import ReadBackVerifier
 from disttrain_runtime.checkpoint.remote.checkpoints import RemoteCheckpoints
 from disttrain_runtime.checkpoint.remote.store import Store
 from disttrain_runtime.checkpoint.sharing import FileWriter, SnapshotFile
-from disttrain_runtime.checkpoint.task.snapshot import SnapshotBuffers, make_static_files
+from disttrain_runtime.checkpoint.task.files import TaskFiles, make_static_files
 from disttrain_runtime.errors import StorageError
 from support.checkpoints import SAMPLING, CheckpointDir, flip_last_bit
 from support.remote_checkpoints import memory_store, new_volume
@@ -56,15 +56,15 @@ def select_frozen(model: dict[str, torch.Tensor]) -> dict[str, dict[str, torch.T
 
 @dataclass
 class Process:
-    """The model, the buffers and the writer of one rank."""
+    """The model, the files and the writer of one rank."""
 
     job: CheckpointDir
     model: dict[str, torch.Tensor] = field(default_factory=make_model)
-    buffers: SnapshotBuffers = field(default_factory=SnapshotBuffers)
+    files: TaskFiles = field(default_factory=TaskFiles)
     writer: FileWriter = field(default_factory=FileWriter)
 
     def capture(self) -> dict[str, SnapshotFile]:
-        files = self.buffers.capture({"model": self.model}, select_frozen(self.model))
+        files = self.files.capture({"model": self.model}, select_frozen(self.model))
         return files | make_static_files({"notes.txt": b"notes"})
 
     def save(self, step: int) -> Path:

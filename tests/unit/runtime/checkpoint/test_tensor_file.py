@@ -10,7 +10,7 @@ pytest.importorskip("torch")
 
 import torch
 
-from disttrain_runtime.checkpoint.task.snapshot import SnapshotBuffers
+from disttrain_runtime.checkpoint.task.files import TaskFiles
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.serialization.tensor_file import DTYPE_NAMES, compute_layout, parse
 
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.torch
 
 
 def serialize(tensors: dict[str, torch.Tensor]) -> bytes:
-    return b"".join(SnapshotBuffers().capture({"model": tensors}, {})["model.safetensors"].parts)
+    return b"".join(TaskFiles().capture({"model": tensors}, {})["model.safetensors"].read())
 
 
 def test_all_dtypes_and_shapes_round_trip() -> None:

@@ -24,6 +24,7 @@ from disttrain_runtime import ignore_state, register_state
 from disttrain_runtime.distributed.group import SoloGroup
 from disttrain_runtime.errors import StateMismatchError, UsageError
 from disttrain_runtime.rank.checks import RecoveryChecks
+from disttrain_runtime.recovery.save import write_directly
 from disttrain_runtime.recovery.snapshot import adapters, kinds
 from disttrain_runtime.recovery.snapshot.records import MIN_FROZEN_BYTES, CheckedState
 from disttrain_runtime.recovery.snapshot.tracker import StateRoots
@@ -222,7 +223,7 @@ def test_recovery_is_exact(kind, method, tmp_path):
                 new.model.load_state_dict(old.model.state_dict())
                 new.state.load(copy.deepcopy(old.state.pack()[0]), is_resized=False, can_refuse=True)
             else:
-                old.state.prepare_save(ALONE)(tmp_path.joinpath)
+                write_directly(tmp_path, old.state.prepare_save(ALONE)())
                 new.load_weights(old)
                 new.state.confirm_checkpoint(tmp_path, 0, is_resized=False, allows_changes=False)
         assert [(rank.publish().not_restored, rank.report.unchecked) for rank in ranks] == [((), ())] * 2
@@ -234,7 +235,7 @@ def restart(create, advance, directory, damage=lambda rank: None):
     """Train three steps, save, and return a new rank that has loaded the checkpoint."""
     old = Rank(create, advance)
     train([old], 3)
-    old.state.prepare_save(ALONE)(directory.joinpath)
+    write_directly(directory, old.state.prepare_save(ALONE)())
     new = Rank(create, advance)
     new.load_weights(old)
     damage(new)

@@ -19,8 +19,8 @@ from disttrain_runtime.checkpoint.manager import CheckpointManager, StartingPoin
 from disttrain_runtime.checkpoint.manifest import ExpectedCheckpoint, FrozenFileError, Manifest, VerifiedCheckpoint
 from disttrain_runtime.checkpoint.memory_file import TASK_CALL
 from disttrain_runtime.checkpoint.sharing import repair_shared_files
+from disttrain_runtime.checkpoint.task.files import TaskFiles
 from disttrain_runtime.checkpoint.task.restore import parse_digests, read_checkpoint, verify
-from disttrain_runtime.checkpoint.task.snapshot import SnapshotBuffers
 from disttrain_runtime.config import WorkerConfig
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import StorageError
@@ -125,4 +125,4 @@ class TaskCheckpoints(CheckpointManager):
                 digests = sorted(volume.checkpoints.glob(f"step-*/{name_digests_file(key)}"))
                 for path in digests[-1:] if key in state else ():
                     listed[key] = {name: tensors[name] for name in parse_digests(path.read_bytes()) if name in tensors}
-        repair_shared_files(volume, SnapshotBuffers().capture({key: state[key] for key in listed}, listed))
+        repair_shared_files(volume, TaskFiles().capture({key: state[key] for key in listed}, listed))

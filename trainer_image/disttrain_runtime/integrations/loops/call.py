@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import asdict, dataclass, field, replace
 from enum import Enum, auto
+from functools import partial
 from pathlib import Path
 from types import FrameType
 from typing import Any
@@ -29,6 +30,8 @@ from disttrain_contract.paths import parse_call_number
 from disttrain_contract.stall import Phase
 from disttrain_runtime.checkpoint.framework import CallIdentity
 from disttrain_runtime.checkpoint.framework.calls import LoopEntry
+from disttrain_runtime.checkpoint.sharing import SnapshotFile
+from disttrain_runtime.checkpoint.tensor_source import TensorSource
 from disttrain_runtime.config import WorkerConfig
 from disttrain_runtime.distributed.linked_group import link_ranks
 from disttrain_runtime.errors import (
@@ -85,7 +88,7 @@ from disttrain_runtime.recovery.rank_state import (
     restore_rng,
     to_bytes,
 )
-from disttrain_runtime.recovery.save import CheckpointSaver, Draft
+from disttrain_runtime.recovery.save import CheckpointSaver
 from disttrain_runtime.recovery.session import TrainingSession
 from disttrain_runtime.recovery.snapshot.clocks import ClockChange, describe_clock
 from disttrain_runtime.recovery.snapshot.kinds import add_trainer_package
@@ -257,18 +260,30 @@ class LoopCall(SessionClient):
         dtensors.load_local_tensors(self._list_local_weights(), state)
 
     @override
-    def save_checkpoint(self, saver: CheckpointSaver, request: SaveRequest) -> None:
+    def prepare_save(self, saver: CheckpointSaver, reason: SaveReason) -> bool:
         self._has_saved = True
-        super().save_checkpoint(saver, request)
+        return saver.wait_for_earlier(is_optional=reason is SaveReason.PERIODIC)
 
     @override
-    def save_files(self, draft: Draft) -> None:
-        group = self._session.group
-        (draft.path / files.POSITION_FILE.format(group.rank)).write_bytes(self._capture_position())
-        if group.is_rank_zero or self._shard is not None:
-            files.write_weights(draft.path, self._shard, self._list_local_weights())
-        if self._shard is not None:
-            (draft.path / SHARD_INDEX.format(group.rank)).write_bytes(describe_shard(self._objects))
+    def save_checkpoint(self, saver: CheckpointSaver, request: SaveRequest) -> None:
+        build = partial(self._build_files, saver, request)
+        saver.start_save(request.step, request.snapshot, build, is_finished=request.reason is SaveReason.RESULT)
+
+    def _build_files(
+        self, saver: CheckpointSaver, request: SaveRequest, source: TensorSource
+    ) -> dict[str, SnapshotFile]:
+        rank = self._session.group.rank
+        built = {}
+        with saver.catch_write_errors():
+            captured = request.snapshot.capture if request.snapshot else self.capture()
+            if request.snapshot is None:
+                saver.check_weights(self.list_weights())
+            built[files.POSITION_FILE.format(rank)] = SnapshotFile([to_bytes(captured.position["loops"])])
+            if rank == 0 or self._shard is not None:
+                built[files.name_weights_file(self._shard)] = source.build_file(captured.state)
+            if self._shard is not None:
+                built[SHARD_INDEX.format(rank)] = SnapshotFile([describe_shard(self._objects)])
+        return built
 
     @override
     def read_position(self, directory: Path) -> Mapping[str, Any]:

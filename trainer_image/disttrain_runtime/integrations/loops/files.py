@@ -12,9 +12,6 @@ from torch import Tensor
 
 from disttrain_contract.loop_shards import SHARD_WEIGHTS
 from disttrain_runtime.recovery.rank_state import join_parts, split_parts
-from disttrain_runtime.serialization.digests import flatten_to_bytes, split_into_chunks
-from disttrain_runtime.serialization.tensor_file import compute_layout
-from disttrain_runtime.system.buffers import view_bytes
 
 POSITION_FILE = "disttrain_position_{}"
 
@@ -33,21 +30,12 @@ def decode_position(data: bytes) -> dict[str, Any]:
     return position
 
 
-def _get_weights_path(directory: Path, shard: int | None) -> Path:
-    return directory / ("model.safetensors" if shard is None else SHARD_WEIGHTS.format(shard))
-
-
-def write_weights(directory: Path, shard: int | None, weights: Mapping[str, Tensor]) -> None:
-    """Write the weights of a replicated model, or one rank's shard, with at most one chunk in host memory."""
-    layout = compute_layout(weights)
-    with _get_weights_path(directory, shard).open("wb") as file:
-        file.write(layout.header)
-        for entry in layout.entries:
-            for chunk in split_into_chunks(weights[entry.name]) if entry.bytes else ():
-                file.write(view_bytes(flatten_to_bytes(chunk).cpu()))
+def name_weights_file(shard: int | None) -> str:
+    """Return the name of the file with the weights of a replicated model, or with one rank's shard."""
+    return "model.safetensors" if shard is None else SHARD_WEIGHTS.format(shard)
 
 
 def read_weights(directory: Path, rank: int) -> dict[str, Tensor]:
-    """Return what `write_weights` wrote for a rank."""
-    shard = rank if _get_weights_path(directory, 0).exists() else None
-    return safetensors.torch.load_file(_get_weights_path(directory, shard))
+    """Return a rank's `Capture.state` in a checkpoint."""
+    shard = rank if (directory / name_weights_file(0)).exists() else None
+    return safetensors.torch.load_file(directory / name_weights_file(shard))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import math
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
@@ -38,10 +38,12 @@ from disttrain_runtime.recovery.memory.budget import (
 from disttrain_runtime.recovery.memory.placement import SMALL_PART_BYTES
 from disttrain_runtime.recovery.memory.pod import PodMemory
 from disttrain_runtime.recovery.memory.schedule import SnapshotHistory, choose_interval
-from disttrain_runtime.recovery.memory.state_file import TRANSFER_BYTES, StateFile
+from disttrain_runtime.recovery.memory.source import SnapshotSource
+from disttrain_runtime.recovery.memory.state_file import TRANSFER_BYTES, Region, StateFile
 from disttrain_runtime.recovery.memory.writer import SHARED_KEY, SnapshotWriter, WritePlan
+from disttrain_runtime.recovery.save import TakenSnapshot
 from disttrain_runtime.recovery.snapshot.records import CheckedState
-from disttrain_runtime.serialization.frozen import identify_view
+from disttrain_runtime.serialization.frozen import identify_bytes, identify_view
 from disttrain_runtime.serialization.packed import FlatState, Name
 from disttrain_runtime.system.memory import find_memory_cgroup, read_bytes_below_peak, read_memory_limits
 
@@ -79,6 +81,16 @@ class SavedSnapshot:
     def read_checked(self) -> dict[str, Any]:
         """Return the result of `CheckedState.pack`."""
         return dict(self.read(_CHECKED))
+
+    def open_source(self, state: FlatState, is_cancelled: Callable[[], bool]) -> SnapshotSource:
+        """Return the copies of the live tensors from which this snapshot has just been taken."""
+        shared = {name: place for file in self._slices for (_, name), place in file.locate_tensors().items()}
+        places = {
+            identify_bytes(state.tensors[name]): shared.get(place) if isinstance(place, str) else place
+            for name, place in self._own.locate_tensors().items()
+        }
+        regions: dict[Hashable, Region] = {key: place for key, place in places.items() if isinstance(place, Region)}
+        return SnapshotSource(regions, places.keys() - regions.keys(), is_cancelled)
 
 
 class Snapshots:
@@ -236,8 +248,10 @@ class Snapshots:
         self._taken_at = self._runtime.clock()
         self._history = self._history.add_pause(self._taken_at - began)
 
-    def take(self, client: SessionClient, step: int, began: float, *, can_wait: bool, is_stop: bool) -> None:
-        """Copy the present state, or set `obstacle`. Collective, at a sync point.
+    def take(
+        self, client: SessionClient, step: int, began: float, *, can_wait: bool, is_stop: bool
+    ) -> TakenSnapshot | None:
+        """Copy the present state and return it, or set `obstacle`. Collective, at a sync point.
 
         Args:
             client: The training call.
@@ -251,7 +265,12 @@ class Snapshots:
         flush_writers()  # A failure ends the process at once, and only the later steps are logged again.
         state, omitted, problem = FlatState({}), dict[Name, str](), ""
         try:
-            state, omitted = self._capture(client, step, is_stop=is_stop)
+            captured = client.capture()
+            checked, frozen = self._state.pack()
+            call = self._describe_call(step, is_stop=is_stop)
+            state = FlatState({_POSITION: captured.position, _STATE: captured.state, _CHECKED: checked, _CALL: call})
+            views = {name: identify_view(each) for name, each in state.tensors.items() if frozen and name[0] == _STATE}
+            omitted = {name: frozen[view] for name, view in views.items() if view in frozen}
         except Exception as error:  # A client may run hooks of the script that would never run without a save.
             if is_peer_failure(error) or is_device_failure(error):
                 raise
@@ -259,20 +278,21 @@ class Snapshots:
         plan = self._writer.plan(self._build_label(step), state, omitted)
         missing_bytes = self._check_memory(plan, problem)
         if self.obstacle:
-            return
-        if can_wait and missing_bytes > _BACKGROUND_BYTES and not self._total_bytes:
+            return None
+        is_first, self._total_bytes = not self._total_bytes, plan.total_bytes
+        if can_wait and missing_bytes > _BACKGROUND_BYTES and is_first:
             self._allocation = BackgroundTransfer([partial(f.allocate, size) for f, size in plan.list_allocations()])
-        else:
-            self._transfer = self._writer.write(plan)
-            self.postpone(began)
-        self._total_bytes = plan.total_bytes
+            return None
+        self._transfer = self._writer.write(plan)
+        self.postpone(began)
+        return TakenSnapshot(captured, checked, lambda cancel: self.open_latest().open_source(state, cancel))
 
     def _wait_for_allocation(self) -> None:
         if self._allocation is not None:
             self._allocation.finish()
             self._allocation = None
 
-    def _capture(self, client: SessionClient, step: int, *, is_stop: bool) -> tuple[FlatState, dict[Name, str]]:
+    def _describe_call(self, step: int, *, is_stop: bool) -> str:
         checkpoints = self._checkpoints
         now = self._runtime.clock()
         history = replace(self._history, trained_seconds=self._history.trained_seconds + now - self._counted_at)
@@ -284,13 +304,7 @@ class Snapshots:
             "schedule": checkpoints.export_schedule(),
             "history": asdict(replace(history, failures=history.failures + (not is_stop))),
         }
-        captured = client.capture()
-        checked, frozen = self._state.pack()
-        state = FlatState(
-            {_POSITION: captured.position, _STATE: captured.state, _CHECKED: checked, _CALL: json.dumps(call)}
-        )
-        views = {name: identify_view(tensor) for name, tensor in state.tensors.items() if frozen and name[0] == _STATE}
-        return state, {name: frozen[view] for name, view in views.items() if view in frozen}
+        return json.dumps(call)
 
     def _build_label(self, step: int) -> Label:
         previous = self._memory.version

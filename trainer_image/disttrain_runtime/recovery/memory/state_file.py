@@ -16,17 +16,19 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import replace
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NamedTuple
 
 import torch
 from torch import Tensor
 
 from disttrain_runtime.checkpoint.memory_file import LABEL_BYTES, Label, read_label, write_label
+from disttrain_runtime.checkpoint.sharing import LazyPart, SnapshotFile
+from disttrain_runtime.checkpoint.tensor_source import TensorSource
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.state_transfer import CHUNK, MAX_IN_FLIGHT, recv_chunks, send_chunks
 from disttrain_runtime.serialization.digests import split_into_chunks
 from disttrain_runtime.serialization.host_copy import HostCopy
-from disttrain_runtime.serialization.packed import PackedState
+from disttrain_runtime.serialization.packed import Name, PackedState
 from disttrain_runtime.serialization.structure import unflatten_state
 from disttrain_runtime.serialization.tensor_file import DTYPES_BY_NAME
 from disttrain_runtime.system import syscalls
@@ -36,6 +38,19 @@ TRANSFER_BYTES = 3 * MAX_IN_FLIGHT * CHUNK
 """By how much a send and a receive together raise the resident memory of a process."""
 _FETCH_BYTES = 32 * 1024 * 1024
 """How much is copied from a GPU into pinned memory for each wait."""
+
+
+class Region(NamedTuple):
+    """Where a tensor is in a file, for as long as that has this label."""
+
+    file: StateFile
+    label: Label
+    offset: int
+
+    def read(self, start: int, size: int) -> bytes | None:
+        """Return some bytes, or None if the file has changed. A mapping would raise the process's measured peak."""
+        data = os.pread(self.file.fileno(), size, mmap.PAGESIZE + self.offset + start)
+        return data if self.file.label == self.label else None
 
 
 class StateFile:
@@ -118,6 +133,16 @@ class StateFile:
             tensors.setdefault(key, {})[name] = flat.view(shape)
         return unflatten_state(structure.encode(), tensors, keys)
 
+    def locate_tensors(self) -> dict[Name, Region | str]:
+        """Return the place of each tensor, or else its reference."""
+        label = self.label
+        assert label is not None
+        index = os.pread(self._fd, label.total_bytes - label.tensor_bytes, mmap.PAGESIZE + label.tensor_bytes)
+        return {
+            (key, name): offset if isinstance(offset, str) else Region(self, label, offset)
+            for key, name, _, _, offset in json.loads(index)[1]
+        }
+
     @classmethod
     def copy_live_views(cls) -> None:
         """Keep the results of `read` valid that are still in use, as when a script's hook has stored one."""
@@ -172,6 +197,17 @@ class StateFile:
             self.label = None
             with mmap.mmap(self._fd, 0) as memory:
                 memory.madvise(mmap.MADV_REMOVE)
+
+
+def build_state_file(packed: PackedState, source: TensorSource) -> SnapshotFile:
+    """Return the contents that `StateFile.write` would give a file."""
+    label = Label(tensor_bytes=packed.tensor_bytes, total_bytes=packed.total_bytes)
+    parts: list[bytes | LazyPart] = [label.encode().ljust(mmap.PAGESIZE, b"\0")]
+    end = 0
+    for start, tensor in packed.tensors:
+        parts += [bytes(start - end), source.build_part(tensor)]
+        end = start + tensor.nbytes
+    return SnapshotFile([*parts, bytes(packed.tensor_bytes - end), packed.index])
 
 
 def _batch_chunks(packed: PackedState) -> Iterator[dict[int, Tensor]]:

@@ -11,7 +11,6 @@ from __future__ import annotations
 import json
 import os
 import secrets
-import sys
 from collections.abc import Callable, Collection, Hashable, Mapping
 from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
@@ -21,11 +20,13 @@ import torch
 from torch import Tensor
 
 from disttrain_contract.checkpoint_files import MODEL_KEY, RECORD_PREFIX
+from disttrain_runtime.checkpoint.sharing import SnapshotFile
+from disttrain_runtime.checkpoint.tensor_source import LIVE_TENSORS, TensorSource
 from disttrain_runtime.distributed.group import Group
-from disttrain_runtime.distributed.state_transfer import pack_state, unpack_state
+from disttrain_runtime.distributed.state_transfer import split_state, unpack_state
 from disttrain_runtime.errors import RecoveryError, StateMismatchError
 from disttrain_runtime.rank.checks import Check, RecoveryChecks
-from disttrain_runtime.recovery.memory.state_file import StateFile
+from disttrain_runtime.recovery.memory.state_file import StateFile, build_state_file
 from disttrain_runtime.recovery.rank_state import from_bytes
 from disttrain_runtime.recovery.snapshot.carried import CarriedState, Export, checksum_entries
 from disttrain_runtime.recovery.snapshot.optimizers import OptimizerState
@@ -34,14 +35,11 @@ from disttrain_runtime.recovery.snapshot.watchers import compute_checksums
 from disttrain_runtime.serialization.digests import digest_state, find_differences, list_dense_parts, summarize_names
 from disttrain_runtime.serialization.frozen import identify_view
 from disttrain_runtime.serialization.packed import PackedState
-from disttrain_runtime.system.buffers import view_bytes
 from disttrain_runtime.torch_compat.pytree import tree_leaves
 
 MIN_FROZEN_BYTES = 16 * 1024 * 1024
 """Fewer frozen weights are copied, because that is cheap and a set-up without a seed would build others."""
 RECORD_FILE = RECORD_PREFIX + "rank_{}"
-Locate = Callable[[str], Path]
-"""Returns where to write the file of a checkpoint that has the given name."""
 TENSORS_FILE = RECORD_PREFIX + "tensors_{}"
 """The optimizers and any weights that the framework's files lack, of one rank or of "all"."""
 
@@ -287,23 +285,34 @@ class CheckedState:
 
     # Checkpoints
 
-    def prepare_save(self, group: Group) -> Callable[[Locate], None]:
-        """Return a function that writes this rank's record into a checkpoint. Collective."""
+    def prepare_save(
+        self, group: Group, packed: Mapping[str, Any] | None = None, source: TensorSource = LIVE_TENSORS
+    ) -> Callable[[], dict[str, SnapshotFile]]:
+        """Return a function that builds the files with this rank's record and optimizers. Collective.
+
+        Args:
+            group: The ranks.
+            packed: The result of `pack`, if nothing has changed since then.
+            source: Reads the tensors.
+        """
         with_client = group.rank < self._num_shards
-        record = self._take_record(with_client=with_client)
+        record = StateRecord.from_state_dict(packed["record"]) if packed else self._take_record(with_client=with_client)
+        record = record if with_client else replace(record, client={}, is_client_plain=True)
         checksums = checksum_entries(record.export.values)
         first = json.loads(group.broadcast_bytes(json.dumps(checksums).encode()))
         shared = [key for key in checksums if not group.is_rank_zero and checksums[key] == first.get(key)]
         is_plain = not group.all_reduce_max([not self._is_plain])[0]
 
-        def write(locate: Locate) -> None:
-            _write_record(locate, group.rank, record, shared)
-            if self.has_own_tensors or (self.is_sharded and not is_plain):
-                self._write_tensors(locate, group.rank)
-            elif group.is_rank_zero and not is_plain:
-                self._write_tensors(locate, "all")
+        def build() -> dict[str, SnapshotFile]:
+            prefix, tensors = split_state(record.state_dict(shared))
+            files = {RECORD_FILE.format(group.rank): SnapshotFile([prefix, *map(source.build_part, tensors)])}
+            is_own = self.has_own_tensors or (self.is_sharded and not is_plain)
+            if is_own or (group.is_rank_zero and not is_plain):
+                name = TENSORS_FILE.format(group.rank if is_own else "all")
+                files[name] = build_state_file(self._pack_tensors(packed), source)
+            return files
 
-        return write
+        return build
 
     @property
     def has_own_tensors(self) -> bool:
@@ -316,14 +325,13 @@ class CheckedState:
             self.optimizers is None or not self.is_testable or (not self._adds_optimizers and self.optimizers.is_plain)
         )
 
-    def _write_tensors(self, locate: Locate, owner: int | str) -> None:
+    def _pack_tensors(self, packed: Mapping[str, Any] | None) -> PackedState:
         assert self.optimizers is not None
         weights = {} if self.are_replicas_equal else self._roots.list_weights()
-        packed = PackedState({
-            "optimizers": self.optimizers.state_dict(),
+        return PackedState({
+            "optimizers": packed["optimizers"] if packed else self.optimizers.state_dict(),
             "weights": {name: list_dense_parts(tensor) for name, tensor in weights.items()},
         })  # fmt: skip
-        StateFile(locate(TENSORS_FILE.format(owner)), os.O_WRONLY | os.O_CREAT).write(packed)
 
     def confirm_checkpoint(self, directory: Path, rank: int, *, is_resized: bool, allows_changes: bool) -> None:
         """Restore the tracked state from a checkpoint, and check what the client has loaded from it.
@@ -416,13 +424,6 @@ def find_tensors_file(directory: Path, rank: int, *, is_resized: bool) -> Path |
 
 def _checksum_values(values: Mapping[str, Tensor]) -> dict[str, str]:
     return dict(zip(values, compute_checksums([list_dense_parts(value) for value in values.values()]), strict=True))
-
-
-def _write_record(locate: Locate, rank: int, record: StateRecord, shared: list[str]) -> None:
-    """Write a record without the `shared` values, which are in that of rank zero."""
-    packed = pack_state(record.state_dict(shared), sys.maxsize)
-    assert packed is not None
-    locate(RECORD_FILE.format(rank)).write_bytes(view_bytes(packed))
 
 
 def _read_record(directory: Path, rank: int, first: StateRecord | None) -> StateRecord | None:

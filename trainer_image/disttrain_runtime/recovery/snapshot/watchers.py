@@ -21,7 +21,7 @@ from torch import Tensor
 
 from disttrain_runtime.recovery.dtensors import get_local_tensor
 from disttrain_runtime.serialization.digests import digest_tensor, flatten_to_bytes, list_dense_parts, split_into_chunks
-from disttrain_runtime.serialization.frozen import identify_view
+from disttrain_runtime.serialization.frozen import identify_bytes
 from disttrain_runtime.serialization.host_copy import HostCopy
 from disttrain_runtime.system.buffers import view_bytes
 from disttrain_runtime.torch_compat.tensors import get_version
@@ -33,8 +33,9 @@ _SAMPLES_PER_WEIGHT = 16
 _SAMPLED_BYTES = 4096
 _PLAIN_TENSORS = frozenset({Tensor, torch.nn.Parameter})
 _ABSENT = object()
-_hashes: WeakKeyDictionary[Any, dict[object, bytes]] | None = None
-"""The digests of the views of each storage, inside `reuse_hashes`."""
+Hashes = WeakKeyDictionary[Any, dict[object, bytes]]
+"""The digests of the views of each storage."""
+_hashes: Hashes | None = None
 
 
 def list_parts(value: Any) -> list[Tensor]:
@@ -50,12 +51,12 @@ def hash_bytes(tensor: Tensor) -> bytes:
 
 
 @contextmanager
-def reuse_hashes() -> Iterator[None]:
-    """Hash each large CPU tensor only once inside the block, in which none may change."""
+def reuse_hashes(known: Hashes | None = None) -> Iterator[Hashes]:
+    """Hash each large CPU tensor only once inside the block and that of `known`. None may change meanwhile."""
     global _hashes
-    _hashes = WeakKeyDictionary()
+    _hashes = WeakKeyDictionary() if known is None else known
     try:
-        yield
+        yield _hashes
     finally:
         _hashes = None
 
@@ -64,7 +65,7 @@ def _hash_on_cpu(part: Tensor) -> bytes:
     if _hashes is None or part.nbytes <= SMALL_BYTES or type(part) is not Tensor or part.is_inference():
         return hash_bytes(part.contiguous())
     known = _hashes.setdefault(part.untyped_storage(), {})
-    if (view := identify_view(part)) not in known:
+    if (view := identify_bytes(part)) not in known:
         known[view] = hash_bytes(part.contiguous())
     return known[view]
 

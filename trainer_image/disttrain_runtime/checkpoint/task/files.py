@@ -1,9 +1,8 @@
-"""Copies a state into the files of a checkpoint, in host memory. Training waits only for this part of a save."""
+"""Divides the state of a `Task` into the files of a checkpoint."""
 
 from __future__ import annotations
 
 import json
-import mmap
 from collections.abc import Collection, Mapping
 from typing import Any
 
@@ -19,32 +18,34 @@ from disttrain_contract.checkpoint_files import (
     name_frozen_file,
 )
 from disttrain_runtime.checkpoint.sharing import SnapshotFile
-from disttrain_runtime.serialization.digests import flatten_to_bytes
+from disttrain_runtime.checkpoint.tensor_source import LIVE_TENSORS, TensorSource
 from disttrain_runtime.serialization.frozen import FrozenTensors, digest_each
 from disttrain_runtime.serialization.structure import flatten_state
 from disttrain_runtime.serialization.tensor_file import compute_layout
-from disttrain_runtime.system.buffers import view_bytes
 
 
-class SnapshotBuffers:
-    """One buffer for each file. They are reused, because faulting in fresh pages costs four times as much as a copy."""
+class TaskFiles:
+    """Remembers from one checkpoint to the next which tensors are really frozen."""
 
     def __init__(self) -> None:
-        self._buffers: dict[str, tuple[mmap.mmap, str]] = {}
-        """The memory of each file, and the version that it holds if the file is shared."""
         self._frozen: dict[tuple[str, str, torch.Size], str | None] = {}
         """The last digest of each frozen tensor by key, name and shape, or None if it was seen to change."""
 
     def capture(
-        self, state: Mapping[str, Any], frozen: FrozenTensors, *, shard: int | None = None, is_stable: bool = False
+        self,
+        state: Mapping[str, Any],
+        frozen: FrozenTensors,
+        *,
+        shard: int | None = None,
+        source: TensorSource = LIVE_TENSORS,
     ) -> dict[str, SnapshotFile]:
-        """Return the files by name. They are valid until the next call.
+        """Return the files by name. Their tensors are read when they are written.
 
         Args:
             state: A nested state dict. Each top-level key with tensors becomes one file.
-            frozen: The tensors that go into shared files, which are copied only if they have changed.
+            frozen: The tensors that go into shared files, which are written only if they have changed.
             shard: This rank, if several ranks contribute to the checkpoint.
-            is_stable: Whether the tensors are on the CPU and stay as they are, so that the files can refer to them.
+            source: Reads the tensors.
 
         Raises:
             TaskError: The state has a value that a checkpoint cannot hold.
@@ -56,10 +57,9 @@ class SnapshotBuffers:
                 index = json.dumps(digests).encode()
                 shared = {name: tensors.pop(name) for name in digests}
                 name = name_frozen_file(key)
-                files[name] = self._capture_file(name, shared, is_stable, xxhash.xxh3_128_hexdigest(index))
+                files[name] = source.build_file(shared, xxhash.xxh3_128_hexdigest(index))
                 files[name_digests_file(key)] = SnapshotFile([index])
-            files[key + TENSORS_SUFFIX] = self._capture_file(key + TENSORS_SUFFIX, tensors, is_stable)
-        self._buffers = {name: buffer for name, buffer in self._buffers.items() if name in files and not is_stable}
+            files[key + TENSORS_SUFFIX] = source.build_file(tensors)
         return files
 
     def record_frozen(self, state: Mapping[str, Any], frozen: FrozenTensors) -> None:
@@ -78,25 +78,6 @@ class SnapshotBuffers:
         for name, digest in digests.items():
             self._frozen[slots[name]] = digest if self._frozen.get(slots[name], digest) == digest else None
         return {name: digest for name, digest in digests.items() if self._frozen[slots[name]]}
-
-    def _capture_file(
-        self, name: str, tensors: Mapping[str, Tensor], is_stable: bool, version: str = ""
-    ) -> SnapshotFile:
-        layout = compute_layout(tensors)
-        entries = [entry for entry in layout.entries if entry.bytes]
-        if is_stable or not entries:
-            views = [view_bytes(flatten_to_bytes(tensors[entry.name])) for entry in entries]
-            return SnapshotFile([layout.header, *views], version)
-        memory, held = self._buffers.pop(name, (None, ""))
-        if memory is None or len(memory) != layout.bytes:
-            memory, held = mmap.mmap(-1, layout.bytes), ""
-        if not version or held != version:
-            flat = torch.frombuffer(memory, dtype=torch.uint8)
-            for entry in entries:
-                region = flat[entry.offset : entry.offset + entry.bytes]
-                region.view(entry.dtype).view(entry.shape).copy_(tensors[entry.name])
-        self._buffers[name] = memory, version
-        return SnapshotFile([layout.header, memoryview(memory)], version)
 
 
 def make_static_files(contents: Mapping[str, bytes]) -> dict[str, SnapshotFile]:

@@ -1,0 +1,99 @@
+"""Training goes on while a checkpoint is written, and a drain loses no step if one outlasts the grace period."""
+
+from __future__ import annotations
+
+import re
+import signal
+import time
+
+import pytest
+
+from tests.support.cases import more
+from tests.support.harness.local_run import OUT, SCRIPTS, LocalRun, assert_restored, reference_digests
+
+pytestmark = pytest.mark.torch
+GRACE_SECONDS = 10
+TEMPLATE = {"spec": {"terminationGracePeriodSeconds": GRACE_SECONDS}}
+
+
+def start(folder, switches, script=None, *arguments, recovery=None, env=None, **spec):
+    """Start a job with `support.slow_volume`."""
+    for name in switches.split():
+        (folder / name).touch()
+    command = []
+    if script:
+        text = (SCRIPTS / script).read_text().replace("\nimport torch\n", "\nimport torch, support.slow_volume\n")
+        (folder / script).write_text(text)
+        command = ["python", folder / script, "--output-dir", OUT, *arguments]
+    recovery = {"snapshotEverySteps": None, "spares": False, **(recovery or {})}
+    env = {"CONTROL": str(folder), **(env or {})}
+    return LocalRun(folder, command, env=env, workers=2, recovery=recovery, template=TEMPLATE, **spec)
+
+
+def drain(run, step, attempt=1):
+    """Evict worker 1 in a paused step, and check that the next attempt starts where this one has ended."""
+    folder = run.job_dir.parent
+    run.wait_for_log(f"step {step} of attempt {attempt}")
+    survivor = run.find_agent(0)
+    run.kill_worker(1, number=signal.SIGTERM)
+    run.wait_until(lambda: run.status["incarnation"] > attempt and "resuming at step" in run.log)
+    for switch in folder.glob("slow-*"):
+        switch.unlink()
+    first = int(run.wait_for_log(rf"step (\d+) of attempt {attempt + 1}")[1])
+    assert first - 1 == max(map(int, re.findall(rf"step (\d+) of attempt {attempt}", run.log)))
+    assert run.find_agent(0) == survivor
+    run.wait_until(lambda: run.status["recovery"].get("last", {}).get("restoredStep") == first - 1)
+    last = run.status["recovery"]["last"]
+    assert (last["method"], last["class"], last["pod"], last["lostSteps"]) == ("Memory", "PodLost", "job-1", 0)
+    assert run.status["attempts"] == 0
+
+
+@pytest.mark.parametrize("kind", ["fsdp", more("ddp")])
+def test_loop_trains_during_write(tmp_path, kind):
+    """The checkpoint of step 8 is read only after step 12. That of step 16 meets a lost job, and later a drain."""
+    spec = {"checkpoint": {"everySteps": 8}, "recovery": {"resumeLoops": True, "snapshotEverySteps": 2}}
+    with start(tmp_path, "slow-8 pause-13 slow-16 pause-19", "large_loop.py", kind, **spec) as run:
+        run.wait_for_log("step 13 of attempt 1")
+        run.wait_until(lambda: "Use a faster volume" in run.status.get("instrumentation", {}).get("message", ""))
+        (tmp_path / "slow-8").unlink()
+        (tmp_path / "pause-13").unlink()
+        run.wait_for_log("step 19 of attempt 1")
+        run.kill_worker(0, 1)
+        attempt = int(run.wait_for_log("step 19 of attempt ([2-9])")[1])
+        assert "restored from step 8" in run.log
+        run.wait_until(lambda: run.condition("RecoveryExact").get("status") == "True")
+        drain(run, 19, attempt)
+        assert run.wait()["status"]["state"] == "Succeeded"
+    assert run.digests == reference_digests("large_loop.py", kind)
+    assert "was not saved" not in run.log and not list(run.job_dir.glob("checkpoints/*/.writing-*"))
+
+
+@pytest.mark.more
+def test_loop_without_snapshots_waits_for_write(tmp_path):
+    spec = {"checkpoint": {"everySteps": 8}, "recovery": {"resumeLoops": True, "fromMemory": False}}
+    with start(tmp_path, "pause-12", "large_loop.py", "fsdp", **spec) as run:
+        run.wait_for_log("step 12 of attempt 1")
+        run.wait_until(lambda: list(run.job_dir.glob("checkpoints/*/step-00000008")))
+        run.kill_rank(1)
+        (tmp_path / "pause-12").unlink()
+        assert_restored(run.wait())
+    assert "restored from step 8" in run.log and run.digests == reference_digests("large_loop.py", "fsdp")
+
+
+@pytest.mark.parametrize("script", ["hf_trainer.py", more("lightning_fit.py")])
+def test_drain_does_not_wait_for_framework(tmp_path, script):
+    with start(tmp_path, "slow-all pause-3", script, checkpoint={"everySteps": 1000}) as run:
+        drain(run, 3)
+        assert_restored(run.wait())
+    assert run.digests == reference_digests(script)
+
+
+@pytest.mark.more
+def test_drain_leaves_out_checkpoint_that_is_known_to_be_slow(tmp_path):
+    spec = {"entrypoint": "support.slow_volume:build_task", "checkpoint": {"everySteps": 8}}
+    with start(tmp_path, "slow-8 pause-11", **spec) as run:
+        run.wait_for_log("step 11 of attempt 1")
+        time.sleep(GRACE_SECONDS)
+        drain(run, 11)
+        assert_restored(run.wait())
+    assert "has only a snapshot" in run.log

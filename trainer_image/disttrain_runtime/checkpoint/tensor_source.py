@@ -1,0 +1,42 @@
+"""`TensorSource`: provides the bytes of tensors to the thread that writes a checkpoint, one chunk at a time."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from functools import partial
+
+import torch
+from torch import Tensor
+
+from disttrain_runtime.checkpoint.sharing import LazyPart, SnapshotFile
+from disttrain_runtime.serialization.digests import split_into_chunks
+from disttrain_runtime.serialization.tensor_file import compute_layout
+from disttrain_runtime.system.buffers import view_bytes
+
+
+class TensorSource:
+    """Reads the live tensors, so training must wait until the files are written."""
+
+    def build_part(self, tensor: Tensor, *, is_frozen: bool = False) -> LazyPart:
+        """Return the values of a tensor in row-major order. With `is_frozen`, training should not change them."""
+        return LazyPart(tensor.nbytes, partial(read_chunks, tensor.detach()))
+
+    def build_file(self, tensors: Mapping[str, Tensor], version: str = "") -> SnapshotFile:
+        """Return a safetensors file. Only one of frozen tensors has a `version`. Raises like `compute_layout`."""
+        layout = compute_layout(tensors)
+        parts = [self.build_part(tensors[entry.name], is_frozen=bool(version)) for entry in layout.entries]
+        return SnapshotFile([layout.header, *parts], version)
+
+
+LIVE_TENSORS = TensorSource()
+
+
+def copy_to_host(tensor: Tensor) -> Tensor:
+    """Return a contiguous copy on the CPU. A quantized tensor becomes an ordinary one."""
+    return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu").copy_(tensor.detach())
+
+
+def read_chunks(tensor: Tensor) -> Iterator[memoryview]:
+    """Yield the bytes of a tensor on any device."""
+    for chunk in split_into_chunks(tensor if type(tensor) is Tensor else copy_to_host(tensor)):
+        yield view_bytes(chunk.resolve_conj().cpu().contiguous())
