@@ -31,6 +31,7 @@ deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # It would be co
 deepspeed.get_accelerator().is_fp16_supported = lambda: True
 torch.manual_seed(0)
 model = Model(nn.Linear(16, 33), nn.Linear(33, 33), nn.BatchNorm1d(33), nn.ReLU(), nn.Dropout(0.1), nn.Linear(33, 5))
+model.to({"fp32": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16}[options.precision])
 model[0].requires_grad_(False)
 trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
 optimizer = torch.optim.AdamW([{"params": trained[:2]}, {"params": trained[2:], "weight_decay": 0}], lr=1e-2)

@@ -18,8 +18,9 @@ from pathlib import Path
 from disttrain_runtime.agent.python_command import PythonCommand
 
 HEAVY_PACKAGES = frozenset({
-    "accelerate", "datasets", "diffusers", "lightning", "peft", "pytorch_lightning", "sentence_transformers", "timm",
-    "torch", "torchaudio", "torchdata", "torchmetrics", "torchvision", "transformers", "trl",
+    "accelerate", "datasets", "deepspeed", "diffusers", "lightning", "peft", "pytorch_lightning",
+    "sentence_transformers", "timm", "torch", "torchaudio", "torchdata", "torchmetrics", "torchvision", "transformers",
+    "trl",
 })  # fmt: skip
 """The packages that are preloaded even if a function or a branch imports them, which may never run."""
 _PATCHING_PACKAGES = frozenset({"comet_ml", "dotenv", "eventlet", "gevent", "unsloth"})

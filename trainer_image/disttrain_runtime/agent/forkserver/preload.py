@@ -41,7 +41,7 @@ MAX_EXCLUDED = 3
 _COMPANIONS = {
     "transformers.trainer": (
         "transformers.modeling_layers", "transformers.masking_utils", "transformers.models.auto.modeling_auto",
-        "transformers.models.auto.tokenization_auto", "torchdata.stateful_dataloader",
+        "transformers.models.auto.tokenization_auto", "torchdata.stateful_dataloader", "deepspeed",
     ),
     "lightning.pytorch": ("adlfs", "gcsfs", "s3fs"),
     "pytorch_lightning": ("adlfs", "gcsfs", "s3fs"),
