@@ -173,8 +173,10 @@ def next_timeout_check(snapshot: JobSnapshot, status: Status, now: datetime) -> 
 
 
 def find_deadline(snapshot: JobSnapshot, status: Status, timeout: timedelta, now: datetime) -> datetime | None:
-    """Return when a running group has used up `timeout`, without the time in which state was moving."""
-    timeout += timedelta(seconds=min(max([0, *group.list_transfer_seconds(snapshot)]), _MAX_TRANSFER_SECONDS))
+    """Return when a running group has used up `timeout`, without the time in which data was moving."""
+    # Scripts often let the first pod download before all others. The sum of all would hide a stall in a large job.
+    longest = sorted(group.list_transfer_seconds(snapshot))[-2:]
+    timeout += timedelta(seconds=min(max(0, sum(longest)), _MAX_TRANSFER_SECONDS))
     running = find(status.conditions, ConditionType.RUNNING)
     if running is None or running.status != "True":
         return None

@@ -170,6 +170,17 @@ def test_transfer_with_progress_extends_timeout() -> None:
     assert_fallback(job, "the state was not restored")
 
 
+def test_downloads_of_one_pod_after_another_extend_timeout() -> None:
+    job = start_restoring()
+    second = replacement(1)
+    second = replace(second, agent=replace(second.agent, report=replace(second.report, transfer_seconds=900)))
+    pods = training(0, 2, transfer_seconds=1000), second
+    job.plan(2060, *pods)
+    assert job.status.incarnation == 2
+    job.plan(2061, *pods)
+    assert_fallback(job, "the state was not restored")
+
+
 def test_step_after_start_at_zero_completes_recovery() -> None:
     job = start_restoring()
     job.plan(5000, training(0, 2, step=1, restore=Restore(step=0, source="none")), training(1, 2))

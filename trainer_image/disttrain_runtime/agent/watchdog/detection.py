@@ -1,6 +1,7 @@
 """The rules that decide when a rank is hung. Pure: `monitor` supplies the samples and the elapsed time.
 
 A rank makes progress when its step or phase changes, or when it reads or writes data while it starts or saves.
+Outside a step, a download or an upload is progress too; see `traffic`.
 
 It is stalled when it makes no progress within a limit, which depends on the phase and, for the phases of a training
 step, on the recent step durations. A stalled rank is not necessarily hung: one that waits inside a collective is
@@ -103,7 +104,9 @@ class RankSample:
     starved_seconds: float = 0.0
     """The total time for which it was runnable but had no CPU."""
     io_bytes: int | None = None
-    """See `procfs.read_io_bytes`. It is measured only in `STORAGE_PHASES`."""
+    """See `procfs.read_io_bytes`. It is measured only if `uses_storage`."""
+    has_traffic: bool = False
+    """One of its connections has just completed another piece of a transfer."""
     paused: bool = False
     """The agent is not reading its output, so it may be blocked on a write."""
     output_bytes: int = 0
@@ -167,8 +170,15 @@ def update_timer(before: StallTimer | None, sample: RankSample, elapsed: float) 
     )
 
 
+def uses_storage(heartbeat: HeartbeatRecord | None) -> bool:
+    """Return whether reading or writing is progress. A script has no heartbeat in the first part of its set-up."""
+    return heartbeat is None or heartbeat.phase in STORAGE_PHASES
+
+
 def has_moved_data(before: RankSample, now: RankSample) -> bool:
-    """Return whether a rank has read or written more than a little between two samples."""
+    """Return whether a rank has read, written, received or sent more than a little between two samples."""
+    if now.has_traffic:
+        return True
     if before.io_bytes is None or now.io_bytes is None:
         return False
     return now.io_bytes - before.io_bytes - (now.output_bytes - before.output_bytes) >= MIN_PROGRESS_BYTES
@@ -177,6 +187,8 @@ def has_moved_data(before: RankSample, now: RankSample) -> bool:
 def measure_transfer(before: StallTimer, sample: RankSample, elapsed: float) -> float:
     """Return the seconds that a rank took for the piece of state that it has just sent, saved or loaded, or else 0."""
     last = before.sample.heartbeat
+    if last is not None and last.phase in (Phase.BETWEEN_STEPS, Phase.EVALUATING):
+        return 0.0  # The traffic may be that of long steps, which would cause a report every second.
     has_sent = last is not None and last.phase is Phase.STATE_TRANSFER and last != sample.heartbeat
     if not has_sent and not has_moved_data(before.sample, sample):
         return 0.0

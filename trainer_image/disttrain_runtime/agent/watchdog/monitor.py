@@ -17,9 +17,9 @@ from dataclasses import dataclass, replace
 from disttrain_contract.messages import Failure
 from disttrain_contract.stall import Stall, blame_key
 from disttrain_runtime.agent.rank_process import RankProcess
-from disttrain_runtime.agent.watchdog import detection, report, scripts, stacks
+from disttrain_runtime.agent.watchdog import detection, report, scripts, stacks, traffic
 from disttrain_runtime.agent.watchdog.detection import POLL_SECONDS, HangPolicy, RankSample, StallTimer
-from disttrain_runtime.system import procfs
+from disttrain_runtime.system import procfs, sockets
 
 TREE_CPU_SECONDS = 1.0
 """The interval at which the CPU time of a pausing script is measured, which reads all of /proc."""
@@ -51,7 +51,9 @@ class Watchdog:
         self._loop = asyncio.get_running_loop()
         self._timers: dict[int, StallTimer] = {}
         self._script_timers: dict[int, scripts.ScriptTimer] = {}
-        self._sampled_at = self._measured_at = self._loop.time()
+        self._meters: dict[int, traffic.TrafficMeter] = {}
+        """By PID, for the ranks that may be in a transfer. Each lasts until the rank's next heartbeat."""
+        self._sampled_at = self._measured_at = self._metered_at = self._loop.time()
         self._dump_task: asyncio.Task[None] | None = None
         """The task that is dumping stacks."""
         self._dump: report.StackDump | None = None
@@ -136,6 +138,7 @@ class Watchdog:
             work = procfs.read_tree_cpu_seconds(ranks)
             self._measured_at = self._sampled_at
         samples = {pid: _read_sample(rank, work.get(pid)) for pid, rank in ranks.items()}
+        samples |= {pid: replace(samples[pid], has_traffic=True) for pid in self._measure_traffic(samples)}
         self._count_transfer(samples, elapsed)
         if any(_has_stepped(self._timers.get(pid), sample) for pid, sample in samples.items()):
             self.stepped_at = self._sampled_at
@@ -147,6 +150,25 @@ class Watchdog:
             for pid, sample in samples.items()
             if detection.is_script(self._policy, sample.heartbeat)
         }
+
+    def _measure_traffic(self, samples: Mapping[int, RankSample]) -> list[int]:
+        """Return the PIDs of the ranks whose downloads or uploads have made progress."""
+        self._meters = {
+            pid: self._meters.get(pid) or traffic.TrafficMeter()
+            for pid, timer in self._timers.items()
+            if pid in samples and samples[pid].heartbeat == timer.sample.heartbeat
+            if pid in self._meters or traffic.may_be_transferring(timer)
+        }
+        if not self._meters or self._sampled_at - self._metered_at < traffic.SAMPLE_SECONDS:
+            return []
+        self._metered_at = self._sampled_at
+        counters = sockets.read_connection_bytes()
+        pids = []
+        for pid, meter in self._meters.items():
+            inodes = sockets.list_socket_inodes((pid, *procfs.list_descendants(pid))) & counters.keys()
+            if meter.update({inode: counters[inode] for inode in inodes}, self._sampled_at):
+                pids.append(pid)
+        return pids
 
     def _count_transfer(self, samples: Mapping[int, RankSample], elapsed: float) -> None:
         pids = samples.keys() & self._timers.keys()
@@ -295,10 +317,9 @@ def _read_sample(rank: RankProcess, tree_cpu_seconds: float | None) -> RankSampl
     thread = procfs.read_main_thread(pid)
     # A shell may go on to other programs after the one that trained has exited.
     heartbeat = page.read() if page.pid in (None, pid) else None
-    uses_storage = heartbeat is not None and heartbeat.phase in detection.STORAGE_PHASES
     return RankSample(
         heartbeat=heartbeat,
-        io_bytes=procfs.read_io_bytes(pid) if uses_storage else None,
+        io_bytes=procfs.read_io_bytes(pid) if detection.uses_storage(heartbeat) else None,
         state=thread.state if thread else "Z",
         cpu_seconds=thread.cpu_seconds if thread else 0.0,
         starved_seconds=thread.starved_seconds if thread else 0.0,
