@@ -137,6 +137,7 @@ nav:
       - reference/metrics.md
       - reference/local-cluster.md
       - reference/checkpoints.md
+      - reference/caches.md
       - reference/failures.md
       - reference/recovery-limits.md
       - reference/set-up.md

@@ -401,7 +401,7 @@ class LaunchState:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Preparation:
-    """What an agent is doing to put the job's source and packages on the volume."""
+    """What an agent is doing to put the job's source and packages on the volume, or to get its caches from there."""
 
     activity: str = ""
     """Empty while it waits for another pod to do the work."""
@@ -471,7 +471,7 @@ class Report:
     is_idle: bool = False
     """Whether no rank of the pod has computed or waited for a disk for a while."""
     transfer_seconds: int = 0
-    """How long ranks of the pod have made progress in sending, saving or loading state in this incarnation."""
+    """How long ranks of the pod have made progress in downloading, sending, saving or loading in this incarnation."""
     terminating: bool = False
     """The pod was asked to stop while its ranks were running. They get the grace period, and then the agent exits."""
     holds_sigterm: bool = False

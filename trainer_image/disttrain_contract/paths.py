@@ -8,6 +8,13 @@ TOKEN_FILE = TOKEN_DIR / "token"
 OPERATOR_CA_FILE = TOKEN_DIR / "ca.crt"
 SCRATCH = PurePosixPath("/scratch")
 """An emptyDir volume for HOME, TMPDIR and caches, so that every user can write to them in every image."""
+CACHE_HOME = SCRATCH / ".cache"
+CACHE_DIRECTORIES = {
+    "XDG_CACHE_HOME": CACHE_HOME,
+    "TORCHINDUCTOR_CACHE_DIR": CACHE_HOME / "torchinductor",
+    "TRITON_CACHE_DIR": CACHE_HOME / "triton",
+}
+"""The defaults of these variables. The agent applies them, because a value in the pod would hide the image's."""
 BUNDLE = PurePosixPath("/disttrain")
 """An emptyDir volume into which the init container copies the runtime."""
 BUNDLE_PYTHON = BUNDLE / "bin/python"
@@ -45,6 +52,8 @@ PACKAGES = "packages"
 """The packages of `spec.pip`."""
 PREPARATION = ".preparation"
 """The lock, the records and the temporary files with which the agents prepare WORK and PACKAGES once per job."""
+CACHES = ".disttrain-caches"
+"""Copies of the pods' compiled code and downloaded models. The prefix keeps them out of listings and downloads."""
 TRANSFERS = ".transfers"
 """In a job without a volume, the temporary files of a pod's uploads and downloads."""
 UPLOAD_LOCKS = f"{TRANSFERS}/locks"

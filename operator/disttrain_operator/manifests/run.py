@@ -25,10 +25,7 @@ _DOWNWARD_API_ENV = {
 HOME_ENV = {
     "HOME": str(paths.SCRATCH),
     "TMPDIR": "/tmp",
-    "XDG_CACHE_HOME": str(paths.SCRATCH / ".cache"),
-    "TORCHINDUCTOR_CACHE_DIR": str(paths.SCRATCH / ".cache/torchinductor"),
-    "TRITON_CACHE_DIR": str(paths.SCRATCH / ".cache/triton"),
-    "MPLCONFIGDIR": str(paths.SCRATCH / ".cache/matplotlib"),
+    "MPLCONFIGDIR": str(paths.CACHE_HOME / "matplotlib"),
     "USER": "trainer",
     "LOGNAME": "trainer",
 }
@@ -67,6 +64,8 @@ def container_env(job: Job, pod_name: str, index: int, *, operator_url: str, ope
         fixed[env.HOST_NETWORK] = _literal(env.HOST_NETWORK, "1")
     defaults = HOME_ENV | {"OMP_NUM_THREADS": str(_count_threads(job)), "PYTHONUNBUFFERED": "1"}
     overridden = {variable["name"] for variable in requested}
+    if own_caches := sorted(overridden & paths.CACHE_DIRECTORIES.keys()):
+        fixed[env.OWN_CACHES] = _literal(env.OWN_CACHES, ",".join(own_caches))
     return [*fixed.values(), *(_literal(k, v) for k, v in defaults.items() if k not in overridden), *requested]
 
 

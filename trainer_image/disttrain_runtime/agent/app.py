@@ -45,6 +45,7 @@ from disttrain_contract.messages import (
 from disttrain_contract.topology import master_port
 from disttrain_runtime.agent import state_machine as sm
 from disttrain_runtime.agent.activity import ActivityLog
+from disttrain_runtime.agent.caches.sync import CacheSync
 from disttrain_runtime.agent.command.controller import CommandCallbacks, CommandController
 from disttrain_runtime.agent.command.program import Program, describe_fork_server
 from disttrain_runtime.agent.diagnosis.classify import RankExit, classify_exit
@@ -146,6 +147,7 @@ class App:
         self._exit_code: asyncio.Future[int] = self._loop.create_future()
         self._client: OperatorClient | None = None
         self._file_sync = self._create_file_sync() if worker.run.checkpoint.is_remote_only else None
+        self._caches = CacheSync(worker, environment)
         self._integration = ""
         self._is_storing_result = self._file_sync is not None
         self._is_terminating = False
@@ -188,7 +190,7 @@ class App:
         port_block = self._port_lock.getsockname()[1] if self._port_lock is not None else None
         report = replace(report, source=self._source, port_block=port_block, is_idle=self._watchdog.is_idle)
         report = replace(report, transfer_seconds=int(self._watchdog.transfer_seconds + self._evictor.seconds))
-        report = replace(report, has_snapshot=self._snapshot_memory.has_snapshot)
+        report = replace(report, has_snapshot=self._snapshot_memory.has_snapshot, preparation=self._caches.preparation)
         report = replace(report, is_importing=self._fork_server is not None and not self._fork_server.startup.done())
         report = replace(report, preflight=self._preflight.report, previous_step=self._previous_step)
         if self._file_sync is not None:
@@ -209,6 +211,7 @@ class App:
         for number in (signal.SIGTERM, signal.SIGINT):
             self._loop.add_signal_handler(number, self._on_sigterm)
         self._loop.set_exception_handler(self._on_loop_error)
+        self._caches.start(lambda: self._watchdog.stepped_at is not None, self._notify_operator)
         connection = asyncio.create_task(self._client.run()) if self._client else None
         if self._worker.worker_index >= self._worker.workers:
             self._prepare_standby()
@@ -228,6 +231,7 @@ class App:
             self._fork_server.close()
         await self._command.close(code, max(self._stop_deadline, self._loop.time() + COMMAND_EXIT_SECONDS))
         self._supervisor.kill_orphans()
+        await self._caches.close(has_succeeded=self._agent.state is AgentState.FINISHED)
         await self._evictor.save(self._config.stop_seconds)
         if self._file_sync is not None:
             code = await self._store_files(self._file_sync, code)
@@ -395,6 +399,7 @@ class App:
     def _perform(self, action: sm.AgentAction) -> None:
         match action:
             case sm.StartRanks(members, group_rank):
+                self._caches.stop_restoring()
                 self._exited_step = 0
                 self._activity = ActivityLog(self._loop.time())
                 self._protect_previous_logs(members)

@@ -37,6 +37,7 @@ def main() -> None:
     _copy_bytecode(_TRAINER_IMAGE_RUNTIME, bundle / "lib")
     with suppress(KeyError):  # The UID need not have a passwd entry.
         link_home(Path(pwd.getpwuid(os.getuid()).pw_dir), Path.home())
+    set_cache_defaults(os.environ)
     _prepare_pip(os.environ, bundle)
     run = env.run_from_json(os.environ[env.RUN])
     is_complete = run.pip is None  # Otherwise the missing package may still be installed.
@@ -75,6 +76,19 @@ def link_home(image_home: Path, home: Path) -> None:
         for entry in image_home.iterdir():
             if not os.path.lexists(home / entry.name) and (entry.is_file() or os.access(entry, os.W_OK)):
                 (home / entry.name).symlink_to(entry)
+
+
+def set_cache_defaults(environment: MutableMapping[str, str]) -> None:
+    """Put each cache into the pod's scratch volume, unless the job names a place or the image a writable one."""
+    environment[env.POD_CACHE] = str(paths.CACHE_HOME)
+    for name, default in paths.CACHE_DIRECTORIES.items():
+        if name not in environment.get(env.OWN_CACHES, "").split(",") and not _is_writable(environment.get(name, "")):
+            environment[name] = str(default)
+
+
+def _is_writable(directory: str) -> bool:
+    path = Path(directory)
+    return path.is_absolute() and os.access(next(filter(os.path.exists, (path, *path.parents))), os.W_OK)
 
 
 def _prepare_pip(environment: MutableMapping[str, str], bundle: Path) -> None:

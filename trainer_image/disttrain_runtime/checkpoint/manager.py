@@ -40,6 +40,7 @@ from disttrain_runtime.checkpoint.interval import MIN_SECONDS, choose_interval, 
 from disttrain_runtime.checkpoint.manifest import NO_FINGERPRINT, NO_SAMPLING, FileEntry, Manifest, RejectedError
 from disttrain_runtime.checkpoint.read_back import ReadBackVerifier
 from disttrain_runtime.checkpoint.remote.mirror import FileUpload
+from disttrain_runtime.checkpoint.script_saves import retry_without_caches
 from disttrain_runtime.checkpoint.sharing import FileWriter, SnapshotFile
 from disttrain_runtime.checkpoint.store import CheckpointStore
 from disttrain_runtime.checkpoint.volume import PARTIAL_MARKER, Volume
@@ -407,14 +408,17 @@ class CheckpointManager(ABC):
             draft.mkdir(parents=self._store.is_remote_only, exist_ok=True)
             return [self._writer.write(draft, name, file) for name, file in files.items()]
 
+        def discard() -> None:
+            for name in files:
+                (draft / name).unlink(missing_ok=True)
+
         def write_or_make_room() -> list[FileEntry]:
             try:
-                return write()
+                return retry_without_caches(draft, write, discard)
             except OSError as error:
                 if error.errno not in space.FULL_ERRNOS or self._config.rank_info.rank != 0:
                     raise
-            for name in files:
-                (draft / name).unlink(missing_ok=True)
+            discard()
             self._make_room()
             return write()
 
@@ -619,6 +623,7 @@ class CheckpointManager(ABC):
 
     def _make_room(self, size: int | None = None) -> None:
         """Delete older checkpoints of all calls. See `space.make_room`. Runs in the background thread."""
+        space.make_room_from_caches(self._store.volume.job_dir, size)
         if (fence := self._store.fence) is not None:
             best = [step for step in self._store.best_steps or () if step not in self._rejected]
             for call, step in list(self._latest.items()):

@@ -1,7 +1,8 @@
 """Repeats a `torch.save` or a safetensors save that has found the job's volume full.
 
 The job's older checkpoints are deleted first. If that is not enough, the save waits for room for a limited time, so
-that the state stays in memory. This applies only to processes whose checkpoints the runtime manages.
+that the state stays in memory. This applies only to processes whose checkpoints the runtime manages. Before
+all that, any process deletes the copies of the pods' caches.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
@@ -21,6 +23,7 @@ from disttrain_runtime.checkpoint import space
 from disttrain_runtime.checkpoint.volume import WRITING
 from disttrain_runtime.errors import STAYED_FULL
 from disttrain_runtime.rank.connection import get_connection
+from disttrain_runtime.system.cache_copies import delete_cache_copies, find_job_dir_with_copies
 
 T = TypeVar("T")
 
@@ -50,8 +53,27 @@ def register(job_dir: Path, make_room: Callable[[], object], report: Callable[[s
     _owner = _Owner(job_dir, make_room, report)
 
 
+def retry_without_caches(path: object, write: Callable[[], T], reset: Callable[[], object]) -> T:
+    """Call `write`, and once more if the copies of the caches may have taken its room. See `retry_when_full`."""
+    try:
+        return write()
+    except Exception as error:
+        file = Path(os.fsdecode(path)) if isinstance(path, str | os.PathLike) else None
+        if file is None or (job_dir := find_job_dir_with_copies(file)) is None:
+            raise
+        if _is_volume_full(error, file, job_dir):
+            delete_cache_copies(job_dir)
+        elif type(error) is not RuntimeError:  # torch omits the cause, and another process may have made room since.
+            raise
+    gc.collect()  # The failed writer must not flush into the next attempt's file.
+    with suppress(OSError):
+        reset()
+    return write()
+
+
 def retry_when_full(path: object, write: Callable[[], T], reset: Callable[[], object] = lambda: None) -> T:
     """Call `write`, which writes to `path`, until it has room. `reset` discards what a failed call has written."""
+    write = partial(retry_without_caches, path, write, reset)
     owner = _owner
     if owner is None or owner.pid != os.getpid() or not isinstance(path, str | os.PathLike):
         return write()

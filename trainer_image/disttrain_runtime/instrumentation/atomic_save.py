@@ -24,6 +24,7 @@ from typing import Any
 from disttrain_runtime.instrumentation import records
 from disttrain_runtime.rank.features import guarded, switch_off
 from disttrain_runtime.rank.import_hooks import when_imported
+from disttrain_runtime.system.cache_copies import free_room_for
 from disttrain_runtime.system.patching import replace_in_modules
 
 FEATURE = "atomic saving"
@@ -183,6 +184,8 @@ def can_replace(target: Path, status: os.stat_result) -> bool:
         return False
     space = os.statvfs(target)
     has_room = space.f_blocks == 0 or space.f_bavail * space.f_frsize > 1.1 * status.st_size
+    if not has_room and free_room_for(target):
+        return can_replace(target, status)
     is_mounted = status.st_dev != target.parent.stat().st_dev and os.path.ismount(target)
     return has_room and not is_mounted and not _is_open(status)
 

@@ -154,7 +154,9 @@ def test_writable_mounts() -> None:
 def test_home_and_user_defaults() -> None:
     found = env_of(container())
     assert found["HOME"] == "/scratch" and found["USER"] == found["LOGNAME"] == "trainer"
-    assert found["TRITON_CACHE_DIR"].startswith("/scratch/")
+    assert "TRITON_CACHE_DIR" not in found, "it would hide the image's value"
+    own = env_of(container(env=[{"name": "TRITON_CACHE_DIR", "value": "/data"}]))
+    assert own["DISTTRAIN_OWN_CACHES"] == "TRITON_CACHE_DIR"
 
 
 def test_env_can_override_defaults() -> None:

@@ -11,6 +11,7 @@ from pathlib import Path
 from disttrain_runtime.instrumentation import records
 from disttrain_runtime.instrumentation.atomic_save import can_replace, copy_permissions
 from disttrain_runtime.instrumentation.saves import journal
+from disttrain_runtime.system.cache_copies import free_room_for
 
 SMALL_BYTES = 64 * 1024
 """Files up to this size are always copied."""
@@ -33,6 +34,8 @@ def keep(path: Path, backup: Path, *, is_overwritten: bool, reserve: int, is_per
         backup.parent.mkdir(parents=True, exist_ok=True)
         if status.st_size > SMALL_BYTES:
             space = shutil.disk_usage(backup.parent)
+            if space.total and space.free < reserve and free_room_for(backup):
+                space = shutil.disk_usage(backup.parent)
             if space.total and space.free < reserve:
                 return False
             can_copy = status.st_size <= MAX_COPIED_BYTES
