@@ -30,6 +30,8 @@ BENCHMARKS = {
     "trainer-recovery": Benchmark("scripts.recovery trainer", "Recovery of a Trainer script, against torchrun"),
     "lightning-recovery": Benchmark("scripts.recovery lightning", "The same for Lightning"),
     "fsdp-recovery": Benchmark("scripts.recovery fsdp", "The same for a Trainer with FSDP2"),
+    "zero-recovery": Benchmark("scripts.zero", "The same with ZeRO-3, and its snapshot against `save_checkpoint`"),
+    "large-state": Benchmark("snapshots.large", "Time and memory per GB of a job that loses a pod (needs 24 GiB)"),
     "own-loop": Benchmark("recovery.own_loop", "Recovery of a resumable loop, against torchrun and torchft"),
     "loop-recovery": Benchmark("scripts.loop_recovery", "Recovery of an unchanged DDP loop, against torchrun"),
     "pods": Benchmark("recovery.pods", "Recovery from a deleted pod, against JobSet and an Indexed Job"),

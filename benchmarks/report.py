@@ -29,6 +29,8 @@ BENCHMARKS = {
     "storm_fsdp": "recovery.storm",
     "storm_loop": "recovery.storm",
     "trainer_recovery": "scripts.recovery",
+    "zero_recovery": "scripts.recovery",
+    "zero_snapshot_pause": "scripts.zero",
 }
 """Maps each result file to the module whose `build_report` presents it."""
 

@@ -52,7 +52,7 @@ TURNS = 2
 EVERY_STEPS = 20
 """The script's own checkpoint interval, as in `make bench NAME=own-loop` at this size."""
 SETTLE_SECONDS = 3.0
-TARGETS = {"trainer": "<= 0.1", "lightning": "<= 0.1", "fsdp": "<= 0.25"}
+TARGETS = {"trainer": "<= 0.1", "lightning": "<= 0.1", "fsdp": "<= 0.25", "zero": "<= 0.3"}
 FSDP_KILL_DISTANCE = 20
 """The mean number of steps between two kills of one job."""
 
@@ -89,7 +89,7 @@ def kill_at_points(system: System, run: Run, points: Sequence[float], first_rank
     run.folder.mkdir(parents=True)
     step_log = StepLog(run.step_log)
     with system.train(run) as job:
-        wait_for_step(run.every_steps, START_SECONDS, job, run, step_log)
+        wait_for_step(int(points[0]) - 1, START_SECONDS, job, run, step_log)
         step_seconds = compute_step_seconds(step_log)
         for index, point in enumerate(points, first_rank):
             wait_for_step(int(point), RECOVERY_SECONDS, job, run, step_log)
@@ -163,7 +163,7 @@ def build_report(samples: Sequence[Sample]) -> Report:
 def main() -> None:
     """Run the benchmark."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("framework", choices=sorted(SCRIPTS))
+    parser.add_argument("framework", choices=sorted(SCRIPTS.keys() - {"zero"}))
     parser.add_argument("--trials", type=int, default=TRIALS, help=f"kills per system; only {TRIALS} is recorded")
     parser.add_argument("--megabytes", type=int, help="another size of the state, for which no target is recorded")
     options = parser.parse_args()

@@ -20,7 +20,7 @@ from disttrain_contract import labels
 OURS = "disttrain"
 BASELINE = "torchrun"
 SCRIPTS = {name: Path(__file__).with_name(f"{name}_script.py") for name in ("trainer", "lightning")}
-SCRIPTS["fsdp"] = SCRIPTS["trainer"]
+SCRIPTS["fsdp"] = SCRIPTS["zero"] = SCRIPTS["trainer"]
 FSDP_MEGABYTES = 400
 FSDP_RANKS = 2
 FSDP_EVERY_STEPS = 50
@@ -28,12 +28,12 @@ SHARED_ENV = {"CUDA_VISIBLE_DEVICES": "", "THP_MEM_ALLOC_ENABLE": "1"}
 """The agent turns on huge pages for its ranks, so torchrun gets them too."""
 
 
-def build_systems(framework: str) -> dict[str, System]:
+def build_systems(framework: str, variables: Mapping[str, str] | None = None) -> dict[str, System]:
     """Return both systems for a key of `SCRIPTS`, by name."""
     script = SCRIPTS[framework]
-    environment = dict(SHARED_ENV)
-    if framework == "fsdp":
-        environment |= {"BENCH_WRAPPER": "fsdp", "BENCH_BATCH": "1"}
+    environment = SHARED_ENV | dict(variables or {})
+    if framework in ("fsdp", "zero"):
+        environment |= {"BENCH_WRAPPER": framework, "BENCH_BATCH": "1"}
     return {OURS: LocalDisttrain(script, environment), BASELINE: Torchrun([str(script)], environment)}
 
 
@@ -85,9 +85,9 @@ class _RunningJob:
         self._job_file = job_file
 
     def last_recovery(self) -> Mapping[str, Any]:
-        last = json.loads(self._job_file.read_text()).get("status", {}).get("recovery", {}).get("last", {})
+        recovery = json.loads(self._job_file.read_text()).get("status", {}).get("recovery", {})
         names = ("detectSeconds", "recoverSeconds", "lostSteps", "source", "class", "method", "fallback")
-        return {name: last.get(name) for name in names}
+        return {name: recovery.get("last", {}).get(name) for name in names} | {"snapshot": recovery.get("snapshot")}
 
     def delete_pod(self, rank: int, pid: int) -> None:
         raise NotImplementedError("these benchmarks kill only ranks")

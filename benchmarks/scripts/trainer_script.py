@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import os
+import time
 from pathlib import Path
 from typing import Any
 
@@ -29,8 +30,35 @@ class StepLogger(TrainerCallback):
             control.should_training_stop = True
 
 
+class SaveTimer(TrainerCallback):
+    """Times DeepSpeed's `save_checkpoint` after each step, once the benchmark has created the file `saves.log`."""
+
+    def __init__(self, trainer: Trainer) -> None:
+        self._trainer: Any = trainer
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        engine, file = self._trainer.model_wrapped, workload.OUTPUT_DIR.with_name("saves.log")
+        assert engine.zero_optimization_stage() == 3
+        is_asked = torch.tensor(int(file.exists()))
+        torch.distributed.all_reduce(is_asked)
+        if is_asked:
+            began = time.monotonic()
+            engine.save_checkpoint(str(workload.OUTPUT_DIR / "timed"))  # It ends with a barrier.
+            if args.process_index == 0:
+                with file.open("a") as log:
+                    print(time.monotonic() - began, file=log)
+
+
 def configure_wrapper() -> dict[str, Any]:
-    """Return the training arguments that select DDP or FSDP2 on CPU ranks."""
+    """Return the training arguments that select DDP, FSDP2 or ZeRO-3 on CPU ranks."""
+    if workload.IS_ZERO:
+        import deepspeed
+
+        deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # It would be compiled, and is not needed.
+        buckets = ("reduce_bucket_size", "stage3_prefetch_bucket_size", "stage3_param_persistence_threshold")
+        batch = ("train_micro_batch_size_per_gpu", "gradient_accumulation_steps", "gradient_clipping")
+        zero = {"stage": 3, **dict.fromkeys(buckets, "auto")}
+        return {"use_cpu": True, "deepspeed": {"zero_optimization": zero, **dict.fromkeys(batch, "auto")}}
     if not workload.IS_SHARDED:
         return {"use_cpu": True, "ddp_find_unused_parameters": False}
     # Accelerate uses FSDP only on accelerators. These two lines make it take the same path on CPU ranks.
@@ -88,9 +116,12 @@ def main() -> None:
         **configure_wrapper(),
     )
     rows = [{"input_ids": ids, "labels": ids} for ids in workload.build_sequences()]
-    model = GPT2LMHeadModel(config)
+    model = GPT2LMHeadModel.from_pretrained(workload.MODEL) if workload.MODEL else GPT2LMHeadModel(config)
     trainer = Trainer(model=model, args=arguments, train_dataset=rows, callbacks=[StepLogger()])
-    trainer.train(resume_from_checkpoint=find_checkpoint(workload.OUTPUT_DIR, arguments.world_size))
+    if workload.IS_ZERO:
+        trainer.add_callback(SaveTimer(trainer))
+    checkpoint = find_checkpoint(workload.OUTPUT_DIR, arguments.world_size) or workload.FIRST_CHECKPOINT
+    trainer.train(resume_from_checkpoint=checkpoint)
     if workload.LAST_STEP_FILE:
         print(f"final rank={arguments.process_index} digest={hash_weights(model)}", flush=True)
 

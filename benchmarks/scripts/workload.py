@@ -19,6 +19,11 @@ BATCH = int(os.environ.get("BENCH_BATCH", "4"))
 STEPS_PER_EPOCH = 200
 """On three ranks."""
 IS_SHARDED = os.environ.get("BENCH_WRAPPER") == "fsdp"
+IS_ZERO = os.environ.get("BENCH_WRAPPER") == "zero"
+MODEL = os.environ.get("BENCH_MODEL")
+"""The folder of a pretrained model for the Trainer script."""
+FIRST_CHECKPOINT = os.environ.get("BENCH_FIRST_CHECKPOINT")
+"""Where the Trainer script starts if it has no checkpoint of its own."""
 LAST_STEP_FILE = os.environ.get("BENCH_LAST_STEP_FILE")
 """A file that may appear during training, with the step at which the Trainer script stops and prints a digest."""
 STEPS = int(os.environ.get("BENCH_STEPS", "1000000"))

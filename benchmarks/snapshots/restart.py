@@ -40,10 +40,15 @@ OLD_SLOWDOWNS = (0.03, 0.09)
 """Further cases for the estimate. The second is that of `script_throughput` with 0.3.0."""
 
 
+def download_model() -> str:
+    """Return the folder of pretrained distilgpt2."""
+    return snapshot_download("distilbert/distilgpt2", allow_patterns=["config.json", "model.safetensors"])
+
+
 @contextmanager
 def start_job(folder: Path, *arguments: str, checkout: Path = REPOSITORY, **recovery: Any) -> Iterator[LocalRun]:
     """Download the model and start the script with the default settings, except for a failure budget that lasts."""
-    model = snapshot_download("distilbert/distilgpt2", allow_patterns=["config.json", "model.safetensors"])
+    model = download_model()
     with redirect_stdout(None), LocalRun(
         folder, ["python", str(SCRIPT), model, *arguments], workers=RANKS, checkpoint={"volume": {"size": "10Gi"}},
         env={"PYTHONPATH": build_environment(checkout)["PYTHONPATH"]},
