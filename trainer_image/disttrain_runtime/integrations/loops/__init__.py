@@ -7,6 +7,7 @@ position is that of the open loops, and its state is what the variables of their
 - `entry`: what the outermost loop starts with, which tells its executions apart.
 - `roots`: finds the models, the optimizers and the other objects when the outermost loop starts.
 - `partition`, `pipelines`: which part of the model each rank holds, and the extra forward pass of a pipeline.
+- `engines`: the updates of DeepSpeed.
 - `variables`, `liveness`: reads and writes the variables that are still needed, in the frames of the open loops.
 - `cursor`: the position of an iterator, and of the data loaders behind it.
 - `holders`, `threads`: the iterators and queues in variables and objects, and the threads that fill those queues.

@@ -46,10 +46,13 @@ from disttrain_runtime.instrumentation.loops.marks import Loop
 from disttrain_runtime.instrumentation.observer import read_optimizer_step, resume_saves
 from disttrain_runtime.instrumentation.records import get_incarnation
 from disttrain_runtime.instrumentation.saves.recorder import RECORDER
+from disttrain_runtime.integrations.deepspeed.state import ZeroState
+from disttrain_runtime.integrations.deepspeed.support import describe_overridden_settings
 from disttrain_runtime.integrations.frames import find_iteration, write_frame
 from disttrain_runtime.integrations.loops import cursor, fallback, files, initial_values, outputs, pacing
 from disttrain_runtime.integrations.loops.conflicts import is_save_conflict
 from disttrain_runtime.integrations.loops.cursor import Cursor
+from disttrain_runtime.integrations.loops.engines import report_updates
 from disttrain_runtime.integrations.loops.entry import (
     apply_hyperparameters,
     describe_entry,
@@ -173,6 +176,8 @@ class LoopCall(SessionClient):
         self._depth = self._calls = 0
         self._calls_per_step = 1
         self._is_inside = False
+        self._can_communicate = True
+        """False during a load that only some ranks may make, because their iterators need it."""
         self._holders = Holders(objects.wrappers)
         self._layouts: list[ddp_compat.BucketLayout | None] | None = None
         self._leftover: set[int] = set()
@@ -222,7 +227,7 @@ class LoopCall(SessionClient):
     @override
     def list_weights(self) -> list[Tensor]:
         """Return this rank's part of each parameter."""
-        return list(map(dtensors.get_local_tensor, self._objects.parameters))
+        return self._objects.local_weights
 
     @override
     def list_wrappers(self) -> Sequence[torch.nn.Module]:
@@ -233,6 +238,8 @@ class LoopCall(SessionClient):
         frames = self._list_frames()
         self._variables.read(frames)
         self._locate_iterators(frames)
+        if any(each.is_accumulating for each in self._objects.engines):
+            self._report("the gradients that DeepSpeed has accumulated", "End each iteration after its update")
         for each in self._loops[:-1]:
             if each.top and "row" not in each.top:  # This iteration is longer than all earlier ones.
                 each.top = {**each.top, "row": self._session.pack_counters(), "is_late": True}
@@ -257,7 +264,12 @@ class LoopCall(SessionClient):
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         for model in self._objects.models.values():
             reshard(model)  # The next forward pass would use the gathered initial weights.
-        dtensors.load_local_tensors(self._list_local_weights(), state)
+        rest = dict(state)
+        for prefix, zero in self._list_zero().items():
+            own = {name.removeprefix(prefix): rest.pop(name) for name in state if name.startswith(prefix)}
+            if self._can_communicate:
+                zero.load_state_dict(own)
+        dtensors.load_local_tensors(self._list_local_weights(), rest)
 
     @override
     def prepare_save(self, saver: CheckpointSaver, reason: SaveReason) -> bool:
@@ -298,7 +310,16 @@ class LoopCall(SessionClient):
 
     def _list_local_weights(self) -> dict[str, Tensor]:
         weights = list_named_weights(self._objects.models, is_sharded=self._objects.is_sharded)
+        for prefix, zero in self._list_zero().items():
+            weights = {name: tensor for name, tensor in weights.items() if not name.startswith(prefix)}
+            weights |= {prefix + name: tensor for name, tensor in zero.state_dict().items()}
         return {name: dtensors.get_local_tensor(tensor).detach() for name, tensor in weights.items()}
+
+    def _list_zero(self) -> dict[str, ZeroState]:
+        """Return the engines that have master weights, by the prefix of their model's names."""
+        models = self._objects.models
+        found = {path: zero for path, model in models.items() if (zero := self._objects.find_zero(model))}
+        return {f"{path}." if len(models) > 1 else "": zero for path, zero in found.items()}
 
     # The call
 
@@ -333,6 +354,9 @@ class LoopCall(SessionClient):
             stack.callback(self._holders.clear)
             stack.callback(self._inference.close)
             stack.enter_context(report_split_backward())
+            stack.enter_context(report_updates(self._objects.engines, self.begin_update, self.end_update))
+            for note in filter(None, (describe_overridden_settings(each.engine) for each in self._objects.engines)):
+                session.status.add_note(note)
             self._exit = stack.pop_all()
         self.is_open = True
 
@@ -685,7 +709,7 @@ class LoopCall(SessionClient):
         """Find out in each optimizer's first updates whether it uses gradients from before the sync point."""
         self._gradient_hooks.close()
         self._leftover.clear()
-        for optimizer in self._objects.optimizers if self._num_steps <= self._watched_until else ():
+        for optimizer in self._objects.plain_optimizers if self._num_steps <= self._watched_until else ():
             parameters = (
                 list_parameters(optimizer) if self._updates[_identify(optimizer)] < _GRADIENT_CHECK_UPDATES else ()
             )
@@ -898,7 +922,8 @@ class LoopCall(SessionClient):
             layers = list_layers(items.iterator)
             if needs_variables(layers, cursor.count_loaders(position)):
                 is_outer = len(self._loops) < len(self._target["loops"])
-                with keep_own_state([*layers, *list_named_layers(self._list_frames(), self._target)]):
+                layers += list_named_layers(self._list_frames(), self._target)
+                with keep_own_state(layers), patch_attribute(self, "_can_communicate", False):
                     self._preview((top or {}).get("row", b"") if is_outer else None)
 
         is_returning = self._list_newer_values is not None
@@ -995,7 +1020,8 @@ def _get_config() -> WorkerConfig:
 
 
 def _read_own_step(objects: LoopObjects) -> int:
-    return max(read_optimizer_step(optimizer) or 0 for optimizer in objects.optimizers)
+    steps = [read_optimizer_step(optimizer) or 0 for optimizer in objects.plain_optimizers]
+    return max(steps + [int(each.engine.global_steps) for each in objects.engines])
 
 
 def _read_intervals() -> list[int]:

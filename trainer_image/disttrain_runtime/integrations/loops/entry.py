@@ -33,7 +33,6 @@ from disttrain_runtime.integrations.frames import (
     read_frame,
 )
 from disttrain_runtime.integrations.loops.roots import LoopObjects, list_outer_variables
-from disttrain_runtime.recovery.dtensors import get_local_tensor
 from disttrain_runtime.recovery.snapshot.kinds import Kind, classify_type
 from disttrain_runtime.recovery.weights import digest_tensors
 
@@ -66,7 +65,7 @@ def describe_entry(loop: Loop, objects: LoopObjects, iteration: Iteration) -> Lo
             numbers[name] = str(scalar)
         elif issubclass(type(value), Dataset) or type(value).__name__ in ("Tensor", "ndarray", "memmap", "DataFrame"):
             data.append(value)
-    weights = [get_local_tensor(p) for p in objects.parameters if not (torch.nn.parameter.is_lazy(p) or p.is_meta)]
+    weights = [p for p in objects.local_weights if not (torch.nn.parameter.is_lazy(p) or p.is_meta)]
     return LoopEntry(
         run=hash_description([os.environ.get(name) for name in (env.PREFIX + "JOB_UID", env.IMAGE, env.ENV_HASHES)]),
         callers=lines,

@@ -79,7 +79,7 @@ def _is_synchronized(objects: LoopObjects) -> bool:
 
 
 def _get_shape(parameter: Tensor) -> list[int] | None:
-    return None if torch.nn.parameter.is_lazy(parameter) else list(parameter.shape)
+    return None if torch.nn.parameter.is_lazy(parameter) else list(getattr(parameter, "ds_shape", parameter.shape))
 
 
 def _describe_layout(parameter: Any) -> object:
@@ -102,6 +102,8 @@ def list_named_weights(models: Mapping[str, nn.Module], *, is_sharded: bool) -> 
 
 def describe_shard(objects: LoopObjects) -> bytes:
     """Return the `ShardIndex` of this rank's `list_named_weights`. This does not communicate."""
+    if any(each.has_master_weights for each in objects.engines):
+        return ShardIndex(obstacle="they hold the flat weights of DeepSpeed").encode()
     live = {
         f"{path}.{name}" if len(objects.models) > 1 else name: tensor
         for path, model in objects.models.items()

@@ -23,10 +23,12 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, Dataset, Sampler
 from typing_extensions import override
 
+from disttrain_runtime.integrations.deepspeed.state import ZeroState, get_local_part
+from disttrain_runtime.integrations.deepspeed.support import find_obstacle, is_engine
 from disttrain_runtime.integrations.frames import read_frame
 from disttrain_runtime.integrations.loops.variables import list_live_names
 from disttrain_runtime.recovery.data.passes import IdleWorkers
-from disttrain_runtime.recovery.dtensors import is_dtensor
+from disttrain_runtime.recovery.dtensors import get_local_tensor, is_dtensor
 from disttrain_runtime.recovery.snapshot.graph import BASE_ATTRIBUTES, list_module_variables
 from disttrain_runtime.recovery.snapshot.kinds import (
     SCALAR_TYPES,
@@ -43,9 +45,9 @@ from disttrain_runtime.torch_compat.tensors import list_gradient_hooks
 
 _WRAPPER_PACKAGES = ("accelerate", "lightning", "lightning_fabric")
 _UNSUPPORTED = {
-    "DeepSpeedEngine": "the model is trained by DeepSpeed",
     "FullyShardedDataParallel": "the model is sharded by FSDP1. Use fully_shard instead",
 }
+_ENGINE_MEMBERS = ("module", "basic_optimizer", "lr_scheduler", "training_dataloader")
 _MAX_OBJECTS = 20_000
 _MAX_ITEMS = 256
 _MAX_DEPTH = 8
@@ -63,6 +65,7 @@ class LoopObjects:
         wrappers: The objects of frameworks, DDP wrappers, loaders and samplers. Only their counters are state.
         stages: This rank's stages of a pipeline.
         schedules: The schedules of a pipeline.
+        engines: The engines of DeepSpeed that have an optimizer.
         has_own_part: Whether the ranks have agreed that each has state of its own. See `partition`.
         obstacle: Why the loop cannot be resumed, or an empty string.
     """
@@ -74,6 +77,7 @@ class LoopObjects:
     wrappers: dict[str, Any] = field(default_factory=dict)
     stages: list[Any] = field(default_factory=list)
     schedules: dict[str, Any] = field(default_factory=dict)
+    engines: list[ZeroState] = field(default_factory=list)
     has_own_part: bool = False
     obstacle: str = ""
 
@@ -81,6 +85,20 @@ class LoopObjects:
     def parameters(self) -> list[Tensor]:
         """The parameters of the models, under FSDP2 the sharded ones."""
         return [parameter for model in self.models.values() for parameter in list_sharded_parameters(model).values()]
+
+    @property
+    def local_weights(self) -> list[Tensor]:
+        """This rank's part of each parameter."""
+        return [get_local_part(get_local_tensor(parameter)) for parameter in self.parameters]
+
+    @property
+    def plain_optimizers(self) -> list[Optimizer]:
+        """The optimizers that are not inside an engine."""
+        return [each for each in self.optimizers if all(each is not engine.optimizer for engine in self.engines)]
+
+    def find_zero(self, model: nn.Module) -> ZeroState | None:
+        """Return the engine that keeps master weights for a model."""
+        return next((each for each in self.engines if each.has_master_weights and each.engine.module is model), None)
 
     @property
     def trained_ids(self) -> set[int]:
@@ -91,7 +109,7 @@ class LoopObjects:
     def external_parameters(self) -> list[Tensor]:
         """The optimizers' parameters that belong to none of the models."""
         known = set(map(id, self.parameters))
-        return [p for optimizer in self.optimizers for p in list_parameters(optimizer) if id(p) not in known]
+        return [p for optimizer in self.plain_optimizers for p in list_parameters(optimizer) if id(p) not in known]
 
     @property
     def device(self) -> torch.device:
@@ -101,7 +119,8 @@ class LoopObjects:
     @property
     def is_sharded(self) -> bool:
         """Whether the ranks hold different parts of a model."""
-        return self.has_own_part or any(map(is_dtensor, self.parameters))
+        has_zero = any(each.has_master_weights for each in self.engines)
+        return self.has_own_part or has_zero or any(map(is_dtensor, self.parameters))
 
     @property
     def can_resize(self) -> bool:
@@ -112,6 +131,7 @@ class LoopObjects:
     def is_collective(self) -> bool:
         """Whether all ranks must take part in training these models."""
         wrapped = {id(parameter) for wrapper in self.ddp_wrappers for parameter in wrapper.parameters()}
+        wrapped |= {id(p) for each in self.engines if each.engine.mp_world_size == 1 for p in each.engine.parameters()}
         return self.is_sharded or all(id(p) in wrapped for each in self.optimizers for p in list_parameters(each))
 
     @property
@@ -137,10 +157,12 @@ class LoopObjects:
         objects["the loop's function"] = _as_function(frame)
         objects |= self.others | {"the counters of the wrappers": _Counters(self.wrappers)}
         objects |= {f"the loss of {path}": pipelining.get_loss_function(x) for path, x in self.schedules.items()}
+        objects |= {f"the counters of engine {index}": each.counters for index, each in enumerate(self.engines)}
         return StateRoots(
             models=self.models,
             objects=objects,
             get_optimizers=lambda: self.optimizers,
+            get_partitions=lambda model: zero.list_partitions() if (zero := self.find_zero(model)) else None,
             excluded={
                 # A model keeps its saved name, which may be that of its wrapper now.
                 f"the wrapper of {path}" if path in self.models else path: value
@@ -179,7 +201,10 @@ def find_objects(frame: FrameType) -> LoopObjects:
     found.optimizers = found.optimizers or _find_hook_optimizers(modules.values())
     inner = {id(child) for o in found.optimizers for _, child in _walk(vars(o), max_depth=1) if child is not o}
     found.optimizers = [optimizer for optimizer in found.optimizers if id(optimizer) not in inner]
+    _add_engines(found)
     _divide_modules(found, modules)
+    if any(each.engine.module not in found.models.values() for each in found.engines):
+        found.obstacle = "the module of the DeepSpeed engine contains a wrapper or is part of another model"
     if found.optimizers and _uses_join(frame.f_code.co_filename):
         found.obstacle = "the ranks may make different numbers of steps under DDP's join()"
     return found
@@ -202,6 +227,12 @@ def unwrap_stage(stage: Any) -> nn.Module:
     return module
 
 
+def _add_engines(found: LoopObjects) -> None:
+    for engine in [each for each in found.wrappers.values() if is_engine(each) and each.basic_optimizer is not None]:
+        found.obstacle = found.obstacle or find_obstacle(engine)
+        found.engines += [] if found.obstacle else [ZeroState(engine)]
+
+
 def _find_hook_optimizers(modules: Iterable[nn.Module]) -> list[Optimizer]:
     """Return the optimizers that step in the backward pass, to which only the parameters and their hooks refer."""
     parameters = [parameter for module in modules for parameter in module.parameters()]
@@ -219,7 +250,7 @@ def _uses_join(path: str) -> bool:
 def _divide_modules(found: LoopObjects, modules: Mapping[str, nn.Module]) -> None:
     # A frozen stage is a part of the model too.
     staged = {id(p) for stage in found.stages for p in list_sharded_parameters(stage.submod).values()}
-    trained = found.trained_ids | staged
+    trained = found.trained_ids | staged | {id(p) for each in found.engines for p in each.engine.parameters()}
     members = {path: list(module.modules()) for path, module in modules.items()}
     plain = {path: own for path, own in members.items() if not any(map(_is_wrapper, own))}
     if staged:  # A rank may have built the whole model on the meta device, and given memory only to its stages.
@@ -235,6 +266,7 @@ def _is_wrapper(value: object) -> bool:
     kind = type(value)
     is_compiled = kind.__name__ == "OptimizedModule"
     is_framework = kind.__module__.partition(".")[0] in _WRAPPER_PACKAGES and kind.__name__ != "LightningModule"
+    is_framework = is_framework or is_engine(value) or kind.__module__ == "deepspeed.runtime.dataloader"
     return is_compiled or is_framework or issubclass(kind, DistributedDataParallel | DataLoader | Sampler)
 
 
@@ -271,7 +303,8 @@ def _list_children(value: Any) -> Iterator[tuple[str, Any]]:
     elif isinstance(value, types.FunctionType):
         yield from _list_function_variables(value)
     elif issubclass(kind, nn.Module):
-        yield from ((name, item) for name, item in vars(value).items() if name not in BASE_ATTRIBUTES)
+        names = _ENGINE_MEMBERS if is_engine(value) else vars(value)
+        yield from ((name, vars(value).get(name)) for name in names if name not in BASE_ATTRIBUTES)
         if any(map(_is_wrapper, value.modules())):
             yield from value.named_children()
     elif pipelining.is_schedule(value) or pipelining.is_stage(value):
