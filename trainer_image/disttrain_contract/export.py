@@ -26,6 +26,8 @@ TRAINER_PLAN_FILE = "disttrain_export.zip"
 JOINED_WEIGHTS = "disttrain_export_weights"
 """That weights file, if the job has joined its shards itself."""
 FSDP_SHARDS = "pytorch_model_fsdp_0"
+TRAINER_RANK_WEIGHTS = "disttrain_weights_{}"
+"""One rank's part of a model that `from_pretrained` has sharded."""
 TRAINER_WEIGHTS = re.compile(r"(.*/)?(adapter_|pytorch_)?model(-\d+-of-\d+)?\.(safetensors|bin)")
 _SHARD_FILE = re.compile(rf"({FSDP_SHARDS}|global_step\d+)/.+")
 _EMPTY_SAFETENSORS_BYTES = 48

@@ -36,12 +36,10 @@ def assert_recovered(run: LocalRun, wrapper: str, digests: dict[int, str]) -> No
     [
         pytest.param("sharded_trainer.py zero2", 25, ENGINE, id="trainer-zero2"),
         pytest.param("sharded_trainer.py zero3", 25, ENGINE, id="trainer-zero3"),
-        pytest.param("sharded_trainer.py fsdp-sharded", 13, "FSDPLlamaForCausalLM", id="trainer-fsdp"),
         pytest.param("sharded_accelerate.py zero3", 13, ENGINE, id="accelerate-zero3"),
         pytest.param("sharded_accelerate.py fsdp", 13, "FSDPSequential", id="accelerate-fsdp"),
         pytest.param("zero_loop.py --stage=3", 25, ENGINE, id="loop-zero3"),
         pytest.param("fsdp_loop.py", 13, "FSDPSequential", id="loop-fsdp"),
-        pytest.param("sharded_lightning.py", 13, "FSDPSequential", id="lightning-fsdp"),
     ],
 )
 def test_killed_rank(tmp_path: Path, line: str, call: int, wrapper: str) -> None:
@@ -95,3 +93,24 @@ def test_rerun_with_other_size_fails_once(tmp_path: Path, line: str, before: int
     failed = find_condition(job, "Failed")
     assert (failed["reason"], job["status"]["incarnation"]) == ("InexactRecovery", 1)
     assert f"needs the same number of ranks, {before}, but the job has {after}" in failed["message"]
+
+
+@pytest.mark.parametrize(
+    ("line", "wrapper", "is_loop"),
+    [
+        pytest.param("sharded_trainer.py fsdp-sharded", "FSDPLlamaForCausalLM", False, id="trainer"),
+        pytest.param("sharded_accelerate.py fsdp", "FSDPSequential", True, id="accelerate"),
+        pytest.param("fsdp_loop.py --gathered", "FSDPSequential", True, id="loop"),
+        pytest.param("sharded_lightning.py", "FSDPSequential", False, id="lightning"),
+    ],
+)
+def test_fsdp_recovers_from_memory(tmp_path: Path, line: str, wrapper: str, is_loop: bool) -> None:
+    recovery = {"snapshotEverySteps": 5, "resumeLoops": is_loop}
+    with LocalRun(tmp_path, with_fault("kill", 1, 14, *line.split()), workers=2, recovery=recovery) as run:
+        status = run.wait()["status"]
+    assert (status["state"], status["incarnation"], status["progress"]["step"]) == ("Succeeded", 2, 20)
+    assert re.findall(r"wrapper=(\w+)", run.log) == [wrapper] * 2
+    assert run.digests == reference_digests(*line.split())
+    assert status["recovery"]["last"]["method"] == "Memory"
+    assert status["recovery"]["last"]["restoredStep"] in (10, 11, 12)  # A snapshot follows the script's save.
+    assert run.condition("RecoveryExact")["status"] == "True"

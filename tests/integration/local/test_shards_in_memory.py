@@ -1,12 +1,15 @@
-"""An unchanged Trainer script with FSDP2 restarts from the memory of its pods."""
+"""An unchanged Trainer script with FSDP2 or tensor parallelism restarts from the memory of its pods."""
 
 from __future__ import annotations
 
+import hashlib
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from disttrain.sdk.errors import BadInput
+from disttrain.sdk.export import FolderSource, export_model
 from support.harness.local_run import SCRIPTS, LocalRun, assert_restored, reference_digests
 
 pytestmark = pytest.mark.torch
@@ -27,7 +30,8 @@ def recover(folder: Path, faults: str, *arguments: str, **spec: Any) -> list[tup
 
 
 def test_full_sharding_restarts_from_snapshots(tmp_path: Path) -> None:
-    recoveries = recover(tmp_path, "1:1:7:rank 2:0:14:pod", recovery=SNAPSHOTS)
+    """An evaluation leaves the model gathered before each snapshot and each restore."""
+    recoveries = recover(tmp_path, "1:1:7:rank 2:0:14:pod", "--gathered", recovery=SNAPSHOTS)
     assert recoveries == [("Memory", "memory", 4, 3), ("Memory", "memory", 12, 2)]
 
 
@@ -48,3 +52,24 @@ def test_hybrid_sharding_restarts_from_snapshots(tmp_path: Path) -> None:
 @pytest.mark.more
 def test_damaged_snapshot_falls_back_to_checkpoint(tmp_path: Path) -> None:
     assert recover(tmp_path, "1:1:18:damage", recovery=SNAPSHOTS) == [("Checkpoint", "volume", 10, 8)]
+
+
+@pytest.mark.more
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize("processes", [1, 2], ids=["tensor", "mesh"])
+def test_model_sharded_by_from_pretrained(tmp_path: Path, processes: int) -> None:
+    from transformers import AutoModelForCausalLM
+
+    faults = " ".join(f"1:{rank}:13:pods" for rank in range(2 * processes)) + " 2:1:19:rank"
+    spec = {"recovery": SNAPSHOTS, "checkpoint": {"everySteps": 10}, "processesPerWorker": processes}
+    assert [each[:3] for each in recover(tmp_path, faults, "--tensor", **spec)] == [
+        ("Checkpoint", "volume", 10),
+        ("Memory", "memory", 16),
+    ]
+
+    source = FolderSource(tmp_path / "job")
+    with pytest.raises(BadInput, match="only each rank's shard"):
+        export_model(source, tmp_path / "model", step=10)
+    weights = AutoModelForCausalLM.from_pretrained(export_model(source, tmp_path / "model").path).state_dict()
+    digest = hashlib.sha256(b"".join(value.numpy().tobytes() for value in weights.values())).hexdigest()[:16]
+    assert digest == reference_digests(SCRIPT, "--tensor", ranks=2 * processes)[0]

@@ -19,6 +19,7 @@ from disttrain_contract.export import (
     MODEL_WEIGHTS,
     PLAN_FILE,
     TRAINER_PLAN_FILE,
+    TRAINER_RANK_WEIGHTS,
     TRAINER_WEIGHTS,
     ExportPlan,
     encode_safetensors,
@@ -114,6 +115,8 @@ def _list_copied(folder: Path, checkpoint: StoredCheckpoint, *, with_base: bool)
             conversion = Conversion(folder / shards, weights)
             needed = {name for name in checkpoint.files if name.startswith(f"{shards}/")}
     elif not any(map(TRAINER_WEIGHTS.fullmatch, copied)):
+        if TRAINER_RANK_WEIGHTS.format(0) in checkpoint.files:
+            raise NoModelError("it has only each rank's shard. Export the checkpoint from the end of training instead")
         raise NoModelError("the Trainer has saved its weights in an unknown format")
     files |= {
         path: partial(_read_verified, folder, name, checkpoint.files[name].sha256) for path, name in copied.items()

@@ -6,7 +6,8 @@ supplement with what torch.distributed.checkpoint would get wrong.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+import json
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -14,9 +15,9 @@ import torch
 from torch import Tensor, nn
 
 from disttrain_runtime.distributed.group import Group
-from disttrain_runtime.recovery.dtensors import is_dtensor, load_local_tensors
+from disttrain_runtime.recovery.dtensors import describe_shard, get_local_tensor, is_dtensor, load_local_tensors
 from disttrain_runtime.recovery.rank_state import export_weights
-from disttrain_runtime.recovery.weights import digest_tensors
+from disttrain_runtime.recovery.snapshot.watchers import compute_checksums
 from disttrain_runtime.torch_compat.fsdp import list_sharded_parameters, reshard
 
 
@@ -54,15 +55,23 @@ def keep_optimizers_empty(trainer: Any) -> Iterator[None]:
 
 
 def capture_supplement(trainer: Any, group: Group) -> dict[str, Any]:
-    """Return which parameters have optimizer state, and the plain ones if the ranks disagree on them. Collective."""
+    """Return which parameters have optimizer state, and the tensors on which replicas disagree. Collective."""
     parameters = list_sharded_parameters(trainer.lightning_module)
-    plain = _list_plain_tensors(trainer)
-    digest = digest_tensors(list(plain.values()))[0]
-    are_equal = sum(group.all_reduce_max([digest, -digest])) == 0
+    tensors = _list_replicated(trainer)
+    own = dict(zip(tensors, compute_checksums([[tensor] for tensor in tensors.values()]), strict=True))
+    agreed = json.loads(group.reduce_bytes_async(json.dumps(own).encode(), _merge_checksums)())
     return {
         "stepped": [name for name, p in parameters.items() if any(o.state.get(p) for o in trainer.optimizers)],
-        "plain": {} if are_equal else plain,  # Lightning saves those of one rank.
+        "own": {key: tensor for key, tensor in tensors.items() if agreed[key] is None},  # Lightning saves one replica.
     }
+
+
+def _merge_checksums(messages: Sequence[bytes]) -> bytes:
+    merged: dict[str, str | None] = {}
+    for message in messages:
+        for key, checksum in json.loads(message).items():
+            merged[key] = checksum if merged.get(key, checksum) == checksum else None
+    return json.dumps(merged).encode()
 
 
 def load_checkpoint(
@@ -82,18 +91,31 @@ def load_checkpoint(
         for _, parameter, flag in flags:
             parameter.requires_grad_(flag)
     if not is_resized:
-        plain = _list_plain_tensors(trainer)
-        load_local_tensors(plain, {name: value for name, value in supplement["plain"].items() if name in plain})
+        live = _list_replicated(trainer)
+        load_local_tensors(live, {key: value for key, value in supplement["own"].items() if key in live})
     return checkpoint
 
 
-def _list_plain_tensors(trainer: Any) -> dict[str, Tensor]:
-    """Return the weights that are no DTensors, and their optimizer state."""
+def _list_replicated(trainer: Any) -> dict[str, Tensor]:
+    """Return the local weights and optimizer state that torch takes for equal on all ranks that have the same key."""
     parameters = list_sharded_parameters(trainer.lightning_module)
-    tensors = export_weights(trainer.lightning_module) | parameters
+    tensors: dict[str, Any] = export_weights(trainer.lightning_module) | parameters
     for index, optimizer in enumerate(trainer.optimizers):
         for name, parameter in parameters.items():
-            state = optimizer.state.get(parameter)
-            if isinstance(state, dict) and not is_dtensor(parameter):
+            if isinstance(state := optimizer.state.get(parameter), dict) and _has_replicas(
+                parameter, trainer.world_size
+            ):
                 tensors |= {f"{name}/{index}/{key}": value for key, value in state.items()}
-    return {name: value.detach() for name, value in tensors.items() if type(value) in (Tensor, nn.Parameter)}
+    return {
+        f"{name} {describe_shard(value)}": get_local_tensor(value).detach()
+        for name, value in tensors.items()
+        if type(get_local_tensor(value)) in (Tensor, nn.Parameter) and _has_replicas(value, trainer.world_size)
+    }
+
+
+def _has_replicas(tensor: Any, world_size: int) -> bool:
+    return (
+        not is_dtensor(tensor)
+        or tensor.device_mesh.size() < world_size
+        or any(p.is_replicate() for p in tensor.placements)
+    )

@@ -6,6 +6,7 @@ trainer object for the duration of the call. Outside a job nothing changes.
 - `call`: progress, sync points, checkpoints and stops, through the parts of `Trainer` that all versions have.
 - `epoch_call`: resumes a training loop that has the methods in `private_api`.
 - `event_call`: resumes any other loop through its callback events.
+- `parallel_call`: saves and loads a model that `from_pretrained` has sharded.
 - `loop_state`, `data`, `roots`: the state of the loop, the data position, and where to look for other state.
 - `live_state`: the weights, for a snapshot.
 - `weights`, `best_model`: loading every weight, and checking and keeping the best checkpoint.

@@ -40,7 +40,13 @@ from disttrain_runtime.integrations.transformers.best_model import (
     record_best_model,
 )
 from disttrain_runtime.integrations.transformers.export import ShardedExport
-from disttrain_runtime.integrations.transformers.live_state import LiveEngine, LiveShard, LiveState, uses_fsdp2
+from disttrain_runtime.integrations.transformers.live_state import (
+    LiveEngine,
+    LiveShard,
+    LiveState,
+    is_sharded_at_load,
+    uses_fsdp2,
+)
 from disttrain_runtime.integrations.transformers.loop_state import (
     TRAINED_FIELDS,
     LoopState,
@@ -88,6 +94,7 @@ def is_sharded(trainer: Any) -> bool:
     return bool(
         trainer.is_deepspeed_enabled
         or trainer.is_fsdp_enabled
+        or is_sharded_at_load(trainer)
         or getattr(parallelism, "total_size", 1) != getattr(parallelism, "dp_replicate_size", 1)
         or any(type(parameter.data).__name__ == "DTensor" for parameter in trainer.model.parameters())
     )

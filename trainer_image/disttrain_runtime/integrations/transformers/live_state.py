@@ -1,4 +1,4 @@
-"""`LiveState`: this rank's weights, or its FSDP2 shard of them, for a snapshot."""
+"""`LiveState`: this rank's weights, or its shard of them, for a snapshot."""
 
 from __future__ import annotations
 
@@ -13,15 +13,20 @@ from disttrain_runtime.errors import RecoveryError
 from disttrain_runtime.integrations.deepspeed.state import ZeroState
 from disttrain_runtime.integrations.deepspeed.support import describe_overridden_settings, find_obstacle, is_engine
 from disttrain_runtime.recovery import dtensors
-from disttrain_runtime.recovery.rank_state import export_weights, load_weights
+from disttrain_runtime.recovery.rank_state import export_shard, export_weights, load_shard, load_weights
 from disttrain_runtime.recovery.session import TrainingSession
 from disttrain_runtime.recovery.snapshot.tracker import StateRoots
-from disttrain_runtime.torch_compat.fsdp import list_sharded_parameters, reshard
+from disttrain_runtime.torch_compat.fsdp import list_sharded_parameters
 
 
 def uses_fsdp2(trainer: Any) -> bool:
     """Return whether the trainer shards its model with `fully_shard`."""
     return bool(trainer.is_fsdp_enabled) and getattr(trainer.accelerator.state.fsdp_plugin, "fsdp_version", 1) == 2
+
+
+def is_sharded_at_load(trainer: Any) -> bool:
+    """Return whether `from_pretrained` has sharded the model, as it does for tensor parallelism."""
+    return bool(getattr(trainer, "is_distributed_loading_by_transformers", False))
 
 
 class LiveState:
@@ -62,7 +67,7 @@ class LiveState:
 
 
 class LiveShard(LiveState):
-    """The state of a trainer that shards its model with FSDP2."""
+    """The state of a trainer whose model has DTensors, from FSDP2 or tensor parallelism."""
 
     @override
     def count_shards(self, world_size: int) -> int:
@@ -78,15 +83,11 @@ class LiveShard(LiveState):
 
     @override
     def _export(self) -> Mapping[str, Tensor]:
-        model = self._trainer.model
-        weights = export_weights(model) | list_sharded_parameters(model)
-        return {name: dtensors.get_local_tensor(value) for name, value in weights.items()}
+        return export_shard(self._trainer.model)
 
     @override
     def _load(self, weights: Mapping[str, Tensor]) -> None:
-        trainer = self._trainer
-        reshard(trainer.model)  # The next forward pass would use the gathered initial weights.
-        dtensors.load_local_tensors(export_weights(trainer.model), weights)
+        load_shard(self._trainer.model, weights)
 
 
 class LiveEngine(LiveState):

@@ -6,6 +6,7 @@ from typing import Any
 
 from transformers import Trainer, trainer_callback
 
+from disttrain_runtime.integrations.transformers.live_state import is_sharded_at_load
 from disttrain_runtime.recovery.snapshot.graph import list_assigned_attributes
 from disttrain_runtime.recovery.snapshot.tracker import StateRoots
 from disttrain_runtime.torch_compat.fsdp import is_fully_sharded
@@ -35,7 +36,7 @@ def find_state_roots(trainer: Any, *, is_sharded: bool) -> StateRoots:
         excluded=excluded,
         ignored={"trainer": _BASE_ATTRIBUTES | methods},
         is_sharded=is_sharded,
-        is_opaque=is_sharded and not is_fully_sharded(trainer.model),
+        is_opaque=is_sharded and not (is_fully_sharded(trainer.model) or is_sharded_at_load(trainer)),
         finds_optimizers=True,
     )
 

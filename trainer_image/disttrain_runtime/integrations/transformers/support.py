@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any
 
 from disttrain_runtime.checkpoint.framework import CallIdentity, flatten_settings, hash_description
@@ -13,9 +14,10 @@ from disttrain_runtime.integrations.transformers import private_api
 from disttrain_runtime.integrations.transformers.call import TrainerCall, is_sharded
 from disttrain_runtime.integrations.transformers.epoch_call import EpochTrainerCall
 from disttrain_runtime.integrations.transformers.event_call import EventTrainerCall
-from disttrain_runtime.integrations.transformers.live_state import uses_fsdp2
+from disttrain_runtime.integrations.transformers.live_state import is_sharded_at_load, uses_fsdp2
+from disttrain_runtime.integrations.transformers.parallel_call import ParallelTrainerCall
 from disttrain_runtime.rank.features import switch_off
-from disttrain_runtime.recovery.client import TrainingCall
+from disttrain_runtime.recovery.client import PlainResume, TrainingCall
 
 INTEGRATION = "Trainer"
 _LOOP_METHODS = ("_inner_training_loop", "_init_training_state", "_run_epoch")
@@ -32,15 +34,17 @@ def plan_call(trainer: Any, arguments: Mapping[str, Any]) -> tuple[type[TrainerC
     if arguments.get("trial") is not None:
         switch_off("resuming hyperparameter_search()", "a restarted search may choose other trials")
         return None
-    if getattr(trainer, "is_distributed_loading_by_transformers", False):
-        switch_off("resuming this Trainer", "transformers cannot save the optimizer of a model sharded at load time")
+    is_parallel = is_sharded_at_load(trainer)
+    if is_parallel and (feature := _find_unsupported_parallelism(trainer)):
+        switch_off("resuming this Trainer", f"a model that from_pretrained has sharded cannot be saved with {feature}")
         return None
     if mismatch := find_mismatch(trainer, private_api.CHECKPOINTS):
         switch_off("resuming this Trainer", mismatch)
         return None
     has_known_loop = _has_known_loop(trainer)
     obstacle = ""
-    if is_sharded(trainer) and not trainer.is_deepspeed_enabled and not (uses_fsdp2(trainer) and has_known_loop):
+    has_shard = is_parallel or trainer.is_deepspeed_enabled or (uses_fsdp2(trainer) and has_known_loop)
+    if is_sharded(trainer) and not has_shard:
         obstacle = "the model is sharded by FSDP or another form of parallelism"
     elif trainer.args.device.type not in private_api.DEVICES:
         obstacle = f"the random state of {trainer.args.device.type} devices cannot be captured"
@@ -52,7 +56,18 @@ def plan_call(trainer: Any, arguments: Mapping[str, Any]) -> tuple[type[TrainerC
         checks_data_position=True,
         kept_checkpoints=max(trainer.args.save_total_limit or 0, 0),
     )
+    if is_parallel:
+        return ParallelTrainerCall, replace(call, saves_optimizers=False, plain_resume=PlainResume.NOBODY)
     return EpochTrainerCall if has_known_loop else EventTrainerCall, call
+
+
+def _find_unsupported_parallelism(trainer: Any) -> str:
+    if trainer.is_fsdp_enabled or trainer.is_deepspeed_enabled:
+        return "the Trainer's fsdp or deepspeed argument"
+    config = getattr(getattr(trainer.model, "config", None), "distributed_config", None)
+    if (getattr(config, "pp_size", None) or 1) > 1:
+        return "pipeline stages"
+    return "" if _has_known_loop(trainer) else "this training loop or device"
 
 
 def _has_known_loop(trainer: Any) -> bool:
