@@ -55,10 +55,10 @@ CPU ranks, asserts the class of the wrapper, and compares the final weights with
 
 | Program | DeepSpeed ZeRO-2 and ZeRO-3 | FSDP2 |
 |---|---|---|
-| Trainer | Identical (Checkpoint) | Identical (Memory) |
-| Accelerate | Identical (the script's checkpoint) | Identical (the script's checkpoint) |
-| Own loop | Identical (the script's checkpoint) | Identical (the script's checkpoint) |
-| Lightning | Not tested, because it needs a GPU | Identical (Checkpoint), with `ModelParallelStrategy` |
+| Trainer | Identical (Memory) | Identical (Memory) |
+| Accelerate, with `--resume-loops` | Identical (Memory) | Identical (Memory) |
+| Own loop, with `--resume-loops` | Identical (Memory) | Identical (Memory) |
+| Lightning | Not tested, because it needs a GPU | Identical (Memory), with `ModelParallelStrategy` |
 """
 
 
