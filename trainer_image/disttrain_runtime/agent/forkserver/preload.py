@@ -43,6 +43,7 @@ _COMPANIONS = {
         "transformers.modeling_layers", "transformers.masking_utils", "transformers.models.auto.modeling_auto",
         "transformers.models.auto.tokenization_auto", "torchdata.stateful_dataloader", "deepspeed",
     ),
+    "deepspeed": ("deepspeed.runtime.zero.muon.muon_optimizer",),  # Each ZeRO engine imports it, and so the compiler.
     "lightning.pytorch": ("adlfs", "gcsfs", "s3fs"),
     "pytorch_lightning": ("adlfs", "gcsfs", "s3fs"),
 }  # fmt: skip
@@ -68,6 +69,7 @@ class UnsafeImportError(Exception):
     def __init__(self, package: str, reason: str) -> None:
         super().__init__(f"{package} is not preloaded, because importing it {reason}")
         self.package = package
+        self.reason = reason
 
 
 @dataclass(slots=True)
@@ -104,12 +106,21 @@ def run_steps(steps: Sequence[Step], required: Sequence[str]) -> Preloaded:
             importlib.import_module(name)
     for trigger, names in _COMPANIONS.items():
         for companion in map(Import, names if trigger in sys.modules else ()):
-            if companion.package not in excluded:
-                _import_safely(companion, result)
+            if excluded.isdisjoint([companion.package, companion.module]):
+                _import_companion(companion, trigger, result)
     for name in instrumentation.list_modules():
         with suppress(Exception):  # Each rank tries again, and reports the error.
             importlib.import_module(name)
     return result
+
+
+def _import_companion(companion: Import, trigger: str, result: Preloaded) -> None:
+    try:
+        _import_safely(companion, result)
+    except UnsafeImportError as error:
+        if companion.package == trigger:  # The rest of that package is safe.
+            raise UnsafeImportError(companion.module, error.reason) from None
+        raise
 
 
 def _import_safely(step: Import, result: Preloaded) -> None:
