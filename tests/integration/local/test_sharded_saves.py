@@ -120,7 +120,8 @@ def test_error_between_collectives_restarts_all_ranks(tmp_path: Path) -> None:
 )
 def test_write_error_of_script_is_storage_failure(tmp_path: Path, script: str, sharding: str, at: int) -> None:
     env = build_env(sharding)
-    with LocalRun(tmp_path, with_write_error(1, at, script, *sharding.split()), workers=2, env=env) as run:
+    command = with_write_error(1, at, script, *sharding.split())
+    with LocalRun(tmp_path, command, workers=2, env=env, recovery={"fromMemory": sharding != "zero2"}) as run:
         last = run.wait()["status"]["recovery"]["last"]
     assert last["class"] == "Storage"
     assert "No space left on device" in last["cause"]

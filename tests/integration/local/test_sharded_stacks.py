@@ -34,8 +34,6 @@ def assert_recovered(run: LocalRun, wrapper: str, digests: dict[int, str]) -> No
 @pytest.mark.parametrize(
     ("line", "call", "wrapper"),
     [
-        pytest.param("sharded_trainer.py zero2", 25, ENGINE, id="trainer-zero2"),
-        pytest.param("sharded_trainer.py zero3", 25, ENGINE, id="trainer-zero3"),
         pytest.param("sharded_accelerate.py zero3", 13, ENGINE, id="accelerate-zero3"),
         pytest.param("sharded_accelerate.py fsdp", 13, "FSDPSequential", id="accelerate-fsdp"),
         pytest.param("zero_loop.py --stage=3", 25, ENGINE, id="loop-zero3"),
@@ -48,6 +46,28 @@ def test_killed_rank(tmp_path: Path, line: str, call: int, wrapper: str) -> None
     digests = reference_digests(*line.split(), env=env)
     with LocalRun(tmp_path, with_fault("kill", 1, call, *line.split()), workers=2, env=env) as run:
         assert_recovered(run, wrapper, digests)
+
+
+@pytest.mark.parametrize(
+    ("line", "call"),
+    [
+        pytest.param("sharded_trainer.py zero2", 27, id="trainer-zero2"),
+        pytest.param("sharded_trainer.py zero3", 27, id="trainer-zero3"),
+        pytest.param("sharded_accelerate.py zero3", 14, id="accelerate-zero3"),
+        pytest.param("zero_loop.py --stage=2", 27, id="loop-zero2"),
+    ],
+)
+def test_zero_recovers_from_memory(tmp_path: Path, line: str, call: int) -> None:
+    env = build_deepspeed_environment()
+    recovery = {"snapshotEverySteps": 5, "resumeLoops": "trainer" not in line}
+    with LocalRun(tmp_path, with_fault("kill", 1, call, *line.split()), workers=2, env=env, recovery=recovery) as run:
+        job = run.wait()
+    last = job["status"]["recovery"]["last"]
+    assert last["method"] == "Memory"
+    assert last["restoredStep"] >= 10  # In a loop, another snapshot may follow the script's save.
+    assert find_condition(job, "RecoveryExact")["status"] == "True"
+    assert re.findall(r"wrapper=(\w+)", run.log) == [ENGINE] * 2
+    assert run.digests == reference_digests(*line.split(), env=env)
 
 
 def test_accelerate_launch_keeps_deepspeed(tmp_path: Path) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import signal
+import subprocess
 import time
 from pathlib import Path
 
@@ -12,6 +13,7 @@ import pytest
 
 from dev.overlays import ensure_overlay
 from tests.support.harness.local_run import (
+    CLI,
     OUT,
     SCRIPTS,
     LocalRun,
@@ -51,7 +53,7 @@ def wait_for_pause(run: LocalRun, step: int) -> Path:
             "sharded_trainer.py zero2 --steps=42 --bf16", "deepspeed-0.19 transformers-4.57", id="trainer-old"
         ),
         pytest.param("sharded_trainer.py zero3 --steps=42 --bf16 --lora=base", "deepspeed", id="trainer-lora"),
-        pytest.param("zero_epochs.py epochs --precision=bf16", "deepspeed", id="epochs-3"),
+        pytest.param("zero_epochs.py epochs --precision=bf16 --large", "deepspeed", id="epochs-3"),
         pytest.param("zero_epochs.py repeating --stage=2 --precision=fp16", "deepspeed-0.19", id="repeating-2"),
         pytest.param("zero_epochs.py accelerate --stage=1", "deepspeed", id="accelerate-1"),
     ],
@@ -83,6 +85,13 @@ def test_kill_drain_and_loss_of_all_pods(tmp_path: Path, line: str, overlays: st
         assert find_condition(job, kind)["status"] == "True", find_condition(job, kind)
     assert run.log.count("wrapper=DeepSpeedEngine") == 2
     assert run.digests == reference_digests(*line.split(), env=env)
+    assert status["recovery"]["snapshot"]["bytes"] < 10**7
+    assert "is not preloaded" not in run.log
+    if recovery["resumeLoops"]:
+        export = [*CLI, "export", run.job_dir, tmp_path / "model"]
+        result = subprocess.run(export, env=build_environment(), capture_output=True, text=True, check=False)
+        assert result.returncode
+        assert "the flat weights of DeepSpeed" in result.stderr
 
 
 @pytest.mark.more

@@ -15,6 +15,7 @@ parser.add_argument("--output-dir")
 parser.add_argument("style", choices=["epochs", "repeating", "accelerate"])
 parser.add_argument("--stage", type=int, default=3)
 parser.add_argument("--precision", choices=["fp32", "bf16", "fp16"], default="fp32")
+parser.add_argument("--large", action="store_true", help="Add so many frozen weights that snapshots omit them.")
 options = parser.parse_args()
 
 
@@ -31,6 +32,8 @@ deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # It would be co
 deepspeed.get_accelerator().is_fp16_supported = lambda: True
 torch.manual_seed(0)
 model = Model(nn.Linear(16, 33), nn.Linear(33, 33), nn.BatchNorm1d(33), nn.ReLU(), nn.Dropout(0.1), nn.Linear(33, 5))
+if options.large:
+    model[0].unused = nn.Embedding.from_pretrained(torch.ones(18_000, 1000))
 model.to({"fp32": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16}[options.precision])
 model[0].requires_grad_(False)
 trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
