@@ -26,6 +26,7 @@ class Benchmark:
 BENCHMARKS = {
     "first-run": Benchmark("first_run", "The first `make demo` and `make test`, against an older commit"),
     "data-position": Benchmark("data_position", "Time and loaded batches of a recovery late in an epoch"),
+    "checkpoint-pause": Benchmark("checkpoint.pause", "The pause of an FSDP2 loop for a save, against version 0.3.0"),
     "snapshots": Benchmark("snapshots", "Time and memory of snapshots, against torchrun and version 0.3.0"),
     "trainer-recovery": Benchmark("scripts.recovery trainer", "Recovery of a Trainer script, against torchrun"),
     "lightning-recovery": Benchmark("scripts.recovery lightning", "The same for Lightning"),
