@@ -21,7 +21,7 @@ from disttrain_runtime.recovery.comparison import start_comparison
 from disttrain_runtime.recovery.repeats.check import RepeatCheck
 from disttrain_runtime.recovery.snapshot.records import CheckedState
 from disttrain_runtime.recovery.status import CallStatus
-from disttrain_runtime.recovery.weights import digest_tensors
+from disttrain_runtime.recovery.weights import digest_weights
 from disttrain_runtime.serialization.digests import digest_state
 from disttrain_runtime.torch_compat.ddp import has_hook_state
 
@@ -113,7 +113,7 @@ class Reviewer:
         state = self._state
         checks = self._runtime.checks
         weights = client.list_weights()
-        digest, is_finite = digest_tensors(weights)
+        digest, is_finite = digest_weights(weights)
         checksums: dict[str, object] = {}
         if weights and self.num_shards < self._group.world_size:
             checksums[_WEIGHTS] = digest

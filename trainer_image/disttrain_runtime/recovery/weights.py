@@ -7,10 +7,12 @@ from collections import Counter
 from collections.abc import Sequence
 
 import torch
+import xxhash
 from torch import Tensor
 
 from disttrain_contract.messages import UNCHANGED_STEPS_THRESHOLD
 from disttrain_runtime.errors import NonFiniteError
+from disttrain_runtime.recovery.snapshot.watchers import hash_contents
 from disttrain_runtime.serialization.digests import split_into_chunks
 from disttrain_runtime.serialization.host_copy import HostCopy
 
@@ -60,6 +62,18 @@ def digest_tensors(tensors: Sequence[Tensor]) -> tuple[int, bool]:
     values = [value.item() for value in HostCopy([*sums, *totals]).read()]
     digest = sum((i + 1) * int(value) for i, value in enumerate(values[: len(sums)])) % _PRIME
     return digest, all(map(math.isfinite, values[len(sums) :]))
+
+
+def digest_weights(weights: Sequence[Tensor]) -> tuple[int, bool]:
+    """Do as `digest_tensors`, but on a CPU with the hashes that a snapshot needs anyway. See `reuse_hashes`."""
+    tensors = [weight.detach() for weight in weights]
+    if not all(type(t) is Tensor and t.is_cpu and t.dtype is torch.float32 for t in tensors):
+        return digest_tensors(weights)
+    digest, is_finite = xxhash.xxh3_64(), True
+    for tensor in tensors:
+        digest.update(hash_contents([tensor])[0])
+        is_finite &= math.isfinite(tensor.sum().item())
+    return digest.intdigest() % _PRIME, is_finite
 
 
 def find_minority(digests: Sequence[int]) -> frozenset[int] | None:

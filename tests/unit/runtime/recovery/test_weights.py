@@ -12,7 +12,13 @@ import torch
 
 from disttrain_contract.messages import UNCHANGED_STEPS_THRESHOLD
 from disttrain_runtime.errors import NonFiniteError, classify_failure
-from disttrain_runtime.recovery.weights import WeightChanges, digest_tensors, find_minority, require_finite
+from disttrain_runtime.recovery.weights import (
+    WeightChanges,
+    digest_tensors,
+    digest_weights,
+    find_minority,
+    require_finite,
+)
 
 pytestmark = pytest.mark.torch
 
@@ -94,3 +100,12 @@ def test_unchanged_weights_are_detected() -> None:
         assert (changes.unchanged_since, changes.have_changed) == (since, False)
     changes.add(501, is_new=True)
     assert changes.unchanged_since is None and changes.have_changed
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_review_sees_change_and_nan(dtype: torch.dtype) -> None:
+    weights = [torch.ones(0, dtype=dtype), torch.ones(3, 2, dtype=dtype).t()]
+    before = digest_weights(weights)
+    assert before[1] and before == digest_weights([weight.contiguous() for weight in weights])
+    weights[1][0, 1] = torch.nan
+    assert digest_weights(weights)[0] != before[0] and not digest_weights(weights)[1]
