@@ -18,7 +18,7 @@ CONTROL = Path(os.environ["CONTROL"])
 
 
 def delay_write(event, arguments):
-    if event == "open" and (draft := re.search(r"\.writing-0*(\d+)-\w{8}/", str(arguments[0]))):
+    if event == "open" and (draft := re.search(r"\.writing-0*([1-9]\d*)-\w{8}/", str(arguments[0]))):
         while any((CONTROL / f"slow-{name}").exists() for name in (draft[1], "all")):
             Path(os.devnull).write_bytes(bytes(200_000))  # An agent extends the time of a save that makes progress.
             time.sleep(0.1)

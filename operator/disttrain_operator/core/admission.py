@@ -105,16 +105,23 @@ def check_claim_size(snapshot: JobSnapshot, checkpoint: Checkpoint | None) -> st
     )
 
 
-def check_grace_period(grace_seconds: int, checkpoint: Checkpoint, progress: Progress | None) -> str | None:
-    """Return a warning if a save that starts at SIGTERM would not finish before the pod is killed."""
+def check_grace_period(
+    grace_seconds: int, checkpoint: Checkpoint, progress: Progress | None, *, hands_over: bool = False
+) -> str | None:
+    """Return a warning if a save that starts at SIGTERM would not finish before the pod is killed.
+
+    With `hands_over`, the job takes snapshots and has other pods to keep them.
+    """
     available = compute_stop_seconds(grace_seconds)
     if checkpoint.seconds <= available:
         return None
     step_seconds = 1 / progress.steps_per_second if progress is not None and progress.steps_per_second else 0.0
     # The ranks finish their step, and an earlier save may still be in progress.
     needed = math.ceil(min(2 * checkpoint.seconds + step_seconds + 3, 86400) / 30) * 30
+    loss = "can lose the steps since the last checkpoint"
+    effect = f"stopping all pods {loss}. Draining one pod loses none" if hands_over else f"a stop or a drain {loss}"
     return (
         f"a save took {checkpoint.seconds:.1f} s, but the grace period of {grace_seconds} s leaves {available:g} s, so "
-        "stopping all pods can lose the steps since the last checkpoint. Set "
+        f"{effect}. Set "
         f"spec.template.spec.terminationGracePeriodSeconds to {needed}, in a new job or while this one is suspended"
     )

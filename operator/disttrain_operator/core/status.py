@@ -641,7 +641,9 @@ def update_committed(snapshot: JobSnapshot, status: Status, now: datetime) -> St
         snapshot.job.generation,
     ):
         return status  # Save times vary, and each change would be another event.
-    if warning := admission.check_grace_period(snapshot.job.spec.grace_seconds, status.checkpoint, status.progress):
+    grace = snapshot.job.spec.grace_seconds
+    hands_over = len(status.members) > 1 and program.takes_snapshots(status.instrumentation)
+    if warning := admission.check_grace_period(grace, status.checkpoint, status.progress, hands_over=hands_over):
         return set_job_condition(snapshot, status, kind, True, "GracePeriodTooShort", warning, now)
     message = "the newest checkpoint is in status.checkpoint.lastCommitted"
     if snapshot.job.spec.is_remote_only:

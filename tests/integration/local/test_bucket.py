@@ -151,6 +151,18 @@ def test_pods_upload_their_own_shards(bucket: Bucket) -> None:
     ]
 
 
+@pytest.mark.parametrize("kind", ["fsdp", "ddp"])
+def test_loop_survives_the_loss_of_all_pods(bucket: Bucket, kind: str) -> None:
+    command = ["python", str(SCRIPTS / "with_fault.py"), "none", "0", "0", str(SCRIPTS / "large_loop.py"), kind]
+    recovery = {"resumeLoops": True, "snapshotEverySteps": None, "spares": False}
+    with bucket.start(command, {"everySteps": 8}, env={"STEP_SECONDS": "0.3"}, recovery=recovery) as run:
+        run.wait_until(lambda: bucket.find("checkpoints/.*/manifest.json"))
+        run.kill_worker(0, 1)
+        assert run.wait()["status"]["recovery"]["last"]["restoredStep"] in (8, 16, 24)
+    assert_restored(run.job)
+    assert run.digests == reference_digests("large_loop.py", kind)
+
+
 def test_evicted_pods_upload_their_shards(bucket: Bucket) -> None:
     script = bucket.folder / "wide.py"
     script.write_text((SCRIPTS / "sharded_trainer.py").read_text().replace(*WIDE_LAYERS))

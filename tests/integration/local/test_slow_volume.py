@@ -2,14 +2,23 @@
 
 from __future__ import annotations
 
+import os
 import re
 import signal
 import time
 
 import pytest
 
+from dev.overlays import ensure_overlay
 from tests.support.cases import more
-from tests.support.harness.local_run import OUT, SCRIPTS, LocalRun, assert_restored, reference_digests
+from tests.support.harness.local_run import (
+    OUT,
+    SCRIPTS,
+    LocalRun,
+    assert_restored,
+    build_environment,
+    reference_digests,
+)
 
 pytestmark = pytest.mark.torch
 GRACE_SECONDS = 10
@@ -48,7 +57,7 @@ def drain(run, step, attempt=1):
     assert run.status["attempts"] == 0
 
 
-@pytest.mark.parametrize("kind", ["fsdp", more("ddp")])
+@pytest.mark.parametrize("kind", ["fsdp", *more("ddp")])
 def test_loop_trains_during_write(tmp_path, kind):
     """The checkpoint of step 8 is read only after step 12. That of step 16 meets a lost job, and later a drain."""
     spec = {"checkpoint": {"everySteps": 8}, "recovery": {"resumeLoops": True, "snapshotEverySteps": 2}}
@@ -80,12 +89,15 @@ def test_loop_without_snapshots_waits_for_write(tmp_path):
     assert "restored from step 8" in run.log and run.digests == reference_digests("large_loop.py", "fsdp")
 
 
-@pytest.mark.parametrize("script", ["hf_trainer.py", more("lightning_fit.py")])
-def test_drain_does_not_wait_for_framework(tmp_path, script):
-    with start(tmp_path, "slow-all pause-3", script, checkpoint={"everySteps": 1000}) as run:
+@pytest.mark.parametrize("program", ["hf_trainer.py", *more("lightning_fit.py"), *more("sharded_trainer.py zero3")])
+def test_drain_does_not_wait_for_framework(tmp_path, program):
+    env = {}
+    if "zero" in program:
+        env["PYTHONPATH"] = f"{ensure_overlay('deepspeed')}{os.pathsep}{build_environment()['PYTHONPATH']}"
+    with start(tmp_path, "slow-all pause-3", *program.split(), env=env, checkpoint={"everySteps": 1000}) as run:
         drain(run, 3)
         assert_restored(run.wait())
-    assert run.digests == reference_digests(script)
+    assert run.digests == reference_digests(*program.split(), env=env)
 
 
 @pytest.mark.more

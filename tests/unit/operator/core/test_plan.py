@@ -561,6 +561,7 @@ def test_slow_save_names_grace_period(grace_seconds, reason):
     observed = condition(decision, ConditionType.CHECKPOINTED)
     assert observed.reason == reason
     assert ("terminationGracePeriodSeconds to 120" in observed.message) == (grace_seconds == 30)
+    assert ("a stop or a drain can lose" in observed.message) == (grace_seconds == 30), "the job takes no snapshots"
 
 
 def test_recovery_time_ends_at_first_new_step():
