@@ -24,7 +24,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, suppre
 from dataclasses import astuple, dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from torch import Tensor
 
@@ -48,9 +48,6 @@ from disttrain_runtime.recovery.rank_state import from_bytes, join_parts, split_
 from disttrain_runtime.recovery.snapshot.records import CheckedState
 from disttrain_runtime.recovery.snapshot.watchers import Hashes, reuse_hashes
 from disttrain_runtime.recovery.weights import digest_tensors
-
-if TYPE_CHECKING:
-    from disttrain_runtime.recovery.client import Capture
 
 logger = logging.getLogger(__name__)
 
@@ -91,13 +88,15 @@ class TakenSnapshot:
     """The live state from which a snapshot has just been taken. It is valid until training goes on.
 
     Attributes:
-        capture: The client's part.
+        position: That of the client's `Capture`.
+        state: Likewise.
         checked: The result of `CheckedState.pack`.
         open_source: Returns the copies of their tensors, given a function that says when to cancel the reads.
         hashes: The digests that were computed for it.
     """
 
-    capture: Capture
+    position: Mapping[str, Any]
+    state: Mapping[str, Any]
     checked: Mapping[str, Any]
     open_source: Callable[[Callable[[], bool]], TensorSource]
     hashes: Hashes | None = None

@@ -287,7 +287,7 @@ class LoopCall(SessionClient):
         rank = self._session.group.rank
         built = {}
         with saver.catch_write_errors():
-            captured = request.snapshot.capture if request.snapshot else self.capture()
+            captured = request.snapshot or self.capture()
             if request.snapshot is None:
                 saver.check_weights(self.list_weights())
             built[files.POSITION_FILE.format(rank)] = SnapshotFile([to_bytes(captured.position["loops"])])

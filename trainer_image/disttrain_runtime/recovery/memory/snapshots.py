@@ -285,7 +285,9 @@ class Snapshots:
             return None
         self._transfer = self._writer.write(plan)
         self.postpone(began)
-        return TakenSnapshot(captured, checked, lambda cancel: self.open_latest().open_source(state, cancel))
+        return TakenSnapshot(
+            captured.position, captured.state, checked, lambda cancel: self.open_latest().open_source(state, cancel)
+        )
 
     def _wait_for_allocation(self) -> None:
         if self._allocation is not None:
