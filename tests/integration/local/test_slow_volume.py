@@ -89,7 +89,9 @@ def test_loop_without_snapshots_waits_for_write(tmp_path):
     assert "restored from step 8" in run.log and run.digests == reference_digests("large_loop.py", "fsdp")
 
 
-@pytest.mark.parametrize("program", ["hf_trainer.py", *more("lightning_fit.py"), *more("sharded_trainer.py zero3")])
+@pytest.mark.parametrize(
+    "program", ["hf_trainer.py", *more("lightning_fit.py --num-nodes=2"), *more("sharded_trainer.py zero3")]
+)
 def test_drain_does_not_wait_for_framework(tmp_path, program):
     env = {}
     if "zero" in program:
@@ -97,7 +99,7 @@ def test_drain_does_not_wait_for_framework(tmp_path, program):
     with start(tmp_path, "slow-all pause-3", *program.split(), env=env, checkpoint={"everySteps": 1000}) as run:
         drain(run, 3)
         assert_restored(run.wait())
-    assert run.digests == reference_digests(*program.split(), env=env)
+    assert run.digests == reference_digests(*program.replace("--num-nodes", "--devices").split(), env=env)
 
 
 @pytest.mark.more
