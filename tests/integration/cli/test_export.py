@@ -17,6 +17,7 @@ import pytest
 from disttrain.sdk import Client
 from disttrain.sdk.export import FolderSource, export_model
 from disttrain_contract.export import TRAINER_PLAN_FILE, ExportPlan
+from disttrain_contract.loop_shards import SHARD_INDEX, SHARD_WEIGHTS, ShardIndex, ShardTensor
 from disttrain_runtime.checkpoint.manifest import ParameterShape
 from support.api_objects import job
 from support.cli import Cli
@@ -163,6 +164,35 @@ def test_loop_exports_only_its_model(cli: Cli, job_dir: Path) -> None:
     assert read_files(Path("out")) == {"model.safetensors": b"weights"}
     write_checkpoint(job_dir, 20, {"position.json": b"{}"}, "Loop")
     assert "neither model.safetensors nor shards" in cli("export", str(job_dir), "other").err
+
+
+@pytest.mark.parametrize(
+    ("ranks", "expected"),
+    [
+        pytest.param([([1, 2], {}), ([1, 2], {})], {"w": [1, 2]}, id="replicas"),
+        pytest.param([([1], {}), ([2], {"offsets": (1,)}), ([], {"offsets": (2,)})], {"w": [1, 2]}, id="shards"),
+        pytest.param([([1, 2], {"is_buffer": True}), ([3, 4], {"is_buffer": True})], {"w": [1, 2]}, id="statistics"),
+        pytest.param(
+            [([1, 2], {"stage": 0}), ([1, 2], {"stage": 1})], {"stages.0.w": [1, 2], "stages.1.w": [1, 2]}, id="stages"
+        ),
+        pytest.param([([1, 2], {}), ([3, 4], {})], "different values of w", id="experts"),
+        pytest.param([([1, 2], {}), ([3], {"shape": (1,)})], "different shapes", id="uneven experts"),
+        pytest.param([([1], {})], "do not tile", id="missing shard"),
+    ],
+)
+def test_loop_shards_are_joined_or_refused(cli: Cli, job_dir: Path, ranks: list, expected: dict | str) -> None:
+    files = {}
+    for rank, (values, fields) in enumerate(ranks):
+        tensor = ShardTensor(key="model.w", name="w", dtype="float32", **{"shape": (2,), "offsets": (0,)} | fields)
+        files[SHARD_INDEX.format(rank)] = ShardIndex(tensors=(tensor,)).encode()
+        files[SHARD_WEIGHTS.format(rank)] = safetensors.save({"model.w": np.array(values, np.float32)})
+    write_checkpoint(job_dir, 10, files, "Loop")
+    result = cli("export", "mnist", "out")
+    if isinstance(expected, str):
+        assert expected in result.err
+        assert not Path("out/model.safetensors").exists()
+    else:
+        assert load(Path("out/model.safetensors")) == expected
 
 
 def write_sharded_checkpoint(job_dir: Path, shard: str = "pytorch_model_fsdp_0/.metadata") -> Path:

@@ -52,6 +52,13 @@ class CountingBlock(Block):
         return inputs + (self.calls / 200 + self.decay + noise / 10) * super().forward(inputs)
 
 
+def build_stage(module, index, count, group):
+    examples = []
+    if isinstance(module, DistributedDataParallel):  # It does not support the pass that infers the shapes.
+        examples = [torch.zeros(BATCH // 2, WIDTH, requires_grad=needs_grad) for needs_grad in (index > 0, True)]
+    return pipelining.PipelineStage(module, index, count, CPU, *examples, group=group)
+
+
 def build_pipeline(layout, mesh, wrap):
     """Return this rank's modules and their schedule."""
     rank, size, group = mesh.get_local_rank(), mesh.size(), mesh.get_group()
@@ -63,7 +70,7 @@ def build_pipeline(layout, mesh, wrap):
         return [stage.submod], pipelining.ScheduleGPipe(stage, 2, loss_fn=mse_loss)
     count = size if layout == "stages" else 2 * size
     modules = {index: CountingBlock() for index in range(rank, count, size)}
-    stages = [pipelining.PipelineStage(wrap(each), index, count, CPU, group=group) for index, each in modules.items()]
+    stages = [build_stage(wrap(each), index, count, group) for index, each in modules.items()]
     if layout == "stages":
         return [*modules.values()], pipelining.ScheduleGPipe(stages[0], 2, loss_fn=mse_loss)
     return [*modules.values()], pipelining.ScheduleInterleavedZeroBubble(stages, 2, loss_fn=mse_loss)

@@ -9,6 +9,7 @@ from disttrain_runtime.checkpoint.framework.calls import (
     CallRecord,
     LoopEntry,
     choose_directories,
+    describe_shard_conflict,
     rate_match,
 )
 from disttrain_runtime.integrations.frames import find_iteration
@@ -95,3 +96,21 @@ def test_edited_seed_is_another_experiment(seed, is_skipped):
     record = replace(describe_loop(seed=str(seed)), is_finished=True, is_exhausted=True)
     call = describe_loop(run="b", source="b", weights=1, seed=str(seed + 1))
     assert bool(rate_match(record, call, allow_changes=True)) is is_skipped
+
+
+@pytest.mark.parametrize(
+    ("changes", "refuses_unfinished", "refuses_finished"),
+    [
+        pytest.param({}, False, False, id="same partition"),
+        pytest.param({"world_size": 2, "run": "b"}, True, True, id="more ranks"),
+        pytest.param({"world_size": 2}, True, False, id="next program"),
+        pytest.param({"partition": "b", "run": "b"}, True, False, id="other mesh"),
+        pytest.param({"partition": "b", "is_repeated": True}, False, False, id="other model in a search"),
+        pytest.param({"partition": "b", "position": 2}, False, False, id="next call"),
+        pytest.param({"world_size": 2, **RESUMED}, False, False, id="own resume"),
+    ],
+)
+def test_sharded_loop_does_not_start_over_in_another_partition(changes, refuses_unfinished, refuses_finished):
+    for is_finished, expected in ((False, refuses_unfinished), (True, refuses_finished)):
+        record = replace(describe_loop(can_resize=False), is_finished=is_finished)
+        assert bool(describe_shard_conflict(record, describe_loop(**changes), is_match=False)) == expected
