@@ -113,8 +113,8 @@ def describe_shard(objects: LoopObjects) -> bytes:
     stages = {stage.stage_index: _list_members(unwrap_stage(stage)) for stage in objects.stages}
     rest = live
     if stages:  # A rank may also hold the layers of the other stages, which it has never trained.
-        outside = objects.trained_ids - {id(tensor) for own in stages.values() for tensor in own.values()}
-        rest = {key: tensor for key, tensor in live.items() if id(tensor) in outside}
+        outside = _find_updated_ids(objects) - {id(tensor) for own in stages.values() for tensor in own.values()}
+        rest = {key: live[key] for identity, key in keys.items() if identity in outside}
     if objects.external_parameters:
         return ShardIndex(obstacle="the loop trains parameters that belong to no module").encode()
     tensors = []
@@ -134,6 +134,15 @@ def describe_shard(objects: LoopObjects) -> bytes:
                 )
             )
     return ShardIndex(tensors=tuple(tensors)).encode()
+
+
+def _find_updated_ids(objects: LoopObjects) -> set[int]:
+    """Return the IDs of the parameters that may have been updated. An optimizer may have been given the whole model."""
+    ids: set[int] = set()
+    for optimizer in objects.optimizers:
+        for group in optimizer.param_groups:
+            ids.update(map(id, [p for p in group["params"] if optimizer.state.get(p)] or group["params"]))
+    return ids
 
 
 def _list_members(model: nn.Module) -> dict[str, Tensor]:
