@@ -126,7 +126,7 @@ class ZeroState:
 def get_local_part(parameter: Any) -> Tensor:
     """Return this rank's part of a parameter of stage 3 without its padding, or any other parameter as it is."""
     part: Tensor = getattr(parameter, "ds_tensor", parameter)
-    if part is parameter:
+    if not hasattr(parameter, "ds_tensor"):
         return part
     start = dist.get_rank(parameter.ds_process_group) * part.numel()
     part = part.detach()[: max(parameter.ds_numel - start, 0)]
