@@ -155,7 +155,7 @@ def _list_members(model: nn.Module) -> dict[str, Tensor]:
 def _find_offsets(tensor: Any) -> tuple[int, ...] | None:
     """Return where this rank's part of a tensor starts, or None unless it is one block of the values."""
     if not is_dtensor(tensor) or (coordinate := tensor.device_mesh.get_coordinate()) is None:
-        return (0,) * tensor.dim()
+        return (0,) * len(tensor.shape)
     splits: list[DimSplit] = []
     axes = zip(tensor.placements, tensor.device_mesh.shape, coordinate, strict=True)
     # FSDP shards the result of tensor parallelism although its axis comes first, so strided shards apply last.
