@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 
 from dev.access import environment, image
-from disttrain_contract import labels
 from support.harness.cluster import Cluster, job
 
 pytestmark = [pytest.mark.cluster, pytest.mark.disruptive, pytest.mark.more, pytest.mark.timeout(1200)]
@@ -43,17 +42,7 @@ def test_trainer_survives_kill_lost_pod_and_drain(cluster: Cluster) -> None:
         "the second recovery",
         lambda: (recovery := train.status["recovery"])["count"] == 2 and "recoverSeconds" in recovery["last"],
     )
-    node = train.pods()["train-1"]["spec"]["nodeName"]
-    try:
-        cluster.kubectl(
-            "drain",
-            node,
-            "--delete-emptydir-data",
-            f"--pod-selector={labels.JOB}=train,{labels.WORKER_INDEX}=1",
-            timeout=200,
-        )
-    finally:
-        cluster.kubectl("uncordon", node)
+    node = train.drain(1)
     cluster.apply(job("undisturbed", command=["python", *script], **spec))
 
     train.wait("Succeeded", timeout=400)

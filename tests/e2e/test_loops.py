@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import re
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from disttrain_contract import labels
-from support.harness.cluster import Cluster, Job, job
+from support.harness.cluster import Cluster, job
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1200)]
 
@@ -52,16 +50,6 @@ CODE = {
 }
 
 
-def wait_for_recovery(train: Job, earlier: int) -> dict[str, Any]:
-    """Return the last recovery, once there are more than `earlier` and training has made a new step."""
-
-    def check() -> dict[str, Any] | None:
-        recovery = train.status.get("recovery", {})
-        return recovery["last"] if recovery.get("count", 0) > earlier and "recoverSeconds" in recovery["last"] else None
-
-    return train.cluster.until(f"recovery {earlier + 1}", check, 300)
-
-
 def run_torchrun(cluster: Cluster) -> str:
     """Return the output of the script under plain torchrun, in a pod of the same image whose agent knows nothing."""
     cluster.apply(job("reference", workers=1, command=["sleep", "1200"], **CODE))
@@ -86,21 +74,16 @@ def test_loop_survives_kill_drain_and_loss_of_all_pods(cluster: Cluster) -> None
     }
     cluster.apply(job("train", **spec, **CODE))
     train = cluster.job("train")
-    killed = wait_for_recovery(train, 0)
+    killed = train.wait_recovery(0)
     assert (killed["class"], killed["method"], killed["restoredStep"]) == ("Signal", "Memory", 30)
 
-    node = train.pods()["train-1"]["spec"]["nodeName"]
-    try:
-        selector = f"--pod-selector={labels.JOB}=train,{labels.WORKER_INDEX}=1"
-        cluster.kubectl("drain", node, "--delete-emptydir-data", selector, timeout=200)
-    finally:
-        cluster.kubectl("uncordon", node)
-    drained = wait_for_recovery(train, 1)
+    train.drain(1)
+    drained = train.wait_recovery(1)
     assert (drained["class"], drained["method"], drained["lostSteps"]) == ("Node", "Memory", 0)
 
     count = train.status["recovery"]["count"]
     cluster.kubectl("delete", "pod", *train.pods(), "--force", "--grace-period=0", "--ignore-not-found")
-    lost = wait_for_recovery(train, count)
+    lost = train.wait_recovery(count)
     assert lost["source"] == "volume" and 25 <= lost["restoredStep"] < STEPS
 
     members = train.status["members"]

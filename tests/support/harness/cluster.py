@@ -23,6 +23,7 @@ from dev.demo.__main__ import select_job_target
 from disttrain.sdk.connection import connect
 from disttrain.sdk.errors import NotFound
 from disttrain.sdk.transport import Request, Transport
+from disttrain_contract import labels
 from disttrain_contract.paths import BUNDLE_PYTHON
 
 Wire = dict[str, Any]
@@ -249,6 +250,26 @@ class Job:
             return current if current and current["step"] >= step else None
 
         return self.cluster.until(f"{self.name}: checkpoint of step {step}", check, timeout)
+
+    def wait_recovery(self, earlier: int) -> Wire:
+        """Return the last recovery, once there are more than `earlier` and training has made a new step."""
+
+        def check() -> Wire | None:
+            recovery = self.status.get("recovery", {})
+            is_complete = recovery.get("count", 0) > earlier and "recoverSeconds" in recovery["last"]
+            return recovery["last"] if is_complete else None
+
+        return self.cluster.until(f"{self.name}: recovery {earlier + 1}", check, 300)
+
+    def drain(self, worker: int) -> str:
+        """Evict one worker with `kubectl drain`, and return the node that it has left."""
+        node = self.pods()[f"{self.name}-{worker}"]["spec"]["nodeName"]
+        selector = f"--pod-selector={labels.JOB}={self.name},{labels.WORKER_INDEX}={worker}"
+        try:
+            self.cluster.kubectl("drain", node, "--delete-emptydir-data", selector, timeout=200)
+        finally:
+            self.cluster.kubectl("uncordon", node)
+        return node
 
     def pods(self) -> dict[str, Wire]:
         return self.cluster.pods(self.name)
