@@ -8,7 +8,6 @@ spec:
   image: docker.io/disttrain/trainer:dev
   entrypoint: finetune_gpt2.task:build    # examples/finetune_gpt2/task.py
   args: [--steps, "20"]
-  env: [{name: HF_HOME, value: /checkpoints/finetune-gpt2/huggingface}]
   workers: 2
   resources:
     requests: {memory: 4Gi}
@@ -17,7 +16,7 @@ spec:
       shard: full                         # Or `pipeline: {stages: 2, microbatches: 4}`, with the same task.
     maxGradNorm: 1.0
   checkpoint:
-    volume: {size: 6Gi}                   # It also holds the downloaded model, for the pods that replace lost ones.
+    volume: {size: 8Gi}                   # While half of it is free, it keeps the downloaded model for new pods.
     everySeconds: 60
     keep: 2
   evaluation:

@@ -8,14 +8,13 @@ spec:
   image: docker.io/disttrain/trainer:dev
   entrypoint: finetune_whisper.task:build    # examples/finetune_whisper/task.py
   args: [--steps, "80"]
-  env: [{name: HF_HOME, value: /checkpoints/finetune-whisper/huggingface}]
   workers: 2
   resources:
     requests: {memory: 3Gi}
   strategy:
     maxGradNorm: 1.0
   checkpoint:
-    volume: {size: 3Gi}                      # It also holds the downloaded model, for the pods that replace lost ones.
+    volume: {size: 4Gi}                      # While half of it is free, it keeps the downloaded model for new pods.
     everySeconds: 60
     keep: 2
   evaluation:

@@ -7,9 +7,8 @@ metadata:
 spec:
   image: docker.io/disttrain/trainer:dev
   command: [python, /workspace/examples/fsdp/train.py, --output-dir, $(DISTTRAIN_JOB_DIR)/out]
-  env: [{name: HF_HOME, value: /checkpoints/fsdp/huggingface}]
   workers: 2
   resources:
     requests: {memory: 4Gi}
   checkpoint:
-    volume: {size: 8Gi}    # It also holds the downloaded model, so that a new pod does not download it again.
+    volume: {size: 12Gi}    # While half of it is free, it keeps the downloaded model for new pods.

@@ -7,11 +7,10 @@ metadata:
 spec:
   image: docker.io/disttrain/trainer:dev
   command: [python, /workspace/examples/trainer/train.py, --output-dir, $(DISTTRAIN_JOB_DIR)/out]
-  env: [{name: HF_HOME, value: /checkpoints/trainer/huggingface}]
   workers: 2
   resources:
     requests: {memory: 3Gi}
   checkpoint:
-    volume: {size: 5Gi}    # It also holds the downloaded model, so that a new pod does not download it again.
+    volume: {size: 7Gi}    # While half of it is free, it keeps the downloaded model for new pods.
     everySeconds: 60
     keep: 2
