@@ -623,7 +623,7 @@ class CheckpointManager(ABC):
 
     def _make_room(self, size: int | None = None) -> None:
         """Delete older checkpoints of all calls. See `space.make_room`. Runs in the background thread."""
-        space.make_room_from_caches(self._store.volume.job_dir, size)
+        space.make_room_from_caches(self._store.volume, size)
         if (fence := self._store.fence) is not None:
             best = [step for step in self._store.best_steps or () if step not in self._rejected]
             for call, step in list(self._latest.items()):

@@ -27,7 +27,7 @@ from disttrain_runtime.checkpoint.read_back import ReadBackVerifier
 from disttrain_runtime.checkpoint.retention import select_expired
 from disttrain_runtime.checkpoint.volume import Volume
 from disttrain_runtime.errors import FencedError
-from disttrain_runtime.system.cache_copies import delete_cache_copies
+from disttrain_runtime.system.cache_copies import free_room_for
 
 logger = logging.getLogger(__name__)
 
@@ -63,10 +63,10 @@ def is_full(directory: Path) -> bool:
     return False
 
 
-def make_room_from_caches(job_dir: Path, size: int | None) -> None:
+def make_room_from_caches(volume: Volume, size: int | None) -> None:
     """Delete the copies of the pods' caches, unless `size` bytes fit."""
-    if size is None or not has_room(job_dir, size):
-        delete_cache_copies(job_dir)
+    if size is None or not has_room(volume.job_dir, size):
+        free_room_for(volume.checkpoints)  # They are not in the directory of a later stage.
 
 
 def make_room(volume: Volume, fence: Fence, latest: int, best: Sequence[int] = (), size: int | None = None) -> bool:

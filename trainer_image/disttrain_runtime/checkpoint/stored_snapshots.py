@@ -17,12 +17,13 @@ import mmap
 import os
 import time
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
-from disttrain_contract.paths import CALL_PREFIX, MANIFEST
+from disttrain_contract.paths import CACHES, CALL_PREFIX, MANIFEST
 from disttrain_runtime.checkpoint.drafts import hash_file
 from disttrain_runtime.checkpoint.fence import Fence, FenceHolder, file_lock
 from disttrain_runtime.checkpoint.manifest import (
@@ -35,8 +36,10 @@ from disttrain_runtime.checkpoint.manifest import (
     encode,
 )
 from disttrain_runtime.checkpoint.memory_file import LABEL_BYTES, TASK_CALL, Label, identify_stage, read_label
+from disttrain_runtime.checkpoint.space import FULL_ERRNOS
 from disttrain_runtime.checkpoint.volume import WRITING, CheckpointReader, Volume
 from disttrain_runtime.errors import FencedError
+from disttrain_runtime.system.cache_copies import delete_cache_copies
 from disttrain_runtime.system.durable import CHUNK, sync_directory, write_file
 
 logger = logging.getLogger(__name__)
@@ -86,7 +89,8 @@ class SnapshotStore:
             for version in sorted(held, reverse=True):
                 if (volume := self._find_volume(version)) is None:
                     return False
-                if self._store_version(volume, version, held[version], only_completes=only_completes):
+                write = partial(self._store_version, volume, version, held[version], only_completes=only_completes)
+                if self._retry_without_caches(write):
                     break
         except FencedError as error:
             logger.info("the snapshot in memory was not stored, because %s", error)
@@ -95,6 +99,15 @@ class SnapshotStore:
             logger.warning("the snapshot in memory could not be stored on the volume: %s", error)
             return False
         return True
+
+    def _retry_without_caches(self, write: Callable[[], bool]) -> bool:
+        try:
+            return write()
+        except OSError as error:
+            if error.errno not in FULL_ERRNOS or not (self.job_dir / CACHES).exists():
+                raise
+        delete_cache_copies(self.job_dir)  # Another pod may just have done so.
+        return write()
 
     def _find_volume(self, version: Label) -> Volume | None:
         for stage in ("", *(str(path.relative_to(self.job_dir)) for path in self.job_dir.glob("stages/*"))):

@@ -6,9 +6,11 @@ import errno
 import os
 import re
 import shutil
+import stat
 import sys
 from pathlib import Path
 from types import SimpleNamespace
+from zipfile import ZipFile, ZipInfo
 
 import pytest
 
@@ -17,7 +19,8 @@ from disttrain_contract import env, paths
 from disttrain_runtime.agent import bootstrap
 from disttrain_runtime.agent.caches import store
 from disttrain_runtime.agent.caches.files import CACHES, is_own_cache
-from disttrain_runtime.checkpoint import script_saves
+from disttrain_runtime.checkpoint import script_saves, space
+from disttrain_runtime.checkpoint.volume import Volume
 
 BLOB = "huggingface/hub/models--a/blobs/1"
 
@@ -89,6 +92,34 @@ def test_damaged_archive_restores_nothing(tmp_path: Path) -> None:
     (archive,) = list_archives(tmp_path)
     archive.write_bytes(archive.read_bytes().replace(b"second", bytes(6)))
     assert not Pod(tmp_path, "new").restore() and not archive.exists()
+
+
+def test_archive_with_damaged_header_is_deleted(tmp_path: Path) -> None:
+    Pod(tmp_path, "a", {"triton/a": b"code"}).copies.store()
+    (archive,) = list_archives(tmp_path)
+    data = bytearray(archive.read_bytes())
+    data[data.rindex(b"PK\x01\x02") + 10] = 64  # The compression method.
+    archive.write_bytes(data)
+    assert not Pod(tmp_path, "new").restore() and not archive.exists()
+
+
+@pytest.mark.parametrize("parent", ["../../..", "link", "{}"])
+def test_nothing_is_extracted_outside_cache(tmp_path: Path, parent: str) -> None:
+    Pod(tmp_path, "a", {"triton/a": b"code"}).copies.store()
+    link = ZipInfo("link")
+    link.external_attr = stat.S_IFLNK << 16
+    with ZipFile(list_archives(tmp_path)[0], "a") as archive:
+        archive.writestr(link, str(tmp_path))
+        archive.writestr(f"{parent.format(tmp_path)}/outside", "")
+    assert not Pod(tmp_path, "new").restore() and not (tmp_path / "outside").exists()
+
+
+def test_checkpoint_of_later_stage_deletes_copies(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    Pod(tmp_path, "a", {BLOB: b"weights"}).copies.store()
+    monkeypatch.setenv(env.JOB_DIR, str(tmp_path))
+    (stage := tmp_path / "stages/2").mkdir(parents=True)
+    space.make_room_from_caches(Volume(stage), None)
+    assert not list_archives(tmp_path)
 
 
 def test_other_job_or_processor_gets_no_compiled_code(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

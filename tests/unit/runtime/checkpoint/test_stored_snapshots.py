@@ -14,6 +14,7 @@ import pytest
 
 pytest.importorskip("torch")
 
+from disttrain_contract.paths import CACHES
 from disttrain_runtime.checkpoint import stored_snapshots
 from disttrain_runtime.checkpoint.fence import Fence, FenceHolder, file_lock
 from disttrain_runtime.checkpoint.memory_file import TASK_CALL, Label, identify_stage
@@ -80,6 +81,21 @@ def test_older_generation_is_stored_only_if_the_newer_is_incomplete(job: Checkpo
     job.volume.discard(find_directory(job))
     store(job, OWN, SHARED, *newer, incarnation=2)
     assert list_steps(job) == [8]
+
+
+def test_snapshot_over_quota_deletes_caches(job: CheckpointDir) -> None:
+    job.save(5)
+    copy = job.volume.job_dir / CACHES / "model.zip"
+    copy.parent.mkdir()
+    copy.touch()
+
+    def sync(_: int) -> None:
+        if copy.exists():
+            raise OSError(errno.EDQUOT, "")
+
+    with patch("os.fsync", sync):
+        assert store(job)
+    assert restore(job) == 7 and not copy.exists()
 
 
 def test_step_of_a_checkpoint_is_not_stored(job: CheckpointDir) -> None:

@@ -49,7 +49,7 @@ def extract_archive(path: Path, folder: Path, on_chunk: Callable[[], None]) -> N
     """Add the files that a folder lacks, once the whole archive has been read.
 
     Raises:
-        BadZipFile: The archive is damaged. This may also be an EOFError or a ValueError.
+        BadZipFile: The archive is damaged. zipfile also raises other errors for that.
     """
     folder.parent.mkdir(parents=True, exist_ok=True)
     with ZipFile(path) as archive, tempfile.TemporaryDirectory(dir=folder.parent) as temporary:

@@ -18,7 +18,6 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from zipfile import BadZipFile
 
 from disttrain_contract import paths
 from disttrain_contract.sizes import format_size
@@ -140,7 +139,9 @@ def _has_spare_room(directory: Path, size: int = 0, fraction: float = 0.5) -> bo
 def _discard_if_damaged(path: Path) -> Iterator[None]:
     try:
         yield
-    except (BadZipFile, EOFError, ValueError) as error:
+    except OSError:
+        raise
+    except Exception as error:  # For a damaged header, zipfile also raises the errors of decompression and encryption.
         logger.warning("deleting the damaged copy of a cache at %s: %s", path, error)
         path.unlink(missing_ok=True)
 
