@@ -25,7 +25,7 @@ GRACE_SECONDS = 10
 TEMPLATE = {"spec": {"terminationGracePeriodSeconds": GRACE_SECONDS}}
 
 
-def start(folder, switches, script=None, *arguments, recovery=None, env=None, **spec):
+def start(folder, switches, script=None, *arguments, recovery=None, env=None, workers=2, **spec):
     """Start a job with `support.slow_volume`."""
     for name in switches.split():
         (folder / name).touch()
@@ -36,7 +36,11 @@ def start(folder, switches, script=None, *arguments, recovery=None, env=None, **
         command = ["python", folder / script, "--output-dir", OUT, *arguments]
     recovery = {"snapshotEverySteps": None, "spares": False, **(recovery or {})}
     env = {"CONTROL": str(folder), **(env or {})}
-    return LocalRun(folder, command, env=env, workers=2, recovery=recovery, template=TEMPLATE, **spec)
+    return LocalRun(folder, command, env=env, workers=workers, recovery=recovery, template=TEMPLATE, **spec)
+
+
+def list_steps(run):
+    return sorted(int(path.name.removeprefix("step-")) for path in run.job_dir.glob("checkpoints/*/step-*"))
 
 
 def drain(run, step, attempt=1):
@@ -111,3 +115,42 @@ def test_drain_leaves_out_checkpoint_that_is_known_to_be_slow(tmp_path):
         drain(run, 11)
         assert_restored(run.wait())
     assert "has only a snapshot" in run.log
+
+
+@pytest.mark.more
+def test_drain_of_pod_and_buddy_stores_snapshot(tmp_path):
+    spec = {"checkpoint": {"everySteps": 8}, "recovery": {"resumeLoops": True}}
+    arguments = ("large_loop.py", "fsdp", "--width=2100")
+    with start(tmp_path, "slow-all pause-11", *arguments, workers=3, **spec) as run:
+        run.wait_for_log("step 11 of attempt 1")
+        time.sleep(GRACE_SECONDS)
+        run.kill_worker(1, 2, number=signal.SIGTERM)
+        first = int(run.wait_for_log(r"step (\d+) of attempt [2-9]")[1])
+        assert first - 1 == max(map(int, re.findall(r"step (\d+) of attempt 1", run.log)))
+        (tmp_path / "slow-all").unlink()
+        assert_restored(run.wait())
+        assert run.status["recovery"]["last"]["method"] != "Memory"
+    assert run.digests == reference_digests(*arguments, ranks=3)
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("kind", ["fsdp", "ddp"])
+def test_loop_ends_during_write(tmp_path, kind):
+    spec = {"checkpoint": {"everySteps": 28}, "recovery": {"resumeLoops": True}}
+    with start(tmp_path, "slow-28", "large_loop.py", kind, **spec) as run:
+        run.wait_for_log("step 30 of attempt 1")
+        time.sleep(2)
+        (tmp_path / "slow-28").unlink()
+        assert run.wait()["status"]["incarnation"] == 1
+    assert list_steps(run) == [28, 30] and "was not saved" not in run.log
+    with start(tmp_path, "", "large_loop.py", kind, **spec) as again:
+        again.wait()
+    assert "step 1 of" not in again.log and run.digests == again.digests == reference_digests("large_loop.py", kind)
+
+
+@pytest.mark.more
+def test_nan_in_one_shard_is_not_saved(tmp_path):
+    spec = {"checkpoint": {"everySteps": 8}, "recovery": {"resumeLoops": True}}
+    with start(tmp_path, "", "large_loop.py", "fsdp", "--nan-step=16", **spec) as run:
+        assert run.wait()["status"]["incarnation"] == 1
+    assert list_steps(run) == [8] and "NaN or infinite" in run.log and len(run.digests) == 2

@@ -12,11 +12,15 @@ from torch.distributed.fsdp import fully_shard
 parser = argparse.ArgumentParser()
 parser.add_argument("--output-dir")
 parser.add_argument("kind", choices=("fsdp", "ddp"))
-is_sharded = parser.parse_args().kind == "fsdp"
+parser.add_argument("--nan-step", type=int)
+parser.add_argument("--width", type=int, default=1700)
+options = parser.parse_args()
+width = options.width
+is_sharded = options.kind == "fsdp"
 
 torch.manual_seed(0)
 dist.init_process_group("gloo")
-model = nn.Sequential(nn.Linear(16, 1700), nn.Linear(1700, 1700), nn.Dropout(0.1), nn.Linear(1700, 4))
+model = nn.Sequential(nn.Linear(16, width), nn.Linear(width, width), nn.Dropout(0.1), nn.Linear(width, 4))
 if is_sharded:
     fully_shard(model, mesh=init_device_mesh("cpu", (dist.get_world_size(),)))
 else:
@@ -24,11 +28,13 @@ else:
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4)
 torch.manual_seed(dist.get_rank())
 
-for _ in range(30):
+for step in range(1, 31):
     inputs = torch.randn(2, 16)
     nn.functional.cross_entropy(model(inputs), inputs[:, :4].argmax(1)).backward()
     optimizer.step()
     optimizer.zero_grad()
+    if step == options.nan_step and dist.get_rank() == 1:
+        model[0].weight.detach().to_local().fill_(torch.nan)
 
 weights = [p.full_tensor() if is_sharded else p for p in model.parameters()]
 digest = hashlib.sha256(b"".join(p.detach().numpy().tobytes() for p in weights)).hexdigest()[:16]

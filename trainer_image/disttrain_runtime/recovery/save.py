@@ -365,16 +365,12 @@ class CheckpointSaver:
         """Give up the checkpoint unless this rank has read all that it needs from the snapshot."""
         self._cancelled.set()
 
-    def wait_for_files(self, seconds: float | None = None) -> None:
-        """Wait until all ranks have written their files of `start_save`, or for `seconds`. Collective."""
+    def wait_for_files(self) -> None:
+        """Wait until all ranks have written their files of `start_save`. Collective."""
         self._heartbeat.enter(Phase.SAVING)
-        futures.wait([self._write.written], seconds)
+        futures.wait([self._write.written])
         self._heartbeat.enter(Phase.REPORTING)
         self._group.barrier()
-
-    def is_saving(self, step: int) -> bool:
-        """Return whether the save for which `has_shards` is true is that of `step`."""
-        return self._sharded is not None and self._sharded.step == step
 
     def poll_shards(self, timeout: float = 0.0) -> bool:
         """Return whether this rank is still writing or uploading its files after up to `timeout` seconds."""

@@ -29,15 +29,14 @@ def plan_stop(pod_seconds: Sequence[float | None], save_seconds: float, *, has_v
     Args:
         pod_seconds: The time that each pod has left, or None for one that stays.
         save_seconds: The expected duration of a checkpoint, or 0 if that is unknown.
-        has_volume: Whether a pod that exits can store its snapshot.
+        has_volume: Whether a pod that exits can store its parts of the snapshot. Those that stay add the rest.
     """
     leaving = [seconds for seconds in pod_seconds if seconds is not None]
     is_drain = len(leaving) == 1 < len(pod_seconds)
     is_too_slow = bool(leaving) and save_seconds > min(leaving)
-    is_stored = has_volume and len(leaving) == len(pod_seconds)
     return StopPlan(
         seconds=min(leaving, default=None),
         is_drain=is_drain,
         is_too_slow=is_too_slow,
-        writes_checkpoint=not (is_too_slow and (is_drain or is_stored)),
+        writes_checkpoint=not (is_too_slow and (is_drain or has_volume)),
     )
