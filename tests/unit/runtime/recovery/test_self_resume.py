@@ -95,6 +95,21 @@ def test_stateful_loader_does_not_skip_twice(first, count, second):
     assert take(saved_later, 1) == [11]
 
 
+@pytest.mark.parametrize("count", [1, 9, 20, 49])
+def test_loader_that_is_its_own_iterator_keeps_its_pass(count):
+    class Repeating(DataLoader):
+        def __next__(self):
+            while self._iterator is None or (batch := next(self._iterator, None)) is None:
+                self._iterator = super().__iter__()
+            return batch
+
+    position = capture_after(Repeating(DATA), count)
+
+    items = seek(Cursor("batches", Repeating(DATA)), position)
+
+    assert take(items, 25) == [index % len(DATA) for index in range(count, count + 25)]
+
+
 def test_program_reads_the_count_of_a_resumed_iterator():
     position = capture_after(iter(DataLoader(DATA)), 9)
 

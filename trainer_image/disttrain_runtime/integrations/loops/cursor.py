@@ -41,6 +41,7 @@ from disttrain_runtime.recovery.data.recorder import (
 from disttrain_runtime.recovery.rank_state import capture_rng, restore_rng
 from disttrain_runtime.torch_compat.compiler import disable_dynamo
 from disttrain_runtime.torch_compat.data import (
+    LOADER_ITERATOR,
     NEXT_DATA,
     count_yielded,
     get_indices,
@@ -702,7 +703,12 @@ class Cursor:
         if offset >= recorder.batches:
             recorder.move_to(offset)
         source = replace(source, shift=Shift(saved["start"] - offset))
-        return build_replay(recorder.resume(_ALONE, loader, source), offset)
+        # A subclass may keep its pass in the attribute that resuming clears, and would then begin another one.
+        holds_pass = vars(loader).get(LOADER_ITERATOR) is current
+        resumed = recorder.resume(_ALONE, loader, source)
+        if holds_pass:
+            vars(loader)[LOADER_ITERATOR] = current
+        return build_replay(resumed, offset)
 
 
 def _list_methods(loader: Any) -> list[Method]:
