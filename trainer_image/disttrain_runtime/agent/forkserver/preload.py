@@ -244,7 +244,7 @@ def watch_imports(preloaded: Preloaded, on_conflict: Callable[[str], None]) -> N
             pending.clear()
             if builtins.__import__ is check_and_import:
                 builtins.__import__ = original
-        elif level == 0 and (package := name.partition(".")[0]) in pending and _is_program(globals, preloaded):
+        elif level == 0 and (package := name.partition(".")[0]) in pending and _is_new(package, globals, preloaded):
             pending.difference_update({package}, preloaded.dependencies.get(package, ()))
             if (conflict := find_conflict(preloaded, package, os.environ, sys.path)) is not None:
                 on_conflict(conflict)
@@ -263,7 +263,8 @@ def _has_started_training() -> bool:
     return get_connection() is not None or has_default_group()
 
 
-def _is_program(module_globals: Mapping[str, Any] | None, preloaded: Preloaded) -> bool:
-    """Return whether an import comes from code that was not preloaded, and so was not part of the recorded imports."""
-    package = str((module_globals or {}).get("__name__", "")).partition(".")[0]
-    return package not in preloaded.reads and package != "disttrain_runtime"
+def _is_new(package: str, module_globals: Mapping[str, Any] | None, preloaded: Preloaded) -> bool:
+    """Return whether an import would load a package: it is a companion, or the importing code was not preloaded."""
+    importer = str((module_globals or {}).get("__name__", "")).partition(".")[0]
+    is_companion = any(package in names for names in _COMPANIONS.values())
+    return (is_companion or importer not in preloaded.reads) and importer != "disttrain_runtime"

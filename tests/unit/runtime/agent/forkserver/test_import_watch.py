@@ -16,3 +16,14 @@ def test_hook_stays_out_of_tracebacks(monkeypatch: pytest.MonkeyPatch) -> None:
         watch_imports(Preloaded(), pytest.fail)
         import missing_package  # noqa: F401
     assert [frame.filename for frame in traceback.extract_tb(raised.tb)] == [__file__]
+
+
+def test_variable_set_before_library_imports_companion(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("DS_ACCELERATOR", "cpu")
+    conflicts: list[str] = []
+    with monkeypatch.context() as patch:
+        patch.setattr("disttrain_runtime.agent.forkserver.preload._has_started_training", lambda: False)
+        patch.setattr(builtins, "__import__", lambda *_: None)
+        watch_imports(Preloaded(reads={"accelerate": {}, "deepspeed": {"DS_ACCELERATOR": None}}), conflicts.append)
+        builtins.__import__("deepspeed", {"__name__": "accelerate.state"})
+    assert conflicts == ["the program changes DS_ACCELERATOR before it imports deepspeed"]
