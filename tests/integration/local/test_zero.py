@@ -123,3 +123,18 @@ def test_second_job_reports_untested_version_and_saved_clipping(tmp_path: Path) 
     assert "returns to the last checkpoint: DeepSpeed 0.99.0 is not one of the tested versions" in json.dumps(status)
     assert "gradient_clipping is 1.0 instead of 0.5" in json.dumps(status)
     assert run.digests == reference_digests("sharded_trainer.py", "zero2", env=spec["env"])
+
+
+@pytest.mark.more
+def test_loop_reports_untested_version_at_start(tmp_path: Path) -> None:
+    script = tmp_path / "train.py"
+    script.write_text(f"import deepspeed\ndeepspeed.__version__ = '0.99.0'\n{(SCRIPTS / 'zero_loop.py').read_text()}")
+    command = with_pauses("3", f"{script} --stage=2")
+    with LocalRun(
+        tmp_path, command, workers=1, processesPerWorker=2, env=add_overlays(), recovery={"resumeLoops": True}
+    ) as run:
+        marker = wait_for_pause(run, 3)
+        run.wait_until(lambda: "DeepSpeed 0.99.0 is not one of the tested" in json.dumps(run.status), timeout=30)
+        assert "only its own checkpoints" in json.dumps(run.status)
+        marker.write_text("continue")
+        assert run.wait()["status"]["state"] == "Succeeded"

@@ -50,8 +50,8 @@ _STEPS_WITHOUT_LOOP = 3
 """After this many optimizer calls outside a protected loop, they are no longer taken for a warm-up."""
 _ARRIVAL_SECONDS = 30
 """How long a rank waits for the others at a loop that may be its own."""
-_STAGE_ARRIVAL_SECONDS = 120
-"""The same for a pipeline, in which only some ranks may have to prepare the data."""
+_PARALLEL_ARRIVAL_SECONDS = 120
+"""The same for a pipeline or a subgroup, where only some ranks may have to prepare the data."""
 
 _call: weakref.ref[LoopCall] | None = None
 """The latest call. Its outermost loop owns it, so that the script can free the model afterward."""
@@ -112,15 +112,16 @@ def _find_driver(loop: marks.Loop) -> LoopCall | None:
     if connection is not None and connection.is_taken_over:
         return None
     obstacle = objects.obstacle
-    if not obstacle and connect_for_training(dist.get_world_size() if dist.is_initialized() else 1) is None:
+    world_size = dist.get_world_size() if dist.is_initialized() else 1
+    if not obstacle and connect_for_training(world_size) is None:
         obstacle = "the loop does not run in the main thread of a rank that is in the job's process group"
-    # Each stage may have a loop of its own.
-    key, seconds = ("pipeline", _STAGE_ARRIVAL_SECONDS) if objects.stages else (loop.key, _ARRIVAL_SECONDS)
-    if not obstacle and not _wait_for_ranks(key, seconds, is_certain=objects.is_collective):
+    key = "pipeline" if objects.stages else loop.key  # Each stage may have a loop of its own.
+    seconds = _PARALLEL_ARRIVAL_SECONDS if objects.stages or objects.is_collective else _ARRIVAL_SECONDS
+    if not obstacle and not _wait_for_ranks(key, seconds, is_certain=objects.needs_all_ranks(world_size)):
         obstacle = f"not all ranks have entered the loop in line {loop.line} with an optimizer within {seconds} s"
     if obstacle:
         _refused.add(loop.key)
-        switch_off(FEATURE, f"{obstacle}, so a failure restarts the script")
+        switch_off(FEATURE, f"{obstacle}, so a failure restarts the script, which has only its own checkpoints")
         return None
     _pid = os.getpid()
     call = LoopCall(loop, objects)

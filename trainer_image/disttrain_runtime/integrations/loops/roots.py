@@ -129,7 +129,7 @@ class LoopObjects:
 
     @property
     def is_collective(self) -> bool:
-        """Whether all ranks must take part in training these models."""
+        """Whether the ranks of some process group must train these models together."""
         wrapped = {id(parameter) for wrapper in self.ddp_wrappers for parameter in wrapper.parameters()}
         wrapped |= {id(p) for each in self.engines if each.engine.mp_world_size == 1 for p in each.engine.parameters()}
         return self.is_sharded or all(id(p) in wrapped for each in self.optimizers for p in list_parameters(each))
@@ -138,6 +138,13 @@ class LoopObjects:
     def ddp_wrappers(self) -> list[DistributedDataParallel]:
         """The DDP wrappers."""
         return [value for value in self.wrappers.values() if isinstance(value, DistributedDataParallel)]
+
+    def needs_all_ranks(self, world_size: int) -> bool:
+        """Return whether all ranks must enter the loop. Those outside a subgroup may only evaluate or generate data."""
+        parameters: list[Any] = self.parameters
+        sizes = [wrapper.process_group.size() for wrapper in self.ddp_wrappers]
+        sizes += [parameter.device_mesh.size() for parameter in parameters if is_dtensor(parameter)]
+        return self.is_collective and max(sizes, default=world_size) == world_size
 
     def build_roots(
         self,
