@@ -22,6 +22,7 @@ class ShardTensor:
         dtype: The name of its type in torch.
         shape: That of the full tensor.
         offsets: Where the part starts in the full tensor.
+        is_idle: Whether it is outside the rank's stages, and the rank has not trained it.
     """
 
     key: str
@@ -31,13 +32,19 @@ class ShardTensor:
     shape: tuple[int, ...]
     offsets: tuple[int, ...]
     is_buffer: bool = False
+    is_idle: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ShardIndex:
-    """The tensors of one rank, or else why the shards cannot be joined."""
+    """The tensors of one rank, or else why the shards cannot be joined.
+
+    Attributes:
+        staged_keys: All keys of the tensors in the rank's stages. Other ranks may hold untrained copies of them.
+    """
 
     tensors: tuple[ShardTensor, ...] = ()
+    staged_keys: tuple[str, ...] = ()
     obstacle: str = ""
 
     def encode(self) -> bytes:

@@ -6,7 +6,7 @@ or hand-written shards, and only the script knows how those fit together.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
 
@@ -32,7 +32,7 @@ class JoinedModel:
         self._checkpoint = checkpoint
         indexes = dict(_read_indexes(folder, checkpoint))
         self.files = frozenset(indexes)
-        parts = [(file, tensor) for file, index in indexes.items() for tensor in index.tensors]
+        parts = _list_parts(indexes)
         owners = {(tensor.name, tensor.stage) for _, tensor in parts if not tensor.is_buffer}
         has_prefix = len(owners) > len({name for name, _ in owners})
         warning = "the pipeline's stages use the same names, so those of stage N start with stages.N"
@@ -60,7 +60,7 @@ class JoinedModel:
         tensor = self._tensors[name]
         parts = [part for _, part in self._parts[name]]
         # Replicas may have their own statistics in a buffer. The first one counts, as under DDP.
-        if not all(part.is_buffer and part.stage == parts[0].stage for part in parts):
+        if not all(part.is_buffer and not part.is_idle and part.stage == parts[0].stage for part in parts):
             self._compare_replicas(name, tensor)
         return self._checkpoint.read_tensor(tensor)
 
@@ -76,6 +76,15 @@ class JoinedModel:
                 raise _build_error(
                     f"the ranks have different values of {name}, as with experts or hand-written tensor parallelism"
                 )
+
+
+def _list_parts(indexes: Mapping[str, ShardIndex]) -> list[tuple[str, ShardTensor]]:
+    """Return the tensors with their files, without the copies that a rank holds of what another one has trained."""
+    staged = {key for index in indexes.values() for key in index.staged_keys}
+    parts = [(file, tensor) for file, index in indexes.items() for tensor in index.tensors]
+    parts = [(file, tensor) for file, tensor in parts if tensor.stage is not None or tensor.key not in staged]
+    trained = {tensor.key for _, tensor in parts if not tensor.is_idle}
+    return [(file, tensor) for file, tensor in parts if not (tensor.is_idle and tensor.key in trained)]
 
 
 def _read_indexes(folder: Path, checkpoint: StoredCheckpoint) -> Iterator[tuple[str, ShardIndex]]:

@@ -104,17 +104,17 @@ def describe_shard(objects: LoopObjects) -> bytes:
     """Return the `ShardIndex` of this rank's `list_named_weights`. This does not communicate."""
     if any(each.has_master_weights for each in objects.engines):
         return ShardIndex(obstacle="they hold the flat weights of DeepSpeed").encode()
-    live = {
-        f"{path}.{name}" if len(objects.models) > 1 else name: tensor
-        for path, model in objects.models.items()
-        for name, tensor in _list_members(model).items()
-    }
+    members = [(path, *item) for path, model in objects.models.items() for item in _list_members(model).items()]
+    live = {f"{path}.{name}" if len(objects.models) > 1 else name: tensor for path, name, tensor in members}
     keys = {id(tensor): key for key, tensor in live.items()}
     stages = {stage.stage_index: _list_members(unwrap_stage(stage)) for stage in objects.stages}
-    rest = live
-    if stages:  # A rank may also hold the layers of the other stages, which it has never trained.
-        outside = _find_updated_ids(objects) - {id(tensor) for own in stages.values() for tensor in own.values()}
-        rest = {key: live[key] for identity, key in keys.items() if identity in outside}
+    if len({(stage.stage_index, id(unwrap_stage(stage))) for stage in objects.stages}) > len(stages):
+        return ShardIndex(obstacle="the loop has several pipelines").encode()
+    rest, used = live, set(keys)
+    staged = _add_buffers(objects, {id(tensor) for own in stages.values() for tensor in own.values()})
+    if stages:
+        rest = {key: live[key] for identity, key in keys.items() if identity not in staged}
+        used = staged | _add_buffers(objects, _find_updated_ids(objects))
     if objects.external_parameters:
         return ShardIndex(obstacle="the loop trains parameters that belong to no module").encode()
     tensors = []
@@ -131,9 +131,19 @@ def describe_shard(objects: LoopObjects) -> bytes:
                     shape=tuple(tensor.shape),
                     offsets=offsets,
                     is_buffer=not isinstance(tensor, nn.Parameter),
+                    is_idle=id(tensor) not in used,
                 )
             )
-    return ShardIndex(tensors=tuple(tensors)).encode()
+    # Another rank may have another number of models, and so keys with or without their names.
+    staged_keys = tuple(key for path, name, t in members if id(t) in staged for key in (name, f"{path}.{name}"))
+    return ShardIndex(tensors=tuple(tensors), staged_keys=staged_keys).encode()
+
+
+def _add_buffers(objects: LoopObjects, ids: set[int]) -> set[int]:
+    """Return the IDs with those of the buffers of each layer that has one of these parameters."""
+    layers = (layer for model in objects.models.values() for layer in model.modules())
+    owners = (layer for layer in layers if not ids.isdisjoint(map(id, layer.parameters(recurse=False))))
+    return ids | {id(buffer) for layer in owners for buffer in layer.buffers(recurse=False)}
 
 
 def _find_updated_ids(objects: LoopObjects) -> set[int]:
