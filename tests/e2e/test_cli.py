@@ -93,8 +93,8 @@ def test_submit_follow_and_logs(kubeconfig: Path, client: Client) -> None:
     raw = job("good", COUNT.format(steps=TEN_SECONDS))
     code, output = finish(start(kubeconfig, client, "submit", "-f", "-", "--follow"), yaml.safe_dump(raw))
     assert code == 0, output
-    assert "incarnation 1 runs on 2 workers" in output
-    assert "good Succeeded: all 2 workers finished" in output
+    assert "training runs on 2 workers" in output
+    assert "good Succeeded: both workers finished" in output
     lines = wait_for_lines(client, "good", 2 * TEN_SECONDS)
     assert sorted((line.rank, line.text) for line in lines) == sorted(
         (rank, f"step {s}") for rank in range(2) for s in range(TEN_SECONDS)

@@ -56,7 +56,7 @@ def test_trainer_survives_kill_lost_pod_and_drain(cluster: Cluster) -> None:
     assert killed["restoredStep"] == 4 and deleted["lostSteps"] <= 1 and drained["lostSteps"] == 0
     assert train.pods()["train-2"]["spec"]["nodeName"] != node
     log = train.wait_logs(2, "digest=")
-    assert log.index("imported the program's libraries") < log.index("incarnation 4:")
+    assert log.index("imported the program's libraries") < log.index("start 4:")
     undisturbed = cluster.job("undisturbed")
     undisturbed.wait("Succeeded", timeout=400)
     assert len(set(re.findall(r"digest=(\w+)", log + undisturbed.wait_logs(1, "digest=")))) == 1

@@ -45,7 +45,7 @@ def test_pod_that_fails_at_start_backs_off(cluster: Cluster) -> None:
     cluster.until("the fourth failure", lambda: stock.status.get("attempts", 0) >= 4)
     message = stock.condition("Restarting")["message"]
     assert "needs torch" in message
-    assert message.endswith("incarnation 5 starts in 100 s")
+    assert message.endswith("restart 4 begins in 100 s")
     stock.wait_logs(0, "needs torch")
     assert stock.pods()["stock-0"]["metadata"]["labels"]["disttrain.dev/incarnation"] == "4"
     cluster.kubectl("delete", "dtj", "stock", "--wait=false")

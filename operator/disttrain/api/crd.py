@@ -33,7 +33,7 @@ PRINTER_COLUMNS = (
     ("Steps/s", "number", ".status.progress.stepsPerSecond", 1),
     ("Integration", "string", ".status.instrumentation.integration", 1),
     ("Recovery", "string", ".status.instrumentation.recovery", 1),
-    ("Incarnation", "integer", ".status.incarnation", 1),
+    ("Starts", "integer", ".status.incarnation", 1),
 )
 UNSUPPORTED_KEYWORDS = frozenset({"title", "const", "$defs", "additionalProperties"})
 

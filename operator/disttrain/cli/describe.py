@@ -151,7 +151,7 @@ def _print_heading(console: Console, job: Job, now: datetime) -> None:
 
     console.print(Text.assemble((job.name, "bold"), "  ", (job.state, f"bold {state_style(job.state)}")))
     since = f"submitted {formatting.format_age(job.created, now)} ago"
-    console.print(Text(f"namespace {job.namespace}, {since}, incarnation {job.status.incarnation or 0}", style="dim"))
+    console.print(Text(f"namespace {job.namespace}, {since}", style="dim"))
 
 
 def _build_overview(job: Job, now: datetime, claim: Mapping[str, Any] | None) -> dict[str, str]:
@@ -305,7 +305,7 @@ def _print_last_failure(
     ended = f", exit code {last.exit_code}" if last.exit_code is not None else ""
     when = f", {formatting.format_age(parse_time(last.failed_at), now)} ago" if last.failed_at else ""
     console.print(
-        Text(f"{last.failure_class}: {rank}{last.pod}{node}{ended}{when}, incarnation {last.incarnation}"),
+        Text(f"{last.failure_class}: {rank}{last.pod}{node}{ended}{when}"),
         soft_wrap=True,
     )
     if last.fallback:
@@ -389,7 +389,7 @@ def _print_workers(console: Console, job: Job, workers: Sequence[Worker] | None,
     _print_title(console, "Workers")
     grid = _make_table("INDEX", "POD", "GROUP RANK", "STATUS", "NODE", "CREATED FOR", "AGE")
     for worker in workers:
-        created_for = f"incarnation {worker.incarnation}"
+        created_for = f"start {worker.incarnation}"
         grid.add_row(
             str(worker.index),
             worker.name,

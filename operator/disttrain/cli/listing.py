@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from disttrain.sdk.cluster import ClusterClient
 
 Watch = Annotated[bool, typer.Option("--watch", "-w", help="Keep running and show every change.")]
-WIDE_ONLY = ("CHECKPOINT", "ETA", "STEPS/S", "INTEGRATION", "RECOVERY", "INCARNATION", "IMAGE")
+WIDE_ONLY = ("CHECKPOINT", "ETA", "STEPS/S", "INTEGRATION", "RECOVERY", "STARTS", "IMAGE")
 
 
 def list_jobs(

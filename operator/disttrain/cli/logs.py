@@ -124,7 +124,7 @@ def _print_errors(
     show_last_failure = last is not None and (ranks is None or last.rank is None or last.rank in ranks)
     if last is not None and show_last_failure:  # The status keeps the failure after its pod is gone.
         source = f"rank {last.rank} in {last.pod}" if last.rank is not None else f"pod {last.pod}"
-        where = f"{source}, incarnation {last.incarnation}: {last.failure_class}"
+        where = f"{source}: {last.failure_class}"
         console.print(Text(f"── last failure in the job's status: {where}", style="bold"), soft_wrap=True)
         console.print(Text((last.traceback or last.cause or "").rstrip()), soft_wrap=True)
     blocks = log_lines.find_errors(lines, first=last.rank if last is not None else None)

@@ -243,7 +243,7 @@ class LogFollower:
             )
         if old is not None:
             where = f" on {worker.node}" if worker.node else ""
-            text = f"replaced by a new pod{where}, created for incarnation {worker.incarnation}"
+            text = f"replaced by a new pod{where}"
             yield LogLine(worker.name, None, "", text, note=True)
         self._reading[worker.name] = worker.uid
         tail = self._selection.tail if old is None and worker.uid not in self._late_uids else None

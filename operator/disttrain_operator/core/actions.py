@@ -129,9 +129,9 @@ def describe(action: Action) -> str:
             return f"expand PersistentVolumeClaim {name} to {size >> 20}Mi"
         case CreateClaim(claim):
             return f"create PersistentVolumeClaim {claim.name} of {claim.size}"
-        case CreatePod(index, incarnation, avoid):
+        case CreatePod(index, _, avoid):
             avoiding = f", avoiding node {', '.join(avoid)}" if avoid else ""
-            return f"create worker {index} of incarnation {incarnation}{avoiding}"
+            return f"create worker {index}{avoiding}"
         case DeletePod(name, _, force):
             return f"{'force-delete' if force else 'delete'} pod {name}"
         case StopPod(name, _):
@@ -139,8 +139,8 @@ def describe(action: Action) -> str:
         case UpdateCa(name, _):
             return f"give pod {name} the operator's new CA"
         case Assign(pod_uid, assignment):
-            verb = "stop" if assignment.stop else "join" if assignment.membership else "wait in"
-            return f"ask pod {pod_uid} to {verb} incarnation {assignment.incarnation}"
+            verb = "stop" if assignment.stop else "join" if assignment.membership else "wait for"
+            return f"ask pod {pod_uid} to {verb} the group of start {assignment.incarnation}"
         case DeleteJob():
             return "delete the job after its time to live"
         case _:

@@ -37,8 +37,8 @@ def skip_incarnations(snapshot: JobSnapshot, pod: Pod, now: datetime) -> Plan:
     is_agent_ahead = pod.report is not None and pod.report.incarnation == highest
     source = f"pod {pod.name}" if is_agent_ahead else f"the checkpoint volume, according to pod {pod.name},"
     message = (
-        f"{source} is in incarnation {highest}, but the status was in {status.incarnation}: etcd was probably restored "
-        f"from a backup; incarnation {highest + 1} starts"
+        f"{source} has seen {highest} starts of the job, but the status only {status.incarnation}: etcd was probably "
+        "restored from a backup; the workers start again"
     )
     status = set_job_condition(snapshot, status, ConditionType.RUNNING, False, "StatusRolledBack", message, now)
     status = replace(

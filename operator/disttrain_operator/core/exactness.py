@@ -116,7 +116,7 @@ def _describe_checks(status: Status, *, is_comparing: bool) -> tuple[bool | None
     is_restarted = status.incarnation > max(checks.incarnation, 1) and progress.has_run(status)
     if is_restarted or checks.pending_step is not None:
         reason = "StateNotChecked" if finish.is_finished(status) else CHECKS_PENDING
-        return None, reason, f"incarnation {status.incarnation} has not reported any check of its state"
+        return None, reason, "the program has not reported any check of its state since it was last started"
     if is_comparing:
         return None, CHECKS_PENDING, "the restored state matches, and the repeated steps are being compared"
     if not checks.checked:

@@ -39,7 +39,7 @@ def succeed(snapshot: JobSnapshot, status: Status, now: datetime) -> Plan:
     """Mark the job as succeeded because all members have exited with code 0."""
     last = status.progress
     count = len(member_indices(snapshot.job))
-    workers = f"all {count} workers" if count > 1 else "the worker"
+    workers = {1: "the worker", 2: "both workers"}.get(count, f"all {count} workers")
     step = f" at step {last.step}" if last is not None else ""
     reason = "WorkersFinished"
     message = f"{workers} finished{step} after {_describe_restarts(snapshot.job.spec, status)}"

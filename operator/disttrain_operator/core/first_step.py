@@ -18,7 +18,7 @@ def describe_delay(snapshot: JobSnapshot, status: Status, now: datetime) -> str 
     if (deadline := _find_deadline(snapshot, status, now)) is None or deadline > now:
         return None
     return (
-        f"incarnation {status.incarnation} has made no step within "
+        "the program has made no step within "
         f"{_compute_limit(snapshot, status).total_seconds():.0f} s of its start. See the workers' logs. If the program "
         "needs longer, raise spec.recovery.timeoutSeconds, and otherwise suspend and resume the job"
     )

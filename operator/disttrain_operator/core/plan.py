@@ -176,7 +176,7 @@ def _admit(snapshot: JobSnapshot, now: datetime) -> Plan:
     return Plan(
         status=replace(status, incarnation=1, start_time=now, members=default_members(job)),
         requeue_at=now,
-        reason=f"start incarnation 1 with {workers}",
+        reason=f"start with {workers}",
     )
 
 
@@ -348,7 +348,7 @@ def _describe_group(status: Status, backing_off: bool, saving: tuple[Pod, ...]) 
     if saving:
         return f"waiting for the ranks in {', '.join(pod.name for pod in saving)} to save and exit"
     if backing_off:
-        return "backing off before the next incarnation"
+        return "backing off before the restart"
     running = conditions.find(status.conditions, ConditionType.RUNNING)
     if running is not None and running.status == "True":
         return running.message

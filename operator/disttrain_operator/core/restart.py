@@ -168,7 +168,7 @@ def fall_back(
         next_method = RecoveryMode.CHECKPOINT.value if use is SnapshotUse.REJECTED else None
         last = replace(last, method=next_method, restored_step=None, source=None, lost_steps=None)
         status = replace(status, last_recovery=last.add_fallback(method, why))
-    message = f"recovery with the method {method} did not complete, so all ranks restart: {why}"
+    message = f"recovery with the method {method} did not complete: {why}"
     delay = status.restart_after - now if status.restart_after and timing.is_backing_off(status, now) else timedelta(0)
     plan = _start_next_incarnation(snapshot, status, FailureClass.RECOVERY, message, pods_to_replace, delay, now)
     return replace(plan, status=replace(plan.status, snapshot_use=use))
@@ -247,7 +247,10 @@ def _start_next_incarnation(
     incarnation = status.incarnation + 1
     members = membership.choose_members(snapshot, pods_to_replace)
     when = f" in {int(delay.total_seconds())} s" if delay else ""
-    message += f"{membership.describe_change(snapshot, members)}; incarnation {incarnation} starts{when}"
+    message += membership.describe_change(snapshot, members)
+    # Only restarts after a failure have a number, which is the job's count of recoveries.
+    is_counted = status.recoveries > snapshot.job.status.recoveries
+    message += f"; restart {status.recoveries} begins{when}" if is_counted else f"; all ranks start again{when}"
     use = memory.choose_snapshot_use(snapshot, status, members, pods_to_replace)
     if failure_class is FailureClass.RECOVERY:  # Without one in memory, the ranks may have loaded a stored snapshot.
         use = SnapshotUse.RETRIED if use is SnapshotUse.EXPECTED else SnapshotUse.REJECTED

@@ -21,7 +21,7 @@ def check_restore(incarnation: int, restore: Restore, recorded: Checkpoint | Non
         return None
     if restore.call != program.get_call(recorded):
         recorded = None  # Another training of the command wrote it.
-    resumed = f"incarnation {incarnation} resumed from step {restore.step}"
+    resumed = f"training resumed from step {restore.step}"
     if restore.source == "remote":
         resumed += ", fetched from checkpoint.remote"
     if restore.source == "memory":
@@ -30,7 +30,7 @@ def check_restore(incarnation: int, restore: Restore, recorded: Checkpoint | Non
     if restore.source == "none" and restore.skipped:
         return False, "NothingVerified", f"no checkpoint passed verification, so training starts at step 0{skipped}"
     if restore.source in ("script", "unknown"):
-        message = f"the program's own code chose where incarnation {incarnation} resumed{skipped}"
+        message = f"the program's own code chose where it resumed{skipped}"
         return (False, "NothingVerified", message) if restore.skipped else None
     return _compare_with_commit(restore, recorded, resumed, skipped)
 
@@ -55,6 +55,6 @@ def _compare_with_commit(
 
 def _describe_mismatch(restore: Restore, recorded: Checkpoint) -> str:
     return (
-        f"its files match their manifest {restore.digest}, but the commit was reported as {recorded.digest}. Either an "
-        "incarnation saved the step again and failed before reporting it, or the volume was modified"
+        f"its files match their manifest {restore.digest}, but the commit was reported as {recorded.digest}. Either the "
+        "job saved the step again and failed before reporting it, or the volume was modified"
     )

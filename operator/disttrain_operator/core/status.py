@@ -540,9 +540,9 @@ def _update_running(snapshot: JobSnapshot, status: Status, now: datetime) -> Sta
     if started < len(member_indices(snapshot.job)):
         if current is not None:
             return status
-        message = "the first incarnation has not started"
+        message = "training has not started"
         return set_job_condition(snapshot, status, kind, False, "NotStarted", message, now)
-    message = f"incarnation {incarnation} runs on {format_count(started, 'worker')}"
+    message = f"training runs on {format_count(started, 'worker')}"
     status = set_job_condition(snapshot, status, kind, True, "Running", message, now)
     status = replace(status, first_run=status.first_run or now)
     if is_true(status.conditions, ConditionType.RESTARTING):
@@ -567,7 +567,7 @@ def _update_restart_outcome(snapshot: JobSnapshot, status: Status, now: datetime
         message = _describe_start_over(snapshot, status, lost, restore)
         return set_job_condition(snapshot, status, kind, False, STARTED_OVER, message, now)
     if has_started_over(status) and restore.source != "none":  # A later incarnation, after a suspension or a resize.
-        message = f"incarnation {status.incarnation} loaded a checkpoint"
+        message = "the program loaded a checkpoint when it was last started"
         return set_job_condition(snapshot, status, kind, False, "Restarted", message, now)
     if current is not None and is_undecided and last is not None and None not in (last.recover_seconds, last.source):
         message = current.message if restore.kept in current.message else f"{current.message}. {restore.kept}"
@@ -591,7 +591,7 @@ def _describe_start_over(snapshot: JobSnapshot, status: Status, lost: int, resto
     else:
         fix = "It had not saved anything yet"
     return (
-        f"{subject} started over from step 0 in incarnation {status.incarnation}, which loses "
+        f"{subject} started over from step 0, which loses "
         f"{format_count(lost, 'step')}. {fix}{_suggest_resume_loops(snapshot, status, 'To resume without a change')}"
     )
 

@@ -54,7 +54,7 @@ def resume_when_due(snapshot: JobSnapshot, now: datetime) -> Plan:
     admitted = find(status.conditions, ConditionType.ADMITTED)
     if admitted is not None and (finish.count_remaining_pods(snapshot) or timing.is_backing_off(status, now)):
         return wait(snapshot, progress.apply_reports(snapshot, now), admitted.reason, admitted.message, now)
-    message = f"the wait is over; incarnation {status.incarnation + 1} starts"
+    message = "the wait is over; the workers start"
     if placement := admission.describe_placement(admission.apply_claim_access_modes(snapshot.job, snapshot.claim)):
         message += f"; {placement}"
     status = set_job_condition(snapshot, status, ConditionType.ADMITTED, True, "Accepted", message, now)

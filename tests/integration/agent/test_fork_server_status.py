@@ -73,4 +73,4 @@ async def test_recovery_with_spare_does_not_wait_for_fork_server(
         os.kill(find_fork_servers(agent)[0], signal.SIGKILL)
         await loop.run_until(get_warning)
         os.kill(int(agent.output.split("[rank 1] up ")[1].split()[0]), signal.SIGKILL)
-        await loop.run_until(lambda _: "incarnation 2: started 2" in agent.output, seconds=20)
+        await loop.run_until(lambda _: "start 2: started 2" in agent.output, seconds=20)

@@ -159,7 +159,7 @@ async def test_stale_and_foreign_assignments_are_ignored(rig: Rig, connected_age
     rig.hub.assign(UID, replace(make_assignment(3), stop=None, membership=None))
     rig.hub.assign(UID, make_assignment(4))  # Only this one is valid. Once it runs, the earlier ones have been read.
     await wait_for_state(rig, AgentState.RUNNING, 4)
-    await until(lambda: "incarnation 4: started" in agent.output)
+    await until(lambda: "start 4: started" in agent.output)
     assert agent.output.count("started") == 2
     assert not any(map(is_alive, ranks))
 

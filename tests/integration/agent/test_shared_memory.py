@@ -99,7 +99,7 @@ async def test_stuck_tracker_is_killed_before_restart(connected_agent: MakeAgent
     segment.unlink()
     (SHM / semaphore).unlink()
     await start_incarnation(agent, rig, 2)
-    assert agent.output.index("killing a resource tracker") < agent.output.index("incarnation 2: started")
+    assert agent.output.index("killing a resource tracker") < agent.output.index("start 2: started")
     await until(lambda: not is_alive(int(tracker)))
     assert segment.exists()
     await kill_agent(agent)

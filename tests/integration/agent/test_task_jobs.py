@@ -241,7 +241,7 @@ async def test_replacement_does_not_inherit_failure(connected_agent: Callable[..
     )
     await until(lambda: not [p for p in agent.ranks if p not in find_fork_servers(agent)], "both ranks to end")
     await rig.until(lambda: rig.hub.assign(UID, make_assignment(2)))
-    await until(lambda: "incarnation 2: started 2" in agent.output)
+    await until(lambda: "start 2: started 2" in agent.output)
     final_states = (AgentState.FINISHED, AgentState.FAILED)
     await until(lambda: rig.hub.report_of(UID).report.state in final_states, "the second two to end")
     assert rig.hub.report_of(UID).report.state is AgentState.FINISHED, agent.output

@@ -75,7 +75,7 @@ async def test_outage_counts_as_what_the_job_did(harness: OperatorHarness, agent
     ledger = await wait_for_activity("recovering")
     assert (get_start(ledger, "detecting") - stopped).total_seconds() < 3, "not from the error, 4 s after the last step"
 
-    await until(lambda: "incarnation 2: started" in agent.output, "the restart", seconds=120)
+    await until(lambda: "start 2: started" in agent.output, "the restart", seconds=120)
     harness.operators.pop().end()
     (agent.folder / "train-2").touch()
     resumed = await end_outage("trained-2", REPORT_DELAY.total_seconds())

@@ -52,5 +52,5 @@ def test_former_fence_holder_cannot_commit(tmp_path: Path) -> None:
     old = run(READ_FENCE_SCRIPT, job)
     assert run(STALE_COMMIT_SCRIPT, job, old).startswith("not tried")
     Fence(job.volume.job_dir, FenceHolder("uid", 2)).claim()
-    assert run(STALE_COMMIT_SCRIPT, job, old).startswith("refused: incarnation 1 of job uid uid was overtaken")
+    assert run(STALE_COMMIT_SCRIPT, job, old).startswith("refused: start 1 of job uid uid was overtaken")
     assert [(c.step, c.incarnation) for c in parse_commits(run(LIST_COMMITS_SCRIPT, job))] == [(10, 1)]

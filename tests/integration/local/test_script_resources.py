@@ -67,7 +67,7 @@ def test_restart_can_create_same_shared_memory(tmp_path: Path) -> None:
         run.kill_worker(1)
         status = run.wait()["status"]
     assert status["state"] == "Succeeded" and status["recovery"]["last"]["source"] == "memory"
-    assert "FileExistsError" not in run.log and "incarnation 3" not in run.log
+    assert "FileExistsError" not in run.log and "start 3:" not in run.log
     assert run.digests == compute_reference(tmp_path) and not list(Path("/dev/shm").glob(f"{name}*"))
 
 
@@ -75,7 +75,7 @@ def test_job_waits_for_wrapped_outage(tmp_path: Path) -> None:
     with socket.socket() as server:
         server.bind(("127.0.0.1", 0))
         with start(tmp_path, each_step=f"if step == 30: get_reward({server.getsockname()[1]})", **ONE_POD) as run:
-            run.wait_for_log("incarnation 4 starts in")  # A bug would have failed the job instead.
+            run.wait_for_log("restart 3 begins in")  # A bug would have failed the job instead.
             server.listen()
             status = run.wait()["status"]
     assert status["state"] == "Succeeded" and status["recovery"]["last"]["class"] == "Outage"

@@ -48,7 +48,7 @@ def recovered(api: FakeApi) -> FakeApi:
                 "path": "mnist/checkpoints/step-00000020",
             }
         },
-        conditions=[condition("Running", "True", "Running", "incarnation 2 runs on 3 workers")],
+        conditions=[condition("Running", "True", "Running", "training runs on 3 workers")],
     )
     return api
 
@@ -68,7 +68,7 @@ def test_all_sections(recovered: FakeApi, cli: Cli) -> None:
         "counted against node-1 (2 failures: Hang, Signal)\n",
         "recovered in 2.3 s from step 10 (volume), 4 steps lost",
         '│   File "train.py", line 3',
-        "incarnation 2 runs on 3 workers",
+        "training runs on 3 workers",
         "ImagePullBackOff",
         "DistTrainJob/mnist",
         "follow it: disttrain follow mnist -n ml",

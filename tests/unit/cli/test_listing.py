@@ -80,7 +80,7 @@ def test_wide_and_all_namespaces(two_jobs: FakeApi, cli: Cli) -> None:
         "STEPS/S",
         "INTEGRATION",
         "RECOVERY",
-        "INCARNATION",
+        "STARTS",
         "IMAGE",
     ]
     assert first[-8:] == ["step", "4", "1m5s", "-", "-", "-", "2", "trainer:dev"]

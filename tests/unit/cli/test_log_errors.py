@@ -51,5 +51,5 @@ def test_cause_is_shown_after_pod_is_gone(api: FakeApi, cli: Cli, options: tuple
     last = {"pod": "mnist-0", "incarnation": 2, "class": "Image", "cause": "No module named 'disttrain_runtime'"}
     api.status("mnist", recovery={"count": 2, "last": last})
     result = cli("logs", "mnist", "--errors", *options)
-    assert result.out.endswith("pod mnist-0, incarnation 2: Image\nNo module named 'disttrain_runtime'\n")
+    assert result.out.endswith("pod mnist-0: Image\nNo module named 'disttrain_runtime'\n")
     assert result.err == ""

@@ -90,7 +90,7 @@ def test_errors_start_with_first_failed_rank(two_ranks: FakeApi, cli: Cli) -> No
     }
     two_ranks.status("mnist", recovery={"count": 1, "last": last})
     output = cli("logs", "mnist", "--errors").out
-    assert output.startswith("── last failure in the job's status: rank 1 in mnist-1, incarnation 1: CodeError")
+    assert output.startswith("── last failure in the job's status: rank 1 in mnist-1: CodeError")
     assert output.index("── rank 1 in mnist-1") < output.index("── rank 0 in mnist-0")
     assert "hello" not in output
 

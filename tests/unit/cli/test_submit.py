@@ -29,7 +29,7 @@ def test_submit_without_terminal_does_not_follow(api: FakeApi, cli: Cli, file: F
 def test_success_exits_0(api: FakeApi, cli: Cli, file: File) -> None:
     def run_job() -> None:
         api.status(
-            "mnist", **RUNNING, conditions=[condition("Running", "True", "Running", "incarnation 1 runs on 3 workers")]
+            "mnist", **RUNNING, conditions=[condition("Running", "True", "Running", "training runs on 3 workers")]
         )
         api.status(
             "mnist",
@@ -40,7 +40,7 @@ def test_success_exits_0(api: FakeApi, cli: Cli, file: File) -> None:
     when_watched(api, run_job)
     done = cli("submit", "-f", file(job()), "--follow")
     assert done.code == 0
-    assert "Running            incarnation 1 runs on 3 workers" in done.out
+    assert "Running            training runs on 3 workers" in done.out
     assert "mnist Succeeded: all 3 workers finished at step 30" in done.out
     assert "→ view the logs: disttrain logs mnist -n ml" in done.out
 
@@ -93,7 +93,7 @@ def test_ctrl_c_message_follows_closing_the_view(api: FakeApi, cli: Cli, monkeyp
 
 def test_messages_are_not_repeated(api: FakeApi, cli: Cli) -> None:
     raw = api.put(JOBS, job())
-    restart = "rank 1 on mnist-1: killed; incarnation 2 starts"
+    restart = "rank 1 on mnist-1: killed; restart 1 begins"
 
     def run_job() -> None:
         api.put("events", event(pod("mnist", 1), "BackOff", "Back-off pulling image", kind="Warning"))

@@ -172,7 +172,7 @@ def test_follow_continues_in_replacement_pod(running: FakeApi, follow: Follow) -
     until(lambda: len(seen) == 3)
     assert [line.text for line in seen] == [
         "before",
-        "replaced by a new pod on node-2, created for incarnation 1",
+        "replaced by a new pod on node-2",
         "after",
     ]
 

@@ -394,7 +394,7 @@ class App:
         self._watchdog.begin_incarnation()  # First, so that a pending stack dump is filed under the old incarnation.
         self._output.incarnation = self._agent.incarnation
         if self._agent.state is AgentState.IDLE:
-            logger.debug("incarnation %d: waiting for the group", self._agent.incarnation)
+            logger.debug("start %d: waiting for the group", self._agent.incarnation)
 
     def _perform(self, action: sm.AgentAction) -> None:
         match action:
@@ -511,7 +511,7 @@ class App:
             self._handle(sm.RankExited(failure.local_rank, failure))
             return
         self._peak.measure()
-        logger.info("incarnation %d: started %d of the group's ranks", members.incarnation, len(live))
+        logger.info("start %d: started %d of the group's ranks", members.incarnation, len(live))
         self._notify_operator()
         self._maintain_spares()
 

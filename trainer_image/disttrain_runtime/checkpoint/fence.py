@@ -44,10 +44,10 @@ def may_claim(current: FenceHolder | None, claimant: FenceHolder) -> bool:
 
 def make_fenced_error(holder: FenceHolder, current: FenceHolder | None) -> FencedError:
     """Return the error for a `holder` that has lost the fence to `current`."""
-    owner = f"incarnation {current.incarnation} of job uid {current.job_uid}" if current else "nobody"
+    owner = f"start {current.incarnation} of job uid {current.job_uid}" if current else "nobody"
     same_job = current if current is not None and current.job_uid == holder.job_uid else None
     return FencedError(
-        f"incarnation {holder.incarnation} of job uid {holder.job_uid} was overtaken: "
+        f"start {holder.incarnation} of job uid {holder.job_uid} was overtaken: "
         f"the checkpoint directory now belongs to {owner}",
         fenced_by=same_job.incarnation if same_job is not None else None,
     )

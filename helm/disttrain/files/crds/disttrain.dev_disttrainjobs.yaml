@@ -63,7 +63,7 @@ spec:
       type: string
       jsonPath: .status.instrumentation.recovery
       priority: 1
-    - name: Incarnation
+    - name: Starts
       type: integer
       jsonPath: .status.incarnation
       priority: 1

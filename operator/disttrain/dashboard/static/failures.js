@@ -80,7 +80,7 @@ export class FailureList {
       ["Pod", failure.pod],
       ["Node", failure.node],
       ["Exit code", failure.exitCode],
-      ["Incarnation", failure.incarnation],
+      ["Start", failure.incarnation],
       ["Detected after", failure.detectSeconds != null ? formatDuration(failure.detectSeconds) : null],
       ["Resumed at step", failure.restoredStep != null ? formatInteger(failure.restoredStep) : null],
     ].filter(([, value]) => value != null);

@@ -41,7 +41,7 @@ export class LogPanel {
     const count = job.hasVolume ? Math.min(job.incarnation, MAX_INCARNATIONS) : 0;
     const sources = Array.from({ length: count }, (_, age) => [
       String(job.incarnation - age),
-      `Incarnation ${job.incarnation - age}`,
+      `Start ${job.incarnation - age}`,
     ]);
     if (job.hasVolume) sources.unshift([AGENTS, "Agents"]);
     if (this.#hasPodLogs) sources.unshift([PODS, "Pods"]);

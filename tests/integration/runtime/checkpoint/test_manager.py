@@ -130,7 +130,7 @@ def test_restart_from_memory_fences_the_old_rank_zero(job: CheckpointDir) -> Non
     old.save(1)
     new.resume(2)
     new.wait()
-    with pytest.raises(FencedError, match="incarnation 1 of job uid uid was overtaken"):
+    with pytest.raises(FencedError, match="start 1 of job uid uid was overtaken"):
         old.save(3)
     assert list_names(job) == ["step-00000001"]
     assert new.is_due(2), "the old one may have been saving this step"
@@ -145,7 +145,7 @@ def test_overtaken_rank_changes_nothing(job: CheckpointDir, newer: FenceHolder) 
     draft = job.volume.create_draft(5)
     rank = SavingRank(job, 2)
     rank.resume(1)
-    with pytest.raises(FencedError, match="incarnation 2 .* was overtaken"):
+    with pytest.raises(FencedError, match="start 2 .* was overtaken"):
         rank.wait()
     assert draft.exists() and read_holder(job.volume.job_dir) == newer
 

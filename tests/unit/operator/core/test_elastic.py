@@ -487,7 +487,7 @@ def test_shrunk_group_grows_without_elastic_spec() -> None:
 
 def test_shrunk_group_succeeds() -> None:
     decision = run_plan(small(), done(0, 2), idle(1, 2), done(2, 2))
-    assert decision.status.state == "Succeeded" and "all 2 workers finished" in decision.reason
+    assert decision.status.state == "Succeeded" and "both workers finished" in decision.reason
 
 
 def test_partitioned_node_shrinks_group() -> None:

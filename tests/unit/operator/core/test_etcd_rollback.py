@@ -36,7 +36,7 @@ def test_incarnation_skips_past_the_highest_seen() -> None:
     assert decision.status.incarnation == 5 and not decision.actions, "the status is written first"
     running_condition = condition(decision, ConditionType.RUNNING)
     assert (running_condition.status, running_condition.reason) == ("False", "StatusRolledBack")
-    assert "pod mnist-1 is in incarnation 4, but the status was in 1" in running_condition.message
+    assert "pod mnist-1 has seen 4 starts of the job, but the status only 1" in running_condition.message
     assert [e.reason for e in decision.events] == ["StatusRolledBack"]
     after = run_plan(make_job(status=decision.status), active(0, 3), active(1, 4), active(2, 4))
     assert {(a.incarnation, a.planned) for a in get_assignments(after).values()} == {(5, True)} and len(
@@ -68,7 +68,7 @@ def test_volume_fence_reveals_rollback() -> None:
     status = decision.status
     assert (status.incarnation, status.attempts, status.recoveries) == (7, 0, 0)
     assert (
-        "the checkpoint volume, according to pod mnist-0, is in incarnation 6, but the status was in 1"
+        "the checkpoint volume, according to pod mnist-0, has seen 6 starts of the job, but the status only 1"
         in condition(decision, ConditionType.RUNNING).message
     )
     after = run_plan(make_job(status=status), fenced(0, 1, by=6), active(1, 1), active(2, 1))

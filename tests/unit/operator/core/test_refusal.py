@@ -28,7 +28,7 @@ def test_temporary_refusal_waits(message: str) -> None:
 
 
 def test_invalid_pod_fails_job_with_server_message() -> None:
-    error = f"cannot create worker 0 of incarnation 1: create /api/v1/namespaces/team/pods: {INVALID}"
+    error = f"cannot create worker 0: create /api/v1/namespaces/team/pods: {INVALID}"
     failed = condition(run_plan(make_job(status=starting()), pod_create_error=error), ConditionType.FAILED)
     assert (failed.reason, failed.message) == ("InvalidPod", f"the worker pods cannot be created: {INVALID}")
 

@@ -130,7 +130,7 @@ async def test_failed_action_does_not_stop_others() -> None:
 
     rig.kube.fault = fault
     failures = await rig.apply(CreatePod(0, 1), CreatePod(1, 1))
-    assert [p.message for p in failures] == ["cannot create worker 0 of incarnation 1: exceeded quota"]
+    assert [p.message for p in failures] == ["cannot create worker 0: exceeded quota"]
     assert list(rig.kube.named(PODS)) == ["mnist-1"]
 
 

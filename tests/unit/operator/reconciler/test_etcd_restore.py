@@ -40,7 +40,7 @@ async def test_new_operator_skips_past_agents_incarnation() -> None:
     assert sim.status.incarnation == 3, "no incarnation was reused"
     assert (sim.status.attempts, sim.status.recoveries) == (0, 0), "a rollback is not a failure"
     notes = [e["note"] for e in sim.kube.events if e["reason"] == "StatusRolledBack"]
-    assert len(notes) == 1 and "in incarnation 2, but the status was in 1" in notes[0]
+    assert len(notes) == 1 and "has seen 2 starts of the job, but the status only 1" in notes[0]
 
 
 async def test_running_operator_detects_rollback_by_conflict() -> None:

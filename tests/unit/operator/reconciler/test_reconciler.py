@@ -356,7 +356,7 @@ async def test_rejected_pod_is_reported_and_others_are_created() -> None:
     assert set(sim.kube.named(PODS)) == {"mnist-0", "mnist-2"}
     ready = find(sim.status.conditions, ConditionType.WORKERS_READY)
     assert ready is not None and ready.reason == "PodRefused" and sim.status.state == "PodRefused"
-    assert ready.message == "cannot create worker 1 of incarnation 1: exceeded quota"
+    assert ready.message == "cannot create worker 1: exceeded quota"
     assert [e["note"] for e in sim.kube.events if e["type"] == "Warning"] == [ready.message]
     await finished(sim)
     assert sim.status.incarnation == 1

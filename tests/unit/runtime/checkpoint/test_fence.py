@@ -31,7 +31,7 @@ def test_claim_fences_previous_holder(tmp_path: Path) -> None:
     with old.locked():
         pass
     new.claim()
-    with pytest.raises(FencedError, match="incarnation 1 of job uid a was overtaken.*incarnation 2"), old.locked():
+    with pytest.raises(FencedError, match="start 1 of job uid a was overtaken.*start 2"), old.locked():
         raise AssertionError("never inside")
     with pytest.raises(FencedError) as refused:
         old.claim()

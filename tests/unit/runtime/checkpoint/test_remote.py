@@ -227,7 +227,7 @@ def test_old_incarnation_cannot_upload(job: CheckpointDir, store: Store) -> None
     old = upload_steps(job, store, 10)
     download_as(job, store, FenceHolder("uid", 2))
     commit_fake_checkpoint(job, 20)
-    with pytest.raises(FencedError, match="belong to incarnation 2"):
+    with pytest.raises(FencedError, match="belong to start 2"):
         old.copy(job.volume, 20, KEEP)
     assert list_remote_steps(store) == [10]
 

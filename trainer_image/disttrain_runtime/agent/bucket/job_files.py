@@ -641,7 +641,7 @@ def _check_fence(own: Generation, listing: Listing) -> None:
     owner = max((generation for generation in listing if BASE in listing[generation]), default=own)
     if owner > own:
         raise FencedError(
-            f"incarnation {own.incarnation} was overtaken: the files in the bucket now belong to incarnation "
+            f"start {own.incarnation} was overtaken: the files in the bucket now belong to start "
             f"{owner.incarnation} of job uid {owner.job_uid}",
             fenced_by=owner.incarnation if owner.job_uid == own.job_uid else None,
         )

@@ -387,9 +387,9 @@ class RemoteCheckpoints:
             raise self._make_fenced_error(current)
 
     def _make_fenced_error(self, current: Claim | None) -> FencedError:
-        owner = f"incarnation {current.holder.incarnation}" if current else "nobody (fence.json is missing)"
+        owner = f"start {current.holder.incarnation}" if current else "nobody (fence.json is missing)"
         incarnation = self._fence.holder.incarnation
-        return FencedError(f"the remote copies now belong to {owner}, so incarnation {incarnation} stopped uploading")
+        return FencedError(f"the remote copies now belong to {owner}, so start {incarnation} stopped uploading")
 
 
 def _send_and_verify(store: Store, key: str, source: BinaryIO, entry: FileEntry) -> None:

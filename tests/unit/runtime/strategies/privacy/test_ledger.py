@@ -56,7 +56,7 @@ def test_stale_incarnation_cannot_write(tmp_path: Path) -> None:
     stale.add(make_span(0, 100, world_size=3))
     state = current.open(50)
     for write in (lambda: stale.add(make_span(100, 200, world_size=3)), lambda: stale.open(50)):
-        with pytest.raises(FencedError, match="incarnation 1 .* was overtaken"):
+        with pytest.raises(FencedError, match="start 1 .* was overtaken"):
             write()
     assert LedgerState.decode((tmp_path / "privacy.json").read_bytes()) == state
 
