@@ -56,6 +56,7 @@ from disttrain_operator.kube.start_burst import RECHECK_INTERVAL, StartBurst
 from disttrain_operator.kube.workloads import Workloads
 from disttrain_operator.manifests import pacing, status
 from disttrain_operator.manifests.errors import SpecError
+from disttrain_operator.manifests.packing import pack_status
 from disttrain_operator.workqueue import MAX_BACKOFF
 
 REQUEUE_NOW = 0.0
@@ -536,5 +537,5 @@ def _build_status_update(job: Job, version: str, wire: Raw) -> Raw:
         "apiVersion": labels.API_VERSION,
         "kind": labels.KIND,
         "metadata": {"name": job.name, "namespace": job.namespace, "uid": job.uid, "resourceVersion": version},
-        "status": wire,
+        "status": pack_status(wire) if job.can_pack_status else wire,
     }

@@ -432,7 +432,8 @@ class DistTrainJobStatus(ApiModel):
         max_length=MAX_WORKERS,
         description="Worker indices of the pods in the current group, ordered by group rank. For example, [0, 3, "
         "2] means "
-        "that pod JOB-3 has replaced JOB-1. Pods that are not listed are standbys.",
+        "that pod JOB-3 has replaced JOB-1. Pods that are not listed are standbys. Stored in status.controller while "
+        "each worker has the group rank of its index.",
     )
     finished: list[int] | None = Field(
         None,

@@ -11,6 +11,7 @@ import typer
 from disttrain.cli import options, session
 from disttrain.cli.exits import CliExitCode
 from disttrain.cli.options import Output
+from disttrain_operator.manifests.packing import unpack_job
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -117,7 +118,7 @@ def _print(
 ) -> None:
     match output:
         case Output.JSON | Output.YAML:
-            console.print(format_document([dict(job.raw) for job in jobs], output, many), soft_wrap=True, end="")
+            console.print(format_document([unpack_job(job.raw) for job in jobs], output, many), soft_wrap=True, end="")
         case Output.NAME:
             for job in jobs:
                 console.print(f"disttrainjob.disttrain.dev/{job.name}{note}")

@@ -17,6 +17,7 @@ from disttrain.sdk.job import Job, Worker, parse_time
 from disttrain_contract.history import CurveBuilder
 from disttrain_operator.core.goodput import switch_bucket
 from disttrain_operator.manifests import status as status_manifest
+from disttrain_operator.manifests.packing import unpack_status
 from disttrain_operator.manifests.template import fill_short_fields
 
 Json = dict[str, Any]
@@ -75,7 +76,7 @@ def is_writing(entry: JobEntry, workers: Sequence[Worker]) -> bool:
 def summarize_job(entry: JobEntry, now: datetime) -> Json:
     """Return a row of the job list."""
     job = entry.job
-    status = entry.job.raw.get("status") or {}
+    status = unpack_status(entry.job.raw.get("status"))
     ledger = switch_bucket(status_manifest.from_wire(status).goodput, None, entry.abandoned_at or now)
     return {
         "id": entry.id,
@@ -96,7 +97,7 @@ def summarize_job(entry: JobEntry, now: datetime) -> Json:
 def describe_job(entry: JobEntry, workers: Sequence[Worker], now: datetime) -> Json:
     """Return everything on a job's page except its curves and logs."""
     job = entry.job
-    status = entry.job.raw.get("status") or {}
+    status = unpack_status(entry.job.raw.get("status"))
     program = [job.spec["entrypoint"]] if job.spec.get("entrypoint") else job.spec.get("command") or ()
     failures = _list_failures(status)
     # The failure that ends a job is not followed by a recovery.

@@ -448,6 +448,8 @@ class Job:
     created: datetime
     spec: Spec
     status: Status = field(default_factory=Status)
+    can_pack_status: bool = False
+    """Whether the job has `status.controller`. It does not in a local run, or under a CRD that would prune it."""
     deleting: bool = False
     invalid: str | None = None
     """Why this operator cannot run the spec, for example because the CRD is older or newer."""

@@ -28,6 +28,7 @@ from disttrain_operator.manifests import pod as pod_manifest
 from disttrain_operator.manifests import quantity, raw, runtime, status, workload
 from disttrain_operator.manifests.errors import SpecError
 from disttrain_operator.manifests.meta import parse_time
+from disttrain_operator.manifests.packing import CONTROLLER
 from disttrain_operator.manifests.template import parse_template
 
 Raw = Mapping[str, Any]
@@ -66,6 +67,7 @@ def parse_job(obj: Raw, previous: Job | None = None) -> Job:
     kueue_labels = {k: v for k, v in raw.strings(meta, "labels").items() if k in workload.JOB_LABELS and v}
     queue = raw.text(spec, "queueName") or kueue_labels.get(workload.QUEUE_LABEL)
     state = status.from_wire(obj.get("status"))
+    can_pack_status = CONTROLLER in raw.obj(obj, "status")
     digest = _compute_digest(spec)
     is_same_job = previous is not None and previous.uid == meta.get("uid") and previous.status.runtime == state.runtime
     is_same_size = previous is not None and _get_fixed_workers(previous.status) == _get_fixed_workers(state)
@@ -76,6 +78,7 @@ def parse_job(obj: Raw, previous: Job | None = None) -> Job:
             kueue_labels=kueue_labels,
             generation=raw.integer(meta, "generation") or 0,
             status=state,
+            can_pack_status=can_pack_status,
             deleting="deletionTimestamp" in meta,
             labels=_parse_inherited_labels(meta),
         )
@@ -98,6 +101,7 @@ def parse_job(obj: Raw, previous: Job | None = None) -> Job:
         spec=replace(_apply_fixed_size(observe_spec.convert_spec(model, spec, template, name), state), queue=queue),
         kueue_labels=kueue_labels,
         status=state,
+        can_pack_status=can_pack_status,
         deleting="deletionTimestamp" in meta,
         invalid=invalid,
         template=template if size_error is None else PodTemplate(),

@@ -23,6 +23,7 @@ from disttrain_contract.messages import AgentState, Assignment, Report, decode_a
 from disttrain_operator.kube.client import KubeClient
 from disttrain_operator.kube.errors import ClusterError
 from disttrain_operator.kube.kinds import JOBS, PODS, Kind, Raw
+from disttrain_operator.manifests.packing import unpack_job
 from support.harness.apiserver import OPERATOR, REPOSITORY, ApiServer
 
 SERVICE_ACCOUNTS = Kind("api/v1", "serviceaccounts")
@@ -102,7 +103,7 @@ class ClusterDriver:
                 await asyncio.sleep(0.05)
 
     async def job(self, name: str) -> Raw:
-        return await self.api.get(JOBS, "team", name)
+        return unpack_job(await self.api.get(JOBS, "team", name))
 
     async def pods(self, job: str) -> list[Raw]:
         listed = [i async for i in self.api.list_metadata(PODS, "team", f"disttrain.dev/job={job}")]

@@ -1937,15 +1937,15 @@ spec:
               attempts:
                 type: integer
                 description: Total number of failures that were ever counted against spec.recovery.budget. Those that still
-                  count are listed in recovery.charged.
+                  count are listed in recovery.charged. Stored in status.controller.
               startTime:
                 format: date-time
                 type: string
-                description: When the job last became active.
+                description: When the job last became active. Stored in status.controller.
               firstRunTime:
                 format: date-time
                 type: string
-                description: When all workers were first running.
+                description: When all workers were first running. Stored in status.controller.
               completionTime:
                 format: date-time
                 type: string
@@ -1953,11 +1953,11 @@ spec:
               restartAfter:
                 format: date-time
                 type: string
-                description: End of the restart backoff. The next incarnation does not start earlier.
+                description: End of the restart backoff. The next incarnation does not start earlier. Stored in status.controller.
               replacing:
                 maxItems: 4096
                 type: array
-                description: UIDs of failed pods that are being replaced.
+                description: UIDs of failed pods that are being replaced. Stored in status.controller.
                 items:
                   maxLength: 64
                   type: string
@@ -1965,14 +1965,15 @@ spec:
                 maxItems: 1024
                 type: array
                 description: Worker indices of the pods in the current group, ordered by group rank. For example, [0, 3, 2]
-                  means that pod JOB-3 has replaced JOB-1. Pods that are not listed are standbys.
+                  means that pod JOB-3 has replaced JOB-1. Pods that are not listed are standbys. Stored in status.controller
+                  while each worker has the group rank of its index.
                 items:
                   type: integer
               finished:
                 maxItems: 1024
                 type: array
                 description: Indices of the workers whose ranks all succeeded in this incarnation. Their pods may be deleted
-                  while other workers still run.
+                  while other workers still run. Stored in status.controller.
                 items:
                   type: integer
               standby:
@@ -2006,24 +2007,20 @@ spec:
                 type: object
                 properties:
                   desired:
-                    default: 0
-                    description: The value of spec.workers.
+                    description: The value of spec.workers. Stored in status.controller.
                     type: integer
                   ready:
                     default: 0
                     description: Pods whose agent is connected.
                     type: integer
                   active:
-                    default: 0
-                    description: Pods whose ranks are training.
+                    description: Pods whose ranks are training. Stored in status.controller.
                     type: integer
                   succeeded:
-                    default: 0
-                    description: Workers whose ranks all exited with code 0.
+                    description: Workers whose ranks all exited with code 0. Stored in status.controller.
                     type: integer
                   failed:
-                    default: 0
-                    description: Workers that are currently failed.
+                    description: Workers that are currently failed. Stored in status.controller.
                     type: integer
                   standby:
                     type: integer
@@ -2048,7 +2045,7 @@ spec:
                     description: Total number of steps to train.
                   epoch:
                     type: integer
-                    description: The current epoch, counted from 0.
+                    description: The current epoch, counted from 0. Stored in status.controller.
                   loss:
                     type: number
                     description: Training loss.
@@ -2057,7 +2054,7 @@ spec:
                     description: Recent training speed.
                   samplesPerSecond:
                     type: number
-                    description: Throughput of all ranks combined.
+                    description: Throughput of all ranks combined. Stored in status.controller.
                   etaSeconds:
                     type: integer
                     description: Estimated time until the last step, at the current speed.
@@ -2100,7 +2097,7 @@ spec:
                         maxLength: 32768
                         type: string
               image:
-                description: The image with which the job started.
+                description: The image with which the job started. Stored in status.controller.
                 required:
                 - name
                 - digest
@@ -2114,13 +2111,11 @@ spec:
                     type: string
               source:
                 description: The code that the job runs. Absent until it is unpacked.
-                required:
-                - digest
                 type: object
                 properties:
                   digest:
                     description: SHA-256 digest of the uploaded archive, or of the files from git or the ConfigMap. It is
-                      part of what identifies the run.
+                      part of what identifies the run. Stored in status.controller.
                     maxLength: 128
                     type: string
                   commit:
@@ -2162,9 +2157,6 @@ spec:
                       type: string
               instrumentation:
                 description: What is attached to the program. Absent until a rank has reported it.
-                required:
-                - integration
-                - recovery
                 type: object
                 properties:
                   integration:
@@ -2184,46 +2176,50 @@ spec:
                     description: Which features are off, and why.
                   canResize:
                     type: boolean
-                    description: False if a snapshot cannot continue with another number of workers.
+                    description: False if a snapshot cannot continue with another number of workers. Stored in status.controller.
                   fixedWorkers:
                     type: integer
                     description: The number of workers that the job keeps, even with spec.elastic, because it uses DeepSpeed
                       ZeRO, or its own loop with a sharded model or with requireExact.
+                required:
+                - integration
+                - recovery
               checkpoint:
                 description: The checkpoints from which the job can restore.
                 type: object
                 properties:
                   lastCommitted:
                     description: The newest committed checkpoint.
-                    required:
-                    - step
-                    - digest
                     type: object
                     properties:
                       step:
                         description: The step after which the state was saved.
                         type: integer
                       digest:
-                        description: SHA-256 digest of the manifest, which lists the digests of all files.
+                        description: SHA-256 digest of the manifest, which lists the digests of all files. Stored in status.controller.
                         type: string
                       time:
                         type: string
-                        description: When the checkpoint was committed.
+                        description: When the checkpoint was committed. Stored in status.controller.
                       path:
                         type: string
-                        description: Path of the checkpoint on the volume.
+                        description: Path of the checkpoint on the volume. Stored in status.controller.
                       incarnation:
                         type: integer
-                        description: The incarnation that wrote the checkpoint.
+                        description: The incarnation that wrote the checkpoint. Stored in status.controller.
                       bytes:
                         type: integer
                         description: Bytes written for the checkpoint, without the files that it shares with earlier ones.
+                          Stored in status.controller.
                       seconds:
                         type: number
-                        description: Time taken to write the checkpoint.
+                        description: Time taken to write the checkpoint. Stored in status.controller.
                       stalledSeconds:
                         type: number
-                        description: Total time for which checkpoints have blocked training in that incarnation.
+                        description: Total time for which checkpoints have blocked training in that incarnation. Stored in
+                          status.controller.
+                    required:
+                    - step
                   uploaded:
                     type: boolean
                     description: In a job without a volume, whether lastCommitted is known to be in the bucket. Until then,
@@ -2245,6 +2241,7 @@ spec:
                   resizedAtStep:
                     type: integer
                     description: The last step before a resize or before a command was suspended, while steps are repeated.
+                      Stored in status.controller.
               recovery:
                 description: The job's failure history.
                 type: object
@@ -2259,7 +2256,7 @@ spec:
                     properties:
                       incarnation:
                         type: integer
-                        description: The incarnation that failed.
+                        description: The incarnation that failed. Stored in status.controller.
                       cause:
                         maxLength: 32768
                         type: string
@@ -2272,10 +2269,10 @@ spec:
                         description: The first rank that failed.
                       pod:
                         type: string
-                        description: The pod that failed.
+                        description: The pod that failed. Stored in status.controller.
                       node:
                         type: string
-                        description: The node on which the pod ran.
+                        description: The node on which the pod ran. Stored in status.controller.
                       exitCode:
                         type: integer
                         description: Exit code of the rank.
@@ -2289,7 +2286,7 @@ spec:
                         description: When the failure happened.
                       step:
                         type: integer
-                        description: The last step reported before the failure.
+                        description: The last step reported before the failure. Stored in status.controller.
                       restoredStep:
                         type: integer
                         description: The step from which training continued.
@@ -2299,7 +2296,7 @@ spec:
                           script (the program''s own resume code) or none (it started over from step 0). Absent if unknown.'
                       detectSeconds:
                         type: number
-                        description: Time from the failure to the operator's decision.
+                        description: Time from the failure to the operator's decision. Stored in status.controller.
                       recoverSeconds:
                         type: number
                         description: Time from the failure to the first new step or, for a script that is only observed, to
@@ -2320,12 +2317,12 @@ spec:
                       plainResume:
                         type: boolean
                         description: Whether an exact recovery was given up. The framework or the script then resumes by itself.
-                          A loop that cannot do so keeps its state, and starts the interrupted epoch again.
+                          A loop that cannot do so keeps its state, and starts the interrupted epoch again. Stored in status.controller.
                   history:
                     maxItems: 64
                     type: array
                     description: Up to 50 failures before the most recent one, oldest first. Their causes and tracebacks are
-                      shortened, and only the newest keep a traceback.
+                      shortened, and only the newest keep a traceback. Stored in status.controller.
                     items:
                       description: A failure and the recovery from it.
                       type: object
@@ -2395,7 +2392,7 @@ spec:
                           description: Whether an exact recovery was given up. The framework or the script then resumes by
                             itself. A loop that cannot do so keeps its state, and starts the interrupted epoch again.
                   checks:
-                    description: What was verified after recoveries and resumes.
+                    description: What was verified after recoveries and resumes. Stored in status.controller.
                     type: object
                     properties:
                       incarnation:
@@ -2440,8 +2437,6 @@ spec:
                         description: The first repeated step that differed by more than rounding.
                   snapshot:
                     description: The newest snapshot, and what snapshots cost. Absent if the ranks take none.
-                    required:
-                    - step
                     type: object
                     properties:
                       step:
@@ -2449,23 +2444,27 @@ spec:
                         type: integer
                       everySteps:
                         type: integer
-                        description: The interval, if spec.recovery.snapshotEverySteps sets it.
+                        description: The interval, if spec.recovery.snapshotEverySteps sets it. Stored in status.controller.
                       everySeconds:
                         type: number
-                        description: The interval that the ranks have chosen otherwise.
+                        description: The interval that the ranks have chosen otherwise. Stored in status.controller.
                       pauseSeconds:
                         type: number
-                        description: Measured time for which a snapshot blocks training.
+                        description: Measured time for which a snapshot blocks training. Stored in status.controller.
                       bytes:
                         type: integer
-                        description: Size of the state of rank 0 in the snapshot.
+                        description: Size of the state of rank 0 in the snapshot. Stored in status.controller.
+                    required:
+                    - step
                   snapshotUse:
                     maxLength: 64
                     type: string
                     description: 'What the current incarnation does with an earlier snapshot. Expected: it loads it. Retried:
-                      it loads it after an attempt that has failed. Rejected: it drops it. Absent if it expects none.'
+                      it loads it after an attempt that has failed. Rejected: it drops it. Absent if it expects none. Stored
+                      in status.controller.'
                   training:
                     description: The furthest training that a command has reached. Only this one can lose steps in a restart.
+                      Stored in status.controller.
                     type: object
                     properties:
                       script:
@@ -2484,20 +2483,22 @@ spec:
                         description: The number of trainings since that launcher or the command began.
                   startupSeconds:
                     type: number
-                    description: Time that a command took to reach its first step. The default recovery timeout uses it.
+                    description: Time that a command took to reach its first step. The default recovery timeout uses it. Stored
+                      in status.controller.
                   charged:
                     maxItems: 1001
                     type: array
-                    description: Times of the failures that currently count against spec.recovery.budget.
+                    description: Times of the failures that currently count against spec.recovery.budget. Stored in status.controller.
                     items:
                       format: date-time
                       type: string
                   chargedStep:
                     type: integer
-                    description: The newest committed step at the time of the last counted failure.
+                    description: The newest committed step at the time of the last counted failure. Stored in status.controller.
                   withoutProgress:
                     type: integer
                     description: Number of consecutive counted failures without progress. It determines the restart backoff.
+                      Stored in status.controller.
                   nodeFailures:
                     maxItems: 64
                     type: array
@@ -2530,49 +2531,51 @@ spec:
                 properties:
                   current:
                     type: string
-                    description: The category to which time is currently attributed.
+                    description: The category to which time is currently attributed. Stored in status.controller.
                   since:
                     format: date-time
                     type: string
-                    description: When the current category began.
+                    description: When the current category began. Stored in status.controller.
                   lastStepTime:
                     format: date-time
                     type: string
-                    description: When the step in status.progress was completed.
+                    description: When the step in status.progress was completed. Stored in status.controller.
                   ratio:
                     type: number
                     description: Productive time divided by all time that was not suspended. Set once the job has finished.
                   queuedSeconds:
                     type: number
-                    description: Time spent waiting for admission or for pods to be scheduled.
+                    description: Time spent waiting for admission or for pods to be scheduled. Stored in status.controller.
                   suspendedSeconds:
                     type: number
-                    description: Time spent suspended.
+                    description: Time spent suspended. Stored in status.controller.
                   startingSeconds:
                     type: number
-                    description: Time spent starting pods, pulling images and importing, up to the first step.
+                    description: Time spent starting pods, pulling images and importing, up to the first step. Stored in status.controller.
                   productiveSeconds:
                     type: number
-                    description: Time spent on new steps. For a program that reports no steps, all time while it runs.
+                    description: Time spent on new steps. For a program that reports no steps, all time while it runs. Stored
+                      in status.controller.
                   checkpointStallSeconds:
                     type: number
-                    description: Time for which checkpoints blocked training.
+                    description: Time for which checkpoints blocked training. Stored in status.controller.
                   stalledSeconds:
                     type: number
-                    description: Time in which a script was stalled.
+                    description: Time in which a script was stalled. Stored in status.controller.
                   detectingSeconds:
                     type: number
                     description: Time from the last step before a failure, or from the end, until the operator responded.
+                      Stored in status.controller.
                   recoveringSeconds:
                     type: number
-                    description: Time from detection until the state is restored and training continues.
+                    description: Time from detection until the state is restored and training continues. Stored in status.controller.
                   recomputingSeconds:
                     type: number
-                    description: Time spent repeating steps that were lost in a failure.
+                    description: Time spent repeating steps that were lost in a failure. Stored in status.controller.
                   timeline:
                     maxItems: 256
                     type: array
-                    description: The latest 200 intervals, oldest first. The totals also cover earlier ones.
+                    description: The latest 200 intervals, oldest first. The totals also cover earlier ones. Stored in status.controller.
                     items:
                       description: An interval of the job's time. It ends when the next one starts or the job finishes.
                       required:
@@ -2588,6 +2591,11 @@ spec:
                           description: When the interval began.
                           format: date-time
                           type: string
+              controller:
+                type: string
+                default: '{}'
+                description: The operator's bookkeeping as one line of JSON, which keeps `kubectl describe` short. The SDK
+                  and `disttrain get -o yaml` show each of its fields at its own path.
             default:
               observedGeneration: 0
         x-kubernetes-validations:
