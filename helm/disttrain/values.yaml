@@ -71,8 +71,8 @@ claimExpansionLimit: 100Gi
 
 # All pods of a job or none (docs/admin/gangs.md)
 gang:
-  scheduler: kubernetes  # Or volcano, coscheduling or none. kubernetes takes effect if the cluster serves PodGroups.
-  schedulerName: ""  # Defaults to default-scheduler, volcano or scheduler-plugins-scheduler.
+  scheduler: kubernetes  # Or volcano, kai, coscheduling or none. kubernetes takes effect if the cluster serves PodGroups.
+  schedulerName: ""  # Defaults to default-scheduler, volcano, kai-scheduler or scheduler-plugins-scheduler.
   timeoutSeconds: 60  # A job that cannot get all its pods releases the others after this time. 0 means never.
   recoveryTimeoutSeconds: 300  # The same for a job that has been training and cannot replace a lost pod.
 

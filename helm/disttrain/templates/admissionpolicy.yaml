@@ -31,7 +31,7 @@ spec:
   matchConstraints:
     resourceRules:
       {{- $resources := dict "" (list "pods" "services" "persistentvolumeclaims") "networking.k8s.io" (list "networkpolicies") "policy" (list "poddisruptionbudgets") "kueue.x-k8s.io" (list "workloads" "workloads/status") }}
-      {{- range $group := list "scheduling.k8s.io" "scheduling.x-k8s.io" "scheduling.volcano.sh" }}
+      {{- range $group := list "scheduling.k8s.io" "scheduling.x-k8s.io" "scheduling.volcano.sh" "scheduling.run.ai" }}
       {{- $_ := set $resources $group (list "podgroups") }}
       {{- end }}
       {{- range $group, $names := $resources }}

@@ -32,7 +32,7 @@
   resources: [poddisruptionbudgets]
   verbs: [get, create, update, delete]
 {{- end }}
-{{- $groups := dict "kubernetes" "scheduling.k8s.io" "volcano" "scheduling.volcano.sh" "coscheduling" "scheduling.x-k8s.io" }}
+{{- $groups := dict "kubernetes" "scheduling.k8s.io" "volcano" "scheduling.volcano.sh" "kai" "scheduling.run.ai" "coscheduling" "scheduling.x-k8s.io" }}
 {{- with get $groups .Values.gang.scheduler }}
 - apiGroups: [{{ . }}]
   resources: [podgroups]

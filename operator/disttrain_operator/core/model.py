@@ -63,6 +63,7 @@ class GangScheduler(StrEnum):
     KUBERNETES = "kubernetes"
     """The Kubernetes scheduler, if the cluster serves its PodGroup API."""
     VOLCANO = "volcano"
+    KAI = "kai"
     COSCHEDULING = "coscheduling"
     NONE = "none"
 

@@ -38,6 +38,7 @@ DISRUPTION_BUDGETS = Kind("apis/policy/v1", "poddisruptionbudgets")
 POD_GROUPS = {
     GangScheduler.KUBERNETES: Kind("apis/scheduling.k8s.io/v1beta1", "podgroups"),
     GangScheduler.VOLCANO: Kind("apis/scheduling.volcano.sh/v1beta1", "podgroups"),
+    GangScheduler.KAI: Kind("apis/scheduling.run.ai/v2alpha2", "podgroups"),
     GangScheduler.COSCHEDULING: Kind("apis/scheduling.x-k8s.io/v1alpha1", "podgroups"),
 }
 EVENTS = Kind("apis/events.k8s.io/v1", "events")

@@ -227,6 +227,13 @@ def build_pod_group_crd(group: str, version: str, fields: dict[str, str]) -> Raw
     ("scheduler", "scheduler_name", "expected", "section", "key"),
     [
         ("volcano", "volcano", {"minMember": 2, "queue": "research"}, "annotations", "scheduling.k8s.io/group-name"),
+        (
+            "kai",
+            "kai-scheduler",
+            {"minMember": 2, "queue": "vision", "stalenessGracePeriod": "-1s"},
+            "annotations",
+            "pod-group-name",
+        ),
         ("coscheduling", "scheduler-plugins-scheduler", {"minMember": 2}, "labels", "scheduling.x-k8s.io/pod-group"),
     ],
 )
@@ -241,15 +248,17 @@ async def test_pods_wait_for_pod_group_of_other_scheduler(
 ) -> None:
     kind = POD_GROUPS[GangScheduler(scheduler)]
     _, group, version = kind.root.split("/")
-    crd = build_pod_group_crd(
-        group, version, {"minMember": "integer", "queue": "string", "priorityClassName": "string"}
-    )
+    strings = dict.fromkeys(("queue", "priorityClassName", "stalenessGracePeriod"), "string")
+    crd = build_pod_group_crd(group, version, {"minMember": "integer"} | strings)
     monkeypatch.setenv("DISTTRAIN_GANG_SCHEDULER", scheduler)
     harness.server.apply(*render_rbac(f"gang.scheduler={scheduler}"))
     harness.start_operator()
     try:
-        template = {"metadata": {"annotations": {"scheduling.volcano.sh/queue-name": "research"}}}
-        await harness.submit("mnist", template=template)
+        queues = {
+            "annotations": {"scheduling.volcano.sh/queue-name": "research"},
+            "labels": {"kai.scheduler/queue": "vision"},
+        }
+        await harness.submit("mnist", template={"metadata": queues})
 
         async def is_refused() -> bool:
             ready = await harness.condition("mnist", "WorkersReady", "False")

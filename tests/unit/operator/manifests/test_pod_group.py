@@ -13,6 +13,7 @@ from support.raw_objects import make_parsed_job
 from support.snapshots import NOW, active, idle, later, make_job, run_plan, running, starting
 
 KUBERNETES = GangPolicy(scheduler=GangScheduler.KUBERNETES)
+KAI = GangPolicy(scheduler=GangScheduler.KAI)
 
 
 def make_started_job(**spec: Any) -> Job:
@@ -35,6 +36,7 @@ def test_minimum_is_what_job_needs(spec: dict[str, Any], count: int) -> None:
         {"template": {"spec": {"schedulerName": "other"}}},
         {"template": {"spec": {"schedulingGroup": {"podGroupName": "mine"}}}},
         {"template": {"metadata": {"annotations": {pod_group.VOLCANO_GROUP: "mine"}}}},
+        {"template": {"metadata": {"annotations": {pod_group.KAI_GROUP: "mine"}}}},
     ],
 )
 def test_no_group_if_suspended_or_job_has_its_own(spec: dict[str, Any]) -> None:
@@ -45,6 +47,18 @@ def test_scheduler_can_have_another_name() -> None:
     pod = {"metadata": {"labels": {}}, "spec": {}}
     policy = replace(KUBERNETES, scheduler_name="batch")
     assert pod_group.add_to_group(pod, make_started_job(), policy)["spec"]["schedulerName"] == "batch"
+
+
+@pytest.mark.parametrize(("on_job", "on_pod", "queue"), [("", "", "default-queue"), ("a", "", "a"), ("a", "b", "b")])
+def test_kai_group_has_a_queue(on_job: str, on_pod: str, queue: str) -> None:
+    job = make_started_job(priorityClassName="high", template={"metadata": {"labels": {"kai.scheduler/queue": on_pod}}})
+    built = pod_group.build_spec(replace(job, labels={"kai.scheduler/queue": on_job}), KAI)
+    assert built == {"minMember": 3, "priorityClassName": "high", "queue": queue, "stalenessGracePeriod": "-1s"}
+
+
+def test_kai_pod_skips_the_pod_grouper() -> None:
+    pod = pod_group.add_to_group({"metadata": {"labels": {}}, "spec": {}}, make_started_job(), KAI)
+    assert pod["metadata"]["annotations"] == {"pod-group-name": "mnist", "kai.scheduler/skip-podgrouper": "true"}
 
 
 def get_min_available(job: Job) -> int | None:
