@@ -133,7 +133,7 @@ explore-meshes: setup ## test 10 times as many random device meshes (15 minutes;
 
 .PHONY: test-gpu
 test-gpu: setup ## run the tests of the simulated GPU on real ones (needs two NVIDIA GPUs, and four for all cases)
-	@TEST_GPUS=real $(PY) -m pytest -q $(PYTEST_OPTIONS) tests/integration/gpu
+	@$(PY) -m dev.gpu_report -q $(PYTEST_OPTIONS) tests/integration/gpu
 
 # The test environment with another torch, such as TORCH='torch==2.14.*'.
 .PHONY: other-venv

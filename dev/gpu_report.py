@@ -1,0 +1,113 @@
+"""Runs pytest on real GPUs for `make test-gpu`, and ends with a report to paste into a bug report.
+
+pytest and torch run in child processes, so that there is a report even if a driver crashes them.
+"""
+
+from __future__ import annotations
+
+import os
+import platform
+import subprocess
+import sys
+import tempfile
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import suppress
+from importlib import metadata
+from pathlib import Path
+from xml.etree import ElementTree
+
+_PACKAGES = ("disttrain", "torch", "transformers", "accelerate", "lightning")
+_DESCRIBE_CUDA = """
+import torch
+nccl = ".".join(map(str, torch.cuda.nccl.version())) if torch.distributed.is_nccl_available() else None
+print(f"CUDA {torch.version.cuda}, NCCL {nccl}, visible GPUs: {torch.cuda.device_count()}")
+"""
+_COMMANDS = {
+    "Commit": ("git", "describe", "--always", "--dirty"),
+    "GPUs": ("nvidia-smi", "--query-gpu=name,memory.total,driver_version,compute_mode", "--format=csv"),
+    "Topology": ("nvidia-smi", "topo", "-m"),
+    "torch": (sys.executable, "-c", _DESCRIBE_CUDA),
+}
+_VARIABLES = ("CUDA_VISIBLE_DEVICES", "NCCL_", "TORCH_NCCL_")
+_COMMAND_SECONDS = 120
+_MAX_MESSAGE_LENGTH = 300
+
+
+def main(arguments: Sequence[str]) -> int:
+    """Run pytest with these arguments, print the report, and return pytest's exit code."""
+    with tempfile.TemporaryDirectory() as folder:
+        junit_file = Path(folder, "results.xml")
+        command = [sys.executable, "-m", "pytest", *arguments, f"--junitxml={junit_file}"]
+        process = subprocess.Popen(command, env=os.environ | {"TEST_GPUS": "real"})
+        while process.returncode is None:
+            with suppress(KeyboardInterrupt):  # pytest gets Ctrl-C too, and then writes the results that it has.
+                process.wait()
+        results = describe_results(junit_file)
+    report = "\n".join([*describe_machine(), f"Exit code of pytest: {process.returncode}", *results])
+    print(f"\nPaste this into a bug report, after removing any private paths or host names:\n\n```text\n{report}\n```")
+    return process.returncode
+
+
+def describe_machine() -> list[str]:
+    """Return the report's lines about the software, the GPUs and the variables that affect them."""
+    variables = [f"{name}={value}" for name, value in sorted(os.environ.items()) if name.startswith(_VARIABLES)]
+    return [
+        f"System: {platform.platform()}, Python {platform.python_version()}",
+        f"Packages: {', '.join(f'{name} {_read_version(name)}' for name in _PACKAGES)}",
+        *(f"{title}: {_read_output(command)}" for title, command in _COMMANDS.items()),
+        f"Variables: {' '.join(variables) or 'none'}",
+    ]
+
+
+def describe_results(junit_file: Path) -> list[str]:
+    """Return the numbers of tests, a line for each failed test, and one for each reason to skip."""
+    try:
+        root = ElementTree.parse(junit_file)
+    except (OSError, ElementTree.ParseError):
+        return ["Tests: no results. pytest crashed, or did not start them. They need at least two visible GPUs."]
+    passed = 0
+    failures = []
+    skips: Counter[str] = Counter()
+    for case in root.iterfind(".//testcase[@name]"):  # An interrupted test has no name.
+        if errors := case.findall("failure") + case.findall("error"):
+            failures.append(f"  FAILED {case.get('classname')}::{case.get('name')}: {_format_message(errors[0])}")
+        elif (skipped := case.find("skipped")) is not None:
+            skips[_format_message(skipped)] += 1
+        else:
+            passed += 1
+    return [
+        f"Tests: {passed} passed, {len(failures)} failed, {skips.total()} skipped",
+        *failures,
+        *(f"  SKIPPED {count}: {reason}" for reason, count in skips.items()),
+    ]
+
+
+def _format_message(element: ElementTree.Element) -> str:
+    return " ".join(element.get("message", "").split())[:_MAX_MESSAGE_LENGTH]
+
+
+def _read_version(package: str) -> str:
+    try:
+        return metadata.version(package)
+    except metadata.PackageNotFoundError:
+        return "missing"
+
+
+def _read_output(command: Sequence[str]) -> str:
+    """Return the first paragraph of a command's output, or why there is none."""
+    program = Path(command[0]).name
+    try:
+        done = subprocess.run(command, capture_output=True, text=True, errors="replace", timeout=_COMMAND_SECONDS)
+    except OSError as error:
+        return f"cannot run {program}: {error.strerror}"
+    except subprocess.TimeoutExpired:
+        return f"{program} did not answer within {_COMMAND_SECONDS} s"
+    if done.returncode:
+        return f"{program} exited with {done.returncode}: {(done.stdout + done.stderr).strip()[-_MAX_MESSAGE_LENGTH:]}"
+    paragraph = done.stdout.partition("\n\n")[0].rstrip()
+    return f"\n{paragraph}" if "\n" in paragraph else paragraph
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))
