@@ -72,6 +72,7 @@ nav:
           - Code from git or a ConfigMap: guides/source.md
           - Your own image: guides/images.md
           - Customize the pods: guides/pods.md
+          - A reward or inference server: guides/servers.md
           - Launch lines: guides/launch.md
           - Run a job again: guides/rerun.md
           - Hyperparameter search: guides/tune.md

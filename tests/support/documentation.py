@@ -17,6 +17,8 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
 
+import yaml
+
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
 _DISPLAY_VARIABLES = ("BROWSER", "DISPLAY", "WAYLAND_DISPLAY")
@@ -27,6 +29,12 @@ _MARKED_BLOCK = re.compile(r"^<!-- test: (\S+) -->\n```\w+\n(.*?)^```", re.DOTAL
 def list_code_blocks(page: Path, language: str) -> list[str]:
     """Return the contents of a page's fenced blocks in one language."""
     return re.findall(rf"^```{language}\n(.*?)^```", page.read_text(), re.DOTALL | re.MULTILINE)
+
+
+def read_manifests(page: Path) -> dict[str, dict[str, Any]]:
+    """Return the objects in a page's YAML blocks, by `Kind/name`."""
+    objects = (obj for block in list_code_blocks(page, "yaml") for obj in yaml.safe_load_all(block))
+    return {f"{obj['kind']}/{obj['metadata']['name']}": obj for obj in objects}
 
 
 def read_quickstart_blocks() -> dict[str, str]:
