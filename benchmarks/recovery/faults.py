@@ -134,7 +134,7 @@ def kill_operator(job: Job, pod: str) -> Iterator[str]:
 @contextmanager
 def fill_disk(job: Job, pod: str) -> Iterator[str]:
     """Keep the checkpoint volume full for `DISK_FULL_SECONDS`."""
-    if job.condition("Checkpointed").get("status") == "False":
+    if _fails_to_save(job):
         raise InjectionError("the job is already failing to write checkpoints")
     script = (PYTHON, "-c", FILL_SCRIPT, f"{CHECKPOINT_MOUNT}/{job.name}", str(DISK_FULL_SECONDS))
     command = job.cluster.build_command("exec", pod, "--", *script)
@@ -257,12 +257,16 @@ def _wait_for_recovery(job: Job, recoveries: int, deadline: float) -> dict[str, 
     }
 
 
+def _fails_to_save(job: Job) -> bool:
+    return job.warning("Checkpoint").get("reason") not in (None, "ClaimTooSmall", "GracePeriodTooShort")
+
+
 def _wait_for_checkpoint(job: Job, deadline: float) -> dict[str, Any]:
     """Wait until a save has failed, and then until the job trains and saves again."""
-    if not _wait_until(job, lambda: job.condition("Checkpointed").get("status") == "False", deadline):
+    if not _wait_until(job, lambda: _fails_to_save(job), deadline):
         return {"recovered": False}
-    failure = {"class": job.condition("Checkpointed")["reason"]}
-    return failure | _wait_for_progress(job, deadline, lambda: job.condition("Checkpointed").get("status") == "True")
+    failure = {"class": job.warning("Checkpoint")["reason"]}
+    return failure | _wait_for_progress(job, deadline, lambda: not _fails_to_save(job))
 
 
 def _wait_for_progress(job: Job, deadline: float, is_healthy: Callable[[], bool] = lambda: True) -> dict[str, Any]:

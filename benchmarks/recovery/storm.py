@@ -82,7 +82,9 @@ def main() -> int:
     client.submit(build_job("stormy", args.workload, steps, args.standby))
     with step("stormy: the first checkpoint"):  # A full disk would go unnoticed before the first checkpoint.
         client.wait_until(
-            "stormy", until=lambda j: j.finished or j.is_condition_true("Checkpointed"), timeout=JOB_TIMEOUT
+            "stormy",
+            until=lambda j: j.finished or bool(j.status.checkpoint and j.status.checkpoint.last_committed),
+            timeout=JOB_TIMEOUT,
         )
     start = time.monotonic()
     faults = list(inject_faults(client, cluster, random.Random(seed), args.seconds, args.faults))
@@ -200,7 +202,7 @@ def wait_for_training(client: ClusterClient, after_step: int = 0) -> Job:
     """Return the stormy job once it trains beyond a step or has succeeded. Raises SystemExit or TimedOut otherwise."""
 
     def is_training(job: Job) -> bool:
-        is_running = job.is_condition_true("Running") and not job.is_condition_true("Restarting")
+        is_running = job.is_condition_true("Running") and job.state != "Restarting"
         return is_running and job.status.progress is not None and job.status.progress.step > after_step
 
     job = client.wait_until("stormy", until=lambda j: j.finished or is_training(j), timeout=TRAINING_TIMEOUT)

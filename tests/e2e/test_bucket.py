@@ -84,7 +84,7 @@ def test_trainer_survives_drain_loss_of_all_pods_and_outage(project: Project, se
     with project.start("run", "--name=first", *STORAGE, *options, *slowed) as process:
         project.wait_for(process, "job first created")
         train.wait_checkpoint(20)
-        train.wait("RemoteCopied")
+        cluster.until("a copy in the bucket", lambda: train.status["checkpoint"].get("remoteCopy"))
         assert not cluster.list("pvc")
 
         # Worker 0 has the checkpoints and the script's outputs on its disk.
@@ -108,7 +108,7 @@ def test_trainer_survives_drain_loss_of_all_pods_and_outage(project: Project, se
         before = train.status
         server.stop()
         time.sleep(OUTAGE_SECONDS)
-        train.wait("RemoteCopied", "False")
+        train.wait_warning("RemoteCopy")
         assert process.poll() is None, project.output
         server.start()
         assert process.wait(400) == 0, project.output

@@ -281,10 +281,10 @@ def test_moved_tag_is_reported(cluster: Cluster) -> None:
         cluster.apply(job("moved", workers=2, image=tag, command=python("import time; time.sleep(600)")))
         moved = cluster.job("moved")
         moved.wait("Running")
-        assert not moved.condition("SameImage")
+        assert not moved.warning("Image")
         run_on_nodes("tag", "--force", find_image("operator"), tag)
         cluster.kubectl("delete", "pod", "moved-1", "--wait=false")
-        assert "in pod moved-" in moved.wait("SameImage", "False")["message"]
+        assert "in pod moved-" in moved.wait_warning("Image")["message"]
     finally:
         run_on_nodes("remove", tag)
 
@@ -296,4 +296,4 @@ def test_remote_storage_needs_no_package(cluster: Cluster) -> None:
     checkpoint = VOLUME | {"remote": "file:///tmp/bucket"}
     train = submit(cluster, "train", "stock", command=command, workers=1, checkpoint=checkpoint)
     train.wait("Succeeded")
-    assert train.condition("RemoteCopied")["message"].startswith("step 4 is at")
+    assert train.status["checkpoint"]["remoteCopy"].startswith("step 4 is at")

@@ -75,4 +75,4 @@ def test_preempted_trainer_job_ends_with_the_same_weights(cluster: Cluster, queu
     expected = read_digests(high)
     assert len(expected) == 1 and read_digests(low) == expected
     assert low.status["incarnation"] == 2 and not low.status.get("recovery", {}).get("count")
-    assert f"step {saved}" in low.condition("RestoreSourceValid")["message"]
+    assert f"step {saved}" in low.status["recovery"]["restoreMessage"]

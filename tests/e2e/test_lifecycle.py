@@ -57,7 +57,7 @@ def test_suspend_saves_and_resume_restores(cluster: Cluster) -> None:
     assert saved > 0, "SIGTERM made the ranks save before they ended"
     train.patch({"suspend": False})
     train.wait_step(saved + 1)
-    assert f"from step {saved}" in train.condition("RestoreSourceValid")["message"]
+    assert f"from step {saved}" in train.status["recovery"]["restoreMessage"]
     assert train.status.get("attempts", 0) == 0 and train.status.get("recovery", {}).get("count", 0) == 0
     cluster.kubectl("delete", "dtj", "pause", "--wait=false")
 

@@ -48,7 +48,7 @@ def test_pod_deletion(cluster: Cluster) -> None:
     assert last["class"] == "PodLost" and last["pod"] == "podkill-1"
     assert last["source"] == "memory" and last["restoredStep"] >= 10 and last["recoverSeconds"] > 0
     assert last["lostSteps"] <= 5, "podkill-0 held the state"
-    assert train.condition("RestoreSourceValid")["status"] == "True"
+    assert train.status["recovery"]["restoreReason"] == "FromMemory"
     assert status["progress"]["step"] == STEPS
     after = train.uids()
     assert after["podkill-0"] == before["podkill-0"] and after["podkill-1"] != before["podkill-1"]
@@ -101,7 +101,7 @@ def test_corrupt_checkpoint_is_skipped(cluster: Cluster) -> None:
     run_on_volume(cluster, "bitflip-checkpoints", flip)
     train.patch({"suspend": False})
     verified = cluster.until(
-        "restored", lambda: (c := train.condition("RestoreSourceValid")) and c["reason"] == "SkippedCorrupt" and c, 120
+        "restored", lambda: (c := train.warning("Restore")) and c["reason"] == "SkippedCorrupt" and c, 120
     )
     assert f"{newest['step']}" in verified["message"]
     train.wait("Succeeded")
@@ -146,14 +146,14 @@ def test_full_disk_does_not_stop_training(cluster: Cluster) -> None:
     def fill_and_check() -> Any:
         """Refill the disk on every poll, because retention may have freed enough space for the next checkpoint."""
         train.sh(0, "head -c 64M /dev/zero >> /checkpoints/ballast || true")
-        return (c := train.condition("Checkpointed")) and c["reason"] == "DiskFull" and c
+        return (c := train.warning("Checkpoint")) and c["reason"] == "DiskFull" and c
 
     condition = cluster.until("disk full", fill_and_check)
     assert "training continues" in condition["message"]
     step = train.status["progress"]["step"]
     train.wait_step(step + 10)
     train.sh(0, "rm /checkpoints/ballast")
-    cluster.until("saved again", lambda: train.condition("Checkpointed")["reason"] == "Committed")
+    cluster.until("saved again", lambda: not train.warning("Checkpoint"))
     cluster.kubectl("delete", "dtj", "diskfull", "--wait=false")
 
 
@@ -176,7 +176,7 @@ def test_small_claim_is_reported(
     small = cluster.job("small")
     small.wait_checkpoint(10)
     condition = cluster.until(
-        "too small", lambda: (c := small.condition("Checkpointed")) and c["reason"] == "ClaimTooSmall" and c, 60
+        "too small", lambda: (c := small.warning("Checkpoint")) and c["reason"] == "ClaimTooSmall" and c, 60
     )
     assert (
         "spec.checkpoint.keep" in condition["message"] and "claim small-checkpoints has 1 MiB" in condition["message"]

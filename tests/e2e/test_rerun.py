@@ -34,7 +34,7 @@ def test_rerun_with_changed_args(cluster: Cluster) -> None:
 
     assert resubmit(cluster, "0.01", resume="Never").wait("Succeeded")["reason"] == "WorkersFinished"
     assert again.status["progress"]["metrics"]["accuracy"] > old_accuracy + 0.3
-    assert again.condition("RestoreSourceValid")["reason"] == "StartedFresh"
+    assert again.status["recovery"]["restoreReason"] == "StartedFresh"
 
     assert resubmit(cluster, "0.01").wait("Succeeded")["reason"] == "NothingToTrain"
     assert again.status["checkpoint"]["inheritedPath"] == "/checkpoints/again/checkpoints/step-00000060"

@@ -33,7 +33,7 @@ def test_standby_replaces_deleted_pod(cluster: Cluster) -> None:
         cluster, "spared", image=demo_image(), workers=2, standby=1, checkpoint=CHECKPOINT, recovery=RECOVERY
     )
     train.wait_checkpoint(10)
-    train.wait("StandbyReady")
+    cluster.until("the standby is ready", lambda: train.status["workers"].get("standby") == 1)
     before = train.uids()
     start = train.status  # The standby may have taken the place of a worker that was slow to start.
     kept, lost = start.get("members", [0, 1])
@@ -47,7 +47,7 @@ def test_standby_replaces_deleted_pod(cluster: Cluster) -> None:
     train.wait_step(status["progress"]["step"] + 10)
     new = cluster.until("a new standby", lambda: (u := train.uids()).get(f"spared-{lost}") and u)
     assert [name for name in before if new[name] != before[name]] == [f"spared-{lost}"]
-    train.wait("StandbyReady")
+    cluster.until("the standby is ready", lambda: train.status["workers"].get("standby") == 1)
     assert train.status["recovery"]["count"] == 1 and train.status["incarnation"] == start["incarnation"] + 1, (
         "the new standby does not interrupt training"
     )

@@ -43,7 +43,7 @@ def test_pod_that_fails_at_start_backs_off(cluster: Cluster) -> None:
     cluster.apply(job("stock", image=image("operator", environment()), entrypoint="task:build", recovery=retry))
     stock = cluster.job("stock")
     cluster.until("the fourth failure", lambda: stock.status.get("attempts", 0) >= 4)
-    message = stock.condition("Restarting")["message"]
+    message = stock.condition("Running")["message"]
     assert "needs torch" in message
     assert message.endswith("restart 4 begins in 100 s")
     stock.wait_logs(0, "needs torch")

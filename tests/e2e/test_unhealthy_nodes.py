@@ -77,6 +77,6 @@ def test_workers_leave_faulty_nodes(cluster: Cluster) -> None:
     try:
         wait_for_recoveries(1 + moves, "Node")
         cluster.until("the node has no worker", lambda: node not in get_nodes().values())
-        assert not train.condition("NodesHealthy")
+        assert not train.warning("Node")
     finally:
         set_condition(node, "False")

@@ -18,7 +18,7 @@ from disttrain_contract.messages import (
     Report,
 )
 from disttrain_operator.core.actions import Assign, CreatePod, Event, Plan
-from disttrain_operator.core.conditions import Condition, ConditionType, find
+from disttrain_operator.core.conditions import Condition, ConditionType, JobWarning, WarningType, find
 from disttrain_operator.core.goodput import switch_bucket
 from disttrain_operator.core.model import (
     AgentView,
@@ -32,6 +32,7 @@ from disttrain_operator.core.model import (
     TimeBucket,
 )
 from disttrain_operator.core.plan import plan
+from disttrain_operator.core.warnings import find_warning
 from disttrain_operator.manifests.status import from_wire, to_wire
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
@@ -150,6 +151,13 @@ def run_plan(job: Job, *pods: Pod, now: datetime = NOW, **fields: Any) -> Plan:
 def condition(decision: Plan, kind: ConditionType) -> Condition:
     found = find(decision.status.conditions, kind)
     assert found is not None, f"no {kind} among {[c.type for c in decision.status.conditions]}"
+    return found
+
+
+def warning(decision: Plan, kind: WarningType) -> JobWarning:
+    found = find_warning(decision.status, kind)
+    assert found is not None, f"no {kind} among {decision.status.warnings}"
+    assert condition(decision, ConditionType.DEGRADED).status == "True"
     return found
 
 

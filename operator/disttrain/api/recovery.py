@@ -105,7 +105,7 @@ class Recovery(ApiModel):
         ge=1,
         le=MAX_SECONDS,
         description="Seconds in which the ranks must complete a step from a snapshot. "
-        "After that, the next method of recovery is tried. Any other start without a step sets the Stuck condition. "
+        "After that, the next method of recovery is tried. Any other start without a step sets the Stuck warning. "
         "Ranks that have the state "
         "and still compute get more time. The default is 120 s plus twice the time that the "
         "program took to reach its first step. Can be changed at any time.",
@@ -156,7 +156,7 @@ class Recovery(ApiModel):
         description="Seconds without progress after which a rank counts as hung. Its stack is saved, it is killed and "
         "the job recovers. For a Task, the default is the larger of 1.8 s and five times the 99th "
         "percentile of the step time, and 60 s while loading data. Startup, the first steps, saving and evaluation "
-        "get more time. If unset, a hang of an unchanged script only sets the Stuck condition, unless a rule has "
+        "get more time. If unset, a hang of an unchanged script only sets the Stuck warning, unless a rule has "
         "onReason Hang. A command that reports no steps counts as hung when none of its processes has used CPU or "
         "written output for this long. Existing pods keep their value, so suspend and resume the job to apply a "
         "change.",

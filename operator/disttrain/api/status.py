@@ -12,18 +12,16 @@ from disttrain.api.schema import MAX_WORKERS, ApiModel
 Text = Annotated[str, Field(max_length=32768)]
 Time = Annotated[str, Field(json_schema_extra={"format": "date-time"})]
 
-KSTATUS_CONDITIONS = ("Reconciling", "Stalled")
-"""These conditions only repeat the state for Helm and Flux, so they are not shown to people."""
+SUMMARY_CONDITIONS = ("Degraded", "Reconciling", "Stalled")
+"""These conditions only repeat the warnings and the state for other tools, so the CLI does not show them."""
 
 
 class Condition(ApiModel):
     """A standard Kubernetes condition (metav1.Condition)."""
 
     type: Annotated[str, Field(max_length=316)] = Field(
-        description="Admitted, WorkersReady, StandbyReady, NodesHealthy, SameImage, PreflightPassed, Running, "
-        "Restarting, Checkpointed, RemoteCopied, FilesConsistent, Recoverable, RestoreSourceValid, RecoveryExact, "
-        "Stuck, Straggler, "
-        "Learning, Suspended, Succeeded or Failed. For Helm and Flux, Reconciling is True until the job has finished, "
+        description="Admitted, WorkersReady, Running, Recoverable, RecoveryExact, Suspended, Succeeded or Failed. "
+        "Degraded is True while there is a warning. For Helm and Flux, Reconciling is True until the job has finished, "
         "and Stalled is True once it has failed."
     )
     status: Literal["True", "False", "Unknown"] = Field(description="True, False or Unknown.")
@@ -35,6 +33,20 @@ class Condition(ApiModel):
         description="The cause in CamelCase. The corresponding event has the same reason."
     )
     message: Text = Field(description="A description of what happened and what to do about it.")
+
+
+class JobWarning(ApiModel):
+    """A problem that does not stop the job."""
+
+    type: Annotated[str, Field(max_length=316)] = Field(
+        description="What it is about: Learning, Stuck, Files, Image, Restart, Restore, Checkpoint, RemoteCopy, Node, "
+        "Preflight, Straggler or Standby."
+    )
+    reason: Annotated[str, Field(max_length=1024)] = Field(
+        description="The cause in CamelCase. The corresponding event has the same reason."
+    )
+    message: Text = Field(description="A description of the problem and what to do about it.")
+    since: Time = Field(description="When the problem was first seen.")
 
 
 class Workers(ApiModel):
@@ -104,7 +116,7 @@ class ProgressStatus(ApiModel):
 
 
 class ImageStatus(ApiModel):
-    """The image with which the job started. The SameImage condition reports a worker that runs another digest."""
+    """The image with which the job started. The Image warning reports a worker that runs another digest."""
 
     name: str = Field(description="The trainer's image as the spec or the runtime names it.")
     digest: str = Field(description="The digest that the first worker's node reported for it.")
@@ -169,6 +181,7 @@ class CheckpointStatus(ApiModel):
     """The checkpoints from which the job can restore."""
 
     last_committed: CommittedCheckpoint | None = Field(None, description="The newest committed checkpoint.")
+    remote_copy: Text | None = Field(None, description="Describes the newest verified copy in remote storage.")
     uploaded: bool | None = Field(
         None,
         description="In a job without a volume, whether lastCommitted is known to be in the bucket. Until then, it "
@@ -300,6 +313,10 @@ class RecoveryStatus(ApiModel):
     """The job's failure history."""
 
     count: int = Field(0, description="Number of times that the group was restarted.")
+    restore_reason: Annotated[str, Field(max_length=64)] | None = Field(
+        None, description="FromMemory, FilesVerified or StartedFresh. Absent if the latest restore caused a warning."
+    )
+    restore_message: Text | None = Field(None, description="The step and the source of that restore.")
     last: RecoveryEvent | None = Field(None, description="The most recent failure.")
     history: list[RecoveryEvent] | None = Field(
         None,
@@ -409,6 +426,12 @@ class DistTrainJobStatus(ApiModel):
         description="The current conditions of the job, one per type.",
         json_schema_extra={"x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["type"]},
     )
+    warnings: list[JobWarning] | None = Field(
+        None,
+        max_length=32,
+        description="The current problems, one per type. Those that can have changed the result stay after the end.",
+        json_schema_extra={"x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["type"]},
+    )
     incarnation: int | None = Field(
         None, description="Number of the current worker group. It increases with every restart."
     )
@@ -420,6 +443,11 @@ class DistTrainJobStatus(ApiModel):
     )
     start_time: Time | None = Field(None, description="When the job last became active.")
     first_run_time: Time | None = Field(None, description="When all workers were first running.")
+    preflight: Annotated[str, Field(max_length=64)] | None = Field(
+        None, description="Running or Finished. Absent until the next preflight check begins."
+    )
+    preflight_time: Time | None = Field(None, description="When a preflight check last began or ended.")
+    remote_recovery_time: Time | None = Field(None, description="When the last problem with remote storage ended.")
     completion_time: Time | None = Field(None, description="When the job finished.")
     restart_after: Time | None = Field(
         None, description="End of the restart backoff. The next incarnation does not start earlier."

@@ -54,6 +54,7 @@ def describe(
     printed: list[str] = []
     _print_wait(console, job, now, printed)
     _print_last_failure(console, job, now, printed)
+    _print_warnings(console, job, now, printed)
     _print_conditions(console, job, now, printed)
     workers = _if_allowed(lambda: client.workers(job)) or ()
     _print_workers(console, job, workers, now)
@@ -365,12 +366,26 @@ def _format_node_failures(job: Job) -> str:
     return listed if shared else f"{listed}, only for this job's pods"
 
 
-def _print_conditions(console: Console, job: Job, now: datetime, printed: list[str]) -> None:
-    from disttrain.api.status import KSTATUS_CONDITIONS
+def _print_warnings(console: Console, job: Job, now: datetime, printed: list[str]) -> None:
     from disttrain.cli.render import formatting
     from disttrain.sdk.job import parse_time
 
-    conditions = [c for c in job.status.conditions or () if c.type not in KSTATUS_CONDITIONS]
+    if not job.status.warnings:
+        return
+    _print_title(console, "Warnings")
+    grid = _make_table("TYPE", "REASON", "SINCE", "MESSAGE")
+    for warning in job.status.warnings:
+        since = formatting.format_age(parse_time(warning.since), now)
+        grid.add_row(warning.type, warning.reason, since, _abbreviate_repeat(warning.message, printed))
+    _print_table(console, grid)
+
+
+def _print_conditions(console: Console, job: Job, now: datetime, printed: list[str]) -> None:
+    from disttrain.api.status import SUMMARY_CONDITIONS
+    from disttrain.cli.render import formatting
+    from disttrain.sdk.job import parse_time
+
+    conditions = [c for c in job.status.conditions or () if c.type not in SUMMARY_CONDITIONS]
     if not conditions:
         return
     _print_title(console, "Conditions")

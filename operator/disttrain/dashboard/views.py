@@ -13,8 +13,10 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
 
+from disttrain.api.status import Condition
 from disttrain.sdk.job import Job, Worker, parse_time
 from disttrain_contract.history import CurveBuilder
+from disttrain_operator.core.conditions import is_problem
 from disttrain_operator.core.goodput import switch_bucket
 from disttrain_operator.manifests import status as status_manifest
 from disttrain_operator.manifests.packing import unpack_status
@@ -24,25 +26,6 @@ Json = dict[str, Any]
 
 MAX_LOG_LINES = 1000
 _ESCAPE_SEQUENCE = re.compile(r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\)?)|[\x00-\x08\x0b-\x1f\x7f]")
-_PROBLEMS = (
-    ("Admitted", "False"),
-    ("WorkersReady", "False"),
-    ("Restarting", "True"),
-    ("Stuck", "True"),
-    ("Straggler", "True"),
-    ("NodesHealthy", "False"),
-    ("SameImage", "False"),
-    ("PreflightPassed", "False"),
-    ("Learning", "False"),
-    ("Checkpointed", "False"),
-    ("RemoteCopied", "False"),
-    ("FilesConsistent", "False"),
-)
-_WARNING_REASONS = frozenset({"ClaimTooSmall", "GracePeriodTooShort", "ForkServerUnavailable"})
-"""Problems that leave their condition True."""
-_ROUTINE_REASONS = frozenset(
-    {"Stopped", "WaitingForWorkers", "WaitingForVolume", "Preparing", "ContainerCreating", "PodInitializing"}
-)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -138,32 +121,38 @@ def _build_timeline(status: Json, now: datetime) -> list[Json]:
 
 
 def _list_notices(entry: JobEntry) -> list[Json]:
-    """Return the conditions that explain why the job is not simply training, and what its recoveries checked."""
+    """Return the warnings, the conditions that say why the job is not training, and what its recoveries checked."""
     job = entry.job
     if entry.abandoned_at is not None:
         message = "The run's processes are gone, but it did not finish. To resume, repeat it with --output-dir."
         return [{"level": "warning", "reason": "Interrupted", "message": message}]
-    wanted: Sequence[tuple[str, str]] = _PROBLEMS
-    if job.finished or job.suspended:
-        wanted = (("Failed", "True"), ("Suspended", "True"), ("Learning", "False"))
-    found = [c for c in job.status.conditions or () if (c.type, c.status) in wanted]
-    if not job.finished:
-        found += [c for c in job.status.conditions or () if c.reason in _WARNING_REASONS]
-    if job.succeeded and (outcome := job.condition("Succeeded")) is not None and outcome.reason != "WorkersFinished":
-        found = [outcome]
-    found += [c for c in job.status.conditions or () if (c.type, c.status) == ("Recoverable", "False")]
-    found += [c for c in job.status.conditions or () if c.type == "RecoveryExact" and c.reason != "ChecksPending"]
-    return [{"level": _get_level(c.type, c.reason), "reason": c.reason, "message": c.message} for c in found]
+    found = [(_get_level(c), c.reason, c.message) for c in job.status.conditions or () if _is_notable(job, c)]
+    shown = {reason for _, reason, _ in found}
+    for warning in job.status.warnings or ():
+        if warning.reason not in shown:
+            level = "error" if warning.reason == "NonFiniteWeights" else "warning"
+            found.append((level, warning.reason, warning.message))
+    found.sort(key=lambda notice: ("error", "warning", "info").index(notice[0]))
+    return [{"level": level, "reason": reason, "message": message} for level, reason, message in found]
 
 
-def _get_level(condition: str, reason: str) -> str:
-    if condition == "Admitted" and reason in ("Queued", "Preempted", "Evicted"):
-        return "info" if reason == "Queued" else "warning"
-    if condition == "RecoveryExact":
-        return "warning" if reason in ("StateNotRestored", "StepsDiffer") else "info"
-    if condition in ("Failed", "Admitted") or reason == "NonFiniteWeights":
-        return "error"
-    return "info" if condition in ("Succeeded", "Suspended") or reason in _ROUTINE_REASONS else "warning"
+def _is_notable(job: Job, condition: Condition) -> bool:
+    is_bad = is_problem(condition.type, condition.status, condition.reason)
+    match condition.type:
+        case "Admitted" | "WorkersReady":
+            return (is_bad or condition.status == "False") and not (job.finished or job.suspended)
+        case "Succeeded" | "Suspended":
+            return condition.status == "True" and condition.reason != "WorkersFinished"
+        case "RecoveryExact":
+            return condition.reason != "ChecksPending"
+    return is_bad
+
+
+def _get_level(condition: Condition) -> str:
+    if not is_problem(condition.type, condition.status, condition.reason):
+        return "info"
+    is_final = condition.type in ("Failed", "Succeeded", "Admitted")
+    return "error" if is_final and condition.reason not in ("Preempted", "Evicted") else "warning"
 
 
 def _describe_worker(entry: JobEntry, worker: Worker) -> Json:

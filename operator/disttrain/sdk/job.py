@@ -11,7 +11,7 @@ from datetime import datetime
 from functools import cached_property
 from typing import Any
 
-from disttrain.api.status import Condition, DistTrainJobStatus
+from disttrain.api.status import Condition, DistTrainJobStatus, JobWarning
 from disttrain.sdk.bucket import get_bucket
 from disttrain.sdk.escape import escape_control_chars, escape_strings
 from disttrain_contract import labels, names
@@ -91,6 +91,10 @@ class Job:
         """Return the condition of type `kind`, such as `Running`, or None if the job has none."""
         return next((c for c in self.status.conditions or () if c.type == kind), None)
 
+    def warning(self, kind: str) -> JobWarning | None:
+        """Return the entry of `status.warnings` of type `kind`, such as `Stuck`, or None if the job has none."""
+        return next((warning for warning in self.status.warnings or () if warning.type == kind), None)
+
     def is_condition_true(self, kind: str) -> bool:
         """Return whether the condition of type `kind` is present and True."""
         condition = self.condition(kind)
@@ -138,7 +142,7 @@ class Job:
     @property
     def has_non_finite_weights(self) -> bool:
         """Whether the weights of a script were NaN or infinite when they were last checked."""
-        learning = self.condition("Learning")
+        learning = self.warning("Learning")
         return learning is not None and learning.reason == "NonFiniteWeights"
 
     @property

@@ -66,17 +66,18 @@ _REFUSAL_ADVICE = (
 
 def explain_job(job: Job) -> list[str]:
     """Return advice for a job whose workers or standbys cannot start, or an empty list."""
-    for condition in filter(None, map(job.condition, ("Admitted", "WorkersReady", "StandbyReady"))):
-        reason = condition.reason
-        message = condition.message
-        if reason == PODS_RELEASED:  # Its message ends with the cause.
+    if job.finished:
+        return []
+    unmet = (c for c in map(job.condition, ("Admitted", "WorkersReady")) if c is not None and c.status == "False")
+    causes = [(c.reason, c.message) for c in unmet if c.type != "Admitted" or c.reason == PODS_RELEASED]
+    if (standby := job.warning("Standby")) is not None:
+        causes.append((standby.reason, standby.message))
+    for cause, message in causes:
+        reason = cause
+        if cause == PODS_RELEASED:  # Its message ends with the cause.
             reason = "PodRefused" if "cannot create worker" in message else "Unschedulable"
-        elif condition.type == "Admitted":
-            continue
-        if condition.status == "False" and not job.finished:
-            advice = _check_quota_size(job, message) or explain_pending(reason, message, job.spec, job.name)
-            if advice:
-                return [add_namespace(text, job.namespace) for text in advice]
+        if advice := _check_quota_size(job, message) or explain_pending(reason, message, job.spec, job.name):
+            return [add_namespace(text, job.namespace) for text in advice]
     return []
 
 

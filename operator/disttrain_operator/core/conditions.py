@@ -1,4 +1,4 @@
-"""The job's condition types, and functions that read and update a tuple of conditions.
+"""The job's condition and warning types, and functions that read and update a tuple of conditions.
 
 This is the counterpart of `meta.SetStatusCondition` in apimachinery. `status` decides which conditions a job has.
 """
@@ -12,38 +12,26 @@ from enum import StrEnum
 MAX_MESSAGE_LENGTH = 4096
 """Enough for a sentence and the last line of a traceback. The API server allows 32768 characters."""
 
+RESTART_REASONS = frozenset({"Restarting", "GracefulRestart"})
+"""The reasons of Running from a failure until the ranks have started again."""
+_ORDINARY_WAITS = frozenset(
+    {"Queued", "WaitingForWorkers", "WaitingForVolume", "Preparing", "Stopped", "Suspended", "Finished"}
+)
+
 
 class ConditionType(StrEnum):
     """The condition types, in the order in which the status lists them."""
 
     ADMITTED = "Admitted"
     WORKERS_READY = "WorkersReady"
-    STANDBY_READY = "StandbyReady"
-    """Present only if the job requests standbys."""
-    NODES_HEALTHY = "NodesHealthy"
-    """Present, and False, only while a worker is on a node that has a configured condition or taint."""
-    SAME_IMAGE = "SameImage"
-    """Present, and False, only once workers have run different digests of the job's image."""
-    PREFLIGHT_PASSED = "PreflightPassed"
-    """Present only with `spec.preflight`."""
     RUNNING = "Running"
-    RESTARTING = "Restarting"
-    CHECKPOINTED = "Checkpointed"
-    REMOTE_COPIED = "RemoteCopied"
-    """Present only if checkpoints are copied to remote storage."""
-    FILES_CONSISTENT = "FilesConsistent"
-    """Present, and False, only once the lack of a shared directory can have changed the result."""
+    """True once all members have started their ranks, which may still be restoring their state."""
+    DEGRADED = "Degraded"
+    """Present, and True, while the job has a warning."""
     RECOVERABLE = "Recoverable"
     """Present only once the ranks have tested whether a recovery would restore their state."""
-    RESTORE_SOURCE_VALID = "RestoreSourceValid"
-    """About the files or ranks from which the state was taken. It says nothing about what was loaded from them."""
     RECOVERY_EXACT = "RecoveryExact"
     """Present only after a recovery or a resume."""
-    STUCK = "Stuck"
-    """Present only if an unchanged script has stopped making steps at some point."""
-    STRAGGLER = "Straggler"
-    LEARNING = "Learning"
-    """Present only if the parameters have stopped changing or were not finite at some point."""
     SUSPENDED = "Suspended"
     SUCCEEDED = "Succeeded"
     FAILED = "Failed"
@@ -66,6 +54,48 @@ class Condition:
 
 
 Conditions = tuple[Condition, ...]
+
+
+class WarningType(StrEnum):
+    """What a warning is about, with the most serious first."""
+
+    LEARNING = "Learning"
+    STUCK = "Stuck"
+    FILES = "Files"
+    IMAGE = "Image"
+    RESTART = "Restart"
+    RESTORE = "Restore"
+    """The files from which the state was taken. RecoveryExact covers what was loaded from them."""
+    CHECKPOINT = "Checkpoint"
+    REMOTE_COPY = "RemoteCopy"
+    NODE = "Node"
+    PREFLIGHT = "Preflight"
+    STRAGGLER = "Straggler"
+    STANDBY = "Standby"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class JobWarning:
+    """An entry of `status.warnings`."""
+
+    type: WarningType
+    reason: str
+    message: str
+    since: datetime
+
+
+def is_problem(kind: str, status: str, reason: str) -> bool:
+    """Return whether a condition reports a problem. The events, the CLI and the dashboard share this rule."""
+    match kind:
+        case ConditionType.FAILED:
+            return status == "True"
+        case ConditionType.SUCCEEDED:
+            return reason == "NonFiniteWeights"
+        case ConditionType.RUNNING:
+            return reason in RESTART_REASONS
+        case ConditionType.SUSPENDED:
+            return False
+    return (status == "False" and reason not in _ORDINARY_WAITS) or reason == "ForkServerUnavailable"
 
 
 def find(conditions: Conditions, kind: ConditionType) -> Condition | None:

@@ -14,10 +14,11 @@ from datetime import datetime, timedelta
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import HEARTBEAT_SECONDS, RecoveryMode, Report
 from disttrain_operator.core import group, program, script_health, timing
-from disttrain_operator.core.conditions import ConditionType, find, is_true
+from disttrain_operator.core.conditions import ConditionType, WarningType, find, is_true
 from disttrain_operator.core.failure import MemberFailure
 from disttrain_operator.core.members import find_bucket_problem
 from disttrain_operator.core.model import JobSnapshot, SnapshotUse, Status
+from disttrain_operator.core.warnings import find_warning
 
 BASE_TIMEOUT_SECONDS = 120.0
 STARTUP_FACTOR = 2.0
@@ -180,14 +181,16 @@ def find_deadline(snapshot: JobSnapshot, status: Status, timeout: timedelta, now
     running = find(status.conditions, ConditionType.RUNNING)
     if running is None or running.status != "True":
         return None
-    copied = find(status.conditions, ConditionType.REMOTE_COPIED) if snapshot.job.spec.is_remote_only else None
-    start = max(running.since, copied.since) if copied is not None else running.since  # An outage may have ended.
+    start = running.since
+    if snapshot.job.spec.is_remote_only:  # An outage may have begun or ended.
+        problem = find_warning(status, WarningType.REMOTE_COPY)
+        start = max(start, problem.since if problem else status.remote_recovery_time or start)
     return timing.wait_end(start, timeout, now)
 
 
 def _has_outage(snapshot: JobSnapshot, status: Status) -> bool:
     """Return whether the bucket of a job without a volume is unavailable, or its return is not recorded yet."""
-    sources = (find_bucket_problem(snapshot), find(status.conditions, ConditionType.REMOTE_COPIED))
+    sources = (find_bucket_problem(snapshot), find_warning(status, WarningType.REMOTE_COPY))
     return snapshot.job.spec.is_remote_only and any(s is not None and s.reason in _OUTAGES for s in sources)
 
 

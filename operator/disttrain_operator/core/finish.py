@@ -12,7 +12,7 @@ from datetime import datetime, timedelta
 
 from disttrain_operator.core import group, program, progress, timing
 from disttrain_operator.core.actions import Action, DeleteJob, DeletePod, Plan, StopPod
-from disttrain_operator.core.conditions import ConditionType, find, is_true, remove_condition
+from disttrain_operator.core.conditions import ConditionType, WarningType, find, is_true
 from disttrain_operator.core.members import all_member_pods, default_members, member_indices
 from disttrain_operator.core.model import CleanPodPolicy, Job, JobSnapshot, Pod, Spec, Status
 from disttrain_operator.core.status import (
@@ -21,6 +21,7 @@ from disttrain_operator.core.status import (
     has_started_over,
     set_job_condition,
 )
+from disttrain_operator.core.warnings import clear_warnings, find_warning
 from disttrain_operator.core.wording import format_count
 
 STOP_GRACE = timedelta(seconds=15)
@@ -43,7 +44,7 @@ def succeed(snapshot: JobSnapshot, status: Status, now: datetime) -> Plan:
     step = f" at step {last.step}" if last is not None else ""
     reason = "WorkersFinished"
     message = f"{workers} finished{step} after {_describe_restarts(snapshot.job.spec, status)}"
-    if has_non_finite_weights(status) and (learning := find(status.conditions, ConditionType.LEARNING)) is not None:
+    if has_non_finite_weights(status) and (learning := find_warning(status, WarningType.LEARNING)) is not None:
         reason = NON_FINITE_WEIGHTS
         message = f"the model's weights are NaN or infinite ({learning.message}); {message}"
     elif last is not None and status.inherited_path is not None and last.step == status.inherited_step:
@@ -74,11 +75,12 @@ def fail(snapshot: JobSnapshot, status: Status, now: datetime, reason: str, mess
 
 
 def _complete(snapshot: JobSnapshot, status: Status, now: datetime, message: str) -> Plan:
-    status = replace(status, conditions=remove_condition(status.conditions, ConditionType.NODES_HEALTHY))
-    for kind in (ConditionType.RUNNING, ConditionType.RESTARTING, ConditionType.STANDBY_READY):
-        is_kept = kind is ConditionType.RESTARTING and has_started_over(status)
-        if find(status.conditions, kind) is not None and not is_kept:
-            status = set_job_condition(snapshot, status, kind, False, "Finished", message, now)
+    was_running = is_true(status.conditions, ConditionType.RUNNING)
+    for kind in (ConditionType.RUNNING, ConditionType.WORKERS_READY):
+        current = find(status.conditions, kind)
+        if current is None or (kind is ConditionType.WORKERS_READY and current.status == "False" and not was_running):
+            continue  # It says why the workers could not start.
+        status = set_job_condition(snapshot, status, kind, False, "Finished", _STOP_REASON, now)
     return Plan(status=replace(status, completion_time=now, restart_after=None), requeue_at=now, reason=message)
 
 
@@ -222,10 +224,9 @@ def record_stop(snapshot: JobSnapshot, status: Status, stopping: str, stopped: s
     else:
         reason = stopped
         message = f"{stopped.lower()}{_describe_loss(snapshot.job.spec, status)}"
-        kinds += (ConditionType.WORKERS_READY, ConditionType.STANDBY_READY)
+        kinds += (ConditionType.WORKERS_READY,)
         status = replace(
-            status,
-            conditions=remove_condition(status.conditions, ConditionType.NODES_HEALTHY),
+            clear_warnings(status, WarningType.NODE, WarningType.STANDBY, WarningType.PREFLIGHT),
             replacing=(),
             lost_steps=_count_lost_steps(snapshot.job.spec, status),
         )
@@ -248,7 +249,7 @@ def was_suspended(status: Status) -> bool:
 def resume(snapshot: JobSnapshot, status: Status, now: datetime) -> Plan:
     """Record a new incarnation with new pods and the default members. The budget is not charged."""
     message = "resumed"
-    status = replace(status, conditions=remove_condition(status.conditions, ConditionType.PREFLIGHT_PASSED))
+    status = replace(status, preflight=None)
     if was_suspended(status):
         status = set_job_condition(snapshot, status, ConditionType.SUSPENDED, False, "Resumed", message, now)
         status = replace(status, start_time=None)

@@ -1,4 +1,4 @@
-"""Finds a group that has started but makes no step, for the Stuck condition. Nothing is restarted because of it.
+"""Finds a group that has started but makes no step, for the Stuck warning. Nothing is restarted because of it.
 
 Before the first step, agents report a stall only if they recognize a wait for other ranks. This check needs only the
 absence of a step, so it covers any cause and any version of the agent.

@@ -14,7 +14,7 @@ from datetime import datetime, timedelta
 
 from disttrain_contract.messages import Checkpoint
 from disttrain_operator.core import failure, program, progress, script_health, step_times, timing
-from disttrain_operator.core.conditions import ConditionType, find, is_true
+from disttrain_operator.core.conditions import ConditionType, WarningType, find, is_true
 from disttrain_operator.core.model import (
     MAX_TIMELINE_ENTRIES,
     GoodputLedger,
@@ -24,6 +24,7 @@ from disttrain_operator.core.model import (
     Status,
     TimeBucket,
 )
+from disttrain_operator.core.warnings import find_warning
 
 _UNSCHEDULED_REASONS = frozenset({"Unschedulable", "SchedulingGated", "WaitingForScheduler"})
 
@@ -131,7 +132,7 @@ def select_bucket(spec: Spec, status: Status) -> TimeBucket | None:
     running = is_true(conditions, ConditionType.RUNNING)
     if _is_queued(status):
         return TimeBucket.QUEUED
-    if running and is_true(conditions, ConditionType.STUCK):
+    if running and find_warning(status, WarningType.STUCK):
         return TimeBucket.STALLED
     last = status.last_recovery
     if last is not None and last.incarnation < status.incarnation:

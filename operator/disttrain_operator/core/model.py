@@ -28,7 +28,7 @@ from disttrain_contract.messages import (
     SourceVersion,
     Training,
 )
-from disttrain_operator.core.conditions import Condition
+from disttrain_operator.core.conditions import Condition, JobWarning
 from disttrain_operator.core.scheduling import Amounts
 from disttrain_operator.core.template import PodTemplate
 from disttrain_operator.core.workload import QueueState
@@ -299,6 +299,13 @@ class StandbyFailures:
     cause: str
 
 
+class PreflightState(StrEnum):
+    """How far the preflight check has come."""
+
+    RUNNING = "Running"
+    FINISHED = "Finished"
+
+
 class SnapshotUse(StrEnum):
     """What an incarnation does with the snapshot in the memory of its pods."""
 
@@ -374,6 +381,18 @@ class Status:
     """The job's status, which contains all state that must survive a crash of the operator."""
 
     conditions: tuple[Condition, ...] = ()
+    warnings: tuple[JobWarning, ...] = ()
+    preflight: PreflightState | None = None
+    """None if the next check has not begun, or the job has none."""
+    preflight_time: datetime | None = None
+    """When a check last began or ended."""
+    remote_copy: str | None = None
+    """Describes the newest verified copy in remote storage."""
+    remote_recovery_time: datetime | None = None
+    """When the last problem with remote storage ended."""
+    restore_reason: str | None = None
+    restore_message: str | None = None
+    """Where the latest restore took the state from. Both are None if a warning says that."""
     state: str | None = None
     observed_generation: int | None = None
     incarnation: int = 0

@@ -316,10 +316,6 @@ def _update_derived_fields(snapshot: JobSnapshot, status: Status, now: datetime)
     status = update_summary(snapshot, status, now)
     if status.incarnation != job.status.incarnation:
         status = replace(status, finished=())
-    if not conditions.is_true(status.conditions, ConditionType.RUNNING) and (
-        conditions.is_true(status.conditions, ConditionType.STUCK)
-    ):
-        status = set_job_condition(snapshot, status, ConditionType.STUCK, False, "StallEnded", "the group ended", now)
     if is_untouched:
         return status
     status = exactness.update_exactness(snapshot, status, now)

@@ -1,7 +1,7 @@
 """`spec.preflight`: checks the members before they get their group, and replaces those that are faulty.
 
-A check is due until the condition PreflightPassed has a final reason. A hardware fault and a resume remove that
-condition. Meanwhile the group is not running, so none of its timeouts has started.
+A check is due until `Status.preflight` says that it has finished. A hardware fault and a resume clear that field.
+Meanwhile the group is not running, so none of its timeouts has started.
 """
 
 from __future__ import annotations
@@ -14,12 +14,13 @@ from disttrain_contract.failures import FailureClass
 from disttrain_contract.preflight import PreflightOutcome
 from disttrain_operator.core import budget, finish, group, node_health, progress, restart, timing
 from disttrain_operator.core.actions import Assign, Plan
-from disttrain_operator.core.conditions import ConditionType, find, remove_condition
+from disttrain_operator.core.conditions import ConditionType, WarningType
 from disttrain_operator.core.failure import MemberFailure
 from disttrain_operator.core.members import member_indices
-from disttrain_operator.core.model import JobSnapshot, NodeFailure, Status
+from disttrain_operator.core.model import JobSnapshot, NodeFailure, PreflightState, Status
 from disttrain_operator.core.preflight_rounds import Verdict, judge_pods
-from disttrain_operator.core.status import PREFLIGHT_RUNNING, set_job_condition
+from disttrain_operator.core.status import PREFLIGHT_PASSED, set_job_condition, update_workers_ready
+from disttrain_operator.core.warnings import clear_warnings, set_warning
 
 _FAILED = "PreflightFailed"
 _MAX_NAMED_PODS = 4
@@ -27,9 +28,7 @@ _MAX_NAMED_PODS = 4
 
 def is_due(snapshot: JobSnapshot) -> bool:
     """Return whether the group must wait for a check."""
-    condition = find(snapshot.job.status.conditions, ConditionType.PREFLIGHT_PASSED)
-    is_open = condition is None or condition.reason in (PREFLIGHT_RUNNING, _FAILED)
-    return snapshot.job.spec.preflight is not None and is_open
+    return snapshot.job.spec.preflight is not None and snapshot.job.status.preflight is not PreflightState.FINISHED
 
 
 def find_verdict(snapshot: JobSnapshot, now: datetime) -> Verdict | None:
@@ -48,10 +47,12 @@ def continue_check(snapshot: JobSnapshot, status: Status, verdict: Verdict, now:
     """Request the current round, or record the final verdict."""
     if not verdict.requests:
         return _conclude(snapshot, status, verdict, now)
-    message = "checking the devices and the links between the pods"
-    status = set_job_condition(snapshot, status, ConditionType.PREFLIGHT_PASSED, None, PREFLIGHT_RUNNING, message, now)
+    if status.preflight is None:
+        status = clear_warnings(status, WarningType.PREFLIGHT)
+        status = replace(status, preflight=PreflightState.RUNNING, preflight_time=now)
+        status = update_workers_ready(snapshot, status, now)
     actions = (*group.reconcile_pods(snapshot, now), *_assign_round(snapshot, verdict))
-    return Plan(status=status, actions=actions, requeue_at=timing.active_deadline(snapshot.job), reason=message)
+    return Plan(status=status, actions=actions, requeue_at=timing.active_deadline(snapshot.job), reason="preflight")
 
 
 def _assign_round(snapshot: JobSnapshot, verdict: Verdict) -> Iterator[Assign]:
@@ -62,25 +63,25 @@ def _assign_round(snapshot: JobSnapshot, verdict: Verdict) -> Iterator[Assign]:
 
 
 def _conclude(snapshot: JobSnapshot, status: Status, verdict: Verdict, now: datetime) -> Plan:
-    def record(decision: Plan, value: bool | None, reason: str, message: str) -> Plan:
-        kind = ConditionType.PREFLIGHT_PASSED
-        # The startup deadline needs a new transition time even if the status stays Unknown.
-        cleared = replace(decision.status, conditions=remove_condition(decision.status.conditions, kind))
-        return replace(decision, status=set_job_condition(snapshot, cleared, kind, value, reason, message, now))
-
+    status = replace(status, preflight=PreflightState.FINISHED, preflight_time=now)
     if message := _describe_fatal_result(snapshot, status, verdict):
-        return record(finish.fail(snapshot, status, now, _FAILED, message), False, _FAILED, message)
+        return finish.fail(snapshot, status, now, _FAILED, message)
     findings = verdict.slow | verdict.faulty
     if findings and not budget.is_hardware_fault_recurring(status, None):
-        return record(_replace_pods(snapshot, findings, now), False, _FAILED, _describe_pods(snapshot, findings))
-    start = Plan(status=status, requeue_at=now, reason="the preflight check has ended")
+        decision = _replace_pods(snapshot, findings, now)
+        status = set_warning(decision.status, WarningType.PREFLIGHT, _FAILED, _describe_pods(snapshot, findings), now)
+        return replace(decision, status=replace(status, preflight_time=now))
     if findings:
         message = f"{_describe_pods(snapshot, findings)}; replacing pods has not helped, so training starts anyway"
-        return record(start, False, "SlowNodeKept", message)
-    if verdict.unknown:
+        status = set_warning(status, WarningType.PREFLIGHT, "SlowNodeKept", message, now)
+    elif verdict.unknown:
         message = f"{_describe_pods(snapshot, verdict.unknown)}; {verdict.summary}"
-        return record(start, None, "PreflightInconclusive", message)
-    return record(start, True, "PreflightPassed", verdict.summary)
+        status = set_warning(status, WarningType.PREFLIGHT, "PreflightInconclusive", message, now)
+    else:
+        kind = ConditionType.WORKERS_READY
+        status = set_job_condition(snapshot, status, kind, True, PREFLIGHT_PASSED, verdict.summary, now)
+        status = clear_warnings(status, WarningType.PREFLIGHT)
+    return Plan(status=status, requeue_at=now, reason="the preflight check has ended")
 
 
 def _describe_fatal_result(snapshot: JobSnapshot, status: Status, verdict: Verdict) -> str | None:

@@ -39,7 +39,7 @@ def describe_obstacle(snapshot: JobSnapshot) -> str | None:
     if spec.claim is not None and "ReadWriteMany" not in spec.claim.access_modes:
         return f"claim {spec.claim.name} is not ReadWriteMany"
     if find_bucket_problem(snapshot) is not None:
-        return "its files cannot be uploaded to the bucket; see the condition RemoteCopied"
+        return "its files cannot be uploaded to the bucket; see the RemoteCopy warning"
     if spec.queue is not None and not spec.standby:
         return "its quota in Kueue has no room for another pod. Set spec.standby"
     if not program.is_managed(spec, job.status):

@@ -31,7 +31,7 @@ from disttrain_operator.core import (
     timing,
 )
 from disttrain_operator.core.actions import Event, Plan
-from disttrain_operator.core.conditions import ConditionType, remove_condition
+from disttrain_operator.core.conditions import ConditionType, WarningType
 from disttrain_operator.core.failure import MemberFailure
 from disttrain_operator.core.members import member_indices
 from disttrain_operator.core.model import (
@@ -46,6 +46,7 @@ from disttrain_operator.core.model import (
     Status,
 )
 from disttrain_operator.core.status import set_job_condition
+from disttrain_operator.core.warnings import clear_warnings
 from disttrain_operator.core.wording import format_count, keep_last_lines
 
 MAX_TRACEBACK_LENGTH = 4000
@@ -257,10 +258,10 @@ def _start_next_incarnation(
     elif failure_class is FailureClass.NON_FINITE and _has_diverged_again(status):
         use = SnapshotUse.REJECTED  # Its weights are finite, but they may have begun to diverge.
     if failure_class is FailureClass.HARDWARE:
-        status = replace(status, conditions=remove_condition(status.conditions, ConditionType.PREFLIGHT_PASSED))
+        status = replace(status, preflight=None)
     reason = "GracefulRestart" if graceful_stop.is_restart_graceful(snapshot) else "Restarting"
     status = set_job_condition(snapshot, status, ConditionType.RUNNING, False, reason, message, now)
-    status = set_job_condition(snapshot, status, ConditionType.RESTARTING, True, failure_class, message, now)
+    status = clear_warnings(replace(status, restore_reason=None, restore_message=None), WarningType.RESTART)
     status = replace(
         status,
         incarnation=incarnation,
@@ -269,7 +270,7 @@ def _start_next_incarnation(
         replacing=membership.extend_replacing(snapshot, members, pods_to_replace),
         restart_after=now + delay if delay else None,
     )
-    return Plan(status=status, requeue_at=now, reason=message)
+    return Plan(status=status, events=(Event(failure_class, message, warning=True),), requeue_at=now, reason=message)
 
 
 def _has_diverged_again(status: Status) -> bool:

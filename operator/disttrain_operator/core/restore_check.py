@@ -1,4 +1,4 @@
-"""Computes the RestoreSourceValid condition: whether training resumed from the checkpoint that was last committed.
+"""Checks whether training resumed from the checkpoint that was last committed.
 
 The rank has already verified the files against their manifest. Comparing its report with the commit in the status also
 detects a checkpoint that was removed or replaced as a whole. `exactness` covers the state that was loaded.
@@ -14,7 +14,7 @@ def check_restore(incarnation: int, restore: Restore, recorded: Checkpoint | Non
     """Compare the state from which an incarnation started with the last recorded commit.
 
     Returns:
-        The condition's value, reason and message. None for an ordinary first start, and if `recorded` was committed
+        Whether all is well, a reason and a message. None for an ordinary first start, and if `recorded` was committed
         after the restore, which means that the restore was checked earlier.
     """
     if recorded is not None and recorded.incarnation >= incarnation:
@@ -50,7 +50,8 @@ def _compare_with_commit(
     matches = recorded is not None and (restore.step, restore.digest) == (recorded.step, recorded.digest)
     comparison = ", equal to the one recorded at its commit" if matches else ""
     reason = "SkippedCorrupt" if restore.skipped else "FilesVerified"
-    return True, reason, f"{resumed}, whose files have the digest {restore.digest[:19]}…{comparison}{skipped}"
+    message = f"{resumed}, whose files have the digest {restore.digest[:19]}…{comparison}{skipped}"
+    return not restore.skipped, reason, message
 
 
 def _describe_mismatch(restore: Restore, recorded: Checkpoint) -> str:

@@ -1,6 +1,6 @@
 """Hangs and NaN weights in unchanged scripts, which their agents report but do not treat as failures.
 
-Such a script was not written for the runtime, so by default it keeps running, and `status` only sets a condition. A
+Such a script was not written for the runtime, so by default it keeps running, and `status` only sets a warning. A
 recovery rule for the class Hang or NonFinite, or `spec.recovery.hangTimeoutSeconds`, turns the finding into a failure.
 """
 

@@ -25,7 +25,7 @@ def record_failures(snapshot: JobSnapshot, status: Status, now: datetime) -> Sta
 
 
 def describe_failures(status: Status, now: datetime) -> str | None:
-    """Return a condition message if a standby has failed recently."""
+    """Return a warning message if a standby has failed recently."""
     recent = _get_recent_failures(status, now)
     if recent is None:
         return None

@@ -1,7 +1,7 @@
-"""Derives the user-facing parts of the status: observed conditions, the one-word state and events.
+"""Derives the user-facing parts of the status: observed conditions, warnings, the one-word state and events.
 
 `plan` calls `update_conditions` for the conditions that describe pods and reports. Conditions that record a decision,
-such as Restarting or Failed, are set where the decision is made. The state and the events are computed from the
+such as Suspended or Failed, are set where the decision is made. The state and the events are computed from the
 conditions, so the same reason appears in `kubectl get`, `kubectl describe`, the log and the CLI.
 """
 
@@ -27,10 +27,21 @@ from disttrain_operator.core import (
     versions,
 )
 from disttrain_operator.core.actions import Event
-from disttrain_operator.core.conditions import Condition, ConditionType, find, is_true, remove_condition, set_condition
+from disttrain_operator.core.conditions import (
+    RESTART_REASONS,
+    Condition,
+    ConditionType,
+    WarningType,
+    find,
+    is_problem,
+    is_true,
+    remove_condition,
+    set_condition,
+)
 from disttrain_operator.core.members import find_remote_copy, list_current_reports, member_indices
-from disttrain_operator.core.model import ImageVersion, JobSnapshot, Pod, Status
+from disttrain_operator.core.model import ImageVersion, JobSnapshot, Pod, PreflightState, Status
 from disttrain_operator.core.scheduling import ONE_NODE_FIXES, describe_node_shortage, is_volume_wait
+from disttrain_operator.core.warnings import clear_warnings, find_warning, set_warning
 from disttrain_operator.core.wording import format_count, keep_last_lines
 
 Blocker = tuple[str, str]
@@ -47,65 +58,31 @@ SCHEDULER_RESPONSE_TIME = timedelta(seconds=30)
 CHECKS_PENDING = "ChecksPending"
 NO_REPEATED_STEPS = "NoRepeatedSteps"
 PREFLIGHT_RUNNING = "PreflightRunning"
+PREFLIGHT_PASSED = "PreflightPassed"
+RESTORING = "Restoring"
 STATUS_STALE = "StatusStale"
 STARTED_OVER = "StartedOver"
 NON_FINITE_WEIGHTS = "NonFiniteWeights"
 FORK_SERVER_UNAVAILABLE = "ForkServerUnavailable"
 MAX_STACK_LENGTH = 2500
-"""The number of characters at the end of a stack that the Stuck condition shows."""
+"""The number of characters at the end of a stack that the Stuck warning shows."""
 
 _OUTCOMES = frozenset({"Succeeded", "Failed"})
 _KSTATUS_TYPES = frozenset({ConditionType.KSTATUS_RECONCILING, ConditionType.KSTATUS_STALLED})
-_WARNING_REASONS = frozenset(
-    {
-        STARTED_OVER,
-        NON_FINITE_WEIGHTS,
-        FORK_SERVER_UNAVAILABLE,
-        "SkippedCorrupt",
-        "GracePeriodTooShort",
-        "PreflightInconclusive",
-    }
-)
-"""Reasons that cause a warning although the status of their condition is the normal one."""
-_WARNING_TRANSITIONS = frozenset(
-    {
-        (ConditionType.ADMITTED, "False"),
-        (ConditionType.WORKERS_READY, "False"),
-        (ConditionType.STANDBY_READY, "False"),
-        (ConditionType.NODES_HEALTHY, "False"),
-        (ConditionType.SAME_IMAGE, "False"),
-        (ConditionType.PREFLIGHT_PASSED, "False"),
-        (ConditionType.RESTARTING, "True"),
-        (ConditionType.CHECKPOINTED, "False"),
-        (ConditionType.REMOTE_COPIED, "False"),
-        (ConditionType.FILES_CONSISTENT, "False"),
-        (ConditionType.RECOVERABLE, "False"),
-        (ConditionType.RESTORE_SOURCE_VALID, "False"),
-        (ConditionType.RECOVERY_EXACT, "False"),
-        (ConditionType.STUCK, "True"),
-        (ConditionType.STRAGGLER, "True"),
-        (ConditionType.LEARNING, "False"),
-        (ConditionType.FAILED, "True"),
-    }
-)
-_ROUTINE_REASONS = frozenset(
-    {
-        "Starting",
-        "WaitingForWorkers",
-        "NotStarted",
-        "WorkersReady",
-        "Recovered",
-        "Restarted",
-        "Finished",
-        "Restarting",
-        "GracefulRestart",
-        "WaitingForStandby",
-        "StandbyReady",
-        "Stopping",
-    }
-)
+_SUMMARY_TYPES = _KSTATUS_TYPES | {ConditionType.DEGRADED}
+_CHECKPOINT_RISKS = frozenset({"ClaimTooSmall", "GracePeriodTooShort"})
+"""The reasons of Checkpoint warnings that are about future saves."""
+_ROUTINE_REASONS = frozenset({"Starting", "WaitingForWorkers", "NotStarted", "WorkersReady", "Finished", "Stopping"})
 """Reasons of normal operation, which become neither an event nor the job's state."""
-_REASONS_WITHOUT_EVENT = _ROUTINE_REASONS | {"WaitingForVolume", "Preparing", CHECKS_PENDING, NO_REPEATED_STEPS}
+_REASONS_WITHOUT_EVENT = _ROUTINE_REASONS | {
+    "WaitingForVolume",
+    "Preparing",
+    "StateTested",
+    "ChecksPassed",
+    RESTORING,
+    CHECKS_PENDING,
+    NO_REPEATED_STEPS,
+}
 _SUSPEND_REASONS = frozenset({"Suspended", "Suspending"})
 """Several conditions take these reasons, but only the Suspended condition causes an event."""
 
@@ -126,8 +103,8 @@ def set_job_condition(
 
 
 def update_conditions(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
-    """Update all conditions that follow from the observed pods and reports."""
-    status = _update_workers_ready(snapshot, status, now)
+    """Update all conditions and warnings that follow from the observed pods and reports."""
+    status = update_workers_ready(snapshot, status, now)
     status = _update_standby_ready(snapshot, status, now)
     status = _update_nodes_healthy(snapshot, status, now)
     status = _update_same_image(snapshot, status, now)
@@ -143,7 +120,8 @@ def update_conditions(snapshot: JobSnapshot, status: Status, now: datetime) -> S
 
 
 def update_summary(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
-    """Summarize the conditions in the state, and in the one condition that kstatus needs, if any."""
+    """Summarize the status in the state, in Degraded, and in the one condition that kstatus needs, if any."""
+    status = _update_degraded(snapshot, _clear_ended_warnings(status), now)
     state = compute_state(status)
     failed = find(status.conditions, ConditionType.FAILED)
     kind = None
@@ -154,6 +132,25 @@ def update_summary(snapshot: JobSnapshot, status: Status, now: datetime) -> Stat
         kind = ConditionType.KSTATUS_RECONCILING
         status = set_job_condition(snapshot, status, kind, True, state, f"the job has not finished ({state})", now)
     return replace(status, state=state, conditions=remove_condition(status.conditions, *_KSTATUS_TYPES - {kind}))
+
+
+def _clear_ended_warnings(status: Status) -> Status:
+    """Remove the warnings about ranks and pods that are gone. Those that can have changed the result stay."""
+    if not is_true(status.conditions, ConditionType.RUNNING):
+        status = clear_warnings(status, WarningType.STUCK, WarningType.STRAGGLER)
+    if status.completion_time is None:
+        return status
+    if (saving := find_warning(status, WarningType.CHECKPOINT)) is not None and saving.reason in _CHECKPOINT_RISKS:
+        status = clear_warnings(status, WarningType.CHECKPOINT)
+    return clear_warnings(status, WarningType.NODE, WarningType.STANDBY, WarningType.PREFLIGHT)
+
+
+def _update_degraded(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
+    if not status.warnings:
+        return replace(status, conditions=remove_condition(status.conditions, ConditionType.DEGRADED))
+    reasons = [warning.reason for warning in status.warnings]
+    message = f"see status.warnings: {', '.join(reasons)}"
+    return set_job_condition(snapshot, status, ConditionType.DEGRADED, True, reasons[0], message, now)
 
 
 def compute_state(status: Status) -> str:
@@ -168,19 +165,16 @@ def compute_state(status: Status) -> str:
     admitted = find(status.conditions, ConditionType.ADMITTED)
     if admitted is not None and admitted.status == "False":
         return admitted.reason
-    if is_true(status.conditions, ConditionType.RUNNING):
-        if _is_stale(status):
-            return STATUS_STALE
-        if is_true(status.conditions, ConditionType.STUCK):
-            return "Stuck"
-        return NON_FINITE_WEIGHTS if has_non_finite_weights(status) else "Running"
+    running = find(status.conditions, ConditionType.RUNNING)
+    if running is not None and running.status == "True":
+        return _compute_running_state(status, running)
     if group.is_resizing(status):
         return "Resizing"
     ready = find(status.conditions, ConditionType.WORKERS_READY)
     # The reason can come from a kubelet or a scheduler, and must not look like an outcome.
     if ready is not None and ready.status == "False" and ready.reason not in {*_ROUTINE_REASONS, *_OUTCOMES, "Stopped"}:
         return ready.reason
-    return "Restarting" if is_true(status.conditions, ConditionType.RESTARTING) else "Starting"
+    return "Restarting" if running is not None and running.reason in RESTART_REASONS else "Starting"
 
 
 def _is_stale(status: Status) -> bool:
@@ -188,60 +182,84 @@ def _is_stale(status: Status) -> bool:
     return ready is not None and ready.reason == STATUS_STALE
 
 
+def _compute_running_state(status: Status, running: Condition) -> str:
+    if _is_stale(status):
+        return STATUS_STALE
+    if find_warning(status, WarningType.STUCK):
+        return "Stuck"
+    if running.reason == RESTORING:
+        return "Restarting"
+    return NON_FINITE_WEIGHTS if has_non_finite_weights(status) else "Running"
+
+
 def has_non_finite_weights(status: Status) -> bool:
     """Return whether a script's weights were NaN or infinite when they were last checked."""
-    learning = find(status.conditions, ConditionType.LEARNING)
+    learning = find_warning(status, WarningType.LEARNING)
     return learning is not None and learning.reason == NON_FINITE_WEIGHTS
 
 
 def has_started_over(status: Status) -> bool:
     """Return whether the program lost all its steps when it was last restarted."""
-    restarting = find(status.conditions, ConditionType.RESTARTING)
-    return restarting is not None and restarting.reason == STARTED_OVER
+    return find_warning(status, WarningType.RESTART) is not None
 
 
 def list_events(old: Status, new: Status) -> tuple[Event, ...]:
-    """Return an event for each condition whose status or reason has changed, except routine changes."""
-    changed = (c for c in new.conditions if _needs_event(find(old.conditions, c.type), c))
-    return tuple(Event(c.reason, c.message, warning=_is_warning(c)) for c in changed)
+    """Return an event for each restore, and for each change of a condition or a warning that is not routine."""
+    changed = [c for c in new.conditions if _needs_event(find(old.conditions, c.type), c)]
+    events = []
+    if new.restore_reason and new.restore_message and new.restore_message != old.restore_message:
+        events.append(Event(new.restore_reason, new.restore_message))
+        changed = [c for c in changed if c.reason != "Running"]  # The restore implies it.
+    events += _list_warning_events(old, new)
+    events += (Event(c.reason, c.message, warning=is_problem(c.type, c.status, c.reason)) for c in changed)
+    return tuple(events)
 
 
-def _is_warning(condition: Condition) -> bool:
-    is_abnormal = (condition.type, condition.status) in _WARNING_TRANSITIONS and condition.reason != "Queued"
-    return is_abnormal or condition.reason in _WARNING_REASONS
+def _list_warning_events(old: Status, new: Status) -> Iterator[Event]:
+    for warning in new.warnings:
+        if (known := find_warning(old, warning.type)) is None or known.reason != warning.reason:
+            yield Event(warning.reason, warning.message, warning=True)
+    for warning in old.warnings:
+        if find_warning(new, warning.type) is None and is_true(new.conditions, ConditionType.RUNNING):
+            yield Event("Resolved", f"the warning {warning.reason} no longer applies")
 
 
 def _needs_event(old: Condition | None, new: Condition) -> bool:
-    if new.reason in _REASONS_WITHOUT_EVENT or new.type in _KSTATUS_TYPES:
+    if new.reason in _REASONS_WITHOUT_EVENT or new.type in _SUMMARY_TYPES:
         return False
     if new.reason in _SUSPEND_REASONS and new.type is not ConditionType.SUSPENDED:
         return False
-    if new.reason == "PreflightFailed" and new.type is not ConditionType.PREFLIGHT_PASSED:
-        return False
+    if new.reason in RESTART_REASONS or (new.type, new.status) == (ConditionType.SUCCEEDED, "False"):
+        return False  # The failure has an event of its own.
     if new.reason == "Stopped" and new.type is not ConditionType.RUNNING:
         return False
     if old is None or (old.status, old.reason) != (new.status, new.reason):
         return True
-    if new.type in (ConditionType.RECOVERABLE, ConditionType.RECOVERY_EXACT) and new.status == "False":
-        return old.message != new.message
-    return new.type is ConditionType.RESTARTING and old.message != new.message  # Another failure of the same class.
+    lists_findings = new.type in (ConditionType.RECOVERABLE, ConditionType.RECOVERY_EXACT) and new.status == "False"
+    return lists_findings and old.message != new.message
 
 
-# WorkersReady and StandbyReady
+# Pods
 
 
-def _update_workers_ready(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
+def update_workers_ready(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
+    """Say whether the members are ready to start their ranks, or what they wait for."""
     kind = ConditionType.WORKERS_READY
     members = frozenset(member_indices(snapshot.job))
     connected = status.workers.ready + status.workers.succeeded
     mismatch = group.describe_process_mismatch(snapshot) or versions.describe_mismatch(snapshot)
     if connected >= len(members) and mismatch is None:
+        if status.preflight is PreflightState.RUNNING and snapshot.job.spec.preflight is not None:
+            message = "checking the devices and the links between the pods"
+            return set_job_condition(snapshot, status, kind, None, PREFLIGHT_RUNNING, message, now)
         slow_restart = _describe_fork_server_errors(snapshot)
         if group.count_vacancies(snapshot.job):
             message = "; ".join(filter(None, (_describe_shrunk_group(snapshot, status, now), slow_restart)))
             return set_job_condition(snapshot, status, kind, False, "Shrunk", message, now)
         if slow_restart:
             return set_job_condition(snapshot, status, kind, True, FORK_SERVER_UNAVAILABLE, slow_restart, now)
+        if status.preflight and (current := find(status.conditions, kind)) and current.reason == PREFLIGHT_PASSED:
+            return status  # Its message has the measurements.
         message = f"all {len(members)} workers are connected" if len(members) > 1 else "the worker is connected"
         return set_job_condition(snapshot, status, kind, True, "WorkersReady", message, now)
     reason, message = (
@@ -261,26 +279,21 @@ def _update_workers_ready(snapshot: JobSnapshot, status: Status, now: datetime) 
 
 
 def _update_standby_ready(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
-    kind = ConditionType.STANDBY_READY
-    desired = snapshot.job.spec.standby
-    ready = status.workers.standby
-    if ready is None:
-        return replace(status, conditions=remove_condition(status.conditions, kind))
-    message = f"{ready} of {desired} standbys are connected"
-    if ready >= desired:
-        return set_job_condition(snapshot, status, kind, True, "StandbyReady", message, now)
-    reason, message = _check_standbys(snapshot, status, now) or ("WaitingForStandby", message)
-    return set_job_condition(snapshot, status, kind, False, reason, message, now)
+    is_missing = status.workers.standby is not None and status.workers.standby < snapshot.job.spec.standby
+    blocker = _check_standbys(snapshot, status, now) if is_missing else None
+    if blocker is None or blocker[0] in _REASONS_WITHOUT_EVENT:
+        return clear_warnings(status, WarningType.STANDBY)
+    return set_warning(status, WarningType.STANDBY, *blocker, now)
 
 
 def _update_nodes_healthy(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
-    kind = ConditionType.NODES_HEALTHY
+    kind = WarningType.NODE
     if not (leaving := group.find_leaving_members(snapshot)):
-        return replace(status, conditions=remove_condition(status.conditions, kind))
+        return clear_warnings(status, kind)
     obstacle = relocation.describe_obstacle(snapshot)
     outcome = f"stays, because {obstacle}" if obstacle else "moves once a pod is ready on a healthy node"
     message = f"{relocation.describe_reason_to_leave(snapshot, leaving[0])}. The worker {outcome}"
-    return set_job_condition(snapshot, status, kind, False, "NodeUnhealthy", message, now)
+    return set_warning(status, kind, "NodeUnhealthy", message, now)
 
 
 def _update_same_image(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
@@ -289,7 +302,7 @@ def _update_same_image(snapshot: JobSnapshot, status: Status, now: datetime) -> 
     Later pods are not pinned to that digest, because it cannot always be pulled: the image may have been loaded onto
     the nodes directly, and registries delete images that have lost their tag.
     """
-    kind = ConditionType.SAME_IMAGE
+    kind = WarningType.IMAGE
     name = snapshot.job.image
     digests = {pod.name: pod.image_digest for pod in group.member_pods(snapshot).values() if pod.image_digest}
     if not digests or not name or snapshot.is_local:
@@ -297,7 +310,7 @@ def _update_same_image(snapshot: JobSnapshot, status: Status, now: datetime) -> 
     first = status.image
     if first is None or first.name != name:  # The image can be edited while the job is suspended.
         first = ImageVersion(name=name, digest=next(iter(digests.values())))
-        status = replace(status, image=first, conditions=remove_condition(status.conditions, kind))
+        status = clear_warnings(replace(status, image=first), kind)
     other = next((pod for pod, digest in digests.items() if digest != first.digest), None)
     if other is None or "@" in name:  # A node can report another digest of the same content.
         return status
@@ -305,7 +318,7 @@ def _update_same_image(snapshot: JobSnapshot, status: Status, now: datetime) -> 
         f"image {name} is {digests[other]} in pod {other}, but the job started with {first.digest}, so its workers may "
         "have run different code. Name the image by digest, or use a new tag for each build"
     )
-    return set_job_condition(snapshot, status, kind, False, "ImagesDiffer", message, now)
+    return set_warning(status, kind, "ImagesDiffer", message, now)
 
 
 def _describe_fork_server_errors(snapshot: JobSnapshot) -> str | None:
@@ -530,6 +543,8 @@ def _update_running(snapshot: JobSnapshot, status: Status, now: datetime) -> Sta
     incarnation = status.incarnation
     current = find(status.conditions, kind)
     if current is not None and current.status == "True":
+        if current.reason == RESTORING and not _is_restoring(snapshot, status):
+            status = _set_running(snapshot, status, now)
         return replace(status, first_run=status.first_run or current.since)  # Older operators did not record it.
     started = sum(
         group.is_active(pod, incarnation)
@@ -542,37 +557,43 @@ def _update_running(snapshot: JobSnapshot, status: Status, now: datetime) -> Sta
             return status
         message = "training has not started"
         return set_job_condition(snapshot, status, kind, False, "NotStarted", message, now)
-    message = f"training runs on {format_count(started, 'worker')}"
-    status = set_job_condition(snapshot, status, kind, True, "Running", message, now)
-    status = replace(status, first_run=status.first_run or now)
-    if is_true(status.conditions, ConditionType.RESTARTING):
-        # Whether the program has recovered is known only from what its ranks report.
-        status = set_job_condition(snapshot, status, ConditionType.RESTARTING, False, "Restarted", message, now)
-    return status
+    return replace(_set_running(snapshot, status, now), first_run=status.first_run or now)
+
+
+def _set_running(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
+    workers = format_count(len(member_indices(snapshot.job)), "worker")
+    if _is_restoring(snapshot, status):
+        message = f"the program has restarted on {workers}, and has not restored its state or made a step yet"
+        return set_job_condition(snapshot, status, ConditionType.RUNNING, True, RESTORING, message, now)
+    message = f"training runs on {workers}"
+    if (restore := progress.find_restore(snapshot)) is not None and restore.kept and restore.source != "none":
+        message += f". {restore.kept}"
+    return set_job_condition(snapshot, status, ConditionType.RUNNING, True, "Running", message, now)
+
+
+def _is_restoring(snapshot: JobSnapshot, status: Status) -> bool:
+    """Return whether a program that reports steps has reported neither a restore nor a step since a failure."""
+    spec = snapshot.job.spec
+    if not program.reports_steps(spec, status) or program.has_resumed(spec, status):
+        return False
+    return progress.find_restore(snapshot) is None and progress.find_progress(snapshot) is None
 
 
 def _update_restart_outcome(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
-    """Say whether a restarted program has resumed or has started over, once that is known."""
-    kind = ConditionType.RESTARTING
+    """Warn if a restarted program has started over."""
+    kind = WarningType.RESTART
     last = status.last_recovery
     restore = progress.find_restore(snapshot)
-    current = find(status.conditions, kind)
     if restore is None or not is_true(status.conditions, ConditionType.RUNNING):
         return status
     if program.precedes_training(restore, status) or program.begins_next_training(restore, snapshot.job.status):
         return status
-    is_undecided = current is not None and current.reason in ("Restarted", "Recovered")
+    is_undecided = not has_started_over(status)
     lost_in_failure = last.lost_steps if is_undecided and last is not None and last.source == "none" else None
     if restore.source == "none" and (lost := snapshot.job.status.resized_at_step or lost_in_failure):
         message = _describe_start_over(snapshot, status, lost, restore)
-        return set_job_condition(snapshot, status, kind, False, STARTED_OVER, message, now)
-    if has_started_over(status) and restore.source != "none":  # A later incarnation, after a suspension or a resize.
-        message = "the program loaded a checkpoint when it was last started"
-        return set_job_condition(snapshot, status, kind, False, "Restarted", message, now)
-    if current is not None and is_undecided and last is not None and None not in (last.recover_seconds, last.source):
-        message = current.message if restore.kept in current.message else f"{current.message}. {restore.kept}"
-        return set_job_condition(snapshot, status, kind, False, "Recovered", message, now)
-    return status
+        return set_warning(status, kind, STARTED_OVER, message, now)
+    return status if restore.source == "none" else clear_warnings(status, kind)
 
 
 def _describe_start_over(snapshot: JobSnapshot, status: Status, lost: int, restore: Restore) -> str:
@@ -616,52 +637,50 @@ def _update_checkpointed(snapshot: JobSnapshot, status: Status, now: datetime) -
         fields = ", ".join(f"spec.checkpoint.{name}" for name in spec.checkpoint_settings)
         message = f"the program saves and loads its own checkpoints, so {fields} cannot be applied"
         message += _suggest_resume_loops(snapshot, status, "To have them applied")
-        return set_job_condition(snapshot, status, ConditionType.CHECKPOINTED, False, "NotManaged", message, now)
+        return set_warning(status, WarningType.CHECKPOINT, "NotManaged", message, now)
     if not snapshot.job.spec.has_storage or problem is None:
         return update_committed(snapshot, status, now)
     message = f"step {problem.step} could not be saved, but training continues: {problem.message}"
-    return set_job_condition(snapshot, status, ConditionType.CHECKPOINTED, False, problem.reason, message, now)
+    return set_warning(status, WarningType.CHECKPOINT, problem.reason, message, now)
 
 
 def update_committed(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
-    """Set Checkpointed to True if a checkpoint is committed and no problem is reported.
+    """Update the Checkpoint warning if a checkpoint is committed and no problem is reported.
 
     Only a newer commit clears an earlier problem, because a new incarnation may simply not have tried to save yet.
     """
-    kind = ConditionType.CHECKPOINTED
+    kind = WarningType.CHECKPOINT
     if not snapshot.job.spec.has_storage or status.checkpoint is None or progress.find_checkpoint_problem(snapshot):
         return status
-    current = find(status.conditions, kind)
-    if current is not None and current.status == "False" and not progress.has_new_checkpoint(snapshot, status):
+    current = find_warning(status, kind)
+    if (
+        current is not None
+        and current.reason not in _CHECKPOINT_RISKS
+        and not progress.has_new_checkpoint(snapshot, status)
+    ):
         return status
     if warning := admission.check_claim_size(snapshot, status.checkpoint):
-        return set_job_condition(snapshot, status, kind, True, "ClaimTooSmall", warning, now)
-    if current is not None and (current.reason, current.observed_generation) == (
-        "GracePeriodTooShort",
-        snapshot.job.generation,
-    ):
+        return set_warning(status, kind, "ClaimTooSmall", warning, now)
+    is_same_spec = snapshot.job.status.observed_generation == snapshot.job.generation
+    if current is not None and current.reason == "GracePeriodTooShort" and is_same_spec:
         return status  # Save times vary, and each change would be another event.
     grace = snapshot.job.spec.grace_seconds
     hands_over = len(status.members) > 1 and program.takes_snapshots(status.instrumentation)
     if warning := admission.check_grace_period(grace, status.checkpoint, status.progress, hands_over=hands_over):
-        return set_job_condition(snapshot, status, kind, True, "GracePeriodTooShort", warning, now)
-    message = "the newest checkpoint is in status.checkpoint.lastCommitted"
-    if snapshot.job.spec.is_remote_only:
-        message += ". It can be lost with its pod until status.checkpoint.uploaded is true"
-    return set_job_condition(snapshot, status, kind, True, "Committed", message, now)
+        return set_warning(status, kind, "GracePeriodTooShort", warning, now)
+    return clear_warnings(status, kind)
 
 
 def _update_remote_copied(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
-    kind = ConditionType.REMOTE_COPIED
+    kind = WarningType.REMOTE_COPY
     copy = find_remote_copy(snapshot)
-    current = find(status.conditions, kind)
+    current = find_warning(status, kind)
     is_remote_only = snapshot.job.spec.is_remote_only
-    if is_remote_only and current is not None and current.status == "False" and not (copy and copy.reason):
+    if is_remote_only and current is not None and not (copy and copy.reason):
         if not progress.has_all_reports(snapshot):  # Any pod may have had the problem.
             return status
         if copy is None and is_true(status.conditions, ConditionType.RUNNING):
-            message = "no pod reports a problem with the bucket"
-            return set_job_condition(snapshot, status, kind, True, "RemoteRecovered", message, now)
+            return clear_warnings(replace(status, remote_recovery_time=now), kind)
     if copy is None:
         return status
     if copy.reason:
@@ -669,13 +688,12 @@ def _update_remote_copied(snapshot: JobSnapshot, status: Status, now: datetime) 
         if is_remote_only and not copy.step:
             problem = "the files of a pod are not synchronized with the bucket"
         message = f"{problem}: {copy.message}"
-        return set_job_condition(snapshot, status, kind, False, copy.reason, message, now)
+        return set_warning(status, kind, copy.reason, message, now)
     message = f"step {copy.step} is at {copy.url} as {copy.digest[:19]}…, read back and verified"
+    status = replace(status, remote_copy=message)
     if copy.message:
-        return set_job_condition(
-            snapshot, status, kind, False, "RemoteNotDeleted", f"{message}, but {copy.message}", now
-        )
-    return set_job_condition(snapshot, status, kind, True, "Copied", message, now)
+        return set_warning(status, kind, "RemoteNotDeleted", f"{message}, but {copy.message}", now)
+    return clear_warnings(replace(status, remote_recovery_time=now), kind) if current is not None else status
 
 
 def _update_files_consistent(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
@@ -683,8 +701,8 @@ def _update_files_consistent(snapshot: JobSnapshot, status: Status, now: datetim
     if not warnings:
         return status
     warning = max(warnings, key=lambda warning: len(warning.message))  # The pod that finishes last knows the most.
-    kind = ConditionType.FILES_CONSISTENT
-    return set_job_condition(snapshot, status, kind, False, warning.reason, warning.message, now)
+    kind = WarningType.FILES
+    return set_warning(status, kind, warning.reason, warning.message, now)
 
 
 def _update_restore_source(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
@@ -692,9 +710,18 @@ def _update_restore_source(snapshot: JobSnapshot, status: Status, now: datetime)
     if restore is None:
         return status
     result = restore_check.check_restore(status.incarnation, restore, snapshot.job.status.checkpoint)
-    if result is not None and result[1] == "CommittedMissing" and status.is_uploaded is False:
-        result = (*result[:2], f"{result[2]}, because its pod ended before the upload")
-    return set_job_condition(snapshot, status, ConditionType.RESTORE_SOURCE_VALID, *result, now) if result else status
+    if result is None:
+        return status
+    kind = WarningType.RESTORE
+    is_expected, reason, message = result
+    if reason == "CommittedMissing" and status.is_uploaded is False:
+        message += ", because its pod ended before the upload"
+    if not is_expected:
+        return set_warning(replace(status, restore_reason=None, restore_message=None), kind, reason, message, now)
+    status = replace(status, restore_reason=reason, restore_message=message)
+    current = find_warning(status, kind)
+    # All later states derive from the one that may have been modified.
+    return status if current is not None and current.reason == "DigestMismatch" else clear_warnings(status, kind)
 
 
 # Training health
@@ -702,23 +729,21 @@ def _update_restore_source(snapshot: JobSnapshot, status: Status, now: datetime)
 
 def _update_stuck(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
     """Report a group that makes no steps, with the stack of the most likely cause if an agent has found a stall."""
-    kind = ConditionType.STUCK
+    kind = WarningType.STUCK
     if (hang := script_health.find_stall(snapshot)) is not None:
         stack = f"\n{keep_last_lines(hang.stall.traceback, MAX_STACK_LENGTH).rstrip()}" if hang.stall.traceback else ""
         message = f"rank {hang.stall.rank} on {hang.pod.name}: {hang.message}{stack}"
-        return set_job_condition(snapshot, status, kind, True, "Hang" if hang.is_hung else "NoSteps", message, now)
+        return set_warning(status, kind, "Hang" if hang.is_hung else "NoSteps", message, now)
     if (delay := first_step.describe_delay(snapshot, status, now)) is not None:
-        return set_job_condition(snapshot, status, kind, True, "NoFirstStep", delay, now)
+        return set_warning(status, kind, "NoFirstStep", delay, now)
     # An agent that has not reconnected yet, for example after an operator restart, may still have the stall.
     is_known = all(pod.exit is not None or group.is_ready(pod) for pod in group.member_pods(snapshot).values())
-    if not is_true(status.conditions, kind) or not is_known:
-        return status
-    return set_job_condition(snapshot, status, kind, False, "StallEnded", "no rank is stalled", now)
+    return clear_warnings(status, kind) if is_known else status
 
 
 def _update_straggler(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
-    """Report the straggler that rank zero has confirmed. The condition is absent until there has been one."""
-    kind = ConditionType.STRAGGLER
+    """Report the straggler that rank zero has confirmed."""
+    kind = WarningType.STRAGGLER
     reported = progress.find_progress(snapshot)
     if reported is None:
         return status
@@ -729,20 +754,18 @@ def _update_straggler(snapshot: JobSnapshot, status: Status, now: datetime) -> S
             f"rank {straggler.rank}{location} takes {straggler.factor:g} times as long as the median rank to compute "
             "a step, and the other ranks wait for it"
         )
-        return set_job_condition(snapshot, status, kind, True, "SlowRank", message, now)
-    if find(status.conditions, kind) is None:
-        return status
-    return set_job_condition(snapshot, status, kind, False, "NoStraggler", "all ranks are about equally fast", now)
+        return set_warning(status, kind, "SlowRank", message, now)
+    return clear_warnings(status, kind)
 
 
 def _update_learning(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
     """Report NaN weights in a script, and steps that do not change the parameters. The job keeps running."""
-    kind = ConditionType.LEARNING
+    kind = WarningType.LEARNING
     reported = progress.find_progress(snapshot)
     if (found := script_health.find_non_finite(snapshot)) is not None:
         pod, finding = found
         message = f"rank {finding.rank} on {pod.name}: {finding.message}"
-        return set_job_condition(snapshot, status, kind, False, NON_FINITE_WEIGHTS, message, now)
+        return set_warning(status, kind, NON_FINITE_WEIGHTS, message, now)
     if reported is None:
         return status
     if has_non_finite_weights(status):
@@ -751,13 +774,11 @@ def _update_learning(snapshot: JobSnapshot, status: Status, now: datetime) -> St
         current = sum(pod.report is not None and pod.report.incarnation == status.incarnation for pod in pods)
         if current < len(member_indices(snapshot.job)):
             return status
-        return set_job_condition(snapshot, status, kind, True, "WeightsFinite", "no rank reports NaN weights", now)
+        return clear_warnings(status, kind)
     if reported.unchanged_since is not None:
         message = (
             f"the parameters have not changed since step {reported.unchanged_since}. The learning rate or all "
             "gradients are 0, the updates are too small for the parameters' precision, or every step overflows"
         )
-        return set_job_condition(snapshot, status, kind, False, "WeightsUnchanged", message, now)
-    if find(status.conditions, kind) is None or not reported.parameters_changed:
-        return status
-    return set_job_condition(snapshot, status, kind, True, "WeightsChanging", "the parameters are changing again", now)
+        return set_warning(status, kind, "WeightsUnchanged", message, now)
+    return clear_warnings(status, kind) if reported.parameters_changed else status

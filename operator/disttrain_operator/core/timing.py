@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from datetime import datetime, timedelta
 
-from disttrain_operator.core.conditions import ConditionType, find
 from disttrain_operator.core.model import Job, Status
 
 BACKOFF = tuple(timedelta(seconds=s) for s in (0, 1, 10, 100, 300))
@@ -74,8 +73,8 @@ def startup_deadline(job: Job) -> datetime | None:
     """Return when `spec.startupDeadlineSeconds` expires. It starts again after a preflight check."""
     start = job.status.start_time
     limit = job.spec.startup_deadline
-    if start is not None and (checked := find(job.status.conditions, ConditionType.PREFLIGHT_PASSED)) is not None:
-        start = max(start, checked.since)
+    if start is not None and job.status.preflight_time is not None:
+        start = max(start, job.status.preflight_time)
     return start + limit if start is not None and limit is not None else None
 
 

@@ -9,7 +9,6 @@ from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 
 from disttrain_operator.core import waiting
-from disttrain_operator.core.conditions import ConditionType, find
 from disttrain_operator.core.model import GangStatus, Status
 from disttrain_operator.manifests.status import to_wire
 
@@ -44,8 +43,7 @@ def has_same_intent(old: Status, new: Status) -> bool:
 
 def _get_intent(status: Status) -> tuple[object, ...]:
     counters = status.incarnation, status.attempts, status.gang.releases
-    preflight = find(status.conditions, ConditionType.PREFLIGHT_PASSED)
-    gates = waiting.is_waiting(status), preflight and preflight.reason
+    gates = waiting.is_waiting(status), status.preflight
     return counters, status.members, status.replacing, status.completion_time, gates
 
 
@@ -76,6 +74,8 @@ def _strip_volatile_fields(status: Status) -> Status:
         gang=GangStatus(),
         goodput=replace(status.goodput, last_step_at=None),
         conditions=without_messages,
+        warnings=tuple(replace(warning, message="") for warning in status.warnings),
+        remote_copy=None,
     )
 
 

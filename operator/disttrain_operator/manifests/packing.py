@@ -19,7 +19,18 @@ CONTROLLER = "controller"
 
 PACKED_FIELDS: Mapping[str, tuple[str, ...]] = {
     # A new field that only the planner needs is an ordinary field of the status, and is listed here.
-    "status": ("attempts", "startTime", "firstRunTime", "restartAfter", "replacing", "finished", "image"),
+    "status": (
+        "attempts",
+        "startTime",
+        "firstRunTime",
+        "restartAfter",
+        "replacing",
+        "finished",
+        "image",
+        "preflight",
+        "preflightTime",
+        "remoteRecoveryTime",
+    ),
     "status.workers": ("desired", "active", "succeeded", "failed"),
     "status.progress": ("epoch", "samplesPerSecond"),
     "status.source": ("digest",),
@@ -29,6 +40,7 @@ PACKED_FIELDS: Mapping[str, tuple[str, ...]] = {
     "status.recovery": (
         "history",
         "checks",
+        "restoreReason",
         "snapshotUse",
         "training",
         "startupSeconds",

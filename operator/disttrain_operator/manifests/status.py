@@ -13,7 +13,7 @@ from types import MappingProxyType
 from typing import Any
 
 from disttrain_contract.messages import MAX_METRICS, Checkpoint, EarlyTermination, Instrumentation, Progress, Training
-from disttrain_operator.core.conditions import Condition, Conditions, ConditionType
+from disttrain_operator.core.conditions import Condition, Conditions, ConditionType, JobWarning
 from disttrain_operator.core.model import (
     GangStatus,
     GoodputLedger,
@@ -28,6 +28,7 @@ from disttrain_operator.core.model import (
 from disttrain_operator.manifests import raw, runtime
 from disttrain_operator.manifests.codec import MAX_TEXT, Field, Layouts, derive_codec, round_measurement
 from disttrain_operator.manifests.meta import rfc3339
+from disttrain_operator.manifests.old_conditions import convert_old_conditions
 from disttrain_operator.manifests.packing import unpack_status
 
 Wire = dict[str, Any]
@@ -48,7 +49,7 @@ def to_wire(status: Status, *, eta_seconds: int | None = None) -> Wire:
 
 def from_wire(wire: object) -> Status:
     """Parse the JSON of a status, ignoring unknown and malformed fields."""
-    return _STATUS.read(unpack_status(wire)) or Status()
+    return _STATUS.read(convert_old_conditions(unpack_status(wire))) or Status()
 
 
 def _read_conditions(wire: object) -> Conditions:
@@ -121,6 +122,9 @@ _LAYOUTS: Layouts = {
         "earlier_recoveries": Field("history", parent="recovery"),
         "charges": Field("charged", parent="recovery"),
         "charged_step": Field(parent="recovery", write=int),  # Dropping a huge step would refill the budget.
+        "remote_copy": _IN_CHECKPOINT,
+        "restore_reason": _IN_RECOVERY,
+        "restore_message": _IN_RECOVERY,
         "checks": _IN_RECOVERY,
         "snapshot": _IN_RECOVERY,
         "snapshot_use": _IN_RECOVERY,
@@ -136,6 +140,7 @@ _LAYOUTS: Layouts = {
         "since": Field("lastTransitionTime", write=rfc3339),
         "observed_generation": Field(fallback=0),
     },
+    JobWarning: {"message": _MAY_BE_EMPTY, "since": Field(write=rfc3339)},
     WorkerCounts: dict.fromkeys(("desired", "ready", "active", "succeeded", "failed"), _ALWAYS),
     StandbyFailures: {"cause": _MAY_BE_EMPTY},
     GangStatus: {"releases": Field(read=lambda v: max(0, v) if type(v) is int else None)},

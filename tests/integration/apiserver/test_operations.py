@@ -79,7 +79,7 @@ async def test_moved_tag_is_reported(harness: OperatorHarness) -> None:
     await harness.submit("moved")
     await driver.start_pod("moved-0", image_id=f"docker.io/library/trainer@{first}")
     await driver.start_pod("moved-1", image_id=second)  # An image that was loaded onto the node has no repository.
-    assert f"{second} in pod moved-1" in (await harness.condition("moved", "SameImage", "False"))["message"]
+    assert f"{second} in pod moved-1" in (await harness.warning("moved", "Image"))["message"]
     assert (await driver.job("moved"))["status"]["image"] == {"name": "trainer:1", "digest": first}
 
 

@@ -87,10 +87,10 @@ async def test_helm_waits_until_job_succeeds(harness: OperatorHarness, tmp_path:
     for rank, agent in enumerate(agents):
         stall = Stall(step=1, phase=Phase.BETWEEN_STEPS, seconds=30.0, observed=True, rank=rank)
         agent.send_report(Report(incarnation=1, state=AgentState.RUNNING, progress=Progress(step=1), stall=stall))
-    await harness.condition("train", "Stuck", "True")
+    await harness.warning("train", "Stuck")
     await check_in_progress("(Stuck)")
     harness.fail_rank(agents[1], 1)
-    await harness.condition("train", "Restarting", "True")
+    await harness.condition("train", "Running", "False")
     await check_in_progress("(Restarting)")
     await harness.form_group("train", agents, 2)
 

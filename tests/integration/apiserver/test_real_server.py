@@ -133,7 +133,7 @@ async def test_next_leader_handles_failure_during_downtime(harness: OperatorHarn
         )
     )
     harness.start_operator()
-    await harness.condition("mnist", "Restarting", "True")
+    await harness.condition("mnist", "Running", "False")
     for agent in agents:
         agent.send_report(Report(incarnation=1, state=AgentState.IDLE))
     await harness.form_group("mnist", agents, incarnation=2)
@@ -149,7 +149,11 @@ async def test_standby_replaces_lost_pod(harness: OperatorHarness) -> None:
     await harness.submit("mnist", standby=1)
     agents = await harness.start_agents("mnist", workers=3)
     await harness.form_group("mnist", agents[:2], incarnation=1)
-    await harness.condition("mnist", "StandbyReady", "True")
+
+    async def has_standby() -> bool:
+        return (await harness.driver.job("mnist"))["status"]["workers"].get("standby") == 1
+
+    await harness.driver.until(has_standby, 120)
     await harness.driver.until(lambda: agents[2].assignment)
     assert agents[2].assignment.membership is None
     lost = await harness.driver.api.get(PODS, "team", "mnist-0")

@@ -47,7 +47,7 @@ async def test_worker_moves_once_there_is_room(
             agent.send_report(TRAINING)
         kubectl("taint", "node", "node-1", "gpu=broken:NoSchedule")
         await wait_for_pods("node-1", "node-1", "pending")
-        assert "the taint gpu=broken" in (await harness.condition("mnist", "NodesHealthy", "False"))["message"]
+        assert "the taint gpu=broken" in (await harness.warning("mnist", "Node"))["message"]
         kubectl("taint", "node", "node-1", "gpu-")
         await wait_for_pods("node-1", "node-1")
 
@@ -64,9 +64,9 @@ async def test_worker_moves_once_there_is_room(
         await wait_for_pods("node-1", "node-2")
         await driver.terminate_pod("mnist-0", 143)
 
-        restarting = await harness.condition("mnist", "Restarting", "True")
+        restarting = await harness.condition("mnist", "Running", "False")
         status = (await driver.job("mnist"))["status"]
-        assert (restarting["reason"], status["members"], status["attempts"]) == ("Node", [2, 1], 0)
+        assert (status["recovery"]["last"]["class"], status["members"], status["attempts"]) == ("Node", [2, 1], 0)
         assert "AcceleratedHardwareReady=False" in restarting["message"]
         assert "deletionTimestamp" not in (await driver.api.get(PODS, "team", "mnist-1"))["metadata"]
     finally:

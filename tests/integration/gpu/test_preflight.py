@@ -24,7 +24,7 @@ def with_node_faults(env, folder, faults):
 def assert_replaced(run, finding):
     status = run.wait(300)["status"]
     assert status["state"] == "Succeeded" and not status.get("attempts")
-    assert run.condition("PreflightPassed")["status"] == "True"
+    assert "PreflightPassed" in [event["reason"] for event in run.events]
     (message,) = (event["message"] for event in run.events if event["reason"] == "PreflightFailed")
     assert re.fullmatch(f"pod job-1: {finding}[^;]*", message)
 

@@ -234,7 +234,7 @@ def test_conflicting_files_are_reported(bucket: Bucket) -> None:
     script = APPENDING_LOOP.replace("steps-{rank}", "steps").replace("print(step,", "print(rank,")
     with bucket.start_script(script) as run:
         assert run.wait()["status"]["checkpoint"]["uploaded"]
-    assert run.condition("FilesConsistent")["reason"] == "ConflictingFiles"
+    assert run.warning("Files")["reason"] == "ConflictingFiles"
 
 
 @pytest.mark.parametrize(
@@ -253,7 +253,7 @@ def test_stale_read_fails_job(bucket: Bucket, save: str, load: str, name: str) -
 def test_shared_folder_is_reported_while_job_runs(bucket: Bucket) -> None:
     go = bucket.folder / "go"
     with bucket.start_script(SHARED_DIRECTORY_LOOP + MERGE_AFTER_BARRIER, env={"GO": str(go)}) as run:
-        assert "write into parts" in run.wait_until(lambda: run.condition("FilesConsistent"))["message"]
+        assert "write into parts" in run.wait_until(lambda: run.warning("Files"))["message"]
         go.touch()
         run.wait()
     assert "check the result: several pods write into parts" in run.log
@@ -319,7 +319,7 @@ def test_job_waits_until_its_result_is_stored(bucket: Bucket, server: S3Server) 
     line = 'echo started; until [ -e go ]; do sleep 0.1; done; echo model > "$DISTTRAIN_JOB_DIR/result"'
     server.stop()
     with bucket.start(["sh", "-c", line], workers=1, recovery=NO_BUDGET) as run:
-        run.wait_until(lambda: run.condition("RemoteCopied").get("reason") == "RemoteUnreachable")
+        run.wait_until(lambda: run.warning("RemoteCopy").get("reason") == "RemoteUnreachable")
         server.start()
         run.wait_for_log(r"\] started")
         server.stop()
@@ -329,7 +329,7 @@ def test_job_waits_until_its_result_is_stored(bucket: Bucket, server: S3Server) 
         server.start()
         assert run.wait()["status"]["state"] == "Succeeded"
     assert bucket.read("result") == b"model\n"
-    assert run.condition("RemoteCopied").get("status") != "False"
+    assert not run.warning("RemoteCopy")
 
 
 def test_read_only_credentials_fail_once(bucket: Bucket) -> None:

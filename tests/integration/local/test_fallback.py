@@ -179,7 +179,7 @@ def test_next_job_continues_from_the_snapshot_of_a_failed_one(tmp_path: Path) ->
         assert run.wait()["status"]["state"] == "Failed"
     with start(tmp_path, {}, checkpoint={"resume": "Always"}, **ONE_POD) as run:
         wait_for_result(run)
-    assert "resumed from step 7" in run.condition("RestoreSourceValid")["message"]
+    assert "resumed from step 7" in run.status["recovery"]["restoreMessage"]
     assert not list(run.job_dir.glob("checkpoints/*/snapshot-*"))
 
 

@@ -111,10 +111,10 @@ def test_hang_behind_shell_is_reported_and_clears(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(PAUSES)
     command = ["bash", "-c", "python -c 'print(1)' && python train.py; true"]
     with LocalRun(tmp_path, command, workers=2, launch="PerRank") as run:
-        run.wait_until(lambda: run.condition("Stuck").get("status") == "True")
-        message = run.condition("Stuck")["message"]
+        run.wait_until(lambda: run.warning("Stuck"))
+        message = run.warning("Stuck")["message"]
         (tmp_path / "continue").touch()
-        run.wait_until(lambda: run.condition("Stuck").get("status") != "True")
+        run.wait_until(lambda: not run.warning("Stuck"))
         (tmp_path / "finish").touch()
         job = run.wait()
     assert message.startswith("rank 1 ") and "after step 6" in message and 'train.py", line 1' in message
@@ -135,7 +135,7 @@ def test_evaluation_longer_than_timeout_is_no_hang(tmp_path: Path) -> None:
 def test_nan_is_reported(tmp_path: Path) -> None:
     with LocalRun(tmp_path, with_fault("nan", 1, 40, "ddp_loop.py"), workers=2) as run:
         job = run.wait()
-    assert re.match(r"rank 1 .*the weights are NaN after step 40", find_condition(job, "Learning")["message"])
+    assert re.match(r"rank 1 .*the weights are NaN after step 40", find_warning(job, "Learning")["message"])
 
 
 @pytest.mark.more
@@ -154,7 +154,7 @@ def test_steps_of_many_optimizers(tmp_path: Path) -> None:
         job = run.wait()
     counts = dict(re.findall(r"case (\w+): (\d+) steps", run.log))
     assert counts == dict.fromkeys(counts, "5") and len(counts) == 10 and " is off" not in run.log
-    assert "the weights are NaN after step 50" in find_condition(job, "Learning")["message"]
+    assert "the weights are NaN after step 50" in find_warning(job, "Learning")["message"]
     assert job["status"]["progress"]["step"] == 50 and "archive named/" in run.log
 
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import torch
 
-from tests.support.harness.local_run import ONE_POD, SCRIPTS, LocalRun, assert_restored, find_condition
+from tests.support.harness.local_run import ONE_POD, SCRIPTS, LocalRun, assert_restored, find_condition, find_warning
 
 pytestmark = pytest.mark.torch
 
@@ -37,7 +37,7 @@ def test_interrupted_save_resumes_from_previous_one(tmp_path: Path, way: str) ->
 def test_starting_over_keeps_later_save(tmp_path: Path, way: str) -> None:
     with start(tmp_path, way) as run:
         job = run.wait()
-    place = re.search(r"up to step 30 are kept in (\S+)", find_condition(job, "Restarting")["message"])
+    place = re.search(r"up to step 30 are kept in (\S+)", find_warning(job, "Restart")["message"])
     assert place is not None
     assert torch.load(Path(place[1], "out/state.pt"))["step"] == 30
     assert torch.load(run.job_dir / "out/state.pt")["step"] == 40

@@ -48,7 +48,7 @@ def suspend_at(run: LocalRun, step: int) -> None:
 
 def assert_exact(run: LocalRun, method: str, step: int) -> None:
     def is_reported() -> bool:
-        is_restored = f"from step {step}" in run.condition("RestoreSourceValid").get("message", "")
+        is_restored = f"from step {step}" in run.status["recovery"].get("restoreMessage", "")
         checks = run.status["recovery"].get("checks", {})
         return is_restored and "pendingStep" not in checks and bool(checks.get("lastRepeatedSteps"))
 

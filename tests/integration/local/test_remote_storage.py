@@ -80,7 +80,7 @@ def list_copies(url: str) -> list[int]:
 @pytest.mark.parametrize("restarts", [False, True])
 def test_outages_at_start_and_end_use_no_budget(tmp_path: Path, server: S3Server, url: str, restarts: bool) -> None:
     def end_outage(waiting: str, failure: str) -> None:
-        run.wait_until(lambda: waiting in run.condition("RemoteCopied").get("message", ""))
+        run.wait_until(lambda: waiting in run.warning("RemoteCopy").get("message", ""))
         if restarts:
             run.wait_until(lambda: failure in run.status.get("recovery", {}).get("last", {}).get("cause", ""))
         server.start()
@@ -172,7 +172,7 @@ def test_expired_credentials_lose_nothing(tmp_path: Path, server: S3Server) -> N
     with renew_and_start() as run:
         assert run.wait()["status"]["state"] == "Succeeded"
         assert "trains step" not in run.log
-        assert "step 100 is at" in run.condition("RemoteCopied")["message"]
+        assert "step 100 is at" in run.status["checkpoint"]["remoteCopy"]
         assert (run.job_dir / "out/model.safetensors").exists()
 
 
@@ -200,7 +200,7 @@ def test_trainer_waits_for_last_copy(tmp_path: Path, server: S3Server, url: str)
         server.start()
         status = run.wait()["status"]
     assert status["state"] == "Succeeded"
-    assert f"step {status['checkpoint']['lastCommitted']['step']} is at" in run.condition("RemoteCopied")["message"]
+    assert f"step {status['checkpoint']['lastCommitted']['step']} is at" in run.status["checkpoint"]["remoteCopy"]
 
 
 @pytest.mark.more

@@ -15,8 +15,8 @@ pytestmark = [pytest.mark.torch, pytest.mark.more]
 def test_hang_is_noticed_and_names_the_rank(tmp_path: Path) -> None:
     """The row `hang 1 25 ddp_loop.py --resume`."""
     with LocalRun(tmp_path, with_fault("hang", 1, 25, "ddp_loop.py", "--resume"), workers=2) as run:
-        run.wait_until(lambda: run.condition("Stuck").get("reason") == "Hang")
-        message = run.condition("Stuck")["message"]
+        run.wait_until(lambda: run.warning("Stuck").get("reason") == "Hang")
+        message = run.warning("Stuck")["message"]
         run.terminate()
         status = run.wait()["status"]
     assert message.startswith("rank 1 on job-1") and "in after_step" in message

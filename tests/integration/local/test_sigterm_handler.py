@@ -63,7 +63,7 @@ def test_handler_saves_trainer_checkpoint(tmp_path):
 
     with LocalRun(tmp_path, command, workers=2) as run:
         assert run.wait()["status"]["state"] == "Succeeded"
-    assert run.condition("RestoreSourceValid")["reason"] == "FilesVerified"
+    assert run.status["recovery"]["restoreReason"] == "FilesVerified"
     assert run.digests == reference_digests("hf_trainer.py")
 
 

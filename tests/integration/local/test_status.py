@@ -7,7 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.harness.local_run import ONE_POD, LocalRun, find_condition, reference_digests, with_fault
+from tests.support.harness.local_run import (
+    ONE_POD,
+    LocalRun,
+    find_condition,
+    find_warning,
+    reference_digests,
+    with_fault,
+)
 
 pytestmark = pytest.mark.torch
 
@@ -33,7 +40,7 @@ def test_script_that_starts_over_is_not_called_recovered(tmp_path: Path) -> None
     assert status["progress"]["step"] == 40 and status["progress"]["stepsPerSecond"] > 0
     last = status["recovery"]["last"]
     assert (last["source"], last["recoverSeconds"] > 0) == ("none", True) and last["lostSteps"] in (34, 35)
-    assert find_condition(job, "Restarting")["reason"] == "StartedOver"
+    assert find_warning(job, "Restart")["reason"] == "StartedOver"
     assert list_warnings(run) == ["Signal", "StartedOver"]
     assert "started over from step 0" in run.log and "recovered" not in run.log.lower()
 

@@ -68,6 +68,11 @@ def find_condition(job: Raw, kind: str) -> Raw:
     return next((c for c in job.get("status", {}).get("conditions", ()) if c["type"] == kind), {})
 
 
+def find_warning(job: Raw, kind: str) -> Raw:
+    """Return an entry of a job object's `status.warnings`, or an empty dictionary."""
+    return next((w for w in job.get("status", {}).get("warnings", ()) if w["type"] == kind), {})
+
+
 def assert_restored(job: Raw) -> None:
     """Assert that all state was restored and checked, and that no repeated step differed, if there were any."""
     exact = find_condition(job, "RecoveryExact")
@@ -172,6 +177,10 @@ class LocalRun:
     def condition(self, kind: str) -> Raw:
         """Return a condition of the live status, or an empty dictionary."""
         return find_condition(self.job, kind)
+
+    def warning(self, kind: str) -> Raw:
+        """Return a warning of the live status, or an empty dictionary."""
+        return find_warning(self.job, kind)
 
     # Waiting
 

@@ -81,6 +81,13 @@ class OperatorHarness:
         found: OperatorProcess = await self.driver.until(poll, seconds)
         return found
 
+    async def warning(self, job: str, kind: str, seconds: float = 120) -> Raw:
+        async def poll() -> Raw | None:
+            found = (await self.driver.job(job)).get("status", {}).get("warnings", [])
+            return next((w for w in found if w["type"] == kind), None)
+
+        return await self.driver.until(poll, seconds)
+
     async def condition(self, job: str, kind: str, status: str, seconds: float = 120) -> Raw:
         async def poll() -> Raw | None:
             found = (await self.driver.job(job)).get("status", {}).get("conditions", [])

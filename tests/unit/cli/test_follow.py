@@ -93,6 +93,6 @@ def test_repeated_condition_is_printed_once() -> None:
     console = Console(file=io.StringIO(), width=200)
     with FollowView(console, plain_every=1e9) as view:
         for n in (1, 1, 2):
-            view.show(job_update(conditions=[condition("Restarting", "True", "Signal", f"incarnation {n} starts")]))
+            view.show(job_update(conditions=[condition("Running", "False", "Restarting", f"incarnation {n} starts")]))
     assert text_of(console).count("incarnation 1 starts") == 1
     assert text_of(console).count("incarnation 2 starts") == 1

@@ -59,8 +59,8 @@ def test_table_is_flushed() -> None:
 
 
 def test_success_with_nan_weights_is_marked(two_jobs: FakeApi, cli: Cli) -> None:
-    conditions = [condition("Learning", "False", "NonFiniteWeights"), condition("Succeeded", "True")]
-    two_jobs.status("mnist", state="Succeeded", conditions=conditions)
+    warnings = [{"type": "Learning", "reason": "NonFiniteWeights", "message": "", "since": "2030-01-01T00:00:00Z"}]
+    two_jobs.status("mnist", state="Succeeded", conditions=[condition("Succeeded", "True")], warnings=warnings)
     assert "Succeeded (NaN weights)" in cli("list").out
 
 

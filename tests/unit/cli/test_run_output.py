@@ -102,9 +102,9 @@ def test_traffic_is_shown_with_a_unit() -> None:
     )
 
 
-def test_second_restore_has_new_time() -> None:
+def test_second_message_has_new_time() -> None:
     log = ProgressLog()
-    first, second = (log.lines(JobUpdated(build_job("RestoreSourceValid", "FromMemory", text)))[0] for text in "ab")
+    first, second = (log.lines(JobUpdated(build_job("RecoveryExact", "ChecksPassed", text)))[0] for text in "ab")
     assert first.time and second.time and first.time < second.time
 
 

@@ -102,8 +102,8 @@ def test_messages_are_not_repeated(api: FakeApi, cli: Cli) -> None:
             "mnist",
             conditions=[
                 condition("Running", "False", "Restarting", restart),
-                condition("Restarting", "True", "Signal", restart),
             ],
+            recovery={"last": {"class": "Signal"}},
         )
         until(lambda: True)
         ended = "all 3 workers finished"

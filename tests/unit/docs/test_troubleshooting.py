@@ -11,7 +11,7 @@ import re
 from pathlib import Path
 
 from disttrain_contract.failures import FailureClass
-from disttrain_operator.core.conditions import ConditionType
+from disttrain_operator.core.conditions import ConditionType, WarningType
 from support.documentation import DOCS, ROOT
 
 OPERATOR = ROOT / "operator" / "disttrain_operator"
@@ -61,6 +61,6 @@ def test_page_lists_exactly_the_reasons_in_the_source() -> None:
     assert not obsolete, f"docs/troubleshooting.md lists {obsolete}, which no longer exist"
 
 
-def test_page_names_every_condition() -> None:
+def test_page_names_every_condition_and_warning() -> None:
     text = (DOCS / "troubleshooting.md").read_text()
-    assert [kind for kind in ConditionType if f"`{kind}`" not in text] == []
+    assert [kind for kind in (*ConditionType, *WarningType) if f"`{kind}`" not in text] == []

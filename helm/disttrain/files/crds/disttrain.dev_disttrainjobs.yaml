@@ -1651,7 +1651,7 @@ spec:
                     minimum: 1
                     type: integer
                     description: Seconds in which the ranks must complete a step from a snapshot. After that, the next method
-                      of recovery is tried. Any other start without a step sets the Stuck condition. Ranks that have the state
+                      of recovery is tried. Any other start without a step sets the Stuck warning. Ranks that have the state
                       and still compute get more time. The default is 120 s plus twice the time that the program took to reach
                       its first step. Can be changed at any time.
                   resumeLoops:
@@ -1763,7 +1763,7 @@ spec:
                     description: Seconds without progress after which a rank counts as hung. Its stack is saved, it is killed
                       and the job recovers. For a Task, the default is the larger of 1.8 s and five times the 99th percentile
                       of the step time, and 60 s while loading data. Startup, the first steps, saving and evaluation get more
-                      time. If unset, a hang of an unchanged script only sets the Stuck condition, unless a rule has onReason
+                      time. If unset, a hang of an unchanged script only sets the Stuck warning, unless a rule has onReason
                       Hang. A command that reports no steps counts as hung when none of its processes has used CPU or written
                       output for this long. Existing pods keep their value, so suspend and resume the job to apply a change.
                   snapshotEverySteps:
@@ -1902,10 +1902,9 @@ spec:
                   type: object
                   properties:
                     type:
-                      description: Admitted, WorkersReady, StandbyReady, NodesHealthy, SameImage, PreflightPassed, Running,
-                        Restarting, Checkpointed, RemoteCopied, FilesConsistent, Recoverable, RestoreSourceValid, RecoveryExact,
-                        Stuck, Straggler, Learning, Suspended, Succeeded or Failed. For Helm and Flux, Reconciling is True
-                        until the job has finished, and Stalled is True once it has failed.
+                      description: Admitted, WorkersReady, Running, Recoverable, RecoveryExact, Suspended, Succeeded or Failed.
+                        Degraded is True while there is a warning. For Helm and Flux, Reconciling is True until the job has
+                        finished, and Stalled is True once it has failed.
                       maxLength: 316
                       type: string
                     status:
@@ -1931,6 +1930,39 @@ spec:
                       description: A description of what happened and what to do about it.
                       maxLength: 32768
                       type: string
+              warnings:
+                maxItems: 32
+                type: array
+                description: The current problems, one per type. Those that can have changed the result stay after the end.
+                x-kubernetes-list-map-keys:
+                - type
+                x-kubernetes-list-type: map
+                items:
+                  description: A problem that does not stop the job.
+                  required:
+                  - type
+                  - reason
+                  - message
+                  - since
+                  type: object
+                  properties:
+                    type:
+                      description: 'What it is about: Learning, Stuck, Files, Image, Restart, Restore, Checkpoint, RemoteCopy,
+                        Node, Preflight, Straggler or Standby.'
+                      maxLength: 316
+                      type: string
+                    reason:
+                      description: The cause in CamelCase. The corresponding event has the same reason.
+                      maxLength: 1024
+                      type: string
+                    message:
+                      description: A description of the problem and what to do about it.
+                      maxLength: 32768
+                      type: string
+                    since:
+                      description: When the problem was first seen.
+                      format: date-time
+                      type: string
               incarnation:
                 type: integer
                 description: Number of the current worker group. It increases with every restart.
@@ -1946,6 +1978,18 @@ spec:
                 format: date-time
                 type: string
                 description: When all workers were first running. Stored in status.controller.
+              preflight:
+                maxLength: 64
+                type: string
+                description: Running or Finished. Absent until the next preflight check begins. Stored in status.controller.
+              preflightTime:
+                format: date-time
+                type: string
+                description: When a preflight check last began or ended. Stored in status.controller.
+              remoteRecoveryTime:
+                format: date-time
+                type: string
+                description: When the last problem with remote storage ended. Stored in status.controller.
               completionTime:
                 format: date-time
                 type: string
@@ -2220,6 +2264,10 @@ spec:
                           status.controller.
                     required:
                     - step
+                  remoteCopy:
+                    maxLength: 32768
+                    type: string
+                    description: Describes the newest verified copy in remote storage.
                   uploaded:
                     type: boolean
                     description: In a job without a volume, whether lastCommitted is known to be in the bucket. Until then,
@@ -2250,6 +2298,15 @@ spec:
                     default: 0
                     description: Number of times that the group was restarted.
                     type: integer
+                  restoreReason:
+                    maxLength: 64
+                    type: string
+                    description: FromMemory, FilesVerified or StartedFresh. Absent if the latest restore caused a warning.
+                      Stored in status.controller.
+                  restoreMessage:
+                    maxLength: 32768
+                    type: string
+                    description: The step and the source of that restore.
                   last:
                     description: The most recent failure.
                     type: object

@@ -64,8 +64,7 @@ def _would_gain_from_resume_loops(job: Job) -> bool:
     if attached is None or attached.integration != "Script" or not is_full or is_set:
         return False
     last = job.status.recovery.last if job.status.recovery is not None else None
-    restarting = job.condition("Restarting")
-    return bool(last is not None and last.lost_steps) or (restarting is not None and restarting.reason == "StartedOver")
+    return bool(last is not None and last.lost_steps) or job.warning("Restart") is not None
 
 
 def _script_advice(job: Job) -> Iterator[str]:
@@ -92,15 +91,14 @@ def _script_advice(job: Job) -> Iterator[str]:
             "the script has lost steps; to continue its loops where they stopped, without changing it, use "
             "--resume-loops or spec.recovery.resumeLoops"
         )
-    if (stuck := job.condition("Stuck")) is not None and stuck.status == "True" and stuck.reason != "NoFirstStep":
+    if (stuck := job.warning("Stuck")) is not None and stuck.reason != "NoFirstStep":
         yield (
-            "the Stuck condition shows the stack of the stuck rank; to restart a job that hangs, add "
+            "the Stuck warning shows the stack of the stuck rank; to restart a job that hangs, add "
             "{onReason: Hang, action: RestartGroup} to spec.recovery.rules"
         )
-    restarting = job.condition("Restarting")
     has_no_save = job.status.progress is not None and job.status.progress.saved_step == 0
     is_over = job.succeeded or job.failed  # Until then, the script's first save may still come.
-    if restarting is not None and restarting.reason == "StartedOver" and has_no_save and is_over:
+    if job.warning("Restart") is not None and has_no_save and is_over:
         yield "to resume after a restart, save checkpoints to $DISTTRAIN_JOB_DIR and load the newest at the start"
 
 
@@ -174,9 +172,11 @@ def _model_locations(job: Job) -> Iterator[str]:
 
 
 def _describe_remote_copy(job: Job) -> Iterator[str]:
-    if (copied := job.condition("RemoteCopied")) is not None:
+    if (copied := job.warning("RemoteCopy")) is not None:
         yield f"remote storage: {copied.message}"
-    if (files := job.condition("FilesConsistent")) is not None:
+    elif job.status.checkpoint is not None and job.status.checkpoint.remote_copy:
+        yield f"remote storage: {job.status.checkpoint.remote_copy}"
+    if (files := job.warning("Files")) is not None:
         yield f"check the result: {files.message}"
 
 

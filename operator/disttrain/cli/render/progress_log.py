@@ -7,68 +7,19 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from datetime import datetime
 
-from disttrain.api.status import KSTATUS_CONDITIONS, Condition
+from disttrain.api.status import SUMMARY_CONDITIONS, Condition
 from disttrain.cli import session
 from disttrain.sdk.job import Event, Job, parse_time
 from disttrain.sdk.updates import EventOccurred, JobDeleted, JobUpdated, Tick, Update
 from disttrain_contract.failures import FailureClass
+from disttrain_operator.core.conditions import RESTART_REASONS, is_problem
 
-ORDER = (
-    "Failed",
-    "Succeeded",
-    "Restarting",
-    "Admitted",
-    "Suspended",
-    "Recoverable",
-    "RestoreSourceValid",
-    "RecoveryExact",
-    "Checkpointed",
-    "RemoteCopied",
-    "FilesConsistent",
-    "NodesHealthy",
-    "SameImage",
-    "Stuck",
-    "Straggler",
-    "Learning",
-    "WorkersReady",
-    "PreflightPassed",
-    "Running",
-)
+ORDER = ("Failed", "Succeeded", "Admitted", "Suspended", "Recoverable", "RecoveryExact", "WorkersReady", "Running")
 """If several conditions have the same message, it is printed for the one that comes first here."""
 QUIET = frozenset(
-    {"NotStarted", "Starting", "WaitingForWorkers", "Committed", "Copied", "ChecksPending", "NoRepeatedSteps"}
+    {"NotStarted", "Starting", "WaitingForWorkers", "Restoring", "Finished", "ChecksPending", "NoRepeatedSteps"}
 )
 """Routine reasons that get no line of their own, because the progress line covers them."""
-BAD = frozenset(
-    {
-        ("Failed", "True"),
-        ("Restarting", "True"),
-        ("Admitted", "False"),
-        ("Checkpointed", "False"),
-        ("RemoteCopied", "False"),
-        ("FilesConsistent", "False"),
-        ("Recoverable", "False"),
-        ("RestoreSourceValid", "False"),
-        ("RecoveryExact", "False"),
-        ("NodesHealthy", "False"),
-        ("SameImage", "False"),
-        ("PreflightPassed", "False"),
-        ("Stuck", "True"),
-        ("Straggler", "True"),
-        ("Learning", "False"),
-    }
-)
-BAD_REASONS = frozenset(
-    {
-        "StartedOver",
-        "NonFiniteWeights",
-        "SkippedCorrupt",
-        "PreflightInconclusive",
-        "StatusStale",
-        "ForkServerUnavailable",
-    }
-)
-"""Reasons that are bad news whatever the status of their condition."""
 GOOD = frozenset({("Succeeded", "True"), ("Running", "True"), ("Recoverable", "True"), ("RecoveryExact", "True")})
 REPEATED_EVENTS = frozenset({"FailedScheduling"})
 """Events that repeat for each pod what a condition of the job says."""
@@ -97,12 +48,14 @@ class ProgressLog:
     def __init__(self) -> None:
         self._recent: deque[str] = deque(maxlen=MAX_RECENT)
         self._conditions: dict[str, tuple[str, str, str]] = {}
+        self._notices: set[tuple[str, str]] = set()
 
     def lines(self, update: Update) -> list[LogEntry]:
         """Return the new entries for an update."""
         match update:
             case JobUpdated(job):
-                return [_shorten(line) for line in self._changes(job) if self._is_new(line.message)]
+                lines = (*self._list_new_notices(job), *self._changes(job))
+                return [_shorten(line) for line in lines if self._is_new(line.message)]
             case EventOccurred(event):
                 is_shown = event.reason not in QUIET | REPEATED_EVENTS
                 return [_shorten(_from_event(event))] if self._is_new(event.message) and is_shown else []
@@ -111,8 +64,17 @@ class ProgressLog:
             case Tick():
                 return []
 
+    def _list_new_notices(self, job: Job) -> list[LogEntry]:
+        """Return the restore and the warnings, unless the previous status had them too."""
+        entries = [LogEntry(parse_time(w.since), w.reason, w.message, "bad") for w in job.status.warnings or ()]
+        if (recovery := job.status.recovery) is not None and recovery.restore_reason and recovery.restore_message:
+            entries.insert(0, LogEntry(session.now(), recovery.restore_reason, recovery.restore_message))
+        known = self._notices
+        self._notices = {(entry.reason, entry.message) for entry in entries}
+        return [entry for entry in entries if (entry.reason, entry.message) not in known]
+
     def _changes(self, job: Job) -> Iterator[LogEntry]:
-        conditions = {c.type: c for c in job.status.conditions or () if c.type not in KSTATUS_CONDITIONS}
+        conditions = {c.type: c for c in job.status.conditions or () if c.type not in SUMMARY_CONDITIONS}
         for kind in sorted(conditions, key=lambda k: ORDER.index(k) if k in ORDER else len(ORDER)):
             condition = conditions[kind]
             current = (condition.status, condition.reason, condition.message)
@@ -121,7 +83,7 @@ class ProgressLog:
                 continue
             self._conditions[kind] = current
             if condition.reason not in QUIET and condition.message:
-                entry = _from_condition(condition)
+                entry = _from_condition(job, condition)
                 # A condition's time is that of the last change of its status, not of its message.
                 has_old_time = previous is not None and previous[0] == condition.status
                 yield replace(entry, time=session.now()) if has_old_time else entry
@@ -138,14 +100,15 @@ def _shorten(entry: LogEntry) -> LogEntry:
     return replace(entry, message=SHORT_MESSAGES.get(entry.reason, entry.message))
 
 
-def _from_condition(condition: Condition) -> LogEntry:
+def _from_condition(job: Job, condition: Condition) -> LogEntry:
     key = (condition.type, condition.status)
-    tone = "bad" if key in BAD or condition.reason in BAD_REASONS else "good" if key in GOOD else ""
-    if condition.reason in ("Queued", "Stopped"):
-        tone = ""
-    elif condition.type == "WorkersReady" and condition.status == "False" and condition.reason != "Preparing":
-        tone = "bad"  # The other routine waiting reasons are in QUIET, so this is a real problem.
-    return LogEntry(parse_time(condition.last_transition_time), condition.reason, condition.message, tone)
+    reason = condition.reason
+    tone = "bad" if is_problem(*key, reason) else "good" if key in GOOD else ""
+    if reason in RESTART_REASONS and job.status.recovery is not None and (last := job.status.recovery.last):
+        # Use the reason of the event. Any further start without a new failure follows a failed recovery.
+        is_later_start = last.incarnation is not None and (job.status.incarnation or 0) > last.incarnation + 1
+        reason = FailureClass.RECOVERY if is_later_start else last.failure_class or reason
+    return LogEntry(parse_time(condition.last_transition_time), reason, condition.message, tone)
 
 
 def _from_event(event: Event) -> LogEntry:

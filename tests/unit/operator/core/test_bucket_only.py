@@ -8,7 +8,7 @@ import pytest
 
 from disttrain_contract.messages import FileWarning, RemoteCopy
 from disttrain_operator.core import failure, fallback, relocation
-from disttrain_operator.core.conditions import ConditionType
+from disttrain_operator.core.conditions import ConditionType, WarningType
 from disttrain_operator.core.model import ClaimSpec, ContainerExit, JobSnapshot, Pod, SnapshotUse
 from support.snapshots import (
     REPLICATED_TASK,
@@ -25,6 +25,7 @@ from support.snapshots import (
     run_plan,
     running,
     starting,
+    warning,
 )
 
 SAVED = replace(make_checkpoint(9), seconds=1.0)
@@ -55,16 +56,16 @@ def test_suspension_counts_only_uploaded_checkpoint(copy: RemoteCopy | None, los
 def test_problem_of_any_pod_is_shown(first: RemoteCopy | None) -> None:
     job = CommandJob(is_remote_only=True)
     decision = job.plan(1, report_copy(0, first), report_copy(1, OUTAGE))
-    assert condition(decision, ConditionType.REMOTE_COPIED).reason == "RemoteUnreachable"
-    assert condition(job.plan(2, report_copy(0, first), active(1)), ConditionType.REMOTE_COPIED).status == "True"
+    assert warning(decision, WarningType.REMOTE_COPY).reason == "RemoteUnreachable"
+    assert not job.plan(2, report_copy(0, first), active(1)).status.warnings
 
 
 def test_file_warning_stays() -> None:
     job = CommandJob(is_remote_only=True)
-    warning = FileWarning(reason="SharedFolder", message="several pods write into parts")
-    decision = job.plan(1, active(0), make_pod(1, make_report(file_warning=warning)))
+    shared = FileWarning(reason="SharedFolder", message="several pods write into parts")
+    decision = job.plan(1, active(0), make_pod(1, make_report(file_warning=shared)))
     assert [event.warning for event in decision.events if event.reason == "SharedFolder"] == [True]
-    assert condition(job.plan(2, done(0), done(1)), ConditionType.FILES_CONSISTENT).message == warning.message
+    assert warning(job.plan(2, done(0), done(1)), WarningType.FILES).message == shared.message
 
 
 def test_first_download_and_last_upload_have_no_timeout() -> None:

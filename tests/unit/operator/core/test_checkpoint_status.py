@@ -1,4 +1,4 @@
-"""Tests the `Checkpointed` condition and the count of steps that a stop loses."""
+"""Tests the `Checkpoint` warning and the count of steps that a stop loses."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ import pytest
 
 from disttrain_contract.messages import CheckpointProblem, Report, Restore
 from disttrain_operator.core.actions import Plan
-from disttrain_operator.core.conditions import ConditionType
+from disttrain_operator.core.conditions import ConditionType, WarningType
 from disttrain_operator.core.model import Claim, ClaimSpec, Status
-from support.snapshots import condition, make_checkpoint, make_job, make_pod, make_report, run_plan, running
+from support.snapshots import condition, make_checkpoint, make_job, make_pod, make_report, run_plan, running, warning
 
 FULL = CheckpointProblem(step=9, reason="DiskFull", message="No space left on device")
 
@@ -26,18 +26,16 @@ def test_only_newer_commit_clears_checkpoint_problem() -> None:
         running(), make_report(step=9, checkpoint=make_checkpoint(5), checkpoint_problem=FULL)
     ).status
     quiet = plan_with_report(replace(full, incarnation=2), make_report(2, step=12, checkpoint=make_checkpoint(5)))
-    assert condition(quiet, ConditionType.CHECKPOINTED).reason == "DiskFull" and quiet.events == ()
+    assert warning(quiet, WarningType.CHECKPOINT).reason == "DiskFull" and quiet.events == ()
     saved = plan_with_report(quiet.status, make_report(2, step=12, checkpoint=make_checkpoint(5, incarnation=2)))
-    assert condition(saved, ConditionType.CHECKPOINTED).status == "True" and [e.reason for e in saved.events] == [
-        "Committed"
-    ]
+    assert not saved.status.warnings and [e.reason for e in saved.events] == ["Resolved"]
     assert plan_with_report(saved.status, make_report(2, step=13)).events == ()
 
 
 def test_final_commit_before_suspend_clears_problem() -> None:
     full = plan_with_report(running(), make_report(step=9, checkpoint_problem=FULL)).status
     last = plan_with_report(full, make_report(step=11, checkpoint=make_checkpoint(11)), suspend=True)
-    assert last.status.state == "Suspending" and condition(last, ConditionType.CHECKPOINTED).reason == "Committed"
+    assert last.status.state == "Suspending" and not last.status.warnings
 
 
 @pytest.mark.parametrize(("began", "source", "lost"), [(0, "none", 503), (500, "volume", 3)])
@@ -46,7 +44,7 @@ def test_steps_recovered_from_memory_are_lost_if_never_saved(began: int, source:
     status = plan_with_report(running(), make_report(step=501, restore=Restore(step=began, source=source))).status
     survived = make_report(2, step=503, restore=Restore(step=501, source="memory"))
     status = plan_with_report(replace(status, incarnation=2), survived).status
-    assert condition(plan_with_report(status, survived), ConditionType.RESTORE_SOURCE_VALID).reason == "FromMemory"
+    assert plan_with_report(status, survived).status.restore_reason == "FromMemory"
     suspended = run_plan(make_job(workers=1, status=status, claim=ClaimSpec(name="data"), suspend=True))
     assert suspended.status.lost_steps == lost
     assert f"suspended at step 503, {lost} steps lost: set" in condition(suspended, ConditionType.SUSPENDED).message

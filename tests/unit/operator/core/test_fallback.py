@@ -72,10 +72,11 @@ def test_next_group_expects_snapshot() -> None:
     job = fail_rank_one()
     assignments = get_assignments(job.plan(20, training(0), crashed(1, failure=KILLED))).values()
     assert [a.membership and a.membership.expects_snapshot for a in assignments] == [True] * 2
-    assert condition(job.plan(21, training(0, 2), replacement(1)), ConditionType.RESTARTING).reason == "Restarted"
+    assert condition(job.plan(21, training(0, 2), replacement(1)), ConditionType.RUNNING).reason == "Restoring"
+    assert job.status.state == "Restarting"
     assert job.status.instrumentation == LOOP, "a starting replacement does not change it"
     decision = job.plan(22, training(0, 2, step=26, restore=FROM_MEMORY), training(1, 2))
-    assert condition(decision, ConditionType.RESTARTING).reason == "Recovered"
+    assert job.status.state == "Running" and [event.reason for event in decision.events] == ["FromMemory"]
     assert (job.recovery.source, job.recovery.lost_steps, job.recovery.recover_seconds) == ("memory", 0, 2.0)
 
 

@@ -103,7 +103,7 @@ def test_deadlock_restarts_group() -> None:
     assert "the stacks of all ranks are in /checkpoints/mnist/logs/incarnation-0001/stacks-*.txt and" in cause
     local = run_plan(make_job(status=running(), claim=ClaimSpec(name="data")), *pods, is_local=True)
     assert "are in logs/incarnation-0001/stacks-*.txt in the output directory" in local.status.last_recovery.cause
-    assert condition(decision, ConditionType.RESTARTING).reason == "Hang"
+    assert [event.reason for event in decision.events] == ["Hang"]
 
 
 @pytest.mark.parametrize("phase", [Phase.RENDEZVOUS, Phase.STATE_TRANSFER])

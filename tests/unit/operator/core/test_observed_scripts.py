@@ -10,9 +10,10 @@ import pytest
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import AgentState, Instrumentation, NonFinite, RecoveryMode, Restore
 from disttrain_contract.stall import Phase, Stall
-from disttrain_operator.core.conditions import ConditionType, find
+from disttrain_operator.core.conditions import ConditionType, WarningType
 from disttrain_operator.core.model import ClaimSpec, ContainerExit, Pod, Rule, RuleAction, TimeBucket
-from support.snapshots import CommandJob, active, condition, crashed, done, failed, make_pod, make_report
+from disttrain_operator.core.warnings import find_warning
+from support.snapshots import CommandJob, active, condition, crashed, done, failed, make_pod, make_report, warning
 
 SCRIPT = Instrumentation(integration="Script", recovery=RecoveryMode.RESTART)
 FRESH = Restore(step=0, source="none")
@@ -51,7 +52,7 @@ def test_recovery_ends_with_first_completed_step() -> None:
     assert job.recovery.recover_seconds is None, "the ranks are only running"
     decision = job.plan(24, script(0, 2, step=31, restore=resumed), script(1, 2))
     assert (job.recovery.recover_seconds, job.recovery.restored_step, job.recovery.lost_steps) == (4.0, 30, 5)
-    assert condition(decision, ConditionType.RESTARTING).reason == "Recovered"
+    assert decision.status.state == "Running" and not decision.status.warnings
     job.plan(26, script(0, 2, step=36, restore=resumed), script(1, 2))
     buckets = (TimeBucket.RECOVERING, TimeBucket.RECOMPUTING, TimeBucket.PRODUCTIVE)
     assert [job.count_seconds(bucket, 30) for bucket in buckets] == [4.0, 2.0, 14.0]
@@ -60,10 +61,11 @@ def test_recovery_ends_with_first_completed_step() -> None:
 def test_starting_over_is_not_called_a_recovery() -> None:
     job = restart_after_step_35()
     decision = job.plan(24, finished(0, 2, step=40, restore=FRESH), finished(1, 2))
-    assert condition(decision, ConditionType.RESTARTING).reason == "StartedOver"
+    assert warning(decision, WarningType.RESTART).reason == "StartedOver"
     assert list_warnings(job) == ["CodeError", "StartedOver"]
     assert (job.recovery.source, job.recovery.lost_steps) == ("none", 35)
     message = condition(decision, ConditionType.SUCCEEDED).message
+    assert condition(decision, ConditionType.WORKERS_READY).reason == "Finished"
     assert "started over" in message and "recover" not in message
 
 
@@ -71,7 +73,7 @@ def test_unknown_resume_step_is_absent() -> None:
     job = restart_after_step_35()
     decision = job.plan(24, script(0, 2, step=1, restore=Restore(step=0, source="unknown")), script(1, 2))
     assert (job.recovery.recover_seconds, job.recovery.source, job.recovery.lost_steps) == (4.0, None, None)
-    assert condition(decision, ConditionType.RESTARTING).reason == "Restarted"
+    assert decision.status.state == "Running" and not decision.status.warnings
 
 
 def test_program_without_steps_has_no_recovery_time() -> None:
@@ -121,7 +123,7 @@ def test_hang_is_reported_and_not_productive() -> None:
     job.plan(10, script(0, step=1), script(1))
     job.plan(49, script(0, step=25, stall=WAITING), script(1))
     assert job.status.state == "Running", "the cause is not known yet"
-    stalled = condition(job.plan(50, script(0, step=25, stall=WAITING), script(1, stall=STUCK)), ConditionType.STUCK)
+    stalled = warning(job.plan(50, script(0, step=25, stall=WAITING), script(1, stall=STUCK)), WarningType.STUCK)
     assert stalled.message.startswith("rank 1 on mnist-1: no step for 30 s") and "load_batch" in stalled.message
     assert (job.status.state, job.status.incarnation, list_warnings(job)) == ("Stuck", 1, ["Hang"])
     job.plan(100, script(0, step=26), script(1))
@@ -143,7 +145,7 @@ def test_job_opts_in_to_acting_on_hangs(spec: dict[str, Any], state: str) -> Non
     assert job.status.state == "Stuck", "the rank may be evaluating"
     decision = job.plan(60, script(0, stall=WAITING), script(1, stall=STUCK))
     assert (job.status.state, job.recovery.rank, job.recovery.traceback) == (state, 1, STUCK.traceback)
-    assert condition(decision, ConditionType.STUCK).status == "False"
+    assert not decision.status.warnings
 
 
 def test_success_with_nan_weights_is_reported() -> None:
@@ -179,6 +181,6 @@ def test_exit_code_zero_after_a_stop_is_not_success() -> None:
 def test_status_promises_no_checkpoints(settings: tuple[str, ...]) -> None:
     job = CommandJob(workers=1, claim=ClaimSpec(name="claim"), checkpoint_settings=settings)
     job.plan(5, script(0))
-    assert find(job.status.conditions, ConditionType.CHECKPOINTED) is None, "an integration may still attach"
+    assert find_warning(job.status, WarningType.CHECKPOINT) is None, "an integration may still attach"
     job.plan(10, script(0, step=1))
     assert list_warnings(job) == (["NotManaged"] if settings else [])

@@ -20,7 +20,7 @@ from disttrain_contract.messages import (
 )
 from disttrain_contract.stall import Phase, Stall
 from disttrain_operator.core.actions import Assign, CreateClaim, CreatePod, CreateService, DeleteJob, DeletePod, StopPod
-from disttrain_operator.core.conditions import ConditionType, find
+from disttrain_operator.core.conditions import ConditionType, WarningType
 from disttrain_operator.core.model import (
     AgentView,
     Claim,
@@ -51,6 +51,7 @@ from support.snapshots import (
     run_plan,
     running,
     starting,
+    warning,
 )
 
 
@@ -102,7 +103,7 @@ def test_rank_failure_starts_next_incarnation_in_same_pod():
     decision = run_plan(make_job(status=running()), active(0, step=7), crashed(1), active(2))
     assert (decision.status.incarnation, decision.status.attempts, decision.status.replacing) == (2, 1, ())
     assert decision.actions == ()
-    assert "rank 1 on mnist-1: ValueError: bad" in condition(decision, ConditionType.RESTARTING).message
+    assert "rank 1 on mnist-1: ValueError: bad" in condition(decision, ConditionType.RUNNING).message
     last = decision.status.last_recovery
     assert (last.failure_class, last.rank, last.pod, last.node, last.step) == (
         FailureClass.CODE,
@@ -136,7 +137,7 @@ def test_dead_pod_is_charged_deleted_and_recreated():
 def test_deleted_pod_is_not_charged():
     decision = run_plan(make_job(status=running()), active(0), active(2))
     assert (decision.status.incarnation, decision.status.attempts) == (2, 0)
-    assert "pod mnist-1 was deleted" in condition(decision, ConditionType.RESTARTING).message
+    assert "pod mnist-1 was deleted" in condition(decision, ConditionType.RUNNING).message
 
 
 def test_terminating_pod_may_finish_its_checkpoint():
@@ -514,11 +515,11 @@ def test_full_disk_sets_condition_and_training_continues():
     claim = ClaimSpec(name="data")
     pods = [make_pod(0, make_report(step=9, checkpoint_problem=full)), active(1), active(2)]
     decision = run_plan(make_job(status=running(), claim=claim), *pods, claim=Claim(name="data"))
-    observed = condition(decision, ConditionType.CHECKPOINTED)
-    assert (observed.status, observed.reason) == ("False", "DiskFull") and decision.status.state == "Running"
+    observed = warning(decision, WarningType.CHECKPOINT)
+    assert observed.reason == "DiskFull" and decision.status.state == "Running"
 
 
-def test_remote_storage_outage_has_separate_condition():
+def test_remote_storage_outage_has_separate_warning():
     unreachable = RemoteCopy(step=9, url="s3://b/p", reason="RemoteUnreachable", message="check the network")
     copied = RemoteCopy(step=12, url="s3://b/p", digest="sha256:" + "a" * 64)
     job = make_job(status=running(), claim=ClaimSpec(name="data"))
@@ -529,39 +530,36 @@ def test_remote_storage_outage_has_separate_condition():
         active(2),
         claim=Claim(name="data"),
     )
-    assert condition(first, ConditionType.REMOTE_COPIED).reason == "RemoteUnreachable"
-    assert condition(first, ConditionType.CHECKPOINTED).status == "True" and first.status.state == "Running"
+    assert warning(first, WarningType.REMOTE_COPY).reason == "RemoteUnreachable"
+    assert len(first.status.warnings) == 1 and first.status.state == "Running"
     assert [e.warning for e in first.events if e.reason == "RemoteUnreachable"] == [True]
     job = replace(job, status=first.status)
     then = run_plan(
         job, make_pod(0, make_report(step=12, remote_copy=copied)), active(1), active(2), claim=Claim(name="data")
     )
-    observed = condition(then, ConditionType.REMOTE_COPIED)
-    assert (observed.status, observed.reason) == ("True", "Copied") and "step 12 is at s3://b/p" in observed.message
+    assert not then.status.warnings and "step 12 is at s3://b/p" in then.status.remote_copy
     quiet = run_plan(replace(job, status=running()), active(0), active(1), active(2))
-    assert find(quiet.status.conditions, ConditionType.REMOTE_COPIED) is None, (
-        "the condition is absent without remote storage"
-    )
+    assert quiet.status.remote_copy is None
 
 
 def test_small_claim_is_reported_after_first_checkpoint():
     pods = [make_pod(0, make_report(step=9, checkpoint=make_checkpoint(5, size=400 << 20))), active(1), active(2)]
     claim = Claim(name="data", capacity_bytes=1 << 30)
     decision = run_plan(make_job(status=running(), claim=ClaimSpec(name="data")), *pods, claim=claim)
-    observed = condition(decision, ConditionType.CHECKPOINTED)
+    observed = warning(decision, WarningType.CHECKPOINT)
     assert observed.reason == "ClaimTooSmall" and "spec.checkpoint.keep" in observed.message
     assert decision.status.checkpoint.step == 5
 
 
-@pytest.mark.parametrize(("grace_seconds", "reason"), [(30, "GracePeriodTooShort"), (120, "Committed")])
+@pytest.mark.parametrize(("grace_seconds", "reason"), [(30, "GracePeriodTooShort"), (120, None)])
 def test_slow_save_names_grace_period(grace_seconds, reason):
     report = make_report(step=9, checkpoint=replace(make_checkpoint(5), seconds=50.0))
     job = make_job(status=running(), claim=ClaimSpec(name="data"), grace_seconds=grace_seconds)
     decision = run_plan(job, make_pod(0, report), active(1), active(2), claim=Claim(name="data"))
-    observed = condition(decision, ConditionType.CHECKPOINTED)
-    assert observed.reason == reason
-    assert ("terminationGracePeriodSeconds to 120" in observed.message) == (grace_seconds == 30)
-    assert ("a stop or a drain can lose" in observed.message) == (grace_seconds == 30), "the job takes no snapshots"
+    assert [observed.reason for observed in decision.status.warnings] == ([reason] if reason else [])
+    for observed in decision.status.warnings:
+        assert "terminationGracePeriodSeconds to 120" in observed.message
+        assert "a stop or a drain can lose" in observed.message, "the job takes no snapshots"
 
 
 def test_recovery_time_ends_at_first_new_step():
@@ -578,8 +576,8 @@ def test_recovery_time_ends_at_first_new_step():
     assert (first.status.last_recovery.restored_step, first.status.last_recovery.lost_steps) == (15, 5)
     assert first.status.last_recovery.recover_seconds is None
     assert (
-        condition(first, ConditionType.RESTORE_SOURCE_VALID).reason == "SkippedCorrupt"
-        and "torn" in condition(first, ConditionType.RESTORE_SOURCE_VALID).message
+        warning(first, WarningType.RESTORE).reason == "SkippedCorrupt"
+        and "torn" in warning(first, WarningType.RESTORE).message
     )
     then = run_plan(
         make_job(status=first.status), make_pod(0, make_report(2, step=21)), active(1, 2), active(2, 2), now=later(3)

@@ -12,8 +12,9 @@ import pytest
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import AgentState
 from disttrain_contract.preflight import PreflightOutcome, PreflightReport, PreflightResult
-from disttrain_operator.core.conditions import Condition, ConditionType
+from disttrain_operator.core.conditions import Condition, ConditionType, JobWarning, WarningType
 from disttrain_operator.core.model import Pod, PreflightSpec
+from disttrain_operator.core.warnings import find_warning
 from support.snapshots import (
     CommandJob,
     active,
@@ -45,7 +46,7 @@ class CheckedJob(CommandJob):
         report = make_report(self.status.incarnation, AgentState.IDLE)
         return [make_pod(i, replace(report, preflight=self.reports.get(i)), node=n) for i, n in enumerate(self.nodes)]
 
-    def check(self, measure: Callable[[set[int], int], PreflightResult]) -> Condition:
+    def check(self, measure: Callable[[set[int], int], PreflightResult]) -> Condition | JobWarning:
         """Answer each request with the result for its pods and its round, until there is a verdict."""
         self.job = replace(self.job, status=replace(self.status, replacing=()))
         self.reports = {}
@@ -56,7 +57,8 @@ class CheckedJob(CommandJob):
             assert not any(assignment.membership for assignment in assignments)
             requests = {a.group_rank: a.preflight for a in assignments if a.preflight}
             if not requests:
-                return condition(decision, ConditionType.PREFLIGHT_PASSED)
+                kind = ConditionType.FAILED if self.status.state == "Failed" else ConditionType.WORKERS_READY
+                return find_warning(self.status, WarningType.PREFLIGHT) or condition(decision, kind)
             for rank, request in requests.items():
                 pods = {r for r in requests if requests[r].address == request.address} if request.address else {rank}
                 report = self.reports.get(rank, PreflightReport(check=request.check, port=1, devices=8))
@@ -71,7 +73,7 @@ class CheckedJob(CommandJob):
 def test_healthy_job_starts_despite_startup_deadline(workers: int) -> None:
     job = CheckedJob(workers, startup_deadline=timedelta(seconds=60))
     found = job.check(lambda *_: FAST)
-    assert found.status == "True" and job.is_started()
+    assert found.reason == "PreflightPassed" and job.is_started()
     assert ("too few" in found.message) == (workers == 2)
     assert [event.reason for event in job.events] == ["PreflightRunning", "PreflightPassed"]
 
@@ -98,16 +100,22 @@ def test_faulty_pods_are_replaced_together() -> None:
 @pytest.mark.parametrize("workers", range(2, 6))
 @pytest.mark.parametrize(("result", "rounds"), [(SLOW, {0, 1}), (SLOW, {1, 2}), (FAILED, {0}), (FAILED, {1})])
 def test_noise_replaces_nothing(workers: int, result: PreflightResult, rounds: set[int]) -> None:
-    assert CheckedJob(workers).check(lambda pods, n: result if 0 in pods and n in rounds else FAST).status == "True"
+    assert (
+        CheckedJob(workers).check(lambda pods, n: result if 0 in pods and n in rounds else FAST).reason
+        == "PreflightPassed"
+    )
 
 
 def test_other_model_is_not_slow() -> None:
-    assert CheckedJob(3).check(lambda pods, _: replace(SLOW, model="T4") if pods == {0} else FAST).status == "True"
+    assert (
+        CheckedJob(3).check(lambda pods, _: replace(SLOW, model="T4") if pods == {0} else FAST).reason
+        == "PreflightPassed"
+    )
 
 
 def test_pods_of_one_node_are_no_reference() -> None:
     job = CheckedJob(4, nodes="aaab")
-    assert job.check(lambda pods, _: SLOW if len(pods) == 2 and 3 in pods else FAST).status == "True"
+    assert job.check(lambda pods, _: SLOW if len(pods) == 2 and 3 in pods else FAST).reason == "PreflightPassed"
 
 
 def test_full_device_is_not_faulty() -> None:
@@ -148,5 +156,5 @@ def test_resume_repeats_check() -> None:
         job.job = replace(job.job, spec=replace(job.job.spec, suspend=is_suspended))
         job.plan(job.seconds)
     assert not job.is_started()
-    assert job.check(lambda *_: FAST).status == "True"
+    assert job.check(lambda *_: FAST).reason == "PreflightPassed"
     assert job.is_started()

@@ -75,7 +75,7 @@ def test_first_step_without_protection_names_the_option(integration: str, option
 def test_passed_test_is_true() -> None:
     decision = plan_job(running(), report(()))
     assert condition(decision, KIND).status == "True"
-    assert list_events(decision) == [("StateTested", False)]
+    assert list_events(decision) == []
 
 
 def test_each_new_loss_warns() -> None:

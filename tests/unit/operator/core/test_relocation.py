@@ -11,14 +11,13 @@ from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import AgentState, Checkpoint, SnapshotReport
 from disttrain_operator.core import node_health, relocation
 from disttrain_operator.core.actions import DeletePod, Plan
-from disttrain_operator.core.conditions import ConditionType
+from disttrain_operator.core.conditions import WarningType
 from disttrain_operator.core.model import ClaimSpec, JobSnapshot, NodeFailure, Pod
 from support.snapshots import (
     NOW,
     REPLICATED_TASK,
     CommandJob,
     active,
-    condition,
     crashed,
     created_indices,
     failed,
@@ -29,6 +28,7 @@ from support.snapshots import (
     make_report,
     run_plan,
     running,
+    warning,
 )
 
 SINGLE_NODE_CLAIM = ClaimSpec(name="data", access_modes=("ReadWriteOnce",))
@@ -132,7 +132,7 @@ def test_target_replaces_worker_that_is_already_gone() -> None:
 def test_worker_stays_if_move_would_harm_job(spec: dict[str, Any]) -> None:
     decision = plan_move(*MEMBERS, **spec)
     assert not decision.actions
-    assert "The worker stays" in condition(decision, ConditionType.NODES_HEALTHY).message
+    assert "The worker stays" in warning(decision, WarningType.NODE).message
 
 
 def plan_eviction(*pods: Pod, save: float = 1, spec: dict[str, Any] | None = None, **fields: Any) -> Plan:

@@ -96,10 +96,8 @@ def test_job_that_trained_does_not_report_zero_steps() -> None:
 
 def test_fresh_start_names_the_archive() -> None:
     restore = Restore(step=0, source="none", archive_path="/checkpoints/mnist/previous/before-job-uid")
-    result = condition(
-        plan_job(running(), make_pod(0, make_report(restore=restore))), ConditionType.RESTORE_SOURCE_VALID
-    )
-    assert result.reason == "StartedFresh" and restore.archive_path in result.message
+    status = plan_job(running(), make_pod(0, make_report(restore=restore))).status
+    assert status.restore_reason == "StartedFresh" and restore.archive_path in status.restore_message
 
 
 def test_first_start_waits_for_the_image_digest() -> None:

@@ -1,4 +1,4 @@
-"""Tests the `RestoreSourceValid` condition, which compares the restored state with the recorded commit."""
+"""Tests the check that compares the restored state with the recorded commit."""
 
 from __future__ import annotations
 
@@ -7,11 +7,10 @@ from dataclasses import replace
 import pytest
 
 from disttrain_contract.messages import Restore
-from disttrain_operator.core.conditions import ConditionType, find
+from disttrain_operator.core.conditions import ConditionType, WarningType, find
 from disttrain_operator.core.restore_check import check_restore
 from support.snapshots import (
     active,
-    condition,
     later,
     make_checkpoint,
     make_job,
@@ -19,6 +18,7 @@ from support.snapshots import (
     make_report,
     run_plan,
     running,
+    warning,
 )
 
 RECORDED = replace(make_checkpoint(10), digest="sha256:" + "a" * 64)
@@ -33,7 +33,7 @@ OTHER = "sha256:" + "b" * 64
         (replace(SAME, digest=OTHER), False, "DigestMismatch"),
         (replace(SAME, step=15, digest=OTHER), True, "FilesVerified"),
         (replace(SAME, step=5, digest=OTHER), False, "CommittedMissing"),
-        (replace(SAME, step=5, digest=OTHER, skipped=("step 10: torn",)), True, "SkippedCorrupt"),
+        (replace(SAME, step=5, digest=OTHER, skipped=("step 10: torn",)), False, "SkippedCorrupt"),
         (Restore(step=0, source="none"), False, "CommittedMissing"),
         (Restore(step=0, source="none", skipped=("step 10: torn",)), False, "NothingVerified"),
         (Restore(step=12, source="memory"), True, "FromMemory"),
@@ -72,26 +72,23 @@ def test_result_is_stable_after_newer_commits() -> None:
     for second in (1, 2, 3):
         decision = run_plan(job, make_pod(0, replace(restored, checkpoint=newer)), active(1, 2), now=later(second))
         job = replace(job, status=decision.status)
-    assert condition(decision, ConditionType.RESTORE_SOURCE_VALID) == condition(
-        first, ConditionType.RESTORE_SOURCE_VALID
-    )
-    assert "equal to the one recorded at its commit" in condition(decision, ConditionType.RESTORE_SOURCE_VALID).message
+    assert decision.status.restore_message == first.status.restore_message
+    assert "equal to the one recorded at its commit" in decision.status.restore_message
 
 
 def test_restore_reported_with_newer_commit_is_still_checked() -> None:
     job = make_job(workers=2, status=running(2, checkpoint=RECORDED))
     report = make_report(2, step=21, restore=replace(SAME, digest=OTHER), checkpoint=make_checkpoint(20, 2))
     decision = run_plan(job, make_pod(0, report), active(1, 2))
-    assert condition(decision, ConditionType.RESTORE_SOURCE_VALID).reason == "DigestMismatch"
+    assert warning(decision, WarningType.RESTORE).reason == "DigestMismatch"
 
 
 def test_remote_source_is_reported() -> None:
     job = make_job(workers=1, status=running(2, checkpoint=RECORDED))
     decision = run_plan(job, make_pod(0, make_report(2, step=11, restore=replace(SAME, source="remote"))))
-    found = condition(decision, ConditionType.RESTORE_SOURCE_VALID)
-    assert (found.status, found.reason) == ("True", "FilesVerified")
-    assert "fetched from checkpoint.remote" in found.message
-    assert "equal to the one recorded at its commit" in found.message
+    assert decision.status.restore_reason == "FilesVerified"
+    assert "fetched from checkpoint.remote" in decision.status.restore_message
+    assert "equal to the one recorded at its commit" in decision.status.restore_message
 
 
 def test_mismatch_causes_warning_event() -> None:

@@ -9,8 +9,9 @@ import pytest
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import AgentState
 from disttrain_operator.core.actions import DeletePod
-from disttrain_operator.core.conditions import ConditionType, find
+from disttrain_operator.core.conditions import ConditionType, WarningType
 from disttrain_operator.core.model import CleanPodPolicy, Job, Pod, Recovery, Status
+from disttrain_operator.core.warnings import find_warning
 from support.snapshots import (
     NOW,
     active,
@@ -29,6 +30,7 @@ from support.snapshots import (
     run_plan,
     running,
     starting,
+    warning,
 )
 
 
@@ -69,17 +71,14 @@ def test_standby_is_counted_separately_and_causes_no_changes() -> None:
     first = run_plan(make_standby_job(starting()), *pods)
     counts = first.status.workers
     assert (counts.desired, counts.ready, counts.standby) == (3, 3, 1)
-    assert condition(first, ConditionType.STANDBY_READY).status == "True"
+    assert not first.status.warnings
     again = run_plan(make_standby_job(first.status), *pods, now=later(60))
     assert (again.status, again.actions, again.events) == (first.status, (), ())
 
 
 def test_no_standby_status_without_standbys() -> None:
     decision = run_plan(make_job(status=starting()), active(0), active(1), active(2))
-    assert (
-        decision.status.workers.standby is None
-        and find(decision.status.conditions, ConditionType.STANDBY_READY) is None
-    )
+    assert decision.status.workers.standby is None and find_warning(decision.status, WarningType.STANDBY) is None
 
 
 def test_standby_is_promoted_with_next_incarnation() -> None:
@@ -208,7 +207,7 @@ def test_failed_standby_is_recreated_without_restart_or_charge() -> None:
     assert deleted(second) == ["mnist-3"] and second.status.standby_failures.failures == 1
     third = run_plan(replace(job, status=second.status), *group)
     assert created_indices(third) == [3], "the first failure has no back-off"
-    failing = condition(third, ConditionType.STANDBY_READY)
+    failing = warning(third, WarningType.STANDBY)
     assert failing.reason == "StandbyFailing" and "lack of memory" in failing.message
     assert third.status.state == "Running"
 
@@ -235,13 +234,13 @@ def test_standby_backoff_does_not_delay_members() -> None:
     assert created_indices(decision) == [1]
 
 
-def test_blocked_standby_affects_only_standby_condition() -> None:
+def test_blocked_standby_affects_only_standby_warning() -> None:
     stuck = make_pod(3, waiting=("Unschedulable", "0/3 nodes are available: insufficient nvidia.com/gpu"))
     decision = run_plan(make_standby_job(running()), active(0), active(1), active(2), stuck)
     assert condition(decision, ConditionType.WORKERS_READY).status == "True"
-    assert condition(decision, ConditionType.STANDBY_READY).reason == "Unschedulable"
+    assert warning(decision, WarningType.STANDBY).reason == "Unschedulable"
     foreign = run_plan(make_standby_job(running()), active(0), active(1), active(2), replace(make_pod(3), foreign=True))
-    assert condition(foreign, ConditionType.STANDBY_READY).reason == "NameConflict" and created_indices(foreign) == []
+    assert warning(foreign, WarningType.STANDBY).reason == "NameConflict" and created_indices(foreign) == []
 
 
 def test_secondary_failure_does_not_wait_for_silent_standby() -> None:
@@ -285,14 +284,13 @@ def test_promoted_standby_on_lost_node_is_replaced() -> None:
     assert (decision.status.members, decision.status.replacing) == ((0, 4, 2), ("uid-3",))
 
 
-def test_standby_ready_is_false_after_finish_or_suspend() -> None:
+def test_no_standby_warning_after_finish_or_suspend() -> None:
     job, pods = make_standby_job(running()), (active(0), active(1), active(2), idle(3, 1))
     ready = run_plan(job, *pods).status
     finished = run_plan(replace(job, status=ready), done(0), done(1), done(2), idle(3, 1))
     suspended = run_plan(make_standby_job(ready, suspend=True))
     for decision in (finished, suspended):
-        assert condition(decision, ConditionType.STANDBY_READY).status == "False"
-    assert "StandbyReady" not in [e.reason for e in (*finished.events, *suspended.events)]
+        assert not decision.status.warnings
 
 
 def test_suspend_deletes_standbys_and_resume_resets_members() -> None:

@@ -4,9 +4,20 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from disttrain_operator.core.conditions import ConditionType
+from disttrain_operator.core.conditions import ConditionType, WarningType
 from disttrain_operator.core.model import Claim, ClaimSpec, Pod
-from support.snapshots import CommandJob, active, condition, later, make_job, make_pod, run_plan, running, starting
+from disttrain_operator.core.warnings import find_warning
+from support.snapshots import (
+    CommandJob,
+    active,
+    condition,
+    later,
+    make_job,
+    make_pod,
+    run_plan,
+    running,
+    starting,
+)
 
 PENDING = Claim(name="data", phase="Pending")
 JOB = make_job(workers=2, status=starting(), claim=ClaimSpec(name="data", size="1Gi"))
@@ -124,7 +135,7 @@ def test_other_digest_is_reported_until_image_is_edited() -> None:
     def is_reported(image: str, *digests: str | None) -> bool:
         job.job = replace(job.job, image=image)
         job.plan(0, *(active(index, image_digest=digest) for index, digest in enumerate(digests)))
-        return any(c.type is ConditionType.SAME_IMAGE for c in job.status.conditions)
+        return find_warning(job.status, WarningType.IMAGE) is not None
 
     assert not is_reported("model:main", None, "sha256:a")
     assert not is_reported("model:main", "sha256:a", "")

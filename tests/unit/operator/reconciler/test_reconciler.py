@@ -11,7 +11,8 @@ import pytest
 from disttrain_contract import labels
 from disttrain_contract.messages import AgentState
 from disttrain_operator import reconciler
-from disttrain_operator.core.conditions import ConditionType, find, is_true
+from disttrain_operator.core.conditions import ConditionType, WarningType, find, is_true
+from disttrain_operator.core.warnings import find_warning
 from disttrain_operator.kube.errors import ClusterError, Conflict, NoResponse, Rejected
 from disttrain_operator.kube.kinds import CLAIMS, JOBS, PODS, SERVICES, Raw
 from support.fakes.kube import Crash, Write, reply_lost
@@ -388,7 +389,7 @@ async def test_rejected_standby_backs_off_alone() -> None:
         assert (again := await sim.reconciler.reconcile(KEY)) is None or again <= 30, "the job itself does not back off"
     attempts = [w for w in sim.kube.writes if w.name == "mnist-3"]
     assert 3 < len(attempts) < 20
-    condition = find(sim.status.conditions, ConditionType.STANDBY_READY)
+    condition = find_warning(sim.status, WarningType.STANDBY)
     assert condition is not None and condition.reason == "PodRefused" and "no endpoints" in condition.message
 
 
