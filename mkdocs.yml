@@ -158,4 +158,5 @@ nav:
       - guides/integrations.md
       - guides/simulated-gpu.md
       - guides/releasing.md
+      - benchmarks/targets.md
       - Changelog: repository/CHANGELOG.md

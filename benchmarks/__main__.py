@@ -19,15 +19,13 @@ class Benchmark:
     command: str
     summary: str
     needs_cluster: bool = False
-    image: str = "stock"
-    """The image of its jobs on the cluster."""
 
 
 BENCHMARKS = {
-    "first-run": Benchmark("first_run", "The first `make demo` and `make test`, against an older commit"),
-    "data-position": Benchmark("data_position", "Time and loaded batches of a recovery late in an epoch"),
-    "checkpoint-pause": Benchmark("checkpoint.pause", "The pause of an FSDP2 loop for a save, against version 0.3.0"),
-    "snapshots": Benchmark("snapshots", "Time and memory of snapshots, against torchrun and version 0.3.0"),
+    "goodput": Benchmark("goodput", "Useful steps under random kills, against tuned torchrun and torchft"),
+    "first-run": Benchmark("first_run", "The first `make demo` and `make test`, against version 0.3.0"),
+    "data-position": Benchmark("data_position", "Loaded batches of a recovery late in an epoch"),
+    "snapshots": Benchmark("snapshots", "Time and memory of snapshots, against torchrun"),
     "trainer-recovery": Benchmark("scripts.recovery trainer", "Recovery of a Trainer script, against torchrun"),
     "lightning-recovery": Benchmark("scripts.recovery lightning", "The same for Lightning"),
     "fsdp-recovery": Benchmark("scripts.recovery fsdp", "The same for a Trainer with FSDP2"),
@@ -39,18 +37,11 @@ BENCHMARKS = {
     "no-harm": Benchmark("no_harm", "Results, files and growing resources without faults, against torchrun"),
     "script-throughput": Benchmark("scripts.throughput", "Speed of a Trainer without faults, against torchrun"),
     "fsdp-throughput": Benchmark("scripts.throughput fsdp", "The same with FSDP2"),
-    "task-throughput-03": Benchmark("recovery.task throughput", "Speed of a Task, against an older commit"),
-    "task-recovery": Benchmark("recovery.task recovery", "Recovery of a Task with 400 MB, against an older commit"),
     "storm": Benchmark("recovery.storm", "Identical weights after random faults", needs_cluster=True),
     "partition": Benchmark("recovery.partition", "Fencing of a partitioned node", needs_cluster=True),
-    "drain-pause": Benchmark("scripts.drain_pause", "The pause while a worker moves", needs_cluster=True),
-    "pod-loss-pause": Benchmark(
-        "recovery.pod_loss", "The demo's pause after a lost pod", needs_cluster=True, image="demo"
-    ),
     "bucket-run-time": Benchmark("scripts.bucket_run_time", "A bucket against a volume", needs_cluster=True),
     "edit-to-step": Benchmark("startup.edit_to_step", "Time from an edit to the first step", needs_cluster=True),
     "local-start": Benchmark("startup.local_start", "Time to the first step of a local run, against torchrun"),
-    "verify-time": Benchmark("scripts.verify_time", "`disttrain verify` on the Trainer example, against version 0.3.0"),
     "save-share": Benchmark("checkpoint.save_share", "The share of a simulated day that default saves take"),
     "rounding": Benchmark("recovery.rounding", "By how much the losses of two correct runs differ"),
     "corruption": Benchmark("checkpoint.corruption", "Rejection of 100,000 damaged checkpoints"),
@@ -77,7 +68,7 @@ def main(arguments: Sequence[str]) -> None:
         raise SystemExit(f"There is no benchmark named {name!r}. `make bench` lists the names.")
     benchmark = BENCHMARKS[name]
     if benchmark.needs_cluster and "--help" not in options:
-        subprocess.run([sys.executable, "-m", "dev.cluster", "image-build", benchmark.image], check=True)
+        subprocess.run([sys.executable, "-m", "dev.cluster", "image-build", "stock"], check=True)
         subprocess.run(["make", "--no-print-directory", "install", "NODES=2"], check=True)
     command = [sys.executable, "-m", *f"benchmarks.{benchmark.command}".split(), *options]
     os.execve(sys.executable, command, build_environment(REPOSITORY))

@@ -1,8 +1,8 @@
-"""Measure `make demo` and `make test` from a bare clone, and then `.ci/run` (`make bench NAME=first-run`).
+"""`first_test_04`: the README's two commands from a bare clone, against version 0.3.0 (`make bench NAME=first-run`).
 
 Each commit is cloned into a new folder and runs with an empty HOME, so no download or build is cached. Debian packages
 that are already installed stay installed. Run this as root on an idle machine with no local cluster. It takes about
-90 minutes.
+20 minutes. `make test` follows `make demo`, as in the README, and its time is the result.
 """
 
 from __future__ import annotations
@@ -23,13 +23,8 @@ from benchmarks.targets import record_target
 from dev.cluster.paths import REPOSITORY
 from dev.cluster.progress import format_elapsed
 
-BASELINE = "6f03d2dd"
+BASELINE = "123cfcef"
 RESULTS = Path(__file__).parent / "results" / "first_run.json"
-TARGETS = {
-    "first_demo_03": ("make demo", "<= 0.6"),
-    "first_test_03": ("make test", "<= 0.3"),
-    "gate_time": (".ci/run", "<= 0.7"),
-}
 TEMPORARY_CACHES = ("disttrain-reference-runs", "disttrain-simgpu")
 """What the tests keep in the temporary directory, with the user ID appended."""
 # These would point the clone at this machine's caches, cluster or virtual environment.
@@ -76,36 +71,37 @@ def measure(commit: str) -> dict[str, float]:
     for name in TEMPORARY_CACHES:
         shutil.rmtree(Path(tempfile.gettempdir(), f"{name}-{os.getuid()}"), ignore_errors=True)
     with make_clone(commit) as clone:
-        seconds = {command: clone.time_command(command) for command in ("make demo", "make test")}
-        if commit != BASELINE:  # There, `make test` is the whole gate and has filled the caches.
-            clone.time_command("make test-integration")
-        return seconds | {".ci/run": clone.time_command(".ci/run")}
+        return {command: clone.time_command(command) for command in ("make demo", "make test")}
 
 
 def main() -> None:
-    """Measure both commits and record the targets."""
+    """Measure both commits and record the target."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", choices=["ours", "baseline"], help="keep the recorded times of the other side")
     only = parser.parse_args().only
     head = subprocess.check_output(["git", "rev-parse", "--short", "HEAD"], cwd=REPOSITORY, text=True).strip()
-    results = json.loads(RESULTS.read_text()) if only else {}
+    results = json.loads(RESULTS.read_text()) if only and RESULTS.exists() else {}
     for side, commit in (("baseline", BASELINE), ("ours", head)):
         if only in (None, side):
             results[side] = {"commit": commit, "seconds": measure(commit)}
             RESULTS.write_text(json.dumps(results, indent=1) + "\n")
-    for name, (command, target) in TARGETS.items():
-        ours, baseline = (results[side]["seconds"][command] for side in ("ours", "baseline"))
-        record_target(
-            name,
-            ours / baseline,
-            target,
-            ours=format_elapsed(ours),
-            baseline=f"{format_elapsed(baseline)} ({BASELINE})",
-            note="Both download from a nearby package cache, and the host's Debian packages were already installed.",
-            n=1,
-            commit=results["ours"]["commit"],
-            command="make bench NAME=first-run",
-        )
+    if missing := {"ours", "baseline"} - results.keys():
+        print(f"To record the target, run this again with --only {missing.pop()}.")
+        return
+    ours, baseline = (results[side]["seconds"] for side in ("ours", "baseline"))
+    record_target(
+        "first_test_04",
+        ours["make test"] / baseline["make test"],
+        "<= 1.0",
+        ours=format_elapsed(ours["make test"]),
+        baseline=f"{format_elapsed(baseline['make test'])} ({BASELINE})",
+        note=f"It followed `make demo`, which took {format_elapsed(ours['make demo'])} against "
+        f"{format_elapsed(baseline['make demo'])}. Both download from a nearby package cache, and the host's Debian "
+        "packages were already installed.",
+        n=1,
+        commit=results["ours"]["commit"],
+        command="make bench NAME=first-run",
+    )
 
 
 if __name__ == "__main__":

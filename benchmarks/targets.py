@@ -1,17 +1,36 @@
-"""Record results in `results/targets.json` and regenerate the table of targets in `docs/benchmarks/README.md`."""
+"""Record results in `results/targets.json`, and regenerate the tables in `docs/benchmarks/`.
+
+`python -m benchmarks.targets` only regenerates the tables.
+"""
 
 from __future__ import annotations
 
 import json
 import operator
+import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 TARGETS = Path(__file__).parent / "results" / "targets.json"
 PAGE = Path(__file__).parents[1] / "docs" / "benchmarks" / "README.md"
-BEGIN = "<!-- targets: generated from benchmarks/results/targets.json -->\n"
-END = "<!-- end of targets -->\n"
+LEDGER = PAGE.with_name("targets.md")
+SUMMARIES = {
+    "protection": {
+        "loop_step_time": "A step of a plain DDP loop",
+        "script_throughput": "Speed of a Trainer with DDP",
+        "zero_snapshot_pause": "Pause for a snapshot of ZeRO-3, 1 GB",
+        "snapshot_memory": "Host memory that a pod adds with DDP",
+        "lora_snapshot_bytes": "Size of a snapshot with LoRA",
+    },
+    "failure": {
+        "zero_recovery": "Trainer with ZeRO-3, 1 GB",
+        "fsdp_recovery": "Trainer with FSDP2, 400 MB",
+        "loop_recovery": "A plain DDP loop, 400 MB",
+        "trainer_recovery": "Trainer with DDP, 40 MB",
+    },
+}
+"""The tables of `PAGE`, with the label of each target in them."""
 _COMPARISONS = {"<=": operator.le, ">=": operator.ge}
 
 
@@ -33,8 +52,32 @@ def record_target(name: str, value: float, target: str, **details: Any) -> None:
     results = json.loads(TARGETS.read_text()) if TARGETS.exists() else {}
     results[name] = {"value": round(value, 3), "target": target, "met": is_met(value, target), **details}
     TARGETS.write_text(json.dumps(results, indent=1) + "\n")
-    before, _, rest = PAGE.read_text().partition(BEGIN)
-    PAGE.write_text(before + BEGIN + format_table(results) + END + rest.partition(END)[2])
+    write_tables(results)
+
+
+def write_tables(results: Mapping[str, Mapping[str, Any]]) -> None:
+    """Write the table of all targets, and the summaries for users."""
+    replace_block(LEDGER, "targets", f"\n{format_table(results)}\n")
+    for block, labels in SUMMARIES.items():
+        replace_block(PAGE, block, f"\n{format_summary(results, labels)}\n")
+
+
+def replace_block(page: Path, name: str, text: str) -> None:
+    """Replace what is between the two comments that mark a generated block."""
+    begin, end = f"<!-- {name}: generated from benchmarks/results -->\n", f"<!-- end of {name} -->\n"
+    old = page.read_text()
+    page.write_text(old[: old.index(begin)] + begin + text + old[old.index(end) :])
+
+
+def format_summary(results: Mapping[str, Mapping[str, Any]], labels: Mapping[str, str]) -> str:
+    """Format some results with the code that they describe, which is an earlier version if their note names one."""
+    lines = ["| Measurement | disttrain | Compared with | Ratio | Runs | Code |", "|---" * 6 + "|"]
+    for name, label in labels.items():
+        row = results[name]
+        older = re.match(r"\*Measured (?:with )?(.+?)\.\*", row.get("note", ""))
+        code = f"**{older[1]}**" if older else row["commit"]
+        lines.append(f"| {label} | {row['ours']} | {row['baseline']} | {row['value']:.2f} | {row['n']} | {code} |")
+    return "\n".join(lines) + "\n"
 
 
 def format_table(results: Mapping[str, Mapping[str, Any]]) -> str:
@@ -54,3 +97,7 @@ def format_table(results: Mapping[str, Mapping[str, Any]]) -> str:
         )
         lines.append(f"| {' | '.join(map(str, cells))} |")
     return "\n".join(lines) + "\n"
+
+
+if __name__ == "__main__":
+    write_tables(json.loads(TARGETS.read_text()))

@@ -1,4 +1,4 @@
-"""Measures how long a recovery late in an epoch takes, and how many batches it loads only to reach its position."""
+"""Measures how many batches a recovery late in an epoch loads only to reach its position."""
 
 from __future__ import annotations
 
@@ -8,21 +8,12 @@ import subprocess
 import sys
 from contextlib import redirect_stdout
 from pathlib import Path
-from statistics import median
 from typing import Any
 
-from benchmarks import checkout
-from benchmarks.report import Report
-from benchmarks.scripts.results import TargetResult, create_work_directory, publish, record_result
+from benchmarks.scripts.results import TargetResult, create_work_directory, record_result
 from benchmarks.targets import is_met
-from dev.access import REPOSITORY
 from tests.support.harness.local_run import LocalRun, build_environment
 
-OURS = "disttrain"
-BASELINE = "123cfcef"
-"""Version 0.3.0."""
-TRIALS = 5
-KILL_STEP = 900
 BATCH = 5000
 _LATER_STEPS = 10
 _TIMEOUT_SECONDS = 900
@@ -53,45 +44,6 @@ def run_job(folder: Path, program: list[str], **options: Any) -> int:
     return int(last["restoredStep"])
 
 
-def time_recovery(folder: Path, source: Path, step: int) -> dict[str, Any]:
-    """Measure the time from the kill to the end of the first new step."""
-    program = prepare_script(folder, "slow_script.py", step + _LATER_STEPS, step)
-    env = {"PYTHONPATH": checkout.build_environment(source)["PYTHONPATH"]}
-    restored = run_job(folder, program, env=env, cli=["--workers=2", "--resume-loops", "--", "python", *program])
-    log = read_log(folder)
-    seconds = float(log[str(step)][0]) - float(log["kill"][0])
-    return {"seconds": seconds, "repeated": step - 1 - restored, "digest": log["digest"][0]}
-
-
-def compare_recoveries(trials: int, step: int) -> None:
-    """Measure and publish `late_recovery`."""
-    samples = []
-    with create_work_directory() as directory, checkout.check_out(BASELINE) as old:
-        for trial in range(trials):
-            for arm, source in [(OURS, REPOSITORY), (BASELINE, old)][:: -1 if trial % 2 else 1]:
-                samples.append({"arm": arm, **time_recovery(directory / f"{arm}-{trial}", source, step)})
-                print(f"trial {trial}: {samples[-1]}", flush=True)
-                if samples[-1]["digest"] != samples[0]["digest"]:
-                    raise SystemExit(f"The runs in {directory} have ended with different weights or losses.")
-    groups = {arm: [sample["seconds"] for sample in samples if sample["arm"] == arm] for arm in (OURS, BASELINE)}
-    ratio, target = median(groups[OURS]) / median(groups[BASELINE]), "<= 0.15"
-    repeated = [sample["repeated"] for sample in samples if sample["arm"] == OURS]
-    result = TargetResult(
-        value=ratio,
-        target=target,
-        met=is_met(ratio, target),
-        ours=f"{median(groups[OURS]):.1f} s",
-        baseline=f"{median(groups[BASELINE]):.1f} s ({BASELINE})",
-        n=trials,
-        note=f"Includes {min(repeated)} to {max(repeated)} repeated steps.",
-        command="make bench NAME=data-position OPTIONS=time",
-    )
-    rows = [[arm, *(f"{f(times):.1f}" for f in (median, min, max))] for arm, times in groups.items()]
-    columns = ("system", "p50 (s)", "fastest", "slowest")
-    report = Report(columns=columns, rows=rows, groups=groups, label="seconds to the first new step")
-    publish("late_recovery", samples, report, result, is_full_run=(trials, step) == (TRIALS, KILL_STEP))
-
-
 def count_batches(directory: Path, kind: str, batch: int) -> int:
     """Return how many batches a restarted rank loads without training on them."""
     ours, reference = directory / kind, directory / f"{kind}-torchrun"
@@ -120,7 +72,7 @@ def compare_counts(batch: int) -> None:
         baseline="none",
         n=1,
         note="One rank with two workers. Each job ended with torchrun's weights.",
-        command="make bench NAME=data-position OPTIONS=count",
+        command="make bench NAME=data-position",
     )
     print(f"reloaded_batches: {result.ours} (target {target})")
     if batch == BATCH:
@@ -130,14 +82,8 @@ def compare_counts(batch: int) -> None:
 def main() -> None:
     """Run the benchmark."""
     parser = argparse.ArgumentParser(description=__doc__, epilog="Only a run with the default sizes is recorded.")
-    parser.add_argument("part", nargs="?", choices=("time", "count"), help="by default, both")
-    parser.add_argument("--trials", type=int, default=TRIALS, help="timed jobs per commit")
-    parser.add_argument("--step", type=int, help=f"the position; by default, {KILL_STEP} and {BATCH}")
-    options = parser.parse_args()
-    if options.part in (None, "count"):
-        compare_counts(options.step or BATCH)
-    if options.part in (None, "time"):
-        compare_recoveries(options.trials, options.step or KILL_STEP)
+    parser.add_argument("--step", type=int, default=BATCH, help=f"the position; by default, {BATCH}")
+    compare_counts(parser.parse_args().step)
 
 
 if __name__ == "__main__":

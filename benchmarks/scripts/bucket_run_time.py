@@ -2,7 +2,6 @@
 
 Two workers train on the local two-node cluster. The time is that of the whole `disttrain run` command, which ends only
 when the result is stored. The bucket is a SeaweedFS server on the host's end of the cluster's network.
-`bucket_bytes` compares the bytes that this server receives with those of one more run, which uses an older commit.
 """
 
 from __future__ import annotations
@@ -16,13 +15,10 @@ import subprocess
 import time
 from pathlib import Path
 
-from benchmarks.checkout import build_environment
-from benchmarks.recovery.pod_loss import install_baseline
 from benchmarks.recovery.step_log import StepRecord
-from benchmarks.recovery.task import BASELINE
 from benchmarks.report import Report
 from benchmarks.scripts.cluster import FILES, create_namespace, delete_jobs
-from benchmarks.scripts.results import TargetResult, create_work_directory, publish, record_result
+from benchmarks.scripts.results import TargetResult, create_work_directory, publish
 from benchmarks.startup.samples import DISTTRAIN, Sample, list_seconds, run_command
 from dev import access
 from dev.cluster import addresses
@@ -35,7 +31,6 @@ CHECKPOINTS = 10
 EVERY_STEPS = 20
 PAIRS = 3
 LIMIT = 1.25
-BYTES_LIMIT = 0.55
 COMMAND = "make bench NAME=bucket-run-time"
 RECEIVED_BYTES = Path("/sys/class/net") / addresses.HOST_LINK / "statistics/rx_bytes"
 COLUMNS = {
@@ -57,10 +52,8 @@ def measure_stored_bytes(cluster: Cluster, server: S3Server, name: str) -> int:
     return int(json.loads(subprocess.check_output(command, env={}))["bytes"])
 
 
-def measure_run(
-    cluster: Cluster, server: S3Server, project: Path, arm: str, index: int, every_steps: int, code: str = ""
-) -> Sample:
-    """Run the script once. `code` is the PYTHONPATH of another commit. Raises SystemExit if the job has a fault."""
+def measure_run(cluster: Cluster, server: S3Server, project: Path, arm: str, index: int, every_steps: int) -> Sample:
+    """Run the script once. Raises SystemExit if the job has a fault."""
     environment = access.environment()
     name = f"run-{arm}-{index}"
     steps = CHECKPOINTS * every_steps
@@ -74,7 +67,7 @@ def measure_run(
     ]  # fmt: skip
     received = int(RECEIVED_BYTES.read_text())
     began = time.monotonic_ns()  # The nodes of the local cluster share this clock.
-    output = run_command(command, project, environment, code)
+    output = run_command(command, project, environment)
     ended = time.monotonic_ns()
     records = [StepRecord.parse(line) for line in re.findall(r"\d+ 0 2 \d+ \d+ - 0", output)]
     if len(records) != steps or cluster.job(name).status["incarnation"] != 1:
@@ -94,7 +87,7 @@ def measure_run(
 
 
 def collect_samples(pairs: int, every_steps: int) -> list[Sample]:
-    """Run the pairs, in which the side that starts alternates, and then the baseline with a bucket."""
+    """Run the pairs, in which the side that starts alternates."""
     samples = []
     with (
         create_namespace("bench-bucket") as cluster,
@@ -111,24 +104,7 @@ def collect_samples(pairs: int, every_steps: int) -> list[Sample]:
             for arm in ARMS if index % 2 == 0 else reversed(ARMS):
                 samples.append(measure_run(cluster, server, project, arm, index, every_steps))
                 print(samples[-1], flush=True)
-        with install_baseline() as checkout:
-            code = build_environment(checkout)["PYTHONPATH"]
-            samples.append(measure_run(cluster, server, project, BASELINE, 0, every_steps, code))
     return samples
-
-
-def compare_bytes(ours: float, baseline: float, runs: int) -> TargetResult:
-    """Return `bucket_bytes`, given the megabytes that each commit has uploaded."""
-    return TargetResult(
-        value=ours / baseline,
-        target=f"<= {BYTES_LIMIT}",
-        met=ours / baseline <= BYTES_LIMIT,
-        ours=f"{ours:.0f} MB",
-        baseline=f"{baseline:.0f} MB ({BASELINE})",
-        n=runs,
-        note=f"{CHECKPOINTS} checkpoints of about {MEGABYTES} MB. The baseline ran once.",
-        command=COMMAND,
-    )
 
 
 def main() -> None:
@@ -141,7 +117,7 @@ def main() -> None:
     groups = {arm: list_seconds(samples, arm) for arm in ARMS}
     medians = {
         arm: {key: statistics.median(sample[key] for sample in samples if sample["arm"] == arm) for key in COLUMNS}
-        for arm in (*ARMS, BASELINE)
+        for arm in ARMS
     }
     bucket = medians["bucket"]
     volume = medians["volume"]
@@ -163,10 +139,6 @@ def main() -> None:
     report = Report(columns=("storage", *COLUMNS.values()), rows=rows, groups=groups, label="seconds for the whole run")
     is_full_run = (options.pairs, options.every_steps) == (PAIRS, EVERY_STEPS)
     publish("bucket_run_time", samples, report, result, is_full_run=is_full_run)
-    sent = compare_bytes(bucket["sent_megabytes"], medians[BASELINE]["sent_megabytes"], options.pairs)
-    print(f"bucket_bytes: {sent.value:.3f} (target {sent.target}), {sent.ours} against {sent.baseline}.")
-    if is_full_run:
-        record_result("bucket_bytes", sent)
 
 
 if __name__ == "__main__":

@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.recovery.systems.base import Run, System, run_python
-from benchmarks.recovery.systems.disttrain import build_task_fields
 from benchmarks.recovery.systems.torchrun import Torchrun
 from disttrain.local.directory import JOB_FILE, STATE
 from disttrain_contract import labels
@@ -48,15 +47,13 @@ def order_pair(index: int) -> tuple[str, str]:
 
 
 class LocalDisttrain:
-    """disttrain with one rank per worker and its default settings, except for a failure budget that lasts.
-
-    Without a script, it trains the `Task` of `benchmarks.recovery`.
-    """
+    """disttrain with one rank per worker and its default settings, except for a failure budget that lasts."""
 
     name = OURS
 
-    def __init__(self, script: Path | None, environment: Mapping[str, str]) -> None:
+    def __init__(self, script: Path, environment: Mapping[str, str], *, resume_loops: bool = False) -> None:
         self._script = script
+        self._resume_loops = resume_loops
         self._environment = dict(environment)
 
     def find_missing_requirement(self) -> str | None:
@@ -65,10 +62,10 @@ class LocalDisttrain:
     @contextmanager
     def train(self, run: Run) -> Iterator[_RunningJob]:
         """Start the operator, the agents and the ranks on this machine."""
-        program = {"command": ["python", str(self._script)]} if self._script else build_task_fields(run)
+        recovery = {"budget": {"failures": 1000}, "resumeLoops": self._resume_loops}
         spec = {
             "image": "local", "workers": run.ranks, "processesPerWorker": 1,
-            "checkpoint": {"volume": {"size": "10Gi"}}, "recovery": {"budget": {"failures": 1000}}, **program,
+            "checkpoint": {"volume": {"size": "10Gi"}}, "recovery": recovery, "command": ["python", str(self._script)],
         }  # fmt: skip
         job = {"apiVersion": labels.API_VERSION, "kind": labels.KIND, "metadata": {"name": "bench"}, "spec": spec}
         (file := run.folder / "job.json").write_text(json.dumps(job))

@@ -19,7 +19,7 @@ from benchmarks.scripts import recovery
 from benchmarks.scripts.recovery import Sample
 from benchmarks.scripts.results import TargetResult, create_work_directory, publish
 from benchmarks.scripts.systems import BASELINE, OURS, build_systems, order_pair
-from benchmarks.snapshots.price import Costs
+from benchmarks.snapshots.price import compute_interval, estimate_new_step
 from benchmarks.snapshots.restart import RANKS, STATE_BYTES, download_model
 from benchmarks.targets import is_met
 from dev.overlays import ensure_overlay
@@ -90,19 +90,18 @@ def summarize_recovery(samples: Sequence[Sample], pause: float) -> TargetResult:
     def compute_median(name: str, key: str) -> float:
         return float(median(sample[key] for sample in samples if sample["arm"] == name))
 
-    costs = Costs(
-        step=compute_median(OURS, "step_seconds"), snapshot=pause, restart=compute_median(OURS, "again_at"),
-        old_restart=compute_median(BASELINE, "again_at"),
-    )  # fmt: skip
+    step = compute_median(OURS, "step_seconds")
+    restart = compute_median(OURS, "again_at")
+    baseline = compute_median(BASELINE, "again_at")
     snapshots = filter(None, (sample["facts"].get("snapshot") for sample in samples))
     chosen = median(snapshot["everySeconds"] for snapshot in snapshots)
-    interval = costs.compute_interval()
-    rare = costs.estimate_new_step(min(interval, EVERY_STEPS * costs.step))
+    interval = compute_interval(pause)
+    rare = estimate_new_step(restart, step, min(interval, EVERY_STEPS * step))
     result = recovery.summarize(samples, "zero")
     return replace(
         result,
-        note=f"{result.note} The first step, repeated or new, ended after {costs.restart:.1f} s, and after "
-        f"{costs.old_restart:.1f} s with torchrun. These frequent kills shortened the interval to {chosen:.0f} s. "
+        note=f"{result.note} The first step, repeated or new, ended after {restart:.1f} s, and after "
+        f"{baseline:.1f} s with torchrun. These frequent kills shortened the interval to {chosen:.0f} s. "
         f"At the {interval:.0f} s for rare failures, expect {rare:.0f} s, or "
         f"{rare / compute_median(BASELINE, 'new_at'):.2f} of torchrun's time.",
     )

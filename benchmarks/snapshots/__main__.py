@@ -11,7 +11,7 @@ def main() -> None:
     """Run the benchmark."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("part", nargs="?", choices=("lora", "restart", "loop"), help="by default, all")
-    parser.add_argument("--trials", type=int, default=restart.TRIALS, help="kills per commit")
+    parser.add_argument("--trials", type=int, default=restart.TRIALS, help="kills")
     parser.add_argument("--pairs", type=int, default=step_time.PAIRS, help="pairs of runs of the loop")
     parser.add_argument("--steps", type=int, default=step_time.STEPS, help="steps of the loop")
     parser.epilog = "Only a run with the default sizes is recorded."
@@ -20,7 +20,7 @@ def main() -> None:
     if options.part in (None, "lora"):
         restart.measure_lora(is_full_run=is_full_run)
     if options.part in (None, "restart"):
-        restart.compare_restarts(options.trials, is_full_run=is_full_run)
+        restart.measure_restarts(options.trials, is_full_run=is_full_run)
     if options.part in (None, "loop"):
         step_time.compare_steps(options.pairs, options.steps, is_full_run=is_full_run)
 

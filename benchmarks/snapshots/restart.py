@@ -1,4 +1,4 @@
-"""`restart_pause`, `snapshot_memory` and `lora_snapshot_bytes`: distilgpt2 with Trainer on two pods of one rank."""
+"""`snapshot_memory` and `lora_snapshot_bytes`: distilgpt2 with Trainer on two pods of one rank."""
 
 from __future__ import annotations
 
@@ -15,20 +15,13 @@ from typing import Any
 
 from huggingface_hub import snapshot_download
 
-from benchmarks.checkout import build_environment, check_out
-from benchmarks.report import Report
 from benchmarks.scripts.loop_recovery import StepEnd
-from benchmarks.scripts.results import TargetResult, create_work_directory, publish, record_result
-from benchmarks.snapshots.price import Costs, describe_break_even
+from benchmarks.scripts.results import TargetResult, create_work_directory, record_result
 from benchmarks.targets import is_met
-from dev.access import REPOSITORY
 from tests.support.harness.local_run import LocalRun
 
 Sample = dict[str, Any]
 SCRIPT = Path(__file__).with_name("trainer_script.py")
-OURS = "disttrain"
-BASELINE = "123cfcef"
-"""Version 0.3.0."""
 TRIALS = 7
 RANKS = 2
 STEPS_BEFORE_KILL = 7
@@ -36,8 +29,6 @@ STEPS_BEFORE_KILL = 7
 MODEL_BYTES = 4 * 81_912_576
 STATE_BYTES = 3 * MODEL_BYTES
 """The weights and the two moments of AdamW."""
-OLD_SLOWDOWNS = (0.03, 0.09)
-"""Further cases for the estimate. The second is that of `script_throughput` with 0.3.0."""
 
 
 def download_model() -> str:
@@ -46,12 +37,11 @@ def download_model() -> str:
 
 
 @contextmanager
-def start_job(folder: Path, *arguments: str, checkout: Path = REPOSITORY, **recovery: Any) -> Iterator[LocalRun]:
+def start_job(folder: Path, *arguments: str, **recovery: Any) -> Iterator[LocalRun]:
     """Download the model and start the script with the default settings, except for a failure budget that lasts."""
     model = download_model()
     with redirect_stdout(None), LocalRun(
         folder, ["python", str(SCRIPT), model, *arguments], workers=RANKS, checkpoint={"volume": {"size": "10Gi"}},
-        env={"PYTHONPATH": build_environment(checkout)["PYTHONPATH"]},
         recovery={"budget": {"failures": 1000}, "snapshotEverySteps": None, **recovery},
     ) as run:  # fmt: skip
         yield run
@@ -135,16 +125,15 @@ def kill_rank(run: LocalRun, trial: int, last_kill: float) -> Sample:
     }
 
 
-def kill_ranks(folder: Path, checkout: Path, trials: Sequence[int], *arguments: str) -> list[Sample]:
+def kill_ranks(folder: Path, trials: Sequence[int], *arguments: str) -> list[Sample]:
     """Run one job, and return one sample per kill."""
     samples: list[Sample] = []
-    with start_job(folder, *arguments, checkout=checkout) as run:
-        if checkout == REPOSITORY:
-            wait_for_snapshot(run)
+    with start_job(folder, *arguments) as run:
+        wait_for_snapshot(run)
         for trial in trials:
             samples.append(kill_rank(run, trial, samples[-1]["killed_at"] if samples else 0.0))
     print(*samples, sep="\n", flush=True)
-    if checkout == REPOSITORY and any(sample["source"] != "memory" for sample in samples):
+    if any(sample["source"] != "memory" for sample in samples):
         raise SystemExit(f"The job in {folder} has restored something other than its snapshot.")
     return samples
 
@@ -156,30 +145,6 @@ def _compare(part: str, ratio: float, target: str, **details: Any) -> TargetResu
 
 def _compute_median(samples: Sequence[Sample], key: str) -> float:
     return float(median(sample[key] for sample in samples))
-
-
-def describe_price(ours: Sequence[Sample], old: Sequence[Sample]) -> str:
-    """Return the time to the first new step, and the failure rates above which the baseline was faster."""
-    snapshots = [sample["snapshot"] for sample in ours if sample["snapshot"]]
-    costs = Costs(
-        step=_compute_median(ours, "step_seconds"),
-        snapshot=_compute_median(snapshots, "pauseSeconds"),
-        restart=_compute_median(ours, "seconds"),
-        old_restart=_compute_median(old, "new_step_seconds"),
-    )
-    reported = _compute_median(snapshots, "everySeconds")
-    interval = costs.compute_interval()
-    slowdown = _compute_median(old, "step_seconds") / costs.step - 1
-    others = [f"{describe_break_even(costs.find_break_even(each))} at {100 * each:+.0f} %" for each in OLD_SLOWDOWNS]
-    return (
-        f"The first new step ended after {_compute_median(ours, 'new_step_seconds'):.1f} s, with "
-        f"{_compute_median(ours, 'repeated'):.0f} repeated steps ({costs.old_restart:.1f} s with 0.3.0). "
-        f"A snapshot takes {costs.snapshot:.2f} s. For a kill at a random time, expect "
-        f"{costs.estimate_new_step(interval):.0f} s at the interval of {interval:.0f} s for rare failures, and "
-        f"{costs.estimate_new_step(reported):.0f} s at the {reported:.0f} s that these jobs chose. "
-        f"The steps of 0.3.0 took {100 * slowdown:+.1f} % here, so it was faster "
-        f"{describe_break_even(costs.find_break_even(slowdown))} ({', '.join(others)})."
-    )
 
 
 def summarize_memory(samples: Sequence[Sample], control_peak: int) -> TargetResult:
@@ -201,35 +166,19 @@ def _publish_size(name: str, result: TargetResult, *, is_full_run: bool) -> None
         record_result(name, result)
 
 
-def compare_restarts(count: int, *, is_full_run: bool) -> None:
-    """Measure and publish `restart_pause` and `snapshot_memory`."""
-    trials = range(count)
-    samples: dict[str, list[Sample]] = {OURS: [], BASELINE: []}
-    with create_work_directory() as directory, check_out(BASELINE) as old:
+def measure_restarts(count: int, *, is_full_run: bool) -> None:
+    """Print the times of some restarts, and publish `snapshot_memory`."""
+    with create_work_directory() as directory:
         with start_job(directory / "control", fromMemory=False) as run:
             control_peak = measure_peak(wait_for_steps(run, STEPS_BEFORE_KILL)[-1])
-        turns = [(OURS, trials[::2]), (BASELINE, trials[::2]), (BASELINE, trials[1::2]), (OURS, trials[1::2])]
-        for turn, (arm, part) in enumerate(turns):
-            if part:
-                samples[arm] += kill_ranks(directory / str(turn), REPOSITORY if arm == OURS else old, part)
-    groups = {arm: [sample["seconds"] for sample in samples[arm]] for arm in samples}
-    ours, baseline = median(groups[OURS]), median(groups[BASELINE])
-    result = _compare(
-        "restart", ours / baseline, "<= 0.7", ours=f"{ours:.2f} s", baseline=f"{baseline:.2f} s ({BASELINE})", n=count,
-        note=describe_price(samples[OURS], samples[BASELINE]),
-    )  # fmt: skip
-    keys = ("seconds", "new_step_seconds", "repeated", "step_seconds")
-    rows = [[arm, *(f"{_compute_median(samples[arm], key):.2f}" for key in keys)] for arm in samples]
-    columns = ("system", "first step p50", "first new step p50", "repeated steps p50", "step time")
-    report = Report(columns=columns, rows=rows, groups=groups, label="seconds to the end of the first step")
-    publish("restart_pause", samples, report, result, is_full_run=is_full_run)
-    _publish_size("snapshot_memory", summarize_memory(samples[OURS], control_peak), is_full_run=is_full_run)
+        samples = kill_ranks(directory / "snapshots", range(count))
+    _publish_size("snapshot_memory", summarize_memory(samples, control_peak), is_full_run=is_full_run)
 
 
 def measure_lora(*, is_full_run: bool) -> None:
     """Measure and publish `lora_snapshot_bytes`. One kill shows that the job can recover from so little."""
     with create_work_directory() as directory:
-        (sample,) = kill_ranks(directory, REPOSITORY, [0], "--lora")
+        (sample,) = kill_ranks(directory, [0], "--lora")
     size = sample["snapshot"]["bytes"]
     result = _compare(
         "lora", size / MODEL_BYTES, "<= 0.05", n=1,

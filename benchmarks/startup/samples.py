@@ -26,11 +26,11 @@ def write_script(path: Path, edit: str) -> None:
     path.write_text(_SCRIPT.read_text().replace('EDIT = "0"', f'EDIT = "{edit}"'))
 
 
-def run_command(command: Sequence[str], directory: Path, environment: Mapping[str, str], code: str = "") -> str:
-    """Run a command with our code or the PYTHONPATH `code`, and return its output. Raises SystemExit if it fails."""
+def run_command(command: Sequence[str], directory: Path, environment: Mapping[str, str]) -> str:
+    """Run a command with our code, and return its output. Raises SystemExit if it fails."""
     path = f"{Path(sys.executable).parent}{os.pathsep}{environment['PATH']}"
     process = subprocess.run(
-        command, cwd=directory, env={**environment, "PATH": path, "PYTHONPATH": code or source_path()}, text=True,
+        command, cwd=directory, env={**environment, "PATH": path, "PYTHONPATH": source_path()}, text=True,
         stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, timeout=TIMEOUT_SECONDS,
     )  # fmt: skip
     if process.returncode != 0:

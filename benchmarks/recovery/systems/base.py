@@ -29,7 +29,7 @@ class Run:
     every_steps: int
     """Steps between checkpoints."""
     ranks: int = RANKS
-    """Only the systems of `benchmarks.scripts` support another number."""
+    """Only torchrun, torchft and the systems of `benchmarks.scripts` support another number."""
 
     @property
     def step_log(self) -> Path:

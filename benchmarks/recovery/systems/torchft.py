@@ -16,7 +16,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
-from benchmarks.recovery.systems.base import RANKS, Run, run_python, stop_process_group
+from benchmarks.recovery.systems.base import Run, run_python, stop_process_group
 
 ENVIRONMENT = Path.home() / ".cache" / "disttrain-bench" / "torchft"
 PYTHON = ENVIRONMENT / "bin" / "python"
@@ -36,17 +36,22 @@ class Torchft:
 
     name = "torchft"
 
+    def __init__(self, environment: Mapping[str, str] | None = None) -> None:
+        self._environment = dict(environment or {})
+
     def find_missing_requirement(self) -> str | None:
         return None if PYTHON.exists() else f"{PYTHON} is missing; see benchmarks/recovery/README.md"
 
     @contextmanager
     def train(self, run: Run) -> Iterator[_RunningJob]:
-        """Start a lighthouse and three replica groups."""
+        """Start a lighthouse and one replica group per rank."""
         with lighthouse(run) as address, ExitStack() as stack:
             job = _RunningJob()
             stack.callback(job.close)
-            environment = run.environment() | {"BENCH_LIGHTHOUSE": address}
-            for rank in range(RANKS):
+            environment = (
+                run.environment() | self._environment | {"BENCH_LIGHTHOUSE": address, "BENCH_RANKS": str(run.ranks)}
+            )
+            for rank in range(run.ranks):
                 threading.Thread(target=job.supervise, args=(rank, environment, run.folder), daemon=True).start()
             yield job
 
@@ -93,6 +98,7 @@ class _RunningJob:
             running = list(self._running.values())
         for child in running:
             child.kill()
+            child.wait()
 
     def last_recovery(self) -> Mapping[str, Any]:
         return {}

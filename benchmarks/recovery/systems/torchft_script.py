@@ -55,13 +55,13 @@ def main() -> None:
     data = workload.Samples()
     while True:
         optimizer.zero_grad()  # This also starts the quorum.
-        inputs, targets = workload.batch(data, manager.current_step(), rank, 3)
+        inputs, targets = workload.batch(data, manager.current_step(), rank, int(settings["ranks"]))
         torch.autograd.backward(recorder.loss(model(inputs), targets))
         for work in [manager.allreduce(p.grad) for p in model.parameters() if p.grad is not None]:
             work.wait()
         rank_and_size[1] = manager.num_participants()
         optimizer.step()
-        if rank == 0 and inner.finished % every == 0:
+        if rank == 0 and inner.finished and inner.finished % every == 0:
             save(file, {"model": model.state_dict(), "optimizer": inner.state_dict()})
 
 

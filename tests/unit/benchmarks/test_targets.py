@@ -1,19 +1,37 @@
 import json
+import shutil
+from pathlib import Path
 
 import pytest
 
 from benchmarks import targets
 
 
+@pytest.fixture(autouse=True)
+def copy_files(tmp_path, monkeypatch):
+    for name in ("TARGETS", "PAGE", "LEDGER"):
+        monkeypatch.setattr(targets, name, Path(shutil.copy(getattr(targets, name), tmp_path)))
+
+
 @pytest.mark.parametrize(
     ("value", "target", "met"), [(0.2, "<= 0.2", True), (0.2004, "<= 0.2", False), (0.9, ">= 0.97", False)]
 )
-def test_record_target_updates_results_and_page(tmp_path, monkeypatch, value, target, met):
-    monkeypatch.setattr(targets, "TARGETS", tmp_path / "targets.json")
-    monkeypatch.setattr(targets, "PAGE", tmp_path / "page.md")
-    targets.PAGE.write_text(f"before\n{targets.BEGIN}stale\n{targets.END}after\n")
+def test_record_target_updates_results_and_page(value, target, met):
     targets.record_target("other", 1, "<= 7", ours="1 GB", baseline="9 GB", n=1)
     targets.record_target("speed", value, target, ours="1 s", baseline="5 s", n=3)
     results = json.loads(targets.TARGETS.read_text())
     assert (results["other"]["met"], results["speed"]["met"]) == (True, met)
-    assert targets.PAGE.read_text() == f"before\n{targets.BEGIN}{targets.format_table(results)}{targets.END}after\n"
+    assert targets.format_table(results) in targets.LEDGER.read_text()
+
+
+def test_only_the_block_is_replaced():
+    text = "before\n<!-- a: generated from benchmarks/results -->\n{}<!-- end of a -->\nafter\n"
+    targets.PAGE.write_text(text.format("stale\n"))
+    targets.replace_block(targets.PAGE, "a", "new\n")
+    assert targets.PAGE.read_text() == text.format("new\n")
+
+
+@pytest.mark.parametrize(("note", "code"), [("*Measured with 0.3.0.* Slow.", "**0.3.0**"), ("Slow.", "abc")])
+def test_summary_names_the_measured_code(note, code):
+    targets.record_target("loop_recovery", 0.2, "<= 1", ours="1 s", baseline="5 s", n=3, commit="abc", note=note)
+    assert f"| 1 s | 5 s | 0.20 | 3 | {code} |" in targets.PAGE.read_text()

@@ -1,0 +1,1 @@
+"""Useful steps under random faults, against torchrun and torchft. README.md describes the method."""
