@@ -35,6 +35,7 @@ from dev.cluster.progress import print_line, step
 from disttrain.sdk import Client
 from disttrain.sdk.job import Job
 from disttrain_contract import labels
+from disttrain_operator.manifests.packing import unpack_status
 
 NAMESPACE = "bench-partition"
 NAME = "split"
@@ -147,7 +148,7 @@ def run_round(
     return {
         "zombie": _run_in_worker(env, STALE_COMMIT_SCRIPT, fence), "step": step_before, "cut_took": partitioned - start,
         "new_step_seconds": first - start, "whole_seconds": rejoined - healed,
-        "recovery": client.get_job(NAME).raw.get("status", {}).get("recovery"),
+        "recovery": unpack_status(client.get_job(NAME).raw.get("status")).get("recovery"),
     }  # fmt: skip
 
 
@@ -212,7 +213,7 @@ def _watch(client: Client, seconds: float, commits: dict[int, set[tuple[int, str
 
 
 def _record_commit(job: Job, commits: dict[int, set[tuple[int, str]]] | None) -> None:
-    last = job.raw.get("status", {}).get("checkpoint", {}).get("lastCommitted")
+    last = unpack_status(job.raw.get("status")).get("checkpoint", {}).get("lastCommitted")
     if commits is not None and last:
         commits.setdefault(last["step"], set()).add((last["incarnation"], last["digest"]))
 
@@ -222,11 +223,11 @@ def _step(job: Job) -> int:
 
 
 def _incarnation(job: Job) -> int:
-    return int(job.raw.get("status", {}).get("incarnation", 0))
+    return int(unpack_status(job.raw.get("status")).get("incarnation", 0))
 
 
 def _is_training(job: Job, workers: int) -> bool:
-    results = job.raw.get("status", {}).get("workers", {})
+    results = unpack_status(job.raw.get("status")).get("workers", {})
     return job.state == "Running" and int(results.get("active", 0)) == workers
 
 

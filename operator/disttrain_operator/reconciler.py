@@ -34,15 +34,16 @@ from disttrain_operator.core.conditions import ConditionType, is_true
 from disttrain_operator.core.finish import is_finished
 from disttrain_operator.core.gang import may_join_pod_group
 from disttrain_operator.core.members import member_indices
-from disttrain_operator.core.model import AgentView, GangPolicy, Job, JobSnapshot, Pod
+from disttrain_operator.core.model import AgentView, GangPolicy, Job, JobSnapshot, NodeProblem, Pod
 from disttrain_operator.core.plan import plan
+from disttrain_operator.core.pod_problems import PodRefusal
 from disttrain_operator.core.queueing import list_changes
 from disttrain_operator.core.scheduling import Amounts
 from disttrain_operator.core.timing import earliest
 from disttrain_operator.kube import logs, observe_agent, runtimes
 from disttrain_operator.kube.apply import Applier, FailedAction, Postponed
 from disttrain_operator.kube.cache import Cache, CachedJob, Key
-from disttrain_operator.kube.errors import ClusterError, Conflict, NotFound, Rejected
+from disttrain_operator.kube.errors import ClusterError, Conflict, NotFound, Rejected, find_pod_refusal
 from disttrain_operator.kube.kinds import JOBS, POD_GROUPS, Api, Raw
 from disttrain_operator.kube.lookups import Children, Lookups
 from disttrain_operator.kube.metrics import Metrics
@@ -94,6 +95,7 @@ class JobMemory:
     speed_window: pacing.SpeedWindow | None = None
     steps_per_second: float = 0.0
     claim_create_error: str | None = None
+    pod_refusal: PodRefusal | None = None
     pod_create_error: str | None = None
     pod_retries: PodRetries = field(default_factory=PodRetries)
     pod_timers: PodTimers = field(default_factory=PodTimers)
@@ -148,7 +150,7 @@ class Reconciler:
     read_scale_ups: Callable[[str], Awaitable[dict[str, datetime]]] | None = None
     read_pod_events: ReadEvents | None = None
     trusted_nodes: frozenset[str] = frozenset()
-    unhealthy_nodes: dict[str, str] = field(default_factory=dict)
+    unhealthy_nodes: dict[str, NodeProblem] = field(default_factory=dict)
     node_sizes: dict[str, Amounts] = field(default_factory=dict)
     max_claim_bytes: int = 0
     is_local: bool = False
@@ -345,6 +347,7 @@ class Reconciler:
             claim=children.claim if children is not None else None,
             service_exists=children is None or children.service_exists,
             pod_create_error=memory.pod_create_error,
+            pod_refusal=memory.pod_refusal,
             claim_create_error=memory.claim_create_error,
             other_node_failures=self.cache.node_failures(exclude_uid=job.uid),
             gang=self.gang,
@@ -513,8 +516,11 @@ def _record_pod_failures(memory: JobMemory, failed: dict[int, FailedAction], now
     """Back off the pods whose creation failed, and remember the error for the job's conditions."""
     delays = (f.error.retry_after or 0.0 for f in failed.values() if isinstance(f.error, ClusterError))
     memory.pod_retries.record_failures(failed, now, max(delays, default=0.0), max_delay)
-    message = next((failed[index].message for index in sorted(failed) if _is_reportable(failed[index].error)), None)
-    memory.pod_create_error = (message or memory.pod_create_error) if memory.pod_retries else None
+    first = next((failed[index] for index in sorted(failed) if _is_reportable(failed[index].error)), None)
+    if not memory.pod_retries:
+        memory.pod_create_error = memory.pod_refusal = None
+    elif first is not None:
+        memory.pod_create_error, memory.pod_refusal = first.message, find_pod_refusal(first.error)
 
 
 def _is_retried_by_lookup(failure: FailedAction) -> bool:

@@ -32,6 +32,7 @@ from disttrain_operator.core.model import (
     TimeBucket,
 )
 from disttrain_operator.core.plan import plan
+from disttrain_operator.core.pod_problems import classify_wait, parse_refusal
 from disttrain_operator.core.warnings import find_warning
 from disttrain_operator.manifests.status import from_wire, to_wire
 
@@ -99,6 +100,8 @@ def make_pod(
     defaults: dict[str, Any] = dict(
         name=f"mnist-{index}", uid=f"uid-{index}", index=index, incarnation=1, ip=f"198.18.0.{index + 1}", node="node-1"
     )
+    if fields.get("waiting"):
+        fields["waiting"] = classify_wait(*fields["waiting"])
     return Pod(**{**defaults, "agent": agent, **fields})
 
 
@@ -145,6 +148,7 @@ def make_checkpoint(step: int, incarnation: int = 1, size: int = 0) -> Checkpoin
 def run_plan(job: Job, *pods: Pod, now: datetime = NOW, **fields: Any) -> Plan:
     """Plan for a job with these pods. Keyword arguments set other fields of the snapshot."""
     fields.setdefault("service_exists", True)
+    fields.setdefault("pod_refusal", parse_refusal(fields.get("pod_create_error") or ""))
     return plan(JobSnapshot(job=job, pods=pods, **fields), now)
 
 

@@ -1,5 +1,7 @@
 """The classification of worker failures, used in the job status, in metrics and in `spec.recovery.rules`."""
 
+import re
+
 from disttrain_contract.compat import StrEnum
 
 
@@ -71,3 +73,18 @@ NEVER_CHARGED = frozenset({FailureClass.NODE, FailureClass.POD, FailureClass.REM
 """Failures that the job did not cause, and that therefore do not count against its failure budget."""
 SECONDARY_CLASSES = frozenset({FailureClass.NETWORK, FailureClass.RECOVERY, FailureClass.DEVICE})
 """Failures that often follow from the failure of another rank."""
+
+
+VOLUME_FULL = "checkpoint volume is full"
+QUOTA_USED_UP = "quota of the checkpoint volume is used up"
+_BARE_EXIT = re.compile(r"^(Error)?$|exit code \d+( \([^)]*\))?$")
+
+
+def reports_full_volume(output: str) -> bool:
+    """Return whether a program's error is a full volume, in the words of the system or of an error that it wraps."""
+    return any(text in output for text in ("No space left", VOLUME_FULL, QUOTA_USED_UP))
+
+
+def is_uninformative(last_line: str) -> bool:
+    """Return whether the last output of a program says no more than that it, or a child, has failed."""
+    return _BARE_EXIT.search(last_line) is not None

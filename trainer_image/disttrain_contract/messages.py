@@ -377,6 +377,10 @@ class Failure:
     """Set if the rank was fenced: the newer incarnation of this job that owns the checkpoint volume."""
     has_lost_position: bool = False
     """Whether the state is intact, but a script's loop cannot return to the position at which it was saved."""
+    is_oom_kill: bool = False
+    """Whether the kernel killed a process for lack of memory. A full GPU has the same failure class."""
+    is_inconclusive: bool = False
+    """Whether different or passing problems give the same message, as with a bare exit code or a lack of processes."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -53,7 +53,8 @@ class PreflightResult:
     megabytes: float = 0.0
     """The size of the all-reduce."""
     model: str = ""
-    """The name of the device, which starts with "CPU" for a CPU."""
+    """The name of the device."""
+    is_cpu: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

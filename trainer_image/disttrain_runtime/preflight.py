@@ -103,7 +103,13 @@ def run_round(rank_info: RankInfo) -> PreflightResult:
         form_group(rank_info, lambda: False)
         all_reduce_seconds = check_all_reduce(device, elements)
         seconds = seconds if is_alone else all_reduce_seconds
-    return PreflightResult(outcome=PreflightOutcome.PASSED, seconds=seconds, megabytes=elements * 4e-6, model=model)
+    return PreflightResult(
+        outcome=PreflightOutcome.PASSED,
+        seconds=seconds,
+        megabytes=elements * 4e-6,
+        model=model,
+        is_cpu=device.type != "cuda",
+    )
 
 
 def main() -> None:

@@ -251,6 +251,8 @@ class RecoveryEvent(ApiModel):
         description="Whether an exact recovery was given up. The framework or the script then resumes by itself. A "
         "loop that cannot do so keeps its state, and starts the interrupted epoch again.",
     )
+    oom_kill: bool | None = Field(None, description="Whether the kernel killed a process for lack of memory.")
+    inconclusive: bool | None = Field(None, description="Whether the cause says too little to tell if an error recurs.")
 
 
 class NodeFailure(ApiModel):
@@ -468,6 +470,9 @@ class DistTrainJobStatus(ApiModel):
         max_length=MAX_WORKERS,
         description="Indices of the workers whose ranks all succeeded in this incarnation. Their pods may be deleted "
         "while other workers still run.",
+    )
+    lacks_reference: bool | None = Field(
+        None, description="Whether the pods are refused because an object that they name does not exist."
     )
     standby: StandbyStatus | None = Field(None, description="Recent failures of standby pods. Usually absent.")
     gang: GangStatus | None = Field(None, description="Present only while the job cannot get all its pods.")

@@ -12,7 +12,7 @@ from typing import Any
 from disttrain.sdk import errors, paths
 from disttrain.sdk.transport import Request, Transport
 from disttrain_contract import labels
-from disttrain_operator.core.refusal import classify_refusal
+from disttrain_operator.core.pod_problems import classify_refusal
 from disttrain_operator.manifests import raw, workload
 from disttrain_operator.manifests.pod import get_compute_resources
 from disttrain_operator.manifests.template import build_user_template, get_trainer, merge_templates

@@ -16,7 +16,7 @@ from disttrain.sdk.job import GPU_SUFFIX, Event, Job
 from disttrain.sdk.nodes import describe_device_plugin
 from disttrain_contract import names
 from disttrain_contract.names import INIT_CONTAINER
-from disttrain_operator.core.refusal import INVALID_POD, classify_refusal
+from disttrain_operator.core.pod_problems import INVALID_POD, classify_refusal
 from disttrain_operator.core.scheduling import PODS_RELEASED, is_volume_wait
 from disttrain_operator.manifests import quantity, raw
 from disttrain_operator.manifests.template import build_user_pod_spec, fill_short_fields

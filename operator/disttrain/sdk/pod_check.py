@@ -15,7 +15,7 @@ from disttrain.sdk.errors import FieldError
 from disttrain.sdk.helper_pods import is_admission_refusal
 from disttrain.sdk.installation import Installation
 from disttrain.sdk.transport import Request, Transport
-from disttrain_operator.core.refusal import classify_refusal
+from disttrain_operator.core.pod_problems import classify_refusal
 from disttrain_operator.manifests import quantity, raw
 from disttrain_operator.manifests.pod import AgentEndpoint, RuntimeImage
 from disttrain_operator.manifests.template import list_containers

@@ -32,8 +32,6 @@ _VARIABLE_TEXT = re.compile(
     re.IGNORECASE,
 )
 """Addresses and numbers, which differ between ranks. Error codes and digits in names such as `layer2` are retained."""
-_INCONCLUSIVE_CAUSE = re.compile(r"exit code \d+( \([^)]*\))?(: Error)?$|^pod \S+: init container |^cannot start ")
-"""A bare exit code, an init container's output, which no agent has checked for outages, or a lack of processes."""
 _TRACEBACK_FRAME = re.compile(r'^ *File ".*", line \d+.*$', re.MULTILINE)
 
 
@@ -110,7 +108,7 @@ def describe_repeated_error(usage: BudgetUsage, previous: Recovery | None, curre
     if usage.without_progress < SAME_ERROR_LIMIT or current.failure_class not in _DETERMINISTIC_CLASSES:
         return None
     has_location = current.step is not None or current.traceback is not None
-    if not has_location and current.failure_class is FailureClass.CODE and _INCONCLUSIVE_CAUSE.search(current.cause):
+    if not has_location and current.inconclusive:
         return None
     if previous is None:
         return None
@@ -130,9 +128,9 @@ def is_same_error(previous: Recovery, current: Recovery) -> bool:
     """Compare two failures, possibly of different ranks. Messages may differ in numbers if the source line matches."""
     if (previous.failure_class, previous.step) != (current.failure_class, current.step):
         return False
-    causes = {recovery.cause.removeprefix(f"pod {recovery.pod}") for recovery in (previous, current)}
+    causes = {recovery.cause.replace(recovery.pod or "", "", 1) for recovery in (previous, current)}
     # Each rank can notice the same NaN in a different place.
-    if len(causes) == 1 or current.failure_class is FailureClass.NON_FINITE:
+    if previous.cause == current.cause or len(causes) == 1 or current.failure_class is FailureClass.NON_FINITE:
         return True
     fingerprint = _compute_fingerprint(current)
     return fingerprint is not None and fingerprint == _compute_fingerprint(previous)

@@ -13,7 +13,14 @@ from datetime import datetime, timedelta
 from pathlib import PurePosixPath
 
 from disttrain_contract import exits, paths
-from disttrain_contract.failures import NEVER_CHARGED, NEVER_RETRIED, SECONDARY_CLASSES, FailureClass
+from disttrain_contract.failures import (
+    NEVER_CHARGED,
+    NEVER_RETRIED,
+    SECONDARY_CLASSES,
+    FailureClass,
+    is_uninformative,
+    reports_full_volume,
+)
 from disttrain_contract.messages import AgentState, Failure
 from disttrain_contract.names import pod_name
 from disttrain_contract.stall import HANG_TIMEOUT_HINT, Stall, blame_key, describe_absence, is_deadlocked
@@ -71,6 +78,10 @@ class MemberFailure:
     """An init container has failed, or the container runtime could not start the trainer."""
     has_lost_position: bool = False
     """See `Failure.has_lost_position`."""
+    is_oom_kill: bool = False
+    is_inconclusive: bool = False
+    """See `Failure.is_inconclusive`. It includes an init container's output, which no agent has checked for outages."""
+    is_volume_full: bool = False
 
     @property
     def is_secondary(self) -> bool:
@@ -96,8 +107,7 @@ class MemberFailure:
     @property
     def is_node_suspect(self) -> bool:
         """Whether the node may be the cause. That excludes exceptions, out-of-memory kills and non-finite values."""
-        is_volume_full = any(text in self.message for text in ("No space left", "volume is full", "volume is used up"))
-        return self.is_own and self.failure_class in SUSPICIOUS_CLASSES and not is_volume_full
+        return self.is_own and self.failure_class in SUSPICIOUS_CLASSES and not self.is_volume_full
 
 
 def find_failures(snapshot: JobSnapshot) -> tuple[MemberFailure, ...]:
@@ -358,7 +368,7 @@ def classify_dead_pod(pod: Pod, *, is_remote_only: bool = False) -> tuple[Failur
     assert exited is not None
     if exited.init_container is not None:
         return _classify_init_failure(pod.name, exited)
-    last_line = exited.message.strip().rpartition("\n")[2]
+    last_line = _get_last_line(exited)
     if exited.exit_code == exits.ExitCode.IMAGE_ERROR and last_line:
         return FailureClass.UNUSABLE_IMAGE, last_line
     message = f"pod {pod.name}: {exits.describe(exited.exit_code)}{_format_detail(last_line or exited.reason)}"
@@ -424,6 +434,9 @@ def _from_report(pod: Pod, failure: Failure) -> MemberFailure:
         seconds_ago=failure.seconds_ago + since_exit,
         stall=failure.stall,
         has_lost_position=failure.has_lost_position,
+        is_oom_kill=failure.is_oom_kill,
+        is_inconclusive=failure.is_inconclusive,
+        is_volume_full=reports_full_volume(failure.message),
         node_at_fault=failure.failure_class is FailureClass.HARDWARE,
     )
 
@@ -436,6 +449,7 @@ def _from_dead_pod(pod: Pod, job: Job) -> MemberFailure:
         return _from_report(pod, report.failure)
     failure_class, message = classify_dead_pod(pod, is_remote_only=job.spec.is_remote_only)
     is_init = pod.exit is not None and pod.exit.init_container is not None
+    output = (_get_last_line(pod.exit) or pod.exit.reason) if pod.exit is not None else ""
     return MemberFailure(
         index=pod.index,
         pod=pod.name,
@@ -448,6 +462,9 @@ def _from_dead_pod(pod: Pod, job: Job) -> MemberFailure:
         seconds_ago=pod.exited_seconds,
         traceback=_extract_traceback(pod.exit),
         node_at_fault=failure_class is FailureClass.NODE and pod.node_at_fault,
+        is_oom_kill=failure_class is FailureClass.OOM and not is_init,
+        is_inconclusive=is_init or is_uninformative(output),
+        is_volume_full=reports_full_volume(output),
         is_before_trainer=failure_class is FailureClass.IMAGE or (is_init and failure_class not in _LOST_CLASSES),
     )
 
@@ -478,6 +495,10 @@ def _from_missing_pod(index: int, job: Job) -> MemberFailure:
 def _extract_traceback(exited: ContainerExit | None) -> str | None:
     """Return the end of the container's log if it contains the frames of a Python traceback."""
     return exited.message if exited is not None and '  File "' in exited.message else None
+
+
+def _get_last_line(exited: ContainerExit) -> str:
+    return exited.message.strip().rpartition("\n")[2]
 
 
 def _format_detail(text: str) -> str:

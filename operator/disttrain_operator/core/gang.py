@@ -27,7 +27,7 @@ from disttrain_operator.core.model import (
     Status,
     TimeBucket,
 )
-from disttrain_operator.core.scheduling import PODS_RELEASED, is_volume_wait
+from disttrain_operator.core.scheduling import PODS_RELEASED
 from disttrain_operator.core.wording import format_count
 
 TIMEOUT_JITTER = 0.25
@@ -131,9 +131,8 @@ def _is_unscheduled(job: Job, pod: Pod) -> bool:
         return False
     if pod.waiting is None:  # A gang scheduler may say nothing about a pod whose group is too small.
         return pod.gang is not None
-    reason, message = pod.waiting
     claim = job.spec.claim.name if job.spec.claim is not None else None
-    return (reason in _UNSCHEDULED_REASONS or pod.gang is not None) and not is_volume_wait(message, claim)
+    return (pod.waiting.reason in _UNSCHEDULED_REASONS or pod.gang is not None) and not pod.waiting.is_for_volume(claim)
 
 
 def _compute_backoff(job: Job) -> timedelta:

@@ -229,9 +229,7 @@ def is_planned_restart(status: Status) -> bool:
 def _has_oom_kill(status: Status) -> bool:
     """Return whether the kernel has killed a process for lack of memory. A full GPU has the same failure class."""
     return any(
-        recovery.failure_class is FailureClass.OOM and "killed" in recovery.cause
-        for recovery in (*status.earlier_recoveries, status.last_recovery)
-        if recovery is not None
+        recovery.oom_kill for recovery in (*status.earlier_recoveries, status.last_recovery) if recovery is not None
     )
 
 

@@ -29,6 +29,7 @@ from disttrain_contract.messages import (
     Training,
 )
 from disttrain_operator.core.conditions import Condition, JobWarning
+from disttrain_operator.core.pod_problems import PodRefusal, PodWait
 from disttrain_operator.core.scheduling import Amounts
 from disttrain_operator.core.template import PodTemplate
 from disttrain_operator.core.workload import QueueState
@@ -250,6 +251,10 @@ class Recovery:
     """The methods that were given up, each with the reason."""
     plain_resume: bool = False
     """Whether an exact recovery was given up."""
+    oom_kill: bool = False
+    """See `Failure.is_oom_kill`."""
+    inconclusive: bool = False
+    """See `Failure.is_inconclusive`."""
 
     @property
     def uses_plain_resume(self) -> bool:
@@ -304,6 +309,15 @@ class PreflightState(StrEnum):
 
     RUNNING = "Running"
     FINISHED = "Finished"
+
+
+@dataclass(frozen=True, slots=True)
+class NodeProblem:
+    """The condition or taint that makes a node unhealthy."""
+
+    description: str
+    blocks_scheduling: bool = False
+    """Whether it already keeps new pods off the node."""
 
 
 class SnapshotUse(StrEnum):
@@ -417,6 +431,8 @@ class Status:
     """The worker index for each group rank. An older operator leaves it empty, which means 0, 1, 2 and so on."""
     finished: tuple[int, ...] = ()
     """The worker indices of members that have succeeded in this incarnation. Their pods may be removed."""
+    lacks_reference: bool = False
+    """Whether the pods of a job that has never run are refused because an object that they name does not exist."""
     standby_failures: StandbyFailures | None = None
     gang: GangStatus = GangStatus()
     workers: WorkerCounts = field(default_factory=WorkerCounts)
@@ -561,8 +577,8 @@ class Pod:
     """A message if an eviction or preemption has begun. The pod may still be saving a checkpoint."""
     node_at_fault: bool = False
     """Whether the pod is lost because its node is unreachable, rejected it, or has not completed its deletion."""
-    waiting: tuple[str, str] | None = None
-    """The reason, such as ImagePullBackOff or Unschedulable, and the message while the container cannot start."""
+    waiting: PodWait | None = None
+    """Set while the container cannot start."""
     waiting_seconds: float = 0.0
     """For how long the pod is known to have been unable to start."""
     lacks_sandbox: bool = False
@@ -622,6 +638,8 @@ class JobSnapshot:
     """None if the job has nothing to do with Kueue, or runs without a cluster."""
     pod_create_error: str | None = None
     """Why the API server last rejected a worker pod, for example a quota, an admission policy or an invalid field."""
+    pod_refusal: PodRefusal | None = None
+    """What `pod_create_error` means, unless a later attempt may simply succeed."""
     claim_create_error: str | None = None
     """Why the API server last rejected the claim."""
     other_node_failures: tuple[tuple[NodeFailure, ...], ...] = ()
@@ -631,8 +649,8 @@ class JobSnapshot:
     """When an autoscaler first announced a node, by pod UID. It is read only when the job would release its pods."""
     trusted_nodes: frozenset[str] = frozenset()
     """Nodes that the administrator has exempted from being avoided."""
-    unhealthy_nodes: Mapping[str, str] = field(default_factory=dict)
-    """The nodes that have a configured condition or taint, each with a phrase that names it."""
+    unhealthy_nodes: Mapping[str, NodeProblem] = field(default_factory=dict)
+    """The nodes that have a configured condition or taint."""
     node_sizes: tuple[Amounts, ...] = ()
     """The allocatable resources of each node. It is empty if the operator does not watch nodes."""
     is_local: bool = False

@@ -42,8 +42,6 @@ MAX_RECORDED = 32
 """The number of failures that a job records. More in eight hours point to the program or an already avoided node."""
 MAX_AVOIDED = 32
 """The number of nodes that a pod's affinity names. A preference against half of the cluster would be useless."""
-NO_SCHEDULE = ":NoSchedule"
-"""Ends the description of a taint that already keeps new pods off its node."""
 ALL_NODES = "*"
 """The entry of `trustedNodes` that turns avoidance off."""
 
@@ -119,7 +117,7 @@ def find_nodes_to_avoid(snapshot: JobSnapshot, now: datetime) -> tuple[str, ...]
         return ()
     scored = (score.node for score in list_avoided_scores(snapshot, snapshot.job.status.node_failures, now))
     # Nodes are named only where necessary, because some autoscalers add no node for a pod that names any.
-    unhealthy = sorted(node for node, problem in snapshot.unhealthy_nodes.items() if not problem.endswith(NO_SCHEDULE))
+    unhealthy = sorted(node for node, problem in snapshot.unhealthy_nodes.items() if not problem.blocks_scheduling)
     return tuple(dict.fromkeys((*scored, *unhealthy)))[:MAX_AVOIDED]
 
 

@@ -117,7 +117,7 @@ class _Rounds:
 
     def check_links(self, ranks: list[int]) -> None:
         """Run pairs until each pod has passed with one partner, or has not passed with several healthy ones."""
-        uses_cpu = any(result.model.startswith("CPU") for result in self._results.values())
+        uses_cpu = any(result.is_cpu for result in self._results.values())
         jitter = CPU_JITTER_SECONDS if uses_cpu else GPU_JITTER_SECONDS
         history: dict[int, list[PreflightResult]] = defaultdict(list)
         partners: dict[int, list[int]] = defaultdict(list)

@@ -29,7 +29,7 @@ def describe_reason_to_leave(snapshot: JobSnapshot, pod: Pod) -> str | None:
     problem = snapshot.unhealthy_nodes.get(pod.node or "")
     if problem is None or not snapshot.job.spec.avoid_unhealthy_nodes:
         return None
-    return f"node {pod.node} of pod {pod.name} has {problem}"
+    return f"node {pod.node} of pod {pod.name} has {problem.description}"
 
 
 def describe_obstacle(snapshot: JobSnapshot) -> str | None:

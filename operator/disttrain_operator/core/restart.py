@@ -298,6 +298,8 @@ def _build_recovery(status: Status, cause: MemberFailure, now: datetime) -> Reco
         pod=cause.pod,
         node=cause.node,
         exit_code=cause.exit_code,
+        oom_kill=cause.is_oom_kill,
+        inconclusive=cause.is_inconclusive and cause.failure_class is FailureClass.CODE,
         step=cause.step if cause.step is not None else reported_step,
         traceback=keep_last_lines(cause.traceback, MAX_TRACEBACK_LENGTH) if cause.traceback else None,
     )

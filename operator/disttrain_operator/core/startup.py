@@ -7,7 +7,6 @@ limit. A job that has run is never failed for these causes, because it has start
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 from dataclasses import replace
 from datetime import datetime, timedelta
@@ -17,6 +16,7 @@ from disttrain_operator.core import finish, group, node_health, progress, timing
 from disttrain_operator.core.actions import Event, Plan
 from disttrain_operator.core.conditions import Condition, ConditionType, find
 from disttrain_operator.core.model import JobSnapshot, NodeFailure, Pod, Status
+from disttrain_operator.core.pod_problems import PodWait
 
 START_FAILED = "StartFailed"
 CRASH_LOOP = "CrashLoopBackOff"
@@ -44,15 +44,6 @@ _LIMITS = {
     **dict.fromkeys((*_PULL_REASONS, "ImageInspectError", "CreateContainerError", FAILED_MOUNT), OUTAGE_LIMIT),
     **dict.fromkeys((FAILED_ATTACH, FAILED_SANDBOX), NODE_LIMIT),
 }
-_REFUSED_IMAGE = re.compile(
-    r"not found|manifest unknown|name unknown|does not exist|unauthorized|forbidden|denied|no match for platform|"
-    r"no matching manifest|no basic auth credentials",
-    re.IGNORECASE,
-)
-_RATE_LIMIT = re.compile(r"too ?many ?requests|rate limit|(rate|QPS) exceeded", re.IGNORECASE)
-_MISSING_VOLUME = re.compile(r'(secret|configmap) "[^"]*" not found|references non-existent|hostPath type check failed')
-_MISSING_CLAIM = re.compile(r'persistentvolumeclaim "([^"]*)" not found')
-_MISSING_REFERENCE = re.compile(r'(serviceaccount|RuntimeClass) "[^"]*" not found|no PriorityClass with name')
 _REJECTIONS = frozenset(
     {"InvalidSpec", "ClaimNotFound", "ClaimReadOnly", "ClaimSinglePod", "RuntimeNotFound", "RuntimeUnusable"}
 )
@@ -66,6 +57,8 @@ def limit_wait(snapshot: JobSnapshot, decision: Plan, now: datetime) -> Plan:
     if is_idle or decision.requeue_at == now:
         return decision
     deadlines: list[datetime | None] = [decision.requeue_at]
+    lacks_reference = snapshot.pod_refusal is not None and snapshot.pod_refusal.reason is None
+    status = replace(status, lacks_reference=lacks_reference and not progress.has_run(status))
     if not progress.has_run(status) and (cause := _find_rejection(status)) is not None:
         if (before := _find_rejection(job.status)) is None or before.reason != cause.reason:
             cause = replace(cause, since=now)  # The condition may have been False for long, as in a wait for quota.
@@ -83,11 +76,12 @@ def limit_wait(snapshot: JobSnapshot, decision: Plan, now: datetime) -> Plan:
     return replace(decision, status=status, requeue_at=timing.earliest(*deadlines))
 
 
-def continues_wait(before: tuple[str, str], after: tuple[str, str]) -> bool:
+def continues_wait(before: PodWait, after: PodWait) -> bool:
     """Return whether the time for which a pod had one reason and message counts toward the limit of the next."""
-    if after[0] in _PULL_REASONS:  # A back-off need not repeat the registry's answer, so a rate limit resets the time.
-        return before[0] in _PULL_REASONS and not _RATE_LIMIT.search(after[1])
-    return before[0] == after[0] and _MISSING_CLAIM.findall(before[1]) == _MISSING_CLAIM.findall(after[1])
+    # A back-off need not repeat the registry's answer, so a rate limit resets the time.
+    if after.reason in _PULL_REASONS:
+        return before.reason in _PULL_REASONS and not after.is_rate_limited
+    return before.reason == after.reason and before.missing_claim == after.missing_claim
 
 
 def _find_rejection(status: Status) -> Condition | None:
@@ -96,7 +90,7 @@ def _find_rejection(status: Status) -> Condition | None:
     if admitted is not None and admitted.reason in _REJECTIONS:
         return admitted
     ready = find(status.conditions, ConditionType.WORKERS_READY)
-    is_refused = ready is not None and ready.reason == "PodRefused" and _MISSING_REFERENCE.search(ready.message)
+    is_refused = ready is not None and ready.reason == "PodRefused" and status.lacks_reference
     return ready if is_refused else None
 
 
@@ -109,23 +103,23 @@ def _list_blocked_members(snapshot: JobSnapshot) -> Iterator[tuple[Pod, timedelt
         if preparation is not None and preparation.is_blocked:
             remaining = OUTAGE_LIMIT - timedelta(seconds=pod.running_seconds or 0.0)
             yield pod, remaining, f"pod {pod.name}: {preparation.activity}"
-        elif pod.waiting is not None and (limit := _find_limit(snapshot, *pod.waiting)) is not None:
-            reason, message = pod.waiting
+        elif pod.waiting is not None and (limit := _find_limit(snapshot, pod.waiting)) is not None:
+            reason, message = pod.waiting.reason, pod.waiting.message
             remaining = limit - timedelta(seconds=pod.waiting_seconds)
             is_timed = reason not in COUNTED_BY_ATTEMPT and not pod.lacks_sandbox
             is_due = remaining <= timedelta(0)
             yield pod, remaining if is_timed or is_due else None, f"pod {pod.name}: {reason}: {message}"
 
 
-def _find_limit(snapshot: JobSnapshot, reason: str, message: str) -> timedelta | None:
-    if reason in _PULL_REASONS and _REFUSED_IMAGE.search(message):
+def _find_limit(snapshot: JobSnapshot, wait: PodWait) -> timedelta | None:
+    if wait.reason in _PULL_REASONS and wait.is_image_refused:
         return MISTAKE_LIMIT
-    if reason == FAILED_MOUNT and _MISSING_VOLUME.search(message):
+    if wait.reason == FAILED_MOUNT and wait.lacks_volume_source:
         return SECRET_LIMIT
-    if missing := _MISSING_CLAIM.search(message):
+    if missing := wait.missing_claim:
         own = snapshot.job.spec.claim
-        return None if own is not None and own.name == missing[1] else OUTAGE_LIMIT  # Its own may wait for quota.
-    return _LIMITS.get(reason)
+        return None if own is not None and own.name == missing else OUTAGE_LIMIT  # Its own may wait for quota.
+    return _LIMITS.get(wait.reason)
 
 
 def _respond(snapshot: JobSnapshot, status: Status, pod: Pod, message: str, now: datetime) -> Plan | None:

@@ -40,7 +40,7 @@ from disttrain_operator.core.conditions import (
 )
 from disttrain_operator.core.members import find_remote_copy, list_current_reports, member_indices
 from disttrain_operator.core.model import ImageVersion, JobSnapshot, Pod, PreflightState, Status
-from disttrain_operator.core.scheduling import ONE_NODE_FIXES, describe_node_shortage, is_volume_wait
+from disttrain_operator.core.scheduling import ONE_NODE_FIXES, describe_node_shortage
 from disttrain_operator.core.warnings import clear_warnings, find_warning, set_warning
 from disttrain_operator.core.wording import format_count, keep_last_lines
 
@@ -388,9 +388,10 @@ def _check_pod_group(snapshot: JobSnapshot, status: Status, members: frozenset[i
     rule = f"PodGroup {snapshot.job.name} needs {format_count(spec.min_workers or spec.workers, 'pod')} at once"
     if snapshot.pod_create_error is not None and members.intersection(group.missing_indices(snapshot)):
         return "PodRefused", f"{snapshot.pod_create_error} ({rule})"
-    reported = [(pod.name, *pod.waiting) for pod in pods if pod.waiting is not None]
+    reported = [(pod.name, pod.waiting) for pod in pods if pod.waiting is not None]
     if reported:
-        name, reason, message = min(reported, key=lambda entry: "nodes are" not in entry[2])
+        name, wait = max(reported, key=lambda entry: entry[1].explains_nodes)
+        reason, message = wait.reason, wait.message
         job = admission.apply_claim_access_modes(snapshot.job, snapshot.claim)
         clauses = (message.rstrip(". ") or reason, rule, admission.describe_placement(job))
         reason = reason if reason in ("SchedulingGated", "SchedulerError") else "Unschedulable"
@@ -428,7 +429,7 @@ def _check_pods(snapshot: JobSnapshot, status: Status, indices: frozenset[int], 
                 f"{pod.pending_claim_template} exists in the job's namespace, and see kubectl describe pod {pod.name}"
             )
         if pod.waiting is not None:
-            reason, message = pod.waiting
+            reason, message = pod.waiting.reason, pod.waiting.message
             if not _is_waiting_for_volume(snapshot, pod):
                 job = admission.apply_claim_access_modes(snapshot.job, snapshot.claim)
                 if reason == "Unschedulable" and (placement := admission.describe_placement(job)):
@@ -441,7 +442,7 @@ def _check_pods(snapshot: JobSnapshot, status: Status, indices: frozenset[int], 
 
 def _is_waiting_for_volume(snapshot: JobSnapshot, pod: Pod) -> bool:
     claim = snapshot.job.spec.claim
-    return pod.waiting is not None and is_volume_wait(pod.waiting[1], claim.name if claim is not None else None)
+    return pod.waiting is not None and pod.waiting.is_for_volume(claim.name if claim is not None else None)
 
 
 def _is_waiting_for_claim(snapshot: JobSnapshot, pod: Pod) -> bool:

@@ -8,6 +8,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from disttrain_operator.core.pod_problems import PodRefusal
+
 DEFAULT_QUEUE = "default"
 """Kueue uses the LocalQueue of this name, if it exists, for everything in its namespace that names no queue."""
 
@@ -80,6 +82,8 @@ class QueueState:
     is_installed: bool = True
     is_current: bool = True
     """False if the last attempt to read the Workloads has failed."""
+    pod_refusal: PodRefusal | None = None
+    """Why the dry run of a pod has failed."""
     error: str | None = None
     """Why the last attempt to read or change a Workload has failed."""
 

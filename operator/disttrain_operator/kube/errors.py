@@ -12,6 +12,9 @@ An invalid spec raises `manifests.errors.SpecError` instead, which is never retr
 
 from __future__ import annotations
 
+from disttrain_operator.core.pod_problems import POD_NOT_ALLOWED, PodRefusal, parse_refusal
+from disttrain_operator.manifests.errors import NotPermitted
+
 MAX_MESSAGE_LENGTH = 4000
 """The server's message can quote any value of a job, and errors are kept in memory until they are retried."""
 
@@ -19,8 +22,11 @@ MAX_MESSAGE_LENGTH = 4000
 class ClusterError(Exception):
     """An API request failed. `code` is the HTTP status, if there was a response."""
 
-    def __init__(self, message: str, *, code: int | None = None, retry_after: float | None = None) -> None:
-        super().__init__(message)
+    def __init__(
+        self, message: str, *, code: int | None = None, retry_after: float | None = None, request: str = ""
+    ) -> None:
+        super().__init__(f"{request}: {message}" if request else message)
+        self.message = message
         self.code = code
         self.retry_after = retry_after
         """The seconds from the response's Retry-After header."""
@@ -59,4 +65,13 @@ _BY_CODE: dict[int, type[ClusterError]] = {
 def error_from_response(code: int, reason: str, message: str, retry_after: float | None, request: str) -> ClusterError:
     """Return the error for a response. `reason` and `message` come from its Status object."""
     kind = AlreadyExists if reason == "AlreadyExists" else _BY_CODE.get(code, ClusterError)
-    return kind(f"{request}: {message[:MAX_MESSAGE_LENGTH] or reason or code}", code=code, retry_after=retry_after)
+    return kind(
+        message[:MAX_MESSAGE_LENGTH] or reason or str(code), code=code, retry_after=retry_after, request=request
+    )
+
+
+def find_pod_refusal(error: BaseException | None) -> PodRefusal | None:
+    """Classify the error with which a pod was not created. Return None if it is temporary."""
+    if isinstance(error, NotPermitted):
+        return PodRefusal(str(error), POD_NOT_ALLOWED)
+    return parse_refusal(error.message) if isinstance(error, ClusterError) else None

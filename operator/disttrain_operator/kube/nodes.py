@@ -10,7 +10,8 @@ import asyncio
 import logging
 from collections.abc import Callable
 
-from disttrain_operator.core.node_health import ALL_NODES, NO_SCHEDULE
+from disttrain_operator.core.model import NodeProblem
+from disttrain_operator.core.node_health import ALL_NODES
 from disttrain_operator.core.scheduling import Amounts
 from disttrain_operator.kube.client import KubeClient
 from disttrain_operator.kube.errors import ClusterError, Rejected
@@ -24,29 +25,31 @@ RETRY_SECONDS = 5.0
 FORBIDDEN_RETRY_SECONDS = 300.0
 
 
-def describe_problem(node: Raw, settings: Settings) -> str | None:
+def find_problem(node: Raw, settings: Settings) -> NodeProblem | None:
     """Return the first configured condition or taint that a node has, unless the node is trusted."""
     if settings.trusted_nodes & {ALL_NODES, node["metadata"]["name"]}:
         return None
     conditions = {f"{c.get('type')}={c.get('status')}" for c in raw.objects(raw.obj(node, "status"), "conditions")}
     for entry in settings.unhealthy_conditions:
         if entry in conditions or f"{entry}=True" in conditions:
-            return f"the condition {entry}"
+            return NodeProblem(f"the condition {entry}")
     for taint in raw.objects(raw.obj(node, "spec"), "taints"):
         for entry in (f"{taint.get('key')}", f"{taint.get('key')}={taint.get('value')}"):
             if entry in settings.unhealthy_taints:
-                return f"the taint {entry}{NO_SCHEDULE if taint.get('effect') == 'NoSchedule' else ''}"
+                if taint.get("effect") == "NoSchedule":
+                    return NodeProblem(f"the taint {entry}:NoSchedule", blocks_scheduling=True)
+                return NodeProblem(f"the taint {entry}")
     return None
 
 
 class NodeWatch:
-    """Keeps `problems`, the description of each unhealthy node by name, and calls `on_change` with a changed name."""
+    """Keeps `problems`, the problem of each unhealthy node by name, and calls `on_change` with a changed name."""
 
     def __init__(self, api: KubeClient, settings: Settings, on_change: Callable[[str], None]) -> None:
         self._api = api
         self._settings = settings
         self._on_change = on_change
-        self.problems: dict[str, str] = {}
+        self.problems: dict[str, NodeProblem] = {}
         self.sizes: dict[str, Amounts] = {}
         """The allocatable resources of every node."""
 
@@ -79,10 +82,10 @@ class NodeWatch:
             self.sizes.pop(name, None)
         else:
             self.sizes[name] = quantity.parse_amounts(raw.obj(raw.obj(node, "status"), "allocatable"))
-            problem = describe_problem(node, self._settings)
+            problem = find_problem(node, self._settings)
         previous = self.problems.pop(name, None)
         if problem is not None:
             self.problems[name] = problem
         if problem != previous:
-            logger.info("node %s has %s", name, problem or "recovered or been deleted")
+            logger.info("node %s has %s", name, problem.description if problem else "recovered or been deleted")
             self._on_change(name)

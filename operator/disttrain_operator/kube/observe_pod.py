@@ -13,6 +13,7 @@ from typing import Any
 from disttrain_contract import labels, messages, names
 from disttrain_contract.messages import Report
 from disttrain_operator.core.model import ContainerExit, Pod
+from disttrain_operator.core.pod_problems import classify_wait
 from disttrain_operator.core.startup import CRASH_LOOP
 from disttrain_operator.manifests import raw
 from disttrain_operator.manifests.meta import parse_time
@@ -73,7 +74,7 @@ def parse_pod(obj: Raw) -> Pod:
         disrupted=_describe_disruption(name, status),
         node_at_fault="deletionTimestamp" not in meta and (_is_node_unreachable(status) or _was_rejected(status)),
         scheduled_at=parse_time(_get_true_condition(status, "PodScheduled").get("lastTransitionTime")),
-        waiting=waiting,
+        waiting=classify_wait(*waiting) if waiting is not None else None,
         lacks_sandbox=waiting is None and _lacks_sandbox(status),
         pending_claim_template=_find_pending_claim_template(obj),
         running_seconds=0.0 if "running" in raw.obj(_get_trainer_status(status), "state") else None,

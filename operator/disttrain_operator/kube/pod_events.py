@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 
 from disttrain_operator.core.model import Pod
+from disttrain_operator.core.pod_problems import classify_wait
 from disttrain_operator.core.startup import FAILED_ATTACH, FAILED_MOUNT, FAILED_SANDBOX
 from disttrain_operator.kube.errors import ClusterError
 from disttrain_operator.kube.kinds import EVENTS, Kind, Raw
@@ -58,7 +59,7 @@ class SandboxWatch:
             self.next_read = now + READ_INTERVAL
         if (found := self._failure) is None:
             return tuple(pods)
-        waiting = found.reason, found.message
+        waiting = classify_wait(found.reason, found.message)
         return tuple(replace(p, waiting=waiting, waiting_seconds=found.seconds) if p is pod else p for p in pods)
 
 

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 
 from disttrain_operator.core.model import Pod
+from disttrain_operator.core.pod_problems import PodWait
 from disttrain_operator.core.startup import COUNTED_BY_ATTEMPT, continues_wait
 from disttrain_operator.core.timing import earliest
 
@@ -29,7 +30,7 @@ class _Wait:
     """Since when a pod has been unable to start for one cause, and when its reason or message last changed."""
 
     node: str | None
-    waiting: tuple[str, str]
+    waiting: PodWait
     since: datetime
     changed: datetime
 
@@ -62,18 +63,18 @@ class PodTimers:
         timed = (self._set_durations(p, now) for p in pods)
         return tuple(_mark_lost(p) if deadlines.get(p.uid, now) < now else p for p in timed)
 
-    def _continue_wait(self, pod: Pod, waiting: tuple[str, str], now: datetime) -> _Wait:
+    def _continue_wait(self, pod: Pod, waiting: PodWait, now: datetime) -> _Wait:
         wait = self._waits.get(pod.uid)
         if wait is None or wait.node != pod.node or not continues_wait(wait.waiting, waiting):
             return _Wait(pod.node, waiting, now, now)
         if wait.waiting == waiting:
             return wait
-        excess = now - wait.changed - _MAX_ATTEMPT_TIME if waiting[0] in COUNTED_BY_ATTEMPT else timedelta(0)
+        excess = now - wait.changed - _MAX_ATTEMPT_TIME if waiting.reason in COUNTED_BY_ATTEMPT else timedelta(0)
         return _Wait(pod.node, waiting, wait.since + max(excess, timedelta(0)), now)
 
     def _set_durations(self, pod: Pod, now: datetime) -> Pod:
         if (wait := self._waits.get(pod.uid)) is not None:
-            end = wait.changed if wait.waiting[0] in COUNTED_BY_ATTEMPT else now
+            end = wait.changed if wait.waiting.reason in COUNTED_BY_ATTEMPT else now
             pod = replace(pod, waiting_seconds=(end - wait.since).total_seconds())
         if (since := self._running_since.get(pod.uid)) is not None:
             pod = replace(pod, running_seconds=(now - since).total_seconds())

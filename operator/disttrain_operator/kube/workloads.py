@@ -15,8 +15,9 @@ from datetime import datetime, timedelta
 from typing import assert_never
 
 from disttrain_contract import labels
-from disttrain_operator.core import finish, refusal, waiting
+from disttrain_operator.core import finish, waiting
 from disttrain_operator.core.model import Job
+from disttrain_operator.core.pod_problems import PodRefusal
 from disttrain_operator.core.workload import (
     DEFAULT_QUEUE,
     Change,
@@ -34,7 +35,7 @@ from disttrain_operator.core.workload import (
 from disttrain_operator.kube import observe
 from disttrain_operator.kube.cache import Key
 from disttrain_operator.kube.discovery import DISCOVERY_TTL, Discovery
-from disttrain_operator.kube.errors import ClusterError, Conflict, NotFound, Rejected
+from disttrain_operator.kube.errors import ClusterError, Conflict, NotFound, Rejected, find_pod_refusal
 from disttrain_operator.kube.kinds import JOBS, Api, Kind, Raw
 from disttrain_operator.manifests import pod, raw
 from disttrain_operator.manifests import workload as manifest
@@ -64,6 +65,7 @@ class _Entry:
     """The version of the job for which `state` was read."""
     is_stale: bool = True
     retry_at: datetime | None = None
+    pod_refusal: PodRefusal | None = None
     write_error: str | None = None
 
 
@@ -153,7 +155,7 @@ class Workloads:
         if queue is None and entry.state.is_current and not entry.is_stale and _are_all_finished(entry.state, job):
             self.forget(key)
             return None
-        return replace(entry.state, error=entry.state.error or entry.write_error)
+        return replace(entry.state, error=entry.state.error or entry.write_error, pod_refusal=entry.pod_refusal)
 
     async def _find_default_queue(self, job: Job, now: datetime) -> str | None:
         """Return the namespace's default queue, in which the job's pods would otherwise be queued one by one.
@@ -216,7 +218,7 @@ class Workloads:
         if entry is None or (changes and entry.write_error is not None and entry.retry_at is not None):
             return None
         previous = entry.write_error
-        entry.write_error = None
+        entry.write_error = entry.pod_refusal = None
         for change in changes:
             entry.is_stale = True
             try:
@@ -224,6 +226,7 @@ class Workloads:
             except Conflict:
                 entry.retry_at = now
             except (ClusterError, SpecError) as error:
+                entry.pod_refusal = find_pod_refusal(error.__cause__) or find_pod_refusal(error)
                 entry.write_error = str(error)[: manifest.MAX_MESSAGE_LENGTH]
                 entry.retry_at = now + RETRY
         if entry.write_error == previous:
@@ -287,7 +290,7 @@ class Workloads:
         try:
             await self._check_pod(pod.build_pod(job, 0, 1, self._get_endpoint()))
         except (ClusterError, SpecError) as error:
-            if refusal.classify_refusal(str(error)) is not None:
+            if (found := find_pod_refusal(error)) is not None and found.reason is not None:
                 raise Rejected(f"cannot create worker 0 in a dry run: {error}") from error
 
     async def _read_priority(self, workload_class: str | None, pod_class: str | None) -> Raw:

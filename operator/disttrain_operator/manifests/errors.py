@@ -10,3 +10,7 @@ class SpecError(Exception):
         super().__init__(f"{field}: {problem}")
         self.field = field
         self.problem = problem
+
+
+class NotPermitted(SpecError):
+    """A pod needs more than the chart value podPermissions allows."""

@@ -13,9 +13,8 @@ from typing import Any
 
 from typing_extensions import override
 
-from disttrain_operator.core.refusal import NOT_PERMITTED
 from disttrain_operator.manifests import raw
-from disttrain_operator.manifests.errors import SpecError
+from disttrain_operator.manifests.errors import NotPermitted
 from disttrain_operator.manifests.template import list_containers
 
 Raw = Mapping[str, Any]
@@ -53,15 +52,15 @@ def check_permissions(pod: Raw, permissions: Mapping[str, Raw]) -> None:
     """Check a pod against the chart value `podPermissions`.
 
     Raises:
-        SpecError: The pod needs a permission that its namespace does not have.
+        NotPermitted: The pod needs a permission that its namespace does not have.
     """
     namespace = pod["metadata"]["namespace"]
     allowed = permissions.get(namespace, permissions.get(OTHER_NAMESPACES, {}))
     if missing := [str(p) for p in list_privileges(pod) if not _is_allowed(p, allowed)]:
-        raise SpecError(
+        raise NotPermitted(
             "spec.template",
-            f"the pod needs {', '.join(missing[:10])}, {NOT_PERMITTED} in namespace {namespace}. Remove the "
-            "settings, or ask for them to be added to the chart value podPermissions",
+            f"the pod needs {', '.join(missing[:10])}, which an administrator has not allowed in namespace "
+            f"{namespace}. Remove the settings, or ask for them to be added to the chart value podPermissions",
         )
 
 

@@ -14,6 +14,7 @@ import yaml
 from dev.cluster.paths import current_paths
 from dev.cluster.toolchain import read_linked_version
 from dev.cluster.versions import PREBUILT_VERSION
+from disttrain_operator.kube.kinds import JOBS
 from support.harness import apiserver
 from support.harness.apiserver import OPERATOR, REPOSITORY, ApiServer
 from support.harness.operator_harness import OperatorHarness
@@ -24,6 +25,8 @@ pytestmark = [pytest.mark.server, pytest.mark.timeout(300)]
 
 PREVIOUS = "6f03d2dd422a9a17bd7ac26ca2e1f427f08c3372"
 """Version 0.2.0."""
+UNPACKED = "123cfcef79d19b741c850fddee49faedfdf8127a"
+"""Version 0.3.0, the last one without `status.controller`."""
 OLDEST = "d165d53e0585c43ded1e49c4b4339f17b2136d65"
 """This version has no node scores and no goodput breakdown, and it writes a different status."""
 
@@ -69,10 +72,12 @@ async def test_upgrade_and_rollback_charge_each_failure_once(harness: OperatorHa
             return int((await harness.driver.job("mnist"))["status"]["incarnation"]) > beyond
 
         await harness.driver.until(is_recorded)
+        assert (await harness.driver.job("mnist"))["status"]["attempts"] == incarnation
         await replace_operator(harness, next_version)
         await harness.form_group("mnist", agents, incarnation + 1)
     status = (await harness.driver.job("mnist"))["status"]
-    assert (status["incarnation"], status["attempts"], status["recovery"]["count"]) == (3, 2, 2)
+    # The older operator cannot read status.controller, so its budget begins again, without the failure in progress.
+    assert (status["incarnation"], status["attempts"], status["recovery"]["count"]) == (3, 0, 2)
     assert {pod["metadata"]["uid"] for pod in await harness.driver.pods("mnist")} == uids
 
 
@@ -122,3 +127,42 @@ async def test_chart_upgrade_and_rollback_keep_the_group(older: Path, tmp_path: 
             for operator in harness.operators:
                 operator.end()
             await harness.driver.api.__aexit__()
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("older", [UNPACKED], ids=["0.3.0"], indirect=True)
+@pytest.mark.parametrize("upgrades_crd", [True, False])
+async def test_upgrade_keeps_the_failure_budget(harness: OperatorHarness, older: Path, upgrades_crd: bool) -> None:
+    driver = harness.driver
+
+    async def install_crd(code: Path) -> None:
+        harness.server.kubectl("apply", "--server-side", "-f", str(code / "helm/disttrain/files/crds"))
+
+        async def is_served() -> bool:
+            return ("controller" in (await driver.api.get(JOBS, "team", "probe"))["status"]) == (code == REPOSITORY)
+
+        await driver.until(is_served)
+
+    await harness.submit("probe", suspend=True)
+    try:
+        await install_crd(older)
+        await replace_operator(harness, older)
+        agents = await harness.run_job("mnist", recovery={"budget": {"maxFailures": 2}})
+        harness.fail_rank(agents[1], 1)
+        await harness.form_group("mnist", agents, 2)
+        before = (await driver.job("mnist"))["status"]
+        if upgrades_crd:
+            await install_crd(REPOSITORY)
+        await replace_operator(harness, REPOSITORY)
+        harness.fail_rank(agents[0], 2)
+        await harness.form_group("mnist", agents, 3)
+
+        after = (await driver.job("mnist"))["status"]
+        assert (after["attempts"], after["recovery"]["charged"][:-1]) == (2, before["recovery"]["charged"])
+        assert after["startTime"] == before["startTime"]
+        assert after["recovery"]["history"][0]["failedAt"] == before["recovery"]["last"]["failedAt"]
+        assert ("attempts" in (await driver.api.get(JOBS, "team", "mnist"))["status"]) != upgrades_crd
+        await driver.terminate_pod("mnist-1", 3)
+        assert (await harness.condition("mnist", "Failed", "True"))["reason"] == "BudgetExhausted"
+    finally:
+        await install_crd(REPOSITORY)

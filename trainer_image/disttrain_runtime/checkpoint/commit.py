@@ -15,6 +15,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from disttrain_contract.failures import QUOTA_USED_UP, VOLUME_FULL
 from disttrain_contract.messages import Checkpoint
 from disttrain_contract.paths import MANIFEST
 from disttrain_runtime.checkpoint.fence import Fence
@@ -152,10 +153,10 @@ def describe_os_error(error: OSError, volume: Volume) -> str:
     directory = volume.job_dir
     match classify_os_error(error):
         case "DiskFull" if error.errno == errno.EDQUOT:
-            return f"the quota of the checkpoint volume is used up (at {directory}): request a larger quota"
+            return f"the {QUOTA_USED_UP} (at {directory}): request a larger quota"
         case "DiskFull":
             fix = choose_wording(cluster="enlarge the claim", local="free some space")
-            return f"the checkpoint volume is full ({_format_free_space(directory)} free at {directory}): {fix}"
+            return f"the {VOLUME_FULL} ({_format_free_space(directory)} free at {directory}): {fix}"
         case "ReadOnly":
             fix = choose_wording(cluster="check the claim's access mode and fsGroup", local="use another --output-dir")
             return f"the checkpoint volume is read-only at {directory} ({error.strerror}): {fix}"

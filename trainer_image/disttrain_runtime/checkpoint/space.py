@@ -19,6 +19,7 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
+from disttrain_contract.failures import VOLUME_FULL
 from disttrain_contract.messages import CheckpointProblem
 from disttrain_contract.sizes import format_size
 from disttrain_runtime.checkpoint.fence import Fence
@@ -142,7 +143,7 @@ def add_needed_bytes(problem: CheckpointProblem, directory: Path, size: int, lar
         # A larger volume does have more inodes.
         if free >= _AMPLE_SAVES * max(size, largest) > 0 and "no inode" not in problem.message:
             message = (
-                f"a write reported that the checkpoint volume is full, but {format_size(free)} is free at {directory}: "
+                f"a write reported that the {VOLUME_FULL}, but {format_size(free)} is free at {directory}: "
                 "check the quota, the inodes (df -i), and whether other files have filled it temporarily"
             )
             return replace(problem, message=message)

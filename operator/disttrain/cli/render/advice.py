@@ -12,7 +12,7 @@ from disttrain.sdk.job import Job
 from disttrain_contract.env import InstrumentationLevel, ResumePolicy
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.paths import step_dir_name
-from disttrain_operator.core.refusal import INVALID_POD, POD_NOT_ALLOWED
+from disttrain_operator.core.pod_problems import INVALID_POD, POD_NOT_ALLOWED
 from disttrain_operator.core.scheduling import PODS_RELEASED
 from disttrain_operator.core.startup import START_FAILED
 

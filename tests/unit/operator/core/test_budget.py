@@ -204,10 +204,9 @@ def test_outage_does_not_replace_pod() -> None:
     assert fail_again(without_progress=1, last_recovery=outage, kind=FailureClass.OUTAGE).status.replacing == ()
 
 
-@pytest.mark.parametrize("message", ["exit code 3", "cannot start 'python': Resource temporarily unavailable"])
-def test_inconclusive_cause_is_not_a_repeated_error(message: str) -> None:
+def test_inconclusive_cause_is_not_a_repeated_error() -> None:
     command = make_job(workers=1, status=running(), runs_task=False)
-    reason, seconds = fail_repeatedly(command, message, FailureClass.CODE, traceback="")
+    reason, seconds = fail_repeatedly(command, "exit code 3", FailureClass.CODE, traceback="", is_inconclusive=True)
     assert reason == "BudgetExhausted" and seconds > 300
 
 

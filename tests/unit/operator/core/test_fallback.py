@@ -265,13 +265,15 @@ def test_failure_between_two_training_calls_loses_nothing() -> None:
     assert [event.reason for event in job.events if event.warning] == ["CodeError"]
 
 
-@pytest.mark.parametrize(
-    ("cause", "expected"), [("out of memory: killed by the kernel", True), ("CUDA is full", False)]
-)
-def test_oom_kill_is_passed_to_later_groups(cause: str, expected: bool) -> None:
+@pytest.mark.parametrize("expected", [True, False])
+def test_oom_kill_is_passed_to_later_groups(expected: bool) -> None:
     job = CommandJob(claim=ClaimSpec(name="claim"))
     job.plan(10, training(0, step=25), training(1))
-    job.plan(20, training(0, step=25), crashed(1, failure=failed(cause, FailureClass.OOM)))
+    job.plan(
+        20,
+        training(0, step=25),
+        crashed(1, failure=replace(failed("no memory", FailureClass.OOM), is_oom_kill=expected)),
+    )
     job.plan(100, training(0, 2, step=30, restore=FROM_MEMORY), training(1, 2))
     job.plan(110, training(0, 2, step=30, restore=FROM_MEMORY), crashed(1, 2, KILLED))
     assignments = get_assignments(job.plan(200, training(0, 3, AgentState.IDLE), idle(1, 3))).values()

@@ -21,7 +21,7 @@ from disttrain_contract.messages import (
     decode_report,
 )
 from disttrain_operator.core.actions import DeletePod, Plan
-from disttrain_operator.core.model import Pod, SnapshotUse
+from disttrain_operator.core.model import NodeProblem, Pod, SnapshotUse
 from disttrain_operator.manifests.pacing import PROGRESS_INTERVAL, next_write_time
 from disttrain_operator.manifests.status import from_wire, to_wire
 from support.snapshots import (
@@ -146,7 +146,7 @@ def test_evicted_worker_trains_while_replacement_starts(attached: Instrumentatio
 
 @MODELS
 def test_worker_leaves_unhealthy_node_without_volume(attached: Instrumentation) -> None:
-    pod, nodes = replace(training(1, 1, attached), node="bad"), {"bad": "the condition GPUMissing"}
+    pod, nodes = replace(training(1, 1, attached), node="bad"), {"bad": NodeProblem("the condition GPUMissing")}
     assert created_indices(plan_without_volume(attached, pod, unhealthy_nodes=nodes)) == [2]
     actions = plan_without_volume(attached, pod, idle(2), unhealthy_nodes=nodes).actions
     assert DeletePod(pod.name, pod.uid) in actions
@@ -154,7 +154,9 @@ def test_worker_leaves_unhealthy_node_without_volume(attached: Instrumentation) 
 
 def test_worker_stays_until_all_ranks_have_state() -> None:
     pod = replace(starting(1, 1), node="bad")
-    decision = plan_without_volume(REPLICATED, pod, idle(2), unhealthy_nodes={"bad": "the condition GPUMissing"})
+    decision = plan_without_volume(
+        REPLICATED, pod, idle(2), unhealthy_nodes={"bad": NodeProblem("the condition GPUMissing")}
+    )
     assert DeletePod(pod.name, pod.uid) not in decision.actions
 
 
@@ -170,7 +172,7 @@ def test_restart_waits_for_pod_that_the_kubelet_stops() -> None:
 def test_oom_kill_clears_memory_only_with_storage(has_storage: bool) -> None:
     job, peer = CommandJob(is_remote_only=has_storage), training(0, step=25)
     job.plan(10, peer, training(1))
-    oom_killed = crashed(1, failure=failed("killed for lack of memory", FailureClass.OOM, 137, rank=1))
+    oom_killed = crashed(1, failure=replace(failed("no memory", FailureClass.OOM, 137, rank=1), is_oom_kill=True))
     job.plan(20, peer, oom_killed)
     assignments = get_assignments(job.plan(40, peer, oom_killed)).values()
     assert [a.membership and a.membership.was_oom_killed for a in assignments] == [has_storage] * 2
@@ -185,7 +187,9 @@ def test_shrink_without_storage_waits_for_first_step() -> None:
 
 def test_resize_after_oom_kill_saves_together() -> None:
     job = CommandJob(min_workers=1, is_remote_only=True)
-    job.plan(10, training(0, step=25), crashed(1, failure=failed("killed for lack of memory", FailureClass.OOM)))
+    job.plan(
+        10, training(0, step=25), crashed(1, failure=replace(failed("no memory", FailureClass.OOM), is_oom_kill=True))
+    )
     pods = training(0, 2, step=26, restore=FROM_MEMORY), training(1, 2)
     job.plan(100, *pods)
     job.job = replace(job.job, spec=replace(job.job.spec, workers=1))

@@ -7,7 +7,8 @@ from dataclasses import replace
 import pytest
 
 from disttrain_operator.core.conditions import ConditionType
-from disttrain_operator.core.refusal import classify_refusal
+from disttrain_operator.core.pod_problems import classify_refusal
+from disttrain_operator.kube.errors import error_from_response, find_pod_refusal
 from support.snapshots import active, condition, later, make_job, run_plan, running, starting
 
 INVALID = 'Pod "mnist-0" is invalid: spec.volumes[0].nfs.server: Required value'
@@ -28,8 +29,8 @@ def test_temporary_refusal_waits(message: str) -> None:
 
 
 def test_invalid_pod_fails_job_with_server_message() -> None:
-    error = f"cannot create worker 0: create /api/v1/namespaces/team/pods: {INVALID}"
-    failed = condition(run_plan(make_job(status=starting()), pod_create_error=error), ConditionType.FAILED)
+    error = error_from_response(422, "Invalid", INVALID, None, "create /api/v1/namespaces/team/pods")
+    failed = condition(run_plan(make_job(status=starting()), pod_refusal=find_pod_refusal(error)), ConditionType.FAILED)
     assert (failed.reason, failed.message) == ("InvalidPod", f"the worker pods cannot be created: {INVALID}")
 
 

@@ -12,7 +12,7 @@ from disttrain_contract.messages import AgentState, Checkpoint, SnapshotReport
 from disttrain_operator.core import node_health, relocation
 from disttrain_operator.core.actions import DeletePod, Plan
 from disttrain_operator.core.conditions import WarningType
-from disttrain_operator.core.model import ClaimSpec, JobSnapshot, NodeFailure, Pod
+from disttrain_operator.core.model import ClaimSpec, JobSnapshot, NodeFailure, NodeProblem, Pod
 from support.snapshots import (
     NOW,
     REPLICATED_TASK,
@@ -97,7 +97,7 @@ def test_device_error_is_blamed_unless_peer_died(other: FailureClass, blamed: in
 def plan_move(*pods: Pod, **spec: Any) -> Plan:
     attached = REPLICATED_TASK if spec.get("runs_task", True) else None
     job = make_job(workers=2, status=running(members=(0, 1), instrumentation=attached), **spec)
-    return run_plan(job, *pods, unhealthy_nodes={"bad": "the condition GPUMissing"})
+    return run_plan(job, *pods, unhealthy_nodes={"bad": NodeProblem("the condition GPUMissing")})
 
 
 @pytest.mark.parametrize(

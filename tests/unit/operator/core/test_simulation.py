@@ -41,6 +41,7 @@ from disttrain_operator.core.model import (
     Status,
 )
 from disttrain_operator.core.plan import plan
+from disttrain_operator.core.pod_problems import classify_wait
 from disttrain_operator.manifests.status import to_wire
 from support.cases import chosen
 from support.snapshots import NOW, make_job
@@ -93,7 +94,7 @@ class SimPod:
         return Pod(
             name=self.name, uid=self.uid, index=self.index, incarnation=self.incarnation, ip=self.ip, node="node-1",
             deleting=self.deleting, exit=self.exit, agent=agent if self.exit is None else None,
-            waiting=None if self.ip else sim.waiting,
+            waiting=classify_wait(*sim.waiting) if sim.waiting and not self.ip else None,
         )  # fmt: skip
 
 

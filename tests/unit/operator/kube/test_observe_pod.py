@@ -13,6 +13,7 @@ from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import AgentState, encode_within
 from disttrain_operator.core.failure import classify_dead_pod
 from disttrain_operator.core.model import Pod
+from disttrain_operator.core.pod_problems import classify_wait
 from disttrain_operator.kube.observe_pod import parse_pod
 from support.raw_objects import ended, make_raw_pod, waiting
 from support.snapshots import active, failed, make_job, make_report, run_plan, running
@@ -121,7 +122,9 @@ def test_evicted_pod_with_exit_code_is_lost() -> None:
     "reason", ["ImagePullBackOff", "ErrImagePull", "InvalidImageName", "CreateContainerConfigError"]
 )
 def test_waiting_reason_is_reported(reason: str) -> None:
-    assert parse_pod(make_raw_pod(phase="Pending", container=waiting(reason, "because"))).waiting == (reason, "because")
+    assert parse_pod(make_raw_pod(phase="Pending", container=waiting(reason, "because"))).waiting == classify_wait(
+        reason, "because"
+    )
 
 
 @pytest.mark.parametrize("reason", ["ContainerCreating", "PodInitializing"])
@@ -180,7 +183,7 @@ def test_evicted_init_container_is_not_the_cause() -> None:
 
 def test_init_container_waiting_reason_is_reported() -> None:
     parsed = parse_pod(make_raw_pod(phase="Pending", **init(waiting("ImagePullBackOff", "because"))))
-    assert parsed.waiting == ("ImagePullBackOff", "init container istio-init: because")
+    assert parsed.waiting == classify_wait("ImagePullBackOff", "init container istio-init: because")
     assert parse_pod(make_raw_pod(phase="Pending", **init(waiting("PodInitializing")))).waiting is None
 
 
@@ -194,7 +197,8 @@ def test_crashing_sidecar_does_not_fail_pod() -> None:
         return parse_pod(found | {"spec": {"initContainers": [{"name": "proxy", "restartPolicy": "Always"}]}})
 
     pending = waiting("PodInitializing")
-    reason, message = parse(pending, pending).waiting or ("", "")
+    assert (wait := parse(pending, pending).waiting) is not None
+    reason, message = wait.reason, wait.message
     assert reason == "CrashLoopBackOff" and message.endswith("exit code 3: no config")
     assert parse({"running": {}}, pending).waiting is None, "the pod does not wait for the sidecar"
     assert parse(ended(0), {"running": {}}).waiting is None
@@ -206,7 +210,9 @@ def test_crashing_sidecar_does_not_fail_pod() -> None:
 def test_unschedulable_reason_is_reported() -> None:
     message = '0/1 nodes are available: persistentvolumeclaim "data" not found.'
     condition = {"type": "PodScheduled", "status": "False", "reason": "Unschedulable", "message": message}
-    assert parse_pod(make_raw_pod(phase="Pending", conditions=[condition])).waiting == ("Unschedulable", message)
+    assert parse_pod(make_raw_pod(phase="Pending", conditions=[condition])).waiting == classify_wait(
+        "Unschedulable", message
+    )
 
 
 @pytest.mark.parametrize("index", ["x", "", "-1", "1" * 12, None, "²"])

@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from disttrain.api import DistTrainJobStatus
-from disttrain.api.crd import structural
+from disttrain.api.crd import crd
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import BestMetric, Checkpoint, EarlyTermination, Progress
 from disttrain_operator.core.conditions import Condition, ConditionType
@@ -28,6 +28,7 @@ from disttrain_operator.core.model import (
     WorkerCounts,
 )
 from disttrain_operator.manifests.codec import round_measurement
+from disttrain_operator.manifests.packing import pack_status, unpack_status
 from disttrain_operator.manifests.status import from_wire, to_wire
 
 TIMES = st.datetimes(min_value=datetime(2020, 1, 1), max_value=datetime(2090, 1, 1), timezones=st.just(UTC))  # noqa: DTZ001 - hypothesis adds the zone
@@ -137,7 +138,9 @@ def test_round_trip_is_stable(status: Status) -> None:
     assert to_wire(from_wire(wire)) == wire
 
 
-ALLOWED = jsonschema.Draft202012Validator(structural(DistTrainJobStatus))
+ALLOWED = jsonschema.Draft202012Validator(
+    crd()["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properties"]["status"]
+)
 
 
 @given(STATUSES)
@@ -145,6 +148,24 @@ def test_status_matches_crd_schema(status: Status) -> None:
     wire = to_wire(status, eta_seconds=3)
     ALLOWED.validate(wire)
     DistTrainJobStatus.model_validate(wire)
+    ALLOWED.validate(pack_status(wire))
+    assert unpack_status(pack_status(wire)) == wire
+
+
+@pytest.mark.parametrize("packed", ["", "[1]", 5, '{"incarnation": {}}'])
+def test_malformed_bookkeeping_is_ignored(packed: object) -> None:
+    assert from_wire({"incarnation": 2, "controller": packed}) == Status(incarnation=2)
+
+
+def test_values_of_version_0_3_are_converted() -> None:
+    failure = {"incarnation": 1, "class": "OutOfMemory", "failedAt": "2030-01-01T00:00:00Z"}
+    first = failure | {"cause": "out of memory: killed by the kernel", "source": "buddy"}
+    last = failure | {"method": "SurvivorCheckpoint", "fallback": "Checkpoint: only the framework's own resume is used"}
+    attached = {"integration": "Trainer", "recovery": "SurvivorCheckpoint", "fixedWorkers": 2}
+    wire = to_wire(from_wire({"recovery": {"history": [first], "last": last}, "instrumentation": attached}))
+    assert wire["recovery"]["history"][0].items() >= {"source": "memory", "oomKill": True}.items()
+    assert wire["recovery"]["last"].items() >= {"method": "Checkpoint", "plainResume": True}.items()
+    assert wire["instrumentation"] == attached | {"recovery": "Checkpoint"}
 
 
 LEAVES = st.none() | st.booleans() | st.integers() | st.floats() | st.text()

@@ -12,6 +12,7 @@ import pytest
 from disttrain_operator.core.conditions import ConditionType, find, is_true
 from disttrain_operator.core.model import Claim, ClaimSpec, JobSnapshot
 from disttrain_operator.core.plan import plan
+from disttrain_operator.core.pod_problems import parse_refusal
 from disttrain_operator.kube.kinds import JOBS, PODS, Raw
 from disttrain_operator.kube.pod_events import find_failure
 from disttrain_operator.manifests.pod import IMAGE_NAME
@@ -190,7 +191,8 @@ def test_wait_for_quota_does_not_count_for_a_missing_service_account() -> None:
     missing = 'serviceaccount "train" not found'
     states = []
     for seconds, error in ((0, None), (0, "exceeded quota"), (3600, missing), (3890, missing), (3900, missing)):
-        job = replace(job, status=plan(JobSnapshot(job=job, pod_create_error=error), later(seconds)).status)
+        snapshot = JobSnapshot(job=job, pod_create_error=error, pod_refusal=parse_refusal(error or ""))
+        job = replace(job, status=plan(snapshot, later(seconds)).status)
         states.append(job.status.state)
     assert states[1:] == ["PodRefused", "PodRefused", "PodRefused", "Failed"]
 

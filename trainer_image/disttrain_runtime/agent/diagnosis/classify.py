@@ -11,7 +11,7 @@ import signal
 from dataclasses import dataclass, replace
 
 from disttrain_contract.exits import ExitCode, describe, from_signal
-from disttrain_contract.failures import FailureClass
+from disttrain_contract.failures import FailureClass, is_uninformative
 from disttrain_contract.messages import Failure
 from disttrain_contract.sizes import format_size
 from disttrain_runtime.agent.diagnosis.environment import explain_failure
@@ -114,6 +114,7 @@ def classify_start_error(rank: int, local_rank: int, program: str, error: OSErro
         exit_code=code,
         failure_class=kind,
         message=f"cannot start {program!r}: {reason}; {advice}",
+        is_inconclusive=kind is FailureClass.CODE,
     )
 
 
@@ -158,7 +159,8 @@ def _infer_failure(rank_exit: RankExit, trace: ParsedTraceback | None) -> Failur
     cause = find_external_cause(trace.chain) if trace is not None and kind is FailureClass.CODE else ""
     if (external := classify_external_error(cause)) is not None:
         return _build_failure(rank_exit, code, external, f"{message} (caused by {cause})", text)
-    return _build_failure(rank_exit, code, kind, message or describe(code), text)
+    failure = _build_failure(rank_exit, code, kind, message or describe(code), text)
+    return replace(failure, is_inconclusive=is_uninformative(last_line))
 
 
 def _find_gpu_error(rank_exit: RankExit, trace: ParsedTraceback | None, last_line: str) -> GpuError | None:
@@ -203,7 +205,7 @@ def _build_oom_failure(rank_exit: RankExit, code: int, traceback: str) -> Failur
         cluster=f"{limit}; raise spec.resources.limits.memory (run --memory) or reduce memory use",
         local="; use fewer workers or reduce memory use",
     )
-    return _build_failure(rank_exit, code, FailureClass.OOM, message, traceback)
+    return replace(_build_failure(rank_exit, code, FailureClass.OOM, message, traceback), is_oom_kill=True)
 
 
 def _describe_missing_program(rank_exit: RankExit, code: int) -> str | None:

@@ -177,3 +177,15 @@ def test_requested_stop_is_not_failure(status: int) -> None:
 def test_failure_during_stop_is_reported() -> None:
     assert summarize(-signal.SIGTERM, TRACEBACK, signalled=True)[2].endswith("ValueError: no such thing")
     assert summarize(1, GLOO, signalled=True)[0] is FailureClass.NETWORK
+
+
+def test_failure_says_whether_it_is_inconclusive_or_an_oom_kill() -> None:
+    def get_flags(status: int, stderr: str = "", oom_kills: int = 0) -> tuple[bool, bool]:
+        failure = classify_exit(RankExit(rank=0, local_rank=0, status=status, stderr=stderr, oom_kills=oom_kills))
+        assert failure is not None
+        return failure.is_inconclusive, failure.is_oom_kill
+
+    assert get_flags(3) == (True, False)
+    assert get_flags(1, "set --data") == get_flags(1, "MemoryError") == (False, False)
+    assert get_flags(-9, oom_kills=1) == (False, True)
+    assert classify_start_error(0, 0, "python", OSError(errno.EAGAIN, "try again")).is_inconclusive
