@@ -68,8 +68,9 @@ PACKED_FIELDS: Mapping[str, tuple[str, ...]] = {
 def pack_status(status: Mapping[str, Any]) -> dict[str, Any]:
     """Return the JSON of a status with its bookkeeping moved into `controller`."""
     shown, packed = _split(status, "status")
+    members = shown.get("members")
     # Any other group is worth showing, and an older operator needs it after a rollback.
-    if shown.get("members") == list(range(status.get("workers", {}).get("desired", 0))):
+    if members and len(members) == status["workers"]["desired"] and members == list(range(len(members))):
         packed["members"] = shown.pop("members")
     return shown | {CONTROLLER: json.dumps(packed, separators=(",", ":"))}
 
