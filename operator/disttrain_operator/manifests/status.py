@@ -28,7 +28,7 @@ from disttrain_operator.core.model import (
 from disttrain_operator.manifests import raw, runtime
 from disttrain_operator.manifests.codec import MAX_TEXT, Field, Layouts, derive_codec, round_measurement
 from disttrain_operator.manifests.meta import rfc3339
-from disttrain_operator.manifests.old_conditions import convert_old_conditions
+from disttrain_operator.manifests.old_status import convert_old_status
 from disttrain_operator.manifests.packing import unpack_status
 
 Wire = dict[str, Any]
@@ -49,7 +49,7 @@ def to_wire(status: Status, *, eta_seconds: int | None = None) -> Wire:
 
 def from_wire(wire: object) -> Status:
     """Parse the JSON of a status, ignoring unknown and malformed fields."""
-    return _STATUS.read(convert_old_conditions(unpack_status(wire))) or Status()
+    return _STATUS.read(convert_old_status(unpack_status(wire))) or Status()
 
 
 def _read_conditions(wire: object) -> Conditions:

@@ -2020,6 +2020,9 @@ spec:
                   while other workers still run. Stored in status.controller.
                 items:
                   type: integer
+              lacksReference:
+                type: boolean
+                description: Whether the pods are refused because an object that they name does not exist. Stored in status.controller.
               standby:
                 description: Recent failures of standby pods. Usually absent.
                 type: object
@@ -2375,6 +2378,12 @@ spec:
                         type: boolean
                         description: Whether an exact recovery was given up. The framework or the script then resumes by itself.
                           A loop that cannot do so keeps its state, and starts the interrupted epoch again. Stored in status.controller.
+                      oomKill:
+                        type: boolean
+                        description: Whether the kernel killed a process for lack of memory. Stored in status.controller.
+                      inconclusive:
+                        type: boolean
+                        description: Whether the cause says too little to tell if an error recurs. Stored in status.controller.
                   history:
                     maxItems: 64
                     type: array
@@ -2448,6 +2457,12 @@ spec:
                           type: boolean
                           description: Whether an exact recovery was given up. The framework or the script then resumes by
                             itself. A loop that cannot do so keeps its state, and starts the interrupted epoch again.
+                        oomKill:
+                          type: boolean
+                          description: Whether the kernel killed a process for lack of memory.
+                        inconclusive:
+                          type: boolean
+                          description: Whether the cause says too little to tell if an error recurs.
                   checks:
                     description: What was verified after recoveries and resumes. Stored in status.controller.
                     type: object
