@@ -45,7 +45,7 @@ from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.rank.spare import wait_for_promotion
 from disttrain_runtime.rank.training_start import StartKind
 from disttrain_runtime.recovery.check import Reviewer
-from disttrain_runtime.recovery.client import SaveReason, SessionClient, Start, TrainingCall
+from disttrain_runtime.recovery.client import PlainResume, SaveReason, SessionClient, Start, TrainingCall
 from disttrain_runtime.recovery.find import StateFinder
 from disttrain_runtime.recovery.job_directory import JobDirectory
 from disttrain_runtime.recovery.load import StateRestorer
@@ -97,7 +97,7 @@ def _begin_call(connection: Connection, call: TrainingCall, group: Group) -> Fra
     checkpoints = _get_checkpoints(connection)
     # All ranks must choose the same directory.
     identity = build(CallIdentity, json.loads(group.broadcast_bytes(json.dumps(asdict(call.identity)).encode())))
-    checkpoints.begin_call(identity, call.kept_checkpoints)
+    checkpoints.begin_call(identity, call.kept_checkpoints, has_own_resume=call.plain_resume is PlainResume.SCRIPT)
     checkpoints.join(connection.runtime.config)
     return checkpoints
 

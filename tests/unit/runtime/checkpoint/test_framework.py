@@ -16,7 +16,7 @@ from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.messages import Checkpoint, CheckpointProblem, RemoteCopy, Restore
 from disttrain_runtime.checkpoint.drafts import CheckpointOverwrittenError, ScriptCheckpoint, seal_draft
 from disttrain_runtime.checkpoint.framework import CallIdentity, FrameworkCheckpoints
-from disttrain_runtime.checkpoint.framework.calls import CallRecord, choose_directories, hash_without_times
+from disttrain_runtime.checkpoint.framework.calls import CallRecord, LoopEntry, choose_directories, hash_without_times
 from disttrain_runtime.checkpoint.interval import FailureHistory, write_history
 from disttrain_runtime.checkpoint.manifest import FileEntry, RejectedError, decode, encode
 from disttrain_runtime.checkpoint.read_back import ALWAYS_VERIFY_BYTES
@@ -45,7 +45,19 @@ class Events(Reporter):
 class Rank(FrameworkCheckpoints):
     """A new process that has begun its first call."""
 
-    def __init__(self, folder, *, call=CALL, uid="a", incarnation=1, rank=0, args=(), script_limit=None, **checkpoint):
+    def __init__(
+        self,
+        folder,
+        *,
+        call=CALL,
+        uid="a",
+        incarnation=1,
+        rank=0,
+        args=(),
+        script_limit=None,
+        has_own_resume=False,
+        **checkpoint,
+    ):
         self.events = Events()
         config = WorkerConfig(
             rank_info=RankInfo(rank=rank, world_size=2),
@@ -54,7 +66,7 @@ class Rank(FrameworkCheckpoints):
             job_dir=folder / "job",
         )
         super().__init__(config, self.events)
-        self.begin_call(call, script_limit)
+        self.begin_call(call, script_limit, has_own_resume=has_own_resume)
         self.join(config)
 
     def save(self, step, text="weights", **options):
@@ -167,6 +179,29 @@ def test_hash_of_arguments_ignores_times_and_ranks():
     assert len({hash_without_times([f"--local-rank={i}", f"out/{t}"]) for i, t in enumerate(times)}) == 1
     settings = ("0", "1", "1234", "2024", "1e-4", "1e-5", "0.0001")
     assert len({hash_without_times(["--value", value]) for value in settings}) == len(settings)
+
+
+@pytest.mark.parametrize("place", ["volume", "remote"])
+def test_loop_refuses_checkpoint_of_0_3_0(tmp_path, place):
+    old = CallIdentity(framework="Loop", model="old", settings={}, output_dir="")
+    entry = LoopEntry(
+        run="", callers="", is_named=True, is_repeated=False, arguments="", numbers={}, texts={}, hyperparameters={},
+        schedule="", data=0, weights=0, has_optimizer_state=False,
+    )  # fmt: skip
+    new = replace(old, model="new", iteration="", entry=entry)
+    options = {"remote": f"file://{tmp_path}/remote"} if place == "remote" else {}
+    first = start(tmp_path, call=old, **options)
+    first.save(10)
+    first.finish()
+    if place == "remote":
+        shutil.rmtree(tmp_path / "job")
+
+    for incarnation in (2, 3):
+        with pytest.raises(EntrypointError, match=r"0\.3\.0 has written.*They are kept"):
+            start(tmp_path, call=new, incarnation=incarnation, **options)
+    assert Rank(tmp_path, call=old, incarnation=4, **options).restore().step == 10
+    assert Rank(tmp_path, call=new, incarnation=5, has_own_resume=True, **options).restore(own_step=8).step == 8
+    assert Rank(tmp_path, call=new, uid="b", resume="Never", **options).restore().step == 0
 
 
 def record(position, *, is_finished=False, job_uid="a", **changes):

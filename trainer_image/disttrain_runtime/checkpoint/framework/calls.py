@@ -232,6 +232,13 @@ def describe_shard_conflict(record: CallRecord, call: CallRecord, *, is_match: b
     return new.describe_size_conflict(old)
 
 
+def is_outdated_loop(record: CallRecord, call: CallRecord) -> bool:
+    """Return whether version 0.3.0 has written a record for this loop or a later one. It cannot be continued."""
+    old, new = record.identity, call.identity
+    is_old_format = old.framework == new.framework and old.entry is None and new.entry is not None
+    return is_old_format and record.position >= call.position
+
+
 def hash_without_times(arguments: Sequence[str]) -> str:
     """Return a hash of a script's arguments without their dates, times and ranks, which may change in a restart."""
     return hash_description(join_stable_arguments(arguments))
