@@ -205,6 +205,8 @@ PEER_FAILURE_TEXTS = (
 NCCL's other initialization errors are left out, because they may be about its configuration.
 """
 
+_CLOSED_CONNECTION_TEXTS = ("closed by peer", "reset by peer", "Broken pipe", "remote process exited")
+
 OUT_OF_MEMORY = frozenset({"MemoryError", "OutOfMemoryError"})
 
 
@@ -251,6 +253,16 @@ def is_peer_failure(error: BaseException) -> bool:
     return bool(names & PEER_FAILURE_TYPES) or (
         isinstance(error, RuntimeError) and any(t in str(error) for t in PEER_FAILURE_TEXTS)
     )
+
+
+def is_only_lost_peer(error: BaseException) -> bool:
+    """Return whether an error says no more than that a peer is gone, so that its traceback is of no use.
+
+    That of a timeout shows where the rank has waited, and a chained error may be the script's own.
+    """
+    is_closed = isinstance(error, PeerGoneError) or any(text in str(error) for text in _CLOSED_CONNECTION_TEXTS)
+    earlier = error.__cause__ if error.__suppress_context__ else error.__context__
+    return is_closed and is_peer_failure(error) and (earlier is None or is_only_lost_peer(earlier))
 
 
 def is_device_lost(error: BaseException) -> bool:

@@ -57,7 +57,7 @@ def build_environment(extra: Mapping[str, str] | None = None) -> dict[str, str]:
 def with_fault(fault: str, rank: int, step: int, script: str | Path, *arguments: str) -> list[str]:
     """Return the command that runs a script with one fault and with `--output-dir $(DISTTRAIN_JOB_DIR)/out`.
 
-    `script` is a name in `SCRIPTS` or an absolute path. The faults are kill, hang, nan, kill-save and none.
+    `script` is a name in `SCRIPTS` or an absolute path. The faults are kill, raise, hang, nan, kill-save and none.
     """
     injector = str(SCRIPTS / "with_fault.py")
     return ["python", injector, fault, str(rank), str(step), str(SCRIPTS / script), "--output-dir", OUT, *arguments]

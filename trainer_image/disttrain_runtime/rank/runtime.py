@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import _thread
+import io
 import os
 import signal
 import sys
 import threading
 import time
 from collections.abc import Callable
-from types import FrameType
+from contextlib import redirect_stderr, suppress
+from types import FrameType, TracebackType
 from typing import NoReturn
 
 from disttrain_contract import env
@@ -22,13 +24,22 @@ from disttrain_runtime.config import RankInfo, WorkerConfig, reload_config
 from disttrain_runtime.distributed.group import Group, leave_group
 from disttrain_runtime.distributed.rendezvous import form_group
 from disttrain_runtime.distributed.traffic import GroupSockets
-from disttrain_runtime.errors import PositionError, TaskError, classify_failure
+from disttrain_runtime.errors import (
+    PeerStoppedError,
+    PositionError,
+    TaskError,
+    classify_failure,
+    is_only_lost_peer,
+    is_peer_failure,
+)
 from disttrain_runtime.rank.checks import RecoveryChecks
 from disttrain_runtime.rank.control import is_control_socket, receive_environment
 from disttrain_runtime.rank.exit_state import flush_writers
 from disttrain_runtime.rank.heartbeat import Heartbeat
 from disttrain_runtime.rank.reporting import Reporter
 from disttrain_runtime.system.process import process_name, set_process_name
+
+LOST_PEER_MESSAGE = "disttrain: this rank exits because its communication with another rank has failed"
 
 
 class RankRuntime:
@@ -162,7 +173,24 @@ class RankRuntime:
             sys.stderr.write(failure.traceback or f"{type(error).__name__}: {failure.message}\n")
         elif self._prints_failures and not self.is_supervised:  # An agent reports the cause instead.
             sys.stderr.write(f"{type(error).__name__}: {failure.message}\n")
+        elif is_peer_failure(error) and not isinstance(error, PeerStoppedError):
+            with suppress(OSError):  # The script may have replaced `sys.stderr`, and nothing flushes it later.
+                os.write(2, f"{LOST_PEER_MESSAGE}\n".encode())
         return failure.exit_code
+
+    def hide_peer_tracebacks(self) -> None:
+        """Send the traceback to the agent instead of the log if the loss of a peer ends the script."""
+        previous, pid = sys.excepthook, os.getpid()
+
+        def handle(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+            if os.getpid() == pid and is_only_lost_peer(error):
+                self.report_failure(error)
+                with redirect_stderr(io.StringIO()):  # The script's own hook may do more than print.
+                    previous(kind, error, trace)
+            else:
+                previous(kind, error, trace)
+
+        sys.excepthook = handle
 
     def _build_failure(self, error: BaseException, step: int | None) -> Failure:
         rank_info = self.config.rank_info

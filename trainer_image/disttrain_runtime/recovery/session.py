@@ -22,6 +22,7 @@ from torch import Tensor
 
 from disttrain_contract import paths
 from disttrain_contract.decode import build
+from disttrain_contract.env import LaunchMode
 from disttrain_contract.stall import Phase
 from disttrain_runtime.checkpoint.framework import CallIdentity, FrameworkCheckpoints
 from disttrain_runtime.checkpoint.manager import CheckpointManager
@@ -81,7 +82,17 @@ def connect_for_training(world_size: int | None = None) -> AgentConnection | Non
     connection = connect()
     if connection is None or connection.is_taken_over:
         return None
-    return connection if world_size in (None, connection.runtime.config.rank_info.world_size) else None
+    if world_size not in (None, connection.runtime.config.rank_info.world_size):
+        return None
+    _hide_peer_tracebacks(connection)
+    return connection
+
+
+@cache
+def _hide_peer_tracebacks(connection: AgentConnection) -> None:
+    # Below a launcher, the agent needs the tracebacks of all ranks to find the one that failed first.
+    if connection.has_control_socket and connection.runtime.config.run.launch != LaunchMode.PER_POD:
+        connection.runtime.hide_peer_tracebacks()
 
 
 @cache

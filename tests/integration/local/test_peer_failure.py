@@ -1,0 +1,49 @@
+"""The log has the traceback of the rank that has failed, and one line of its peer."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from disttrain_runtime.rank.runtime import LOST_PEER_MESSAGE
+from tests.support.harness.local_run import ONE_POD, ROOT, LocalRun, build_environment, with_fault
+
+pytestmark = [pytest.mark.torch, pytest.mark.more]
+
+TASK = """
+import dataclasses, itertools, os
+import digits.task
+
+def build():
+    task, calls = digits.task.build(), itertools.count()
+
+    def loss(outputs, targets):
+        if next(calls) == 8 and os.environ["RANK"] == "1":
+            raise ValueError("injected fault")
+        return task.loss(outputs, targets)
+
+    return dataclasses.replace(task, loss=loss)
+"""
+PROGRAMS = {
+    "loop": {"command": with_fault("raise", 1, 3, "own_loops.py", "epochs")},
+    "trainer": {"command": with_fault("raise", 1, 3, "hf_trainer.py")},
+    "lightning": {"command": with_fault("raise", 1, 3, "lightning_fit.py", "--devices", "2")},
+    "task": {"entrypoint": "faulty:build"},
+}
+
+
+@pytest.mark.parametrize("source", ["memory", "checkpoint"])
+@pytest.mark.parametrize("client", PROGRAMS)
+def test_peer_prints_no_traceback(tmp_path, client, source):
+    (tmp_path / "faulty.py").write_text(TASK)
+    (tmp_path / "digits").symlink_to(ROOT / "examples/digits")
+    env = {"PYTHONPATH": f"{tmp_path}:{build_environment()['PYTHONPATH']}"}
+    recovery = {"fromMemory": source == "memory", "rules": [{"onReason": "CodeError", "action": "Fail"}]}
+    recovery |= {"resumeLoops": True} if client == "loop" else {}
+    with LocalRun(tmp_path, env=env, recovery=recovery, **PROGRAMS[client], **ONE_POD) as run:
+        run.wait()
+
+    assert re.search(r"rank 1.*ValueError: injected fault", run.condition("Failed")["message"])
+    assert set(re.findall(r"\[rank (\d)\].*Traceback", run.log)) == {"1"}
+    assert run.log.count(LOST_PEER_MESSAGE) <= 1  # The agent may stop the peer before it notices.

@@ -1,0 +1,48 @@
+"""What a rank prints and reports when an error ends it."""
+
+from __future__ import annotations
+
+import sys
+
+import pytest
+
+from disttrain_contract.env import RunConfig
+from disttrain_runtime.config import JobIdentity, RankInfo, WorkerConfig
+from disttrain_runtime.errors import PeerGoneError
+from disttrain_runtime.rank.heartbeat import Heartbeat
+from disttrain_runtime.rank.runtime import LOST_PEER_MESSAGE, RankRuntime
+
+pytestmark = pytest.mark.torch
+
+CLOSED = "[/gloo/transport/tcp/pair.cc:547] Connection closed by peer"
+
+
+def chain(earlier, error):
+    error.__context__ = earlier
+    return error
+
+
+@pytest.mark.parametrize(
+    ("error", "is_hidden"),
+    [
+        (RuntimeError(CLOSED), True),
+        (PeerGoneError("another rank has closed its connection"), True),
+        (chain(RuntimeError(CLOSED), RuntimeError(CLOSED)), True),
+        (chain(ValueError("own"), RuntimeError(CLOSED)), False),
+        (chain(RuntimeError(CLOSED), ValueError("own")), False),
+        (ConnectionResetError("Connection reset by peer"), False),
+        (RuntimeError("[/gloo/transport/tcp/unbound_buffer.cc:78] Timed out waiting"), False),
+    ],
+)
+def test_only_lost_peer_hides_traceback(monkeypatch, capfd, error, is_hidden):
+    config = WorkerConfig(rank_info=RankInfo(), identity=JobIdentity(), run=RunConfig(), job_dir=None)
+    runtime, failures = RankRuntime(config, Heartbeat.from_env({})), []
+    monkeypatch.setattr(runtime.reporter, "report_failure", failures.append)
+    monkeypatch.setattr("signal.signal", lambda *_: None)
+    monkeypatch.setattr(sys, "excepthook", lambda *_: (print("hook"), print("traceback", file=sys.stderr)))
+
+    runtime.hide_peer_tracebacks()
+    sys.excepthook(type(error), error, None)
+
+    assert capfd.readouterr() == ("hook\n", f"{LOST_PEER_MESSAGE}\n" if is_hidden else "traceback\n")
+    assert [failure.failure_class for failure in failures] == (["Network"] if is_hidden else [])
