@@ -1,4 +1,4 @@
-"""Checkpoints that are verified, atomic and free of pickle.
+"""Checkpoints that are verified and atomic.
 
 Every file is covered by a SHA-256 digest, a checkpoint is committed by a single rename, and a fence keeps older
 incarnations from committing. A job's directory on the volume looks like this:

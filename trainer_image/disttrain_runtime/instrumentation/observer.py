@@ -15,9 +15,8 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, ValuesView
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from typing import Any, NoReturn
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -26,10 +25,11 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 
 from disttrain_contract import env
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import PROGRESS_SECONDS, Failure, NonFinite, Progress
+from disttrain_contract.messages import PROGRESS_SECONDS, NonFinite, Progress
 from disttrain_contract.stall import Phase
 from disttrain_runtime.errors import FAILED
 from disttrain_runtime.instrumentation import activity, records, weights
+from disttrain_runtime.instrumentation.exits import exit_rank, print_message
 from disttrain_runtime.instrumentation.resume import ResumeEvidence, StepRecords, infer_restore
 from disttrain_runtime.instrumentation.saves import repair
 from disttrain_runtime.instrumentation.saves.recorder import RECORDER
@@ -104,29 +104,7 @@ class WeightMonitor:
         reporter.report_observation(NonFinite(rank=rank, step=step, message=message))
         if self._is_fatal:
             exit_rank(FailureClass.NON_FINITE, FAILED, message, step)
-        _print_message(message)
-
-
-def exit_rank(failure_class: FailureClass, exit_code: int, message: str, step: int | None = None) -> NoReturn:
-    """Report a failure and end the process. The script could catch an exception, or save in a `finally` block."""
-    _print_message(message)
-    if (connection := connect()) is not None:
-        failure = Failure(
-            rank=records.get_rank(),
-            local_rank=int(os.environ.get("LOCAL_RANK", "0")),
-            exit_code=exit_code,
-            failure_class=failure_class,
-            message=message,
-            step=step,
-        )
-        connection.reporter.report_failure(failure)
-    os._exit(exit_code)
-
-
-def _print_message(message: str) -> None:
-    with suppress(Exception):
-        sys.stdout.flush()
-        print(f"disttrain: {message}", file=sys.stderr, flush=True)
+        print_message(message)
 
 
 class ScriptObserver:

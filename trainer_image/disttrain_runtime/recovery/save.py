@@ -24,7 +24,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, suppre
 from dataclasses import astuple, dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from torch import Tensor
 
@@ -62,6 +62,16 @@ MAX_READING_FRACTION = 0.2
 _POLL_SECONDS = 0.1
 _NO_FILES: Future[list[FileEntry]] = Future()
 _NO_FILES.set_result([])
+
+
+class _ShardReport(NamedTuple):
+    """What a rank tells rank zero about its files of a checkpoint."""
+
+    errno: int
+    entries: Sequence[Sequence[Any]]
+    upload_reason: str
+    upload_message: str
+    idle_seconds: float
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -406,8 +416,8 @@ class CheckpointSaver:
             entries = list(map(astuple, save.written.result()))
         upload = (save.upload and save.upload.result) or MirrorResponse()
         idle = max(0.0, time.monotonic() - self._write.ended) if save.upload is None else 0.0
-        row = json.dumps([self._errno, entries, upload.reason, upload.message, idle])
-        rows = list(map(json.loads, self._group.gather_bytes(row.encode())))
+        own = _ShardReport(self._errno, entries, upload.reason, upload.message, idle)
+        reports = [_ShardReport(*json.loads(row)) for row in self._group.gather_bytes(json.dumps(own).encode())]
         lost = ""
         if self._transfer is not None and not save.is_gathered:
             gathered = self._transfer.gather(save.draft)
@@ -416,18 +426,19 @@ class CheckpointSaver:
         if not self._group.is_rank_zero:
             self._delete_drafts(save.draft)
             return
-        failed = self._failed_upload = next((MirrorResponse(reason=r[2], message=r[3]) for r in rows if r[2]), None)
+        uploads = (MirrorResponse(reason=report.upload_reason, message=report.upload_message) for report in reports)
+        failed = self._failed_upload = next((each for each in uploads if each.reason), None)
         lost = f"a pod could not upload its files, because {failed.message}" if failed else lost
-        if problem := self._write_error or _find_write_error([row[0] for row in rows]) or lost:
+        if problem := self._write_error or _find_write_error([report.errno for report in reports]) or lost:
             self._checkpoints.abandon(save.draft, save.step, problem, save.stalled_seconds)
             return
-        files = [FileEntry(*entry) for row in rows for entry in row[1]]
+        files = [FileEntry(*entry) for report in reports for entry in report.entries]
         self._checkpoints.commit(
             save.draft,
             save.step,
             is_finished=save.is_finished,
             written=lambda: files,
-            idle_seconds=min(row[4] for row in rows),
+            idle_seconds=min(report.idle_seconds for report in reports),
             stalled_seconds=save.stalled_seconds + time.monotonic() - began,
         )
 

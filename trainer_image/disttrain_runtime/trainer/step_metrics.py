@@ -57,8 +57,8 @@ class StepMetrics:
         def log_mean() -> None:
             previous.finish()
             rows = list(map(_ROW.unpack, wait()))
-            total = sum(row[1] for row in rows)
-            mean = {LOSS: sum(row[0] for row in rows) / total} if total else {}
+            total = sum(rank_weight for _, rank_weight in rows)
+            mean = {LOSS: sum(weighted_loss for weighted_loss, _ in rows) / total} if total else {}
             self._status.log_metrics(step, mean | metrics)
 
         self._logging = BackgroundTransfer([log_mean])

@@ -50,7 +50,7 @@ def default_to_cpu_group(module: ModuleType) -> None:
         initialize_plugins(self, *args, **options)
         needs_fsdp = has_chosen_cpu and options.get("fsdp_plugin") is not None and _USE_CPU not in os.environ
         if needs_fsdp and self.distributed_type == "MULTI_CPU":
-            from disttrain_runtime.instrumentation.observer import exit_rank
+            from disttrain_runtime.instrumentation.exits import exit_rank
 
             exit_rank(FailureClass.LAUNCH, ExitCode.USER_ERROR, _NO_FSDP)
 

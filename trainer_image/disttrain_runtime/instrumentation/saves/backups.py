@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from disttrain_runtime.instrumentation import records
-from disttrain_runtime.instrumentation.atomic_save import can_replace, copy_permissions
+from disttrain_runtime.instrumentation.replacement import can_replace, copy_permissions
 from disttrain_runtime.instrumentation.saves import journal
 from disttrain_runtime.system.cache_copies import free_room_for
 

@@ -22,6 +22,7 @@ from disttrain_contract.exits import ExitCode
 from disttrain_contract.failures import FailureClass
 from disttrain_runtime.errors import FAILED
 from disttrain_runtime.instrumentation import records
+from disttrain_runtime.instrumentation.exits import exit_rank
 from disttrain_runtime.instrumentation.saves import backups, journal
 from disttrain_runtime.instrumentation.saves.journal import Save, get_kind, read_version
 from disttrain_runtime.instrumentation.saves.recorder import RECORDER
@@ -204,8 +205,6 @@ class LoadGuard:
         temporary.replace(self._notes[path not in self._newer])
 
     def _refuse_load(self, newer: str, older: str) -> None:
-        from disttrain_runtime.instrumentation.observer import exit_rank
-
         problem = f"{newer} is from a later step than {older}, because a save was interrupted"
         if self._can_undo and (newer in _list_backups(self.save) or _is_undone(self.save)):
             _get_note(self.save.name, "undo").touch()
