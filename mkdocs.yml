@@ -143,6 +143,7 @@ nav:
       - reference/recovery-limits.md
       - reference/set-up.md
       - reference/library-objects.md
+      - reference/replaced-functions.md
       - reference/public-programs.md
       - reference/strategies.md
       - glossary.md
