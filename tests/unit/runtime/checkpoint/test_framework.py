@@ -199,7 +199,9 @@ def test_loop_refuses_checkpoint_of_0_3_0(tmp_path, place):
     for incarnation in (2, 3):
         with pytest.raises(EntrypointError, match=r"0\.3\.0 has written.*They are kept"):
             start(tmp_path, call=new, incarnation=incarnation, **options)
-    assert Rank(tmp_path, call=old, incarnation=4, **options).restore().step == 10
+    rolled_back = Rank(tmp_path, call=old, incarnation=4, **options)
+    assert rolled_back.restore().step == 10
+    rolled_back.finish()
     assert Rank(tmp_path, call=new, incarnation=5, has_own_resume=True, **options).restore(own_step=8).step == 8
     assert Rank(tmp_path, call=new, uid="b", resume="Never", **options).restore().step == 0
 

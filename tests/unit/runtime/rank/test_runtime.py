@@ -46,3 +46,13 @@ def test_only_lost_peer_hides_traceback(monkeypatch, capfd, error, is_hidden):
 
     assert capfd.readouterr() == ("hook\n", f"{LOST_PEER_MESSAGE}\n" if is_hidden else "traceback\n")
     assert [failure.failure_class for failure in failures] == (["Network"] if is_hidden else [])
+
+
+def test_task_prints_one_line_for_lost_peer(monkeypatch, capfd):
+    config = WorkerConfig(rank_info=RankInfo(), identity=JobIdentity(), run=RunConfig(), job_dir=None)
+    runtime = RankRuntime(config, Heartbeat.from_env({}), prints_failures=True)
+    runtime.is_supervised = True
+    monkeypatch.setattr("signal.signal", lambda *_: None)
+    for _ in range(2):
+        runtime.report_failure(RuntimeError(CLOSED))
+    assert capfd.readouterr().err == f"{LOST_PEER_MESSAGE}\n"
