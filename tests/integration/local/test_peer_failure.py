@@ -6,6 +6,8 @@ import re
 
 import pytest
 
+pytest.importorskip("torch")
+
 from disttrain_runtime.rank.runtime import LOST_PEER_MESSAGE
 from tests.support.harness.local_run import ONE_POD, ROOT, LocalRun, build_environment, with_fault
 

@@ -6,6 +6,8 @@ import sys
 
 import pytest
 
+pytest.importorskip("torch")
+
 from disttrain_contract.env import RunConfig
 from disttrain_runtime.config import JobIdentity, RankInfo, WorkerConfig
 from disttrain_runtime.errors import PeerGoneError
