@@ -567,6 +567,8 @@ def _set_running(snapshot: JobSnapshot, status: Status, now: datetime) -> Status
         message = f"the program has restarted on {workers}, and has not restored its state or made a step yet"
         return set_job_condition(snapshot, status, ConditionType.RUNNING, True, RESTORING, message, now)
     message = f"training runs on {workers}"
+    if status.recoveries:
+        message += f" after {format_count(status.recoveries, 'restart')}"
     if (restore := progress.find_restore(snapshot)) is not None and restore.kept and restore.source != "none":
         message += f". {restore.kept}"
     return set_job_condition(snapshot, status, ConditionType.RUNNING, True, "Running", message, now)

@@ -13,6 +13,7 @@ from tests.support.harness.local_run import (
     LocalRun,
     Raw,
     find_condition,
+    find_warning,
     reference_digests,
     with_fault,
 )

@@ -32,6 +32,15 @@ def list_warnings(run: LocalRun) -> list[str]:
 
 
 @pytest.mark.more
+def test_one_recovery_has_few_events_and_no_warning(tmp_path: Path) -> None:
+    with LocalRun(tmp_path, with_fault("kill", 1, 25, "hf_trainer.py"), workers=2, env={"STEP_SECONDS": "0.1"}) as run:
+        job = run.wait()
+    reasons = [event["reason"] for event in run.events]
+    assert reasons == ["Accepted", "Running", "Signal", "FromMemory", "WorkersFinished"]
+    assert len(job["status"]["conditions"]) == 6 and "warnings" not in job["status"]
+
+
+@pytest.mark.more
 def test_script_that_starts_over_is_not_called_recovered(tmp_path: Path) -> None:
     with LocalRun(tmp_path, with_fault("kill", 1, 35, "ddp_loop.py"), workers=2, env={"STEP_SECONDS": "0.01"}) as run:
         job = run.wait()

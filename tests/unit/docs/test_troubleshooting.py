@@ -34,7 +34,7 @@ NOT_REASONS = {
     # Words in the status of claims and pods.
     "Bound", "Mi", "StorageClass", "ContainerCannotRun", "OOMKilled", "StartError",
     # Reasons in the status of Kueue's Workloads.
-    "Started", "WaitForRecovery", "WorkloadSliceReplaced",
+    "Recovered", "Started", "WaitForRecovery", "WorkloadSliceReplaced",
     # Exported classes.
     "StoredFile",
     # Exceptions of storage libraries.
