@@ -42,6 +42,7 @@ PACKED_FIELDS: Mapping[str, tuple[str, ...]] = {
         "history",
         "checks",
         "restoreReason",
+        "restoreMessage",
         "snapshotUse",
         "training",
         "startupSeconds",

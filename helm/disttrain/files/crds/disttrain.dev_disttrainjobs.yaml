@@ -2309,7 +2309,7 @@ spec:
                   restoreMessage:
                     maxLength: 32768
                     type: string
-                    description: The step and the source of that restore.
+                    description: The step and the source of that restore. Stored in status.controller.
                   last:
                     description: The most recent failure.
                     type: object
