@@ -55,7 +55,7 @@ from disttrain_operator.kube.rate_limit import TokenBucket
 from disttrain_operator.kube.recorder import Recorder
 from disttrain_operator.kube.start_burst import RECHECK_INTERVAL, StartBurst
 from disttrain_operator.kube.workloads import Workloads
-from disttrain_operator.manifests import pacing, status
+from disttrain_operator.manifests import pacing, queue_names, status
 from disttrain_operator.manifests.errors import SpecError
 from disttrain_operator.manifests.packing import pack_status
 from disttrain_operator.workqueue import MAX_BACKOFF
@@ -351,6 +351,7 @@ class Reconciler:
             claim_create_error=memory.claim_create_error,
             other_node_failures=self.cache.node_failures(exclude_uid=job.uid),
             gang=self.gang,
+            ignored_queue=None if self.is_local else queue_names.describe_ignored_queue(job, self.gang),
             trusted_nodes=self.trusted_nodes,
             unhealthy_nodes=dict(self.unhealthy_nodes),
             node_sizes=tuple(self.node_sizes.values()),

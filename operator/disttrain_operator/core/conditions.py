@@ -72,6 +72,7 @@ class WarningType(StrEnum):
     PREFLIGHT = "Preflight"
     STRAGGLER = "Straggler"
     STANDBY = "Standby"
+    QUEUE = "Queue"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

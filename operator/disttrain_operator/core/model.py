@@ -503,6 +503,8 @@ class Job:
     """The labels of the job that its pods inherit."""
     kueue_labels: Mapping[str, str] = field(default_factory=dict)
     """The few labels that say how Kueue should queue the job."""
+    queue_annotations: Mapping[str, str] = field(default_factory=dict)
+    """The annotations of the job that name a queue. They have no effect there."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -636,6 +638,8 @@ class JobSnapshot:
     service_exists: bool = False
     queue: QueueState | None = None
     """None if the job has nothing to do with Kueue, or runs without a cluster."""
+    ignored_queue: str | None = None
+    """A message about a queue that the job names in the wrong place."""
     pod_create_error: str | None = None
     """Why the API server last rejected a worker pod, for example a quota, an admission policy or an invalid field."""
     pod_refusal: PodRefusal | None = None

@@ -313,6 +313,8 @@ def _update_derived_fields(snapshot: JobSnapshot, status: Status, now: datetime)
     is_untouched = status is job.status
     if progress.has_new_checkpoint(snapshot, status):  # A group that is stopping or has failed can still commit one.
         status = update_committed(snapshot, status, now)
+    if not is_untouched:
+        status = queueing.update_queue_warning(snapshot, status, now)
     status = update_summary(snapshot, status, now)
     if status.incarnation != job.status.incarnation:
         status = replace(status, finished=())

@@ -13,10 +13,11 @@ from datetime import datetime
 
 from disttrain_operator.core import finish, group, progress, waiting
 from disttrain_operator.core.actions import CreatePod, Plan
-from disttrain_operator.core.conditions import ConditionType, find, is_true
+from disttrain_operator.core.conditions import ConditionType, WarningType, find, is_true
 from disttrain_operator.core.members import member_indices
 from disttrain_operator.core.model import JobSnapshot, Status
 from disttrain_operator.core.status import set_job_condition
+from disttrain_operator.core.warnings import clear_warnings, set_warning
 from disttrain_operator.core.wording import format_count
 from disttrain_operator.core.workload import (
     Change,
@@ -51,6 +52,13 @@ def find_admitted(snapshot: JobSnapshot) -> Workload | None:
     # Kueue finishes a Workload as soon as its replacement has quota, which can be before that one is admitted.
     replaced = {w.request.replaces for w in current if w.finished is None} if _is_started(snapshot) else set()
     return next((w for w in current if w.finished == _REPLACED and w.name in replaced), None)
+
+
+def update_queue_warning(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
+    """Warn about a queue that is named in the wrong place, until the job ends."""
+    if snapshot.ignored_queue is None or finish.is_finished(status):
+        return clear_warnings(status, WarningType.QUEUE)
+    return set_warning(status, WarningType.QUEUE, "QueueIgnored", snapshot.ignored_queue, now)
 
 
 def _is_outdated(snapshot: JobSnapshot, request: Request, workload: Workload) -> bool:

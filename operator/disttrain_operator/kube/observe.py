@@ -25,7 +25,7 @@ from disttrain_operator.core.model import (
 from disttrain_operator.core.template import PodTemplate
 from disttrain_operator.kube import observe_spec
 from disttrain_operator.manifests import pod as pod_manifest
-from disttrain_operator.manifests import quantity, raw, runtime, status, workload
+from disttrain_operator.manifests import quantity, queue_names, raw, runtime, status, workload
 from disttrain_operator.manifests.errors import SpecError
 from disttrain_operator.manifests.meta import parse_time
 from disttrain_operator.manifests.packing import CONTROLLER
@@ -65,6 +65,7 @@ def parse_job(obj: Raw, previous: Job | None = None) -> Job:
     spec = raw.obj(obj, "spec")
     name = raw.text(meta, "name") or ""
     kueue_labels = {k: v for k, v in raw.strings(meta, "labels").items() if k in workload.JOB_LABELS and v}
+    queue_annotations = queue_names.select_queue_names(raw.strings(meta, "annotations"))
     queue = raw.text(spec, "queueName") or kueue_labels.get(workload.QUEUE_LABEL)
     state = status.from_wire(obj.get("status"))
     can_pack_status = CONTROLLER in raw.obj(obj, "status")
@@ -76,6 +77,7 @@ def parse_job(obj: Raw, previous: Job | None = None) -> Job:
             previous,
             spec=previous.spec if previous.spec.queue == queue else replace(previous.spec, queue=queue),
             kueue_labels=kueue_labels,
+            queue_annotations=queue_annotations,
             generation=raw.integer(meta, "generation") or 0,
             status=state,
             can_pack_status=can_pack_status,
@@ -100,6 +102,7 @@ def parse_job(obj: Raw, previous: Job | None = None) -> Job:
         created=parse_time(meta.get("creationTimestamp")) or _EPOCH,
         spec=replace(_apply_fixed_size(observe_spec.convert_spec(model, spec, template, name), state), queue=queue),
         kueue_labels=kueue_labels,
+        queue_annotations=queue_annotations,
         status=state,
         can_pack_status=can_pack_status,
         deleting="deletionTimestamp" in meta,

@@ -274,3 +274,17 @@ async def test_pods_wait_for_pod_group_of_other_scheduler(
     finally:
         harness.server.kubectl("delete", "crd", crd["metadata"]["name"], check=False)
         harness.server.apply(*render_rbac())
+
+
+@pytest.mark.more
+async def test_queue_in_annotation_is_a_warning_until_removed(harness: OperatorHarness) -> None:
+    harness.start_operator()
+    await harness.run_job("mnist")
+    harness.server.kubectl("annotate", "-n=team", "dtj/mnist", "kueue.x-k8s.io/queue-name=research")
+    assert (await harness.condition("mnist", "Degraded", "True"))["reason"] == "QueueIgnored"
+    harness.server.kubectl("annotate", "-n=team", "dtj/mnist", "kueue.x-k8s.io/queue-name-")
+
+    async def is_resolved() -> bool:
+        return not (await harness.driver.job("mnist"))["status"].get("warnings")
+
+    await harness.driver.until(is_resolved)

@@ -1948,7 +1948,7 @@ spec:
                   properties:
                     type:
                       description: 'What it is about: Learning, Stuck, Files, Image, Restart, Restore, Checkpoint, RemoteCopy,
-                        Node, Preflight, Straggler or Standby.'
+                        Node, Preflight, Straggler, Standby or Queue.'
                       maxLength: 316
                       type: string
                     reason:
