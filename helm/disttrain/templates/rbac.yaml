@@ -57,9 +57,12 @@
   resources: [disttrainjobs]
   verbs: [update]
 # Events for `kubectl describe`.
+- apiGroups: [""]
+  resources: [events]
+  verbs: [create]
 - apiGroups: [events.k8s.io]
   resources: [events]
-  verbs: [create, list]  # The list shows whether an autoscaler is adding a node, and why a volume does not mount.
+  verbs: [list]  # The list shows whether an autoscaler is adding a node, and why a volume does not mount.
 {{- end }}
 {{- if .Values.rbac.create }}
 {{- $name := include "disttrain.fullname" . }}

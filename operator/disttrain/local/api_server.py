@@ -18,7 +18,7 @@ from disttrain_contract import labels
 from disttrain_contract.exits import ExitCode, from_signal
 from disttrain_operator.kube.cache import Cache
 from disttrain_operator.kube.errors import AlreadyExists, Conflict, NotFound
-from disttrain_operator.kube.kinds import CLAIMS, EVENTS, JOBS, PODS, Kind, ObjectVersion, Raw
+from disttrain_operator.kube.kinds import CLAIMS, CORE_EVENTS, JOBS, PODS, Kind, ObjectVersion, Raw
 from disttrain_operator.manifests.meta import rfc3339
 
 
@@ -75,8 +75,8 @@ class LocalApiServer:
 
     async def create(self, kind: Kind, body: Raw) -> Raw:
         """Create an object."""
-        if kind == EVENTS:
-            self._events.append(_to_core_event(body))
+        if kind == CORE_EVENTS:
+            self._events.append(body)
             self.on_change()
             return body
         if (kind.plural, body["metadata"]["name"]) in self._objects:
@@ -183,9 +183,3 @@ def _is_terminating(pod: Raw) -> bool:
 
 def _has_ended(pod: Raw) -> bool:
     return pod["status"]["phase"] in ("Succeeded", "Failed")
-
-
-def _to_core_event(event: Raw) -> Raw:
-    """Convert an events.k8s.io/v1 Event to the format in which the SDK reads events."""
-    kept = {name: event[name] for name in ("kind", "metadata", "eventTime", "reason", "type")}
-    return {"apiVersion": "v1", **kept, "message": event["note"], "involvedObject": event["regarding"]}

@@ -324,7 +324,7 @@ class Event:
     def time(self) -> datetime | None:
         """When the event last occurred."""
         series = self.raw.get("series") or {}
-        stamps = (series.get("lastObservedTime"), self.raw.get("lastTimestamp"), self.raw.get("eventTime"))
+        stamps = (series.get("lastObservedTime"), self.raw.get("eventTime"), self.raw.get("lastTimestamp"))
         first = next((s for s in stamps if s), self.raw["metadata"].get("creationTimestamp"))
         return parse_time(first)
 

@@ -56,6 +56,6 @@ def _compare_with_commit(
 
 def _describe_mismatch(restore: Restore, recorded: Checkpoint) -> str:
     return (
-        f"its files match their manifest {restore.digest}, but the commit was reported as {recorded.digest}. Either the "
-        "job saved the step again and failed before reporting it, or the volume was modified"
+        f"its files match their manifest {restore.digest}, but the commit was reported as {recorded.digest}. Either "
+        "the job saved the step again and failed before reporting it, or the volume was modified"
     )

@@ -42,6 +42,8 @@ POD_GROUPS = {
     GangScheduler.COSCHEDULING: Kind("apis/scheduling.x-k8s.io/v1alpha1", "podgroups"),
 }
 EVENTS = Kind("apis/events.k8s.io/v1", "events")
+CORE_EVENTS = Kind("api/v1", "events")
+"""The same objects. Only this API lets a writer set `lastTimestamp`, by which kubectl sorts them."""
 LEASES = Kind("apis/coordination.k8s.io/v1", "leases")
 TOKEN_REVIEWS = Kind("apis/authentication.k8s.io/v1", "tokenreviews")
 

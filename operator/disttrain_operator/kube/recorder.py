@@ -13,7 +13,7 @@ from datetime import datetime
 from disttrain_operator.core.actions import Event
 from disttrain_operator.core.model import Job
 from disttrain_operator.kube.errors import AlreadyExists, ClusterError
-from disttrain_operator.kube.kinds import EVENTS, Api
+from disttrain_operator.kube.kinds import CORE_EVENTS, Api
 from disttrain_operator.kube.rate_limit import BURST, TokenBucket
 from disttrain_operator.manifests.event import build_event
 
@@ -35,9 +35,9 @@ class Recorder:
 
     async def record_transition(self, job: Job, events: Iterable[Event], version: str, now: datetime) -> None:
         """Record the events of the status write that produced resourceVersion `version`."""
-        for event in deduplicate(events):
+        for index, event in enumerate(deduplicate(events)):
             logger.log(logging.WARNING if event.warning else logging.INFO, "%s: %s", event.reason, event.message)
-            await self._post(job, event, version, now)
+            await self._post(job, event, version, now, index)
 
     async def record_warning(self, job: Job, reason: str, message: str, now: datetime) -> None:
         """Record a warning that has no condition, unless this process has already recorded it for the job."""
@@ -56,13 +56,13 @@ class Recorder:
             self._limiters.popitem(last=False)
         return limiter.try_acquire(now)
 
-    async def _post(self, job: Job, event: Event, transition: str, now: datetime) -> None:
+    async def _post(self, job: Job, event: Event, transition: str, now: datetime, index: int | None = None) -> None:
         if not self._may_post(job.uid, now):
             logger.debug("dropped an event because job %s has exceeded its burst of %d", job.name, BURST)
             return
         try:
-            body = build_event(job, event, transition=transition, reporter=self._reporter, now=now)
-            await self._api.create(EVENTS, body)
+            body = build_event(job, event, transition=transition, reporter=self._reporter, now=now, index=index)
+            await self._api.create(CORE_EVENTS, body)
         except AlreadyExists:
             pass  # It was recorded before a crash.
         except ClusterError as error:

@@ -1,4 +1,4 @@
-"""Builds the events.k8s.io/v1 Events that `kubectl describe` shows for a job.
+"""Builds the Events that `kubectl describe` shows for a job.
 
 `kube.recorder` calls `build_event` for the events that the planner returns, and sends them to the API server.
 """
@@ -11,13 +11,15 @@ from datetime import UTC, datetime
 from disttrain_contract import labels
 from disttrain_operator.core.actions import Event
 from disttrain_operator.core.model import Job
-from disttrain_operator.manifests.meta import Manifest
+from disttrain_operator.manifests.meta import Manifest, rfc3339
 
-MAX_NOTE = 1024
-"""The API server's limit on a note, in bytes."""
+MAX_MESSAGE = 1024
+"""The API server's limit on a message, in bytes."""
 
 
-def build_event(job: Job, event: Event, *, transition: str, reporter: str, now: datetime) -> Manifest:
+def build_event(
+    job: Job, event: Event, *, transition: str, reporter: str, now: datetime, index: int | None = None
+) -> Manifest:
     """Return an Event with a deterministic name, so that recording it twice fails with AlreadyExists.
 
     Args:
@@ -26,21 +28,27 @@ def build_event(job: Job, event: Event, *, transition: str, reporter: str, now: 
         transition: Identifies the occurrence, usually by the resourceVersion of the status write.
         reporter: The name of the operator's pod.
         now: The time of the event.
+        index: Its position among the events of a status write. Without it, the name does not depend on the time.
     """
     key = "\0".join((job.uid, transition, event.reason, event.message))
     digest = hashlib.sha256(key.encode()).hexdigest()[:16]
+    # `lastTimestamp` has whole seconds, within which kubectl shows events in the order of their names.
+    order = f"{round(now.timestamp() * 1e6):014x}{index:02x}." if index is not None else ""
     return {
-        "apiVersion": "events.k8s.io/v1",
+        "apiVersion": "v1",
         "kind": "Event",
-        "metadata": {"name": f"{job.name}.{digest}", "namespace": job.namespace},
+        "metadata": {"name": f"{job.name}.{order}{digest}", "namespace": job.namespace},
         "eventTime": now.astimezone(UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ"),
-        "reportingController": f"{labels.GROUP}/operator",
+        "firstTimestamp": rfc3339(now),
+        "lastTimestamp": rfc3339(now),
+        "count": 1,
+        "reportingComponent": f"{labels.GROUP}/operator",
         "reportingInstance": reporter[:128] or "operator",
         "action": event.reason,
         "reason": event.reason,
         "type": "Warning" if event.warning else "Normal",
-        "note": _truncate(event.message),
-        "regarding": {
+        "message": _truncate(event.message),
+        "involvedObject": {
             "apiVersion": labels.API_VERSION,
             "kind": labels.KIND,
             "namespace": job.namespace,
@@ -50,7 +58,7 @@ def build_event(job: Job, event: Event, *, transition: str, reporter: str, now: 
     }
 
 
-def _truncate(text: str, limit: int = MAX_NOTE) -> str:
+def _truncate(text: str, limit: int = MAX_MESSAGE) -> str:
     """Truncate text to `limit` bytes of UTF-8, which is what the API server counts."""
     encoded = text.encode()
     return text if len(encoded) <= limit else encoded[: limit - 3].decode(errors="ignore") + "…"

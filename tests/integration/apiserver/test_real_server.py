@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import signal
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
@@ -17,7 +19,9 @@ from disttrain_contract.messages import (
     Report,
     encode_within,
 )
+from disttrain_operator.core.actions import Event
 from disttrain_operator.kube.kinds import CLAIMS, LEASES, PODS, SERVICES, Raw
+from disttrain_operator.kube.recorder import Recorder
 from disttrain_operator.manifests import claim, pod, service
 from disttrain_operator.manifests.pod import AgentEndpoint
 from support.harness import apiserver
@@ -53,6 +57,17 @@ async def test_manifests_pass_restricted_pod_security(harness: OperatorHarness) 
     ):
         made = await harness.driver.api.create(kind, manifest)
         assert manifest["metadata"].items() <= made["metadata"].items(), "no field was pruned"
+
+
+async def test_kubectl_shows_events_in_order(harness: OperatorHarness) -> None:
+    job = make_parsed_job("ordered", uid=(await harness.submit("ordered"))["metadata"]["uid"])
+    recorder, start = Recorder(harness.driver.api, "operator-0"), datetime.now(UTC)
+    reasons = [f"Reason{number}" for number in range(16)]
+    for number in range(0, len(reasons), 2):
+        events = [Event(reason, "text") for reason in reasons[number : number + 2]]
+        await recorder.record_transition(job, events, str(number), start + timedelta(seconds=number / 8))
+    for command in (("describe", "dtj", "ordered"), ("get", "events", "--sort-by=.lastTimestamp")):
+        assert re.findall(r"Reason\d+", harness.server.kubectl(*command, "-n", "team")) == reasons
 
 
 @pytest.mark.quick

@@ -24,7 +24,7 @@ OPERATOR: Grants = {
     ("kueue.x-k8s.io", "workloads/status", "update"),
     ("kueue.x-k8s.io", "localqueues", "get"),
     ("disttrain.dev", "disttrainjobs", "update"),
-    ("events.k8s.io", "events", "create"),
+    ("", "events", "create"),
     ("events.k8s.io", "events", "list"),
 }
 TOKENS: Grants = {("authentication.k8s.io", "tokenreviews", "create")}

@@ -66,8 +66,8 @@ def test_event_name_is_deterministic() -> None:
 
 def test_event_references_job_and_is_truncated() -> None:
     manifest = make_event("ü" * 2000)
-    assert manifest["regarding"]["uid"] == "job-uid" and manifest["type"] == "Warning"
-    assert len(manifest["note"].encode()) <= 1024 and manifest["note"].endswith("…")
+    assert manifest["involvedObject"]["uid"] == "job-uid" and manifest["type"] == "Warning"
+    assert len(manifest["message"].encode()) <= 1024 and manifest["message"].endswith("…")
     assert manifest["eventTime"] == "2030-01-01T00:00:00.000000Z"
 
 

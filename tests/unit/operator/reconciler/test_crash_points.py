@@ -128,7 +128,7 @@ def check(sim: ClusterSimulator, last: Status) -> None:
     assert history[-1][1] == STEPS and [n for n, _ in history] == sorted(n for n, _ in history)
     assert not sim.kube.named(PODS)
     assert "mnist-checkpoints" in sim.kube.named(CLAIMS), "the claim outlives the job"
-    events = Counter((e["reason"], e["note"]) for e in sim.kube.events)
+    events = Counter((e["reason"], e["message"]) for e in sim.kube.events)
     assert max(events.values()) == 1, f"duplicate events: {events}"
 
 

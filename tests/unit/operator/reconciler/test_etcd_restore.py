@@ -39,7 +39,7 @@ async def test_new_operator_skips_past_agents_incarnation() -> None:
     assert is_true(sim.status.conditions, ConditionType.SUCCEEDED) and sim.training.step == STEPS
     assert sim.status.incarnation == 3, "no incarnation was reused"
     assert (sim.status.attempts, sim.status.recoveries) == (0, 0), "a rollback is not a failure"
-    notes = [e["note"] for e in sim.kube.events if e["reason"] == "StatusRolledBack"]
+    notes = [e["message"] for e in sim.kube.events if e["reason"] == "StatusRolledBack"]
     assert len(notes) == 1 and "has seen 2 starts of the job, but the status only 1" in notes[0]
 
 

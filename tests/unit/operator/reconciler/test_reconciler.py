@@ -308,7 +308,7 @@ async def test_service_conflict_is_reported_and_training_continues() -> None:
     sim = ClusterSimulator()
     sim.kube.put(SERVICES, {"kind": "Service", "metadata": {"name": "mnist", "namespace": "team"}})
     await finished(sim)
-    notes = [e["note"] for e in sim.kube.events if e["reason"] == "NameConflict"]
+    notes = [e["message"] for e in sim.kube.events if e["reason"] == "NameConflict"]
     assert len(notes) == 1 and "Service mnist" in notes[0]
 
 
@@ -358,7 +358,7 @@ async def test_rejected_pod_is_reported_and_others_are_created() -> None:
     ready = find(sim.status.conditions, ConditionType.WORKERS_READY)
     assert ready is not None and ready.reason == "PodRefused" and sim.status.state == "PodRefused"
     assert ready.message == "cannot create worker 1: exceeded quota"
-    assert [e["note"] for e in sim.kube.events if e["type"] == "Warning"] == [ready.message]
+    assert [e["message"] for e in sim.kube.events if e["type"] == "Warning"] == [ready.message]
     await finished(sim)
     assert sim.status.incarnation == 1
 
@@ -482,7 +482,7 @@ async def test_rejected_claim_is_reported_once() -> None:
     for _ in range(12):
         await sim.round()
     refusals = [e for e in sim.kube.events if e["reason"] == "ActionRefused"]
-    assert len(refusals) == 1 and "PersistentVolumeClaim mnist-checkpoints" in refusals[0]["note"]
+    assert len(refusals) == 1 and "PersistentVolumeClaim mnist-checkpoints" in refusals[0]["message"]
 
 
 async def test_follower_writes_nothing() -> None:
