@@ -335,7 +335,7 @@ def _describe_recovery(last: RecoveryEvent) -> tuple[str, str]:
     """Return what is known about the recovery from a failure, and its style. The text is empty if nothing is."""
     from disttrain.cli.render import formatting
 
-    lost = f", {formatting.pluralize(last.lost_steps, 'step')} lost" if last.lost_steps is not None else ""
+    lost = formatting.format_lost_steps(last)
     took = f"{last.recover_seconds:.1f} s" if last.recover_seconds is not None else ""
     if formatting.has_started_over(last):
         return f"started over from step 0{lost}" + (f"; first step after {took}" if took else ""), "yellow"

@@ -126,7 +126,10 @@ def describe_repeated_error(usage: BudgetUsage, previous: Recovery | None, curre
 
 def is_same_error(previous: Recovery, current: Recovery) -> bool:
     """Compare two failures, possibly of different ranks. Messages may differ in numbers if the source line matches."""
-    if (previous.failure_class, previous.step) != (current.failure_class, current.step):
+    # A step below the restored one is raised to it, which has not happened to the current failure yet.
+    was_raised = previous.step_is_lower_bound and previous.step == previous.restored_step
+    step = max(current.step or 0, previous.step or 0) if was_raised and previous.step else current.step
+    if (previous.failure_class, previous.step) != (current.failure_class, step):
         return False
     causes = {recovery.cause.replace(recovery.pod or "", "", 1) for recovery in (previous, current)}
     # Each rank can notice the same NaN in a different place.

@@ -63,6 +63,8 @@ class MemberFailure:
     rank: int | None = None
     traceback: str | None = None
     step: int | None = None
+    is_step_exact: bool = False
+    """Whether `step` was read after the rank had stopped. A periodic report may be seconds old."""
     seconds_ago: float = 0.0
     """The time since the agent or the kubelet reported the failure."""
     silent_seconds: float = 0.0
@@ -322,6 +324,7 @@ def find_deadlock(snapshot: JobSnapshot) -> MemberFailure | None:
         failure_class=FailureClass.HANG,
         message=message,
         step=stall.step,
+        is_step_exact=True,
         stall=stall,
         rank=stall.rank,
         traceback=stall.traceback or None,
@@ -431,6 +434,7 @@ def _from_report(pod: Pod, failure: Failure) -> MemberFailure:
         rank=failure.rank,
         traceback=failure.traceback or None,
         step=failure.step if failure.step is not None else _get_step(pod),
+        is_step_exact=failure.step is not None,
         seconds_ago=failure.seconds_ago + since_exit,
         stall=failure.stall,
         has_lost_position=failure.has_lost_position,
@@ -459,6 +463,7 @@ def _from_dead_pod(pod: Pod, job: Job) -> MemberFailure:
         message=message,
         exit_code=pod.exit.exit_code if pod.exit and not is_init else None,
         step=_get_step(pod),
+        is_step_exact=_get_step(pod) is not None and group.has_state(pod, incarnation, AgentState.STOPPED),
         seconds_ago=pod.exited_seconds,
         traceback=_extract_traceback(pod.exit),
         node_at_fault=failure_class is FailureClass.NODE and pod.node_at_fault,

@@ -274,7 +274,9 @@ def _describe_loss(spec: Spec, status: Status) -> str:
     """Return text such as " at step 41, 3 steps lost", or nothing if no step is known."""
     step = _get_last_step(status)
     lost = _count_lost_steps(spec, status)
-    loss = f", {format_count(lost, 'step')} lost" if lost is not None else ""
+    last = status.last_recovery
+    is_lower_bound = last is not None and last.incarnation == status.incarnation and last.step_is_lower_bound
+    loss = f", {'at least ' if is_lower_bound else ''}{format_count(lost, 'step')} lost" if lost is not None else ""
     if status.is_uploaded is False:
         loss = ", and its last checkpoint may not have reached the bucket"
     return f" at step {step}{loss}" if step is not None else ""

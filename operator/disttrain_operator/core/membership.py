@@ -181,7 +181,8 @@ def describe_change(snapshot: JobSnapshot, members: tuple[int, ...]) -> str:
     previous = member_indices(snapshot.job)
     removed = [pod_name(job.name, index) for index in previous if index not in members]
     added = [pod_name(job.name, index) for index in members if index not in previous]
-    text = "".join(f"; standby {new} takes the place of {old}" for new, old in zip(added, removed, strict=False))
+    kind = "standby" if job.spec.standby else "pod"
+    text = "".join(f"; {kind} {new} takes the place of {old}" for new, old in zip(added, removed, strict=False))
     if len(members) != len(previous):
         text += f"; the group continues with {len(members)} of {job.spec.workers} workers"
     return text

@@ -240,6 +240,8 @@ class Recovery:
     exit_code: int | None = None
     traceback: str | None = None
     step: int | None = None
+    step_is_lower_bound: bool = False
+    """Whether training may have gone beyond `step`, so that more than `lost_steps` may be lost."""
     restored_step: int | None = None
     source: str | None = None
     detect_seconds: float | None = None

@@ -9,7 +9,6 @@ from __future__ import annotations
 from dataclasses import replace
 from datetime import datetime, timedelta
 
-from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import (
     EVAL_LOSS,
     MAX_METRICS,
@@ -231,13 +230,8 @@ def _track_recovery(
     if last is None or last.incarnation >= status.incarnation or last.recover_seconds is not None:
         return last
     if last.restored_step is None and restore is not None:
-        # A lost pod reports no step, and the last progress may be seconds old.
-        reached = max((report.previous_step for report in list_current_reports(snapshot)), default=0)
-        is_lost = last.failure_class in (FailureClass.POD, FailureClass.NODE)
-        if is_lost and program.is_managed(spec, status) and reached > max(restore.step, last.step or 0):
-            last = replace(last, step=reached)
-        last = _credit_unobserved_steps(snapshot.job.status, last, restore)
-        last = _apply_method(status, _apply_restore(spec, status, last, restore))
+        last = _apply_survivors_step(snapshot, _credit_unobserved_steps(snapshot.job.status, last, restore), restore)
+        last = _apply_method(status, _apply_restore(spec, status, last, restore), restore)
     if program.is_managed(spec, status):
         is_in_next_call = reported is not None and reported.step < (last.restored_step or 0)
         has_resumed = _has_passed(reported, last.step or 0) or is_in_next_call
@@ -249,6 +243,21 @@ def _track_recovery(
         resumed_at = step_times.find_step(snapshot, step, now) or now
         last = replace(last, recover_seconds=round(max(0.0, (resumed_at - last.failed_at).total_seconds()), 3))
     return last
+
+
+def find_previous_step(snapshot: JobSnapshot) -> int:
+    """Return the last step that the remaining pods completed before this incarnation, or 0 if none knows it."""
+    return max((report.previous_step for report in list_current_reports(snapshot)), default=0)
+
+
+def _apply_survivors_step(snapshot: JobSnapshot, last: Recovery, restore: Restore) -> Recovery:
+    """Replace a step from an old report with the one at which the ranks of the remaining pods have ended."""
+    reached = find_previous_step(snapshot)
+    is_old = last.step_is_lower_bound or (last.step is not None and last.step < restore.step)
+    if not is_old or reached < max(restore.step, last.step or 0, 1):
+        return last
+    has_started_since = snapshot.job.status.incarnation > last.incarnation + 1
+    return replace(last, step=reached, step_is_lower_bound=has_started_since)
 
 
 def _credit_unobserved_steps(status: Status, last: Recovery, restore: Restore) -> Recovery:
@@ -263,10 +272,11 @@ def _credit_unobserved_steps(status: Status, last: Recovery, restore: Restore) -
     return replace(last, failed_at=failed_at, detect_seconds=round(detect_seconds - seconds, 3))
 
 
-def _apply_method(status: Status, last: Recovery) -> Recovery:
+def _apply_method(status: Status, last: Recovery, restore: Restore) -> Recovery:
     if last.source == "memory":
         return replace(last, method=RecoveryMode.MEMORY.value)
-    if program.takes_snapshots(status.instrumentation) and last.fallback is None and last.lost_steps:
+    lacks_snapshot = program.takes_snapshots(status.instrumentation) and not restore.is_stored_snapshot
+    if lacks_snapshot and last.fallback is None and last.lost_steps:
         last = last.add_fallback(RecoveryMode.MEMORY, "the pods had no complete snapshot in their memory")
     method = RecoveryMode.CHECKPOINT if last.source in _STORAGE_SOURCES else RecoveryMode.RESTART
     return replace(last, method=method.value)
@@ -281,6 +291,8 @@ def _apply_restore(spec: Spec, status: Status, last: Recovery, restore: Restore)
     # A script that resumed from an unknown step counted its steps from there, so the failure's step is too low.
     is_comparable = program.is_managed(spec, status) or restore.step <= (last.step or 0)
     lost = max(0, (last.step or 0) - restore.step) if is_comparable else None
+    if restore.step > (last.step or 0) and (last.step is not None or last.step_is_lower_bound):
+        last = replace(last, step=restore.step, step_is_lower_bound=True)
     return replace(last, restored_step=restore.step, source=restore.source, lost_steps=lost)
 
 

@@ -10,8 +10,10 @@ from collections.abc import Iterator
 from dataclasses import replace
 from datetime import datetime, timedelta
 
+from disttrain_contract.exits import ExitCode
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import RecoveryMode
+from disttrain_contract.names import pod_name
 from disttrain_operator.core import (
     admission,
     budget,
@@ -76,10 +78,11 @@ def restart_or_fail(
     cause = _add_unobserved_time(snapshot, _explain_move(snapshot, cause), now)
     status = progress.apply_reports(snapshot, now)
     method = fallback.find_failed_method(snapshot, status, cause)
+    cause = _explain_early_exit(snapshot, status, cause) if method is None else cause
     if fallback.has_lost_position(status, cause, method):
         return _give_up_position(snapshot, status, cause, pods_to_replace, now)
     if method is not None and not _is_repeated_error(snapshot.job, status, cause, now):
-        why = f"{_describe_origin(cause)}: {cause.message}"
+        why = _describe_failure(cause)
         if method is RecoveryMode.CHECKPOINT and cause.failure_class is FailureClass.CODE:
             why = f"an exact recovery is given up, because the program failed with disttrain's additions in {why}"
             return _use_plain_resume(fall_back(snapshot, method, why, pods_to_replace, now), SnapshotUse.REJECTED)
@@ -147,7 +150,17 @@ def _explain_move(snapshot: JobSnapshot, cause: MemberFailure) -> MemberFailure:
         failure_class=FailureClass.NODE,
         message=f"the worker was moved, because {relocation.describe_reason_to_leave(snapshot, pod)}",
         step=cause.step,
+        is_step_exact=cause.is_step_exact,
     )
+
+
+def _explain_early_exit(snapshot: JobSnapshot, status: Status, cause: MemberFailure) -> MemberFailure:
+    """Attribute a lost connection to the program if it has already ended on another worker."""
+    if cause.failure_class is not FailureClass.NETWORK or cause.exit_code == ExitCode.STOPPED or not status.finished:
+        return cause
+    pod = pod_name(snapshot.job.name, status.finished[0])
+    message = f"the program on {pod} exited with code 0 before this rank had finished: {cause.message}"
+    return replace(cause, failure_class=FailureClass.CODE, message=message)
 
 
 def _is_repeated_error(job: Job, status: Status, cause: MemberFailure, now: datetime) -> bool:
@@ -179,6 +192,12 @@ def _describe_origin(cause: MemberFailure) -> str:
     return f"rank {cause.rank} on {cause.pod}" if cause.rank is not None else cause.pod
 
 
+def _describe_failure(cause: MemberFailure) -> str:
+    """Return the failure's message with its origin, which is named only once."""
+    names_origin = cause.rank is None and f"pod {cause.pod}" in cause.message
+    return cause.message if names_origin else f"{_describe_origin(cause)}: {cause.message}"
+
+
 def _decide(snapshot: JobSnapshot, cause: MemberFailure, pods_to_replace: tuple[str, ...], now: datetime) -> Plan:
     spec = snapshot.job.spec
     status = progress.apply_reports(snapshot, now)
@@ -198,8 +217,7 @@ def _decide(snapshot: JobSnapshot, cause: MemberFailure, pods_to_replace: tuple[
         attempts=status.attempts + charged,
         node_failures=_record_node_failure(status, recovery, cause, action, now),
     )
-    origin = _describe_origin(cause)
-    message = cause.message if cause.failure_class is FailureClass.RUN_CHANGED else f"{origin}: {cause.message}"
+    message = cause.message if cause.failure_class is FailureClass.RUN_CHANGED else _describe_failure(cause)
 
     if action is RuleAction.FAIL:
         return finish.fail(snapshot, status, now, cause.failure_class, message)
@@ -301,6 +319,7 @@ def _build_recovery(status: Status, cause: MemberFailure, now: datetime) -> Reco
         oom_kill=cause.is_oom_kill,
         inconclusive=cause.is_inconclusive and cause.failure_class is FailureClass.CODE,
         step=cause.step if cause.step is not None else reported_step,
+        step_is_lower_bound=not cause.is_step_exact and (cause.rank is None or reported_step is not None),
         traceback=keep_last_lines(cause.traceback, MAX_TRACEBACK_LENGTH) if cause.traceback else None,
     )
 

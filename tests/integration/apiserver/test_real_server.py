@@ -61,7 +61,7 @@ async def test_manifests_pass_restricted_pod_security(harness: OperatorHarness) 
 
 async def test_kubectl_shows_events_in_order(harness: OperatorHarness) -> None:
     job = make_parsed_job("ordered", uid=(await harness.submit("ordered"))["metadata"]["uid"])
-    recorder, start = Recorder(harness.driver.api, "operator-0"), datetime.now(UTC)
+    recorder, start = Recorder(harness.driver.api, "operator-0"), datetime(2030, 1, 1, tzinfo=UTC)
     reasons = [f"Reason{number}" for number in range(16)]
     for number in range(0, len(reasons), 2):
         events = [Event(reason, "text") for reason in reasons[number : number + 2]]

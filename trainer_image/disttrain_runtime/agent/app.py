@@ -378,6 +378,7 @@ class App:
         for action in actions:
             self._perform(action)
         if self._agent.is_standby and not before.is_standby:
+            self._exited_step = 0  # It says nothing about the group that this pod joins later.
             self._evictor.leave_group().add_done_callback(lambda _: self._notify_operator(urgent=False))
             self._prepare_standby()
         if before.live and not self._agent.live and not self._is_stopping():

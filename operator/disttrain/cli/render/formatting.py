@@ -107,9 +107,16 @@ def format_recoveries(job: Job) -> str:
         return str(recovery.count)
     where = f" on rank {last.rank}" if last.rank is not None else f" of {last.pod}" if last.pod else ""
     took = f", {last.recover_seconds:.1f} s" if last.recover_seconds is not None else ""
-    lost = f", {pluralize(last.lost_steps, 'step')} lost" if last.lost_steps is not None else ""
+    lost = format_lost_steps(last)
     again = ", started over" if has_started_over(last) else ""
     return f"{recovery.count} (last: {last.failure_class or 'failure'}{where}{took}{again}{lost})"
+
+
+def format_lost_steps(recovery: RecoveryEvent) -> str:
+    """Format a clause such as `, at least 4 steps lost`, or return nothing if nothing is known."""
+    if recovery.lost_steps is None or (recovery.step_is_lower_bound and not recovery.lost_steps):
+        return ""
+    return f", {'at least ' if recovery.step_is_lower_bound else ''}{pluralize(recovery.lost_steps, 'step')} lost"
 
 
 def format_recoverable(job: Job) -> str:

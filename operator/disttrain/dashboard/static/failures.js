@@ -39,7 +39,8 @@ export function createMarkers(failures, getPosition, onSelect) {
 }
 
 function describeRecovery(failure) {
-  const lost = failure.lostSteps != null ? `, ${formatCount(failure.lostSteps, "step")} lost` : "";
+  const bound = failure.stepIsLowerBound ? "at least " : "";
+  const lost = failure.lostSteps != null ? `, ${bound}${formatCount(failure.lostSteps, "step")} lost` : "";
   if (failure.source === "none")
     return { tone: failure.lostSteps ? "warning" : "good", text: `Started over from step 0${lost}` };
   if (failure.recoverSeconds == null) return null;

@@ -108,6 +108,7 @@ function listStats(job) {
   const lost = job.failures.slice(0, job.recoveries).map((failure) => failure.lostSteps);
   const isLostKnown = lost.length > 0 && !job.omittedFailures && !lost.includes(undefined);
   const totalLost = lost.reduce((a, b) => a + b, 0);
+  const bound = job.failures.some((failure) => failure.stepIsLowerBound) ? "at least " : "";
   const exactness = { True: "exact", False: "not exact", Unknown: "not checked" }[job.recoveryExact];
   const savedAt = Date.parse(checkpoint?.time) / 1000;
   return [
@@ -136,7 +137,7 @@ function listStats(job) {
     {
       label: "Recoveries",
       value: String(job.recoveries),
-      caption: [isLostKnown && `${formatCount(totalLost, "step")} lost`, exactness].filter(Boolean).join(", "),
+      caption: [isLostKnown && `${bound}${formatCount(totalLost, "step")} lost`, exactness].filter(Boolean).join(", "),
     },
     {
       label: "Checkpoint",
