@@ -9,7 +9,7 @@ printed seed reproduces the sequence of faults. The results go to storm.json, .m
 
 The default workload is a `Task`, whose result is every file of its last checkpoint. `ddp` and `fsdp` are an unchanged
 Trainer script, and `loop` is a plain DDP loop with `resumeLoops`. A script stops soon after the last fault, and its
-result is the weights on every rank.
+result is the weights on every rank. It also logs its steps, which must agree with what the status says of each failure.
 """
 
 from __future__ import annotations
@@ -29,6 +29,8 @@ from typing import Any
 
 from benchmarks import report
 from benchmarks.recovery.faults import RECOVERY_TIMEOUT, InjectionError, inject_fault
+from benchmarks.recovery.status_check import find_false_statements
+from benchmarks.recovery.step_log import StepLog, StepRecord
 from benchmarks.scripts.cluster import LOOP_SCRIPT, build_script_spec, upload_script
 from dev.access import environment, run
 from dev.cluster.progress import print_line, step
@@ -41,6 +43,8 @@ from tests.support.harness.cluster import Cluster
 
 NAMESPACE = "bench-storm"
 WORKERS = 3
+STEPS_CLAIM = "steps"
+"""The step logs have their own volume, because the faults fill the job's."""
 WEIGHTS = {
     "kill-rank": 6, "stop-rank": 3, "kill-pod": 4, "evict": 2, "kill-operator": 2, "fill-disk": 2, "partition": 2,
     "drain": 2, "disconnect-node": 2, "corrupt-checkpoint": 1,
@@ -79,6 +83,7 @@ def main() -> int:
     client = ClusterClient(kubeconfig=env["KUBECONFIG"], namespace=NAMESPACE)
     cluster = Cluster(Path(env["KUBECONFIG"]), NAMESPACE, which("kubectl", path=env["PATH"]) or "kubectl")
     upload_script(cluster)
+    create_steps_claim(cluster)
     client.submit(build_job("stormy", args.workload, steps, args.standby))
     with step("stormy: the first checkpoint"):  # A full disk would go unnoticed before the first checkpoint.
         client.wait_until(
@@ -87,12 +92,18 @@ def main() -> int:
             timeout=JOB_TIMEOUT,
         )
     start = time.monotonic()
-    faults = list(inject_faults(client, cluster, random.Random(seed), args.seconds, args.faults))
+    faults = []
+    failures: dict[int, dict[str, Any]] = {}
+    for fault in inject_faults(client, cluster, random.Random(seed), args.seconds, args.faults):
+        faults.append(fault)
+        failures |= index_failures(cluster.job("stormy").status)  # The status keeps only the latest ones.
     lasted = time.monotonic() - start
     if is_script:
         steps = cluster.job("stormy").wait_step(1) + FINAL_STEPS[args.workload]
         set_last_step(cluster, "stormy", steps)
     stormy = wait_for_success(client, "stormy")
+    failures |= index_failures(stormy)
+    false_statements = find_false_statements(list(failures.values()), read_step_logs(cluster)) if is_script else None
     client.submit(build_job("quiet", args.workload, steps, 0))
     if is_script:
         set_last_step(cluster, "quiet", steps)
@@ -101,7 +112,7 @@ def main() -> int:
         {n: read_weight_digests(cluster, n) for n in ("stormy", "quiet")} if is_script else read_final_digests(env)
     )
     results = {"seed": seed, "seconds": args.seconds, "lasted": lasted, "steps": steps, "faults": faults,
-             "files": digests, "stormy": stormy, "quiet": quiet}  # fmt: skip
+             "files": digests, "stormy": stormy, "quiet": quiet, "false_statements": false_statements}  # fmt: skip
     report.write(f"storm_{args.workload}" if is_script else "storm", results, build_report(results))
     return print_verdict(results)
 
@@ -110,6 +121,27 @@ def reset_namespace(env: dict[str, str]) -> None:
     """Recreate the namespace, because a job would resume from an earlier job with the same name."""
     run(["kubectl", "delete", "namespace", NAMESPACE, "--ignore-not-found", "--timeout=180s"], env, quiet=True)
     run(["kubectl", "create", "namespace", NAMESPACE], env, quiet=True)
+
+
+def create_steps_claim(cluster: Cluster) -> None:
+    """Create the claim to which a script logs its steps."""
+    spec = {"accessModes": ["ReadWriteMany"], "resources": {"requests": {"storage": "64Mi"}}}
+    cluster.apply(
+        {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": STEPS_CLAIM}, "spec": spec}
+    )
+
+
+def read_step_logs(cluster: Cluster) -> dict[int, list[StepRecord]]:
+    """Return the steps of the stormy job by incarnation. The local cluster's volumes are folders of this machine."""
+    volume = cluster.kubectl("get", "pvc", STEPS_CLAIM, "-o=jsonpath={.spec.volumeName}").stdout
+    folder = Path(cluster.kubectl("get", "pv", volume, "-o=jsonpath={.spec.hostPath.path}").stdout)
+    return {int(file.name.removeprefix("stormy-")): StepLog(file).refresh().records for file in folder.glob("stormy-*")}
+
+
+def index_failures(status: dict[str, Any]) -> dict[int, dict[str, Any]]:
+    """Return the failures in a status by incarnation."""
+    recovery = status.get("recovery", {})
+    return {each["incarnation"]: each for each in (*recovery.get("history", ()), recovery.get("last")) if each}
 
 
 def build_job(name: str, workload: str, steps: int, standby: int) -> dict[str, Any]:
@@ -125,7 +157,7 @@ def build_job(name: str, workload: str, steps: int, standby: int) -> dict[str, A
         }  # fmt: skip
     else:
         settings = {
-            "WRAPPER": workload, "MEGABYTES": SCRIPT_MEGABYTES, "BATCH": 1, "STEP_LOG": "/dev/null",
+            "WRAPPER": workload, "MEGABYTES": SCRIPT_MEGABYTES, "BATCH": 1, "STEP_LOG": f"/steps/{name}-{{start}}",
             "LAST_STEP_FILE": f"{CHECKPOINT_MOUNT}/{name}/last-step",
         }  # fmt: skip
         checkpoint = {"volume": volume | {"size": "256Mi"}}
@@ -134,6 +166,8 @@ def build_job(name: str, workload: str, steps: int, standby: int) -> dict[str, A
             recovery["resumeLoops"] = True
         else:
             program = build_script_spec(name, settings) | {"checkpoint": checkpoint}
+        program["volumes"].append({"name": "steps", "persistentVolumeClaim": {"claimName": STEPS_CLAIM}})
+        program["volumeMounts"].append({"name": "steps", "mountPath": "/steps"})
     return {
         "apiVersion": "disttrain.dev/v1alpha1", "kind": "DistTrainJob",
         "metadata": {"name": name, "namespace": NAMESPACE},
@@ -299,7 +333,9 @@ def print_verdict(results: dict[str, Any]) -> int:
     print_line("the results have the same digests" if same else f"THE RESULT DIFFERS: {files}")
     if not ran_to_end:
         print_line(f"the faults lasted only {results['lasted']:.0f} s")
-    return 0 if same and ran_to_end else 1
+    if (wrong := results["false_statements"]) is not None:
+        print_line("\n".join(["THE STATUS IS WRONG:", *wrong]) if wrong else "the status agrees with the script's log")
+    return 0 if same and ran_to_end and not wrong else 1
 
 
 if __name__ == "__main__":

@@ -54,4 +54,4 @@ def log_step(step: int) -> None:
 
 @cache
 def _open_step_log() -> StepLogWriter:
-    return StepLogWriter(os.environ["BENCH_STEP_LOG"])
+    return StepLogWriter(os.environ["BENCH_STEP_LOG"].replace("{start}", os.environ.get("DISTTRAIN_INCARNATION", "1")))

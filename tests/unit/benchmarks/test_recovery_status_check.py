@@ -1,0 +1,44 @@
+"""Tests the comparison of a job's failures with the script's own log."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from benchmarks.recovery.status_check import find_false_statements
+from benchmarks.recovery.step_log import StepRecord
+
+FAILURE = {"incarnation": 1, "step": 30, "restoredStep": 24, "lostSteps": 6, "recoverSeconds": 2.0}
+
+
+def log(first: int, last: int) -> list[StepRecord]:
+    return [StepRecord(step, rank, 2, 0, 0, "", ()) for step in range(first, last + 1) for rank in range(2)]
+
+
+@pytest.mark.parametrize(
+    ("fields", "wrong"),
+    [
+        ({}, []),
+        ({"step": 31, "lostSteps": 7}, []),
+        ({"step": 25, "lostSteps": 1}, ["step"]),
+        ({"step": 25, "lostSteps": 1, "stepIsLowerBound": True}, []),
+        ({"step": 34, "lostSteps": 10, "stepIsLowerBound": True}, ["step"]),
+        ({"step": 21, "lostSteps": 0, "stepIsLowerBound": True}, ["lostSteps"]),
+        ({"restoredStep": 25, "lostSteps": 5}, ["restoredStep"]),
+        ({"restoredStep": None}, ["restoredStep"]),
+        ({"lostSteps": 5}, ["lostSteps"]),
+    ],
+)
+def test_wrong_fields_are_named(fields: dict[str, Any], wrong: list[str]) -> None:
+    problems = find_false_statements([FAILURE | fields], {1: log(1, 30), 2: [], 3: log(25, 40)})
+    assert [problem.split()[2] for problem in problems] == wrong
+
+
+def test_later_restore_belongs_to_later_failure() -> None:
+    second = {"incarnation": 2, "step": 24, "restoredStep": 10, "lostSteps": 14}
+    assert not find_false_statements([FAILURE, second], {1: log(1, 30), 3: log(11, 40)})
+
+
+def test_empty_log_does_not_pass() -> None:
+    assert find_false_statements([FAILURE], {})
