@@ -58,8 +58,9 @@ def propose_resize(snapshot: JobSnapshot, status: Status, now: datetime) -> Resi
 def start_resize(snapshot: JobSnapshot, status: Status, members: tuple[int, ...], now: datetime) -> Plan:
     """Record the next incarnation with the given members."""
     incarnation = status.incarnation + 1
-    message = f"resized{membership.describe_change(snapshot, members)}"
-    status = set_job_condition(snapshot, status, ConditionType.RUNNING, False, "Resized", message, now)
+    message = membership.describe_change(snapshot, members).removeprefix("; ") or "the group forms again"
+    reason = "WorkerReplaced" if len(members) == len(member_indices(snapshot.job)) else "Resized"
+    status = set_job_condition(snapshot, status, ConditionType.RUNNING, False, reason, message, now)
     step = status.progress.step if status.progress is not None else None
     status = replace(
         status,

@@ -222,7 +222,7 @@ def is_blocked_by_finalizer(pod: Pod) -> bool:
 def is_planned_restart(status: Status) -> bool:
     """Return whether the current incarnation follows an orderly stop and is not running yet."""
     running = find(status.conditions, ConditionType.RUNNING)
-    orderly = ("Resized", "StatusRolledBack", "GracefulRestart")
+    orderly = ("Resized", "WorkerReplaced", "StatusRolledBack", "GracefulRestart")
     return running is not None and running.status == "False" and running.reason in orderly
 
 
@@ -340,7 +340,8 @@ def reconcile_pods(snapshot: JobSnapshot, now: datetime) -> Iterator[CreatePod |
 def _find_stopping_surplus(snapshot: JobSnapshot) -> list[Pod]:
     """Return the pods that a resize removes, while their ranks run. The last snapshot may outlast a grace period."""
     status = snapshot.job.status
-    if not is_resizing(status):
+    running = find(status.conditions, ConditionType.RUNNING)
+    if running is None or running.reason not in ("Resized", "WorkerReplaced"):
         return []
     desired = frozenset(desired_indices(snapshot))
     pods = (pod for pod in snapshot.pods if not pod.foreign and pod.lost is None and is_ready(pod))

@@ -260,7 +260,7 @@ def update_workers_ready(snapshot: JobSnapshot, status: Status, now: datetime) -
             return set_job_condition(snapshot, status, kind, True, FORK_SERVER_UNAVAILABLE, slow_restart, now)
         if status.preflight and (current := find(status.conditions, kind)) and current.reason == PREFLIGHT_PASSED:
             return status  # Its message has the measurements.
-        message = f"all {len(members)} workers are connected" if len(members) > 1 else "the worker is connected"
+        message = "all workers are connected" if len(members) > 1 else "the worker is connected"
         return set_job_condition(snapshot, status, kind, True, "WorkersReady", message, now)
     reason, message = (
         _check_node_size(snapshot, members)
@@ -601,6 +601,11 @@ def _update_restart_outcome(snapshot: JobSnapshot, status: Status, now: datetime
 
 def _describe_start_over(snapshot: JobSnapshot, status: Status, lost: int, restore: Restore) -> str:
     spec = snapshot.job.spec
+    if snapshot.job.status.resized_at_step:  # That is the last report, after which the ranks may have trained on.
+        reached = progress.find_previous_step(snapshot)
+        lost, is_lower_bound = max(lost, reached), reached < lost
+    else:
+        is_lower_bound = status.last_recovery is not None and status.last_recovery.step_is_lower_bound
     subject = f"training call {restore.call} of the program" if restore.call > 1 else "the program"
     if not spec.has_storage:
         fix = "Set spec.checkpoint.volume or spec.checkpoint.remote to give it a place for checkpoints"
@@ -615,7 +620,7 @@ def _describe_start_over(snapshot: JobSnapshot, status: Status, lost: int, resto
     else:
         fix = "It had not saved anything yet"
     return (
-        f"{subject} started over from step 0, which loses "
+        f"{subject} started over from step 0, which loses {'at least ' if is_lower_bound else ''}"
         f"{format_count(lost, 'step')}. {fix}{_suggest_resume_loops(snapshot, status, 'To resume without a change')}"
     )
 

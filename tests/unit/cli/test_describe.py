@@ -137,6 +137,11 @@ def test_starting_over_is_not_called_a_recovery(recovered: FakeApi, cli: Cli) ->
     assert "Trainer: all ranks restart from the newest verified checkpoint after a failure; FSDP shards" in output
 
 
+def test_loss_from_old_report_is_lower_bound(recovered: FakeApi, cli: Cli) -> None:
+    recovered.status("mnist", recovery={"count": 1, "last": LAST | {"stepIsLowerBound": True}})
+    assert "(volume), at least 4 steps lost" in " ".join(cli("describe", "mnist").out.split())
+
+
 def test_forbidden_sections_are_omitted(recovered: FakeApi, cli: Cli) -> None:
     for path in ("/pods", "/events", "/persistentvolumeclaims"):
         recovered.fail("GET", path, 403, status_body(403, "Forbidden", "no", kind="x"))

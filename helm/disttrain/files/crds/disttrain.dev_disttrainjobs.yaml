@@ -2346,7 +2346,11 @@ spec:
                         description: When the failure happened.
                       step:
                         type: integer
-                        description: The last step reported before the failure. Stored in status.controller.
+                        description: The last step that was completed before the failure. Stored in status.controller.
+                      stepIsLowerBound:
+                        type: boolean
+                        description: True if only an earlier report is known, as after the loss of all pods. The real values
+                          of step and lostSteps may then be higher.
                       restoredStep:
                         type: integer
                         description: The step from which training continued.
@@ -2425,7 +2429,11 @@ spec:
                           description: When the failure happened.
                         step:
                           type: integer
-                          description: The last step reported before the failure.
+                          description: The last step that was completed before the failure.
+                        stepIsLowerBound:
+                          type: boolean
+                          description: True if only an earlier report is known, as after the loss of all pods. The real values
+                            of step and lostSteps may then be higher.
                         restoredStep:
                           type: integer
                           description: The step from which training continued.

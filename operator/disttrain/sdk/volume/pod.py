@@ -211,7 +211,7 @@ class AccessPod:
             return ""
         workers = manifest.count_required_workers(self.request.spec)
         if self._has_devices and workers > 1 and "Insufficient" in message:
-            return f"wait for a node with free devices for all {workers} workers, {ONE_NODE_FIXES}"
+            return f"wait for a node with free devices for {workers} workers, {ONE_NODE_FIXES}"
         spec = {**self.request.spec, "resources": self.request.spec.get("resources") if self._has_devices else {}}
         return "; ".join(pending.explain_pending("Unschedulable", message, spec))
 
