@@ -147,7 +147,7 @@ async def test_upgrade_keeps_the_failure_budget(harness: OperatorHarness, older:
     try:
         await install_crd(older)
         await replace_operator(harness, older)
-        agents = await harness.run_job("mnist", recovery={"budget": {"maxFailures": 2}})
+        agents = await harness.run_job("mnist", recovery={"budget": {"failures": 2}})
         harness.fail_rank(agents[1], 1)
         await harness.form_group("mnist", agents, 2)
         before = (await driver.job("mnist"))["status"]
