@@ -55,6 +55,7 @@ PACKED_FIELDS: Mapping[str, tuple[str, ...]] = {
         "pod",
         "node",
         "step",
+        "stepIsLowerBound",
         "detectSeconds",
         "plainResume",
         "oomKill",
