@@ -145,7 +145,8 @@ def _is_notable(job: Job, condition: Condition) -> bool:
             return condition.status == "True" and condition.reason != "WorkersFinished"
         case "RecoveryExact":
             return condition.reason != "ChecksPending"
-    return is_bad
+        case _:
+            return is_bad
 
 
 def _get_level(condition: Condition) -> str:

@@ -96,7 +96,8 @@ def is_problem(kind: str, status: str, reason: str) -> bool:
             return reason in RESTART_REASONS
         case ConditionType.SUSPENDED:
             return False
-    return (status == "False" and reason not in _ORDINARY_WAITS) or reason == "ForkServerUnavailable"
+        case _:
+            return (status == "False" and reason not in _ORDINARY_WAITS) or reason == "ForkServerUnavailable"
 
 
 def find(conditions: Conditions, kind: ConditionType) -> Condition | None:

@@ -129,6 +129,10 @@ def check(sim: ClusterSimulator, last: Status) -> None:
     assert not sim.kube.named(PODS)
     assert "mnist-checkpoints" in sim.kube.named(CLAIMS), "the claim outlives the job"
     events = Counter((e["reason"], e["message"]) for e in sim.kube.events)
+    creations = Counter(w.name for w in sim.kube.writes if (w.verb, w.kind) == ("create", "pods"))
+    for index, needed in enumerate((3, 2)):  # Each refused creation of a pod may have an event of its own.
+        refusals = events.pop(("PodRefused", f"cannot create worker {index}: 500"), 0)
+        assert refusals <= max(1, creations[f"mnist-{index}"] - needed)
     assert max(events.values()) == 1, f"duplicate events: {events}"
 
 
