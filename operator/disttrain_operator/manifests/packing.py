@@ -55,7 +55,6 @@ PACKED_FIELDS: Mapping[str, tuple[str, ...]] = {
         "pod",
         "node",
         "step",
-        "stepIsLowerBound",
         "detectSeconds",
         "plainResume",
         "oomKill",

@@ -70,7 +70,9 @@ async def train(harness: OperatorHarness, agents: list[SimulatedAgent], incarnat
         report = replace(report, restore=Restore(step=0, source="none", training=TRAINING), checkpoint=CHECKPOINT)
     else:
         checks = RecoveryReport(step=45, checked=CHECKED, repeated_steps=3)
-        report = replace(report, restore=Restore(step=45, source="memory", training=TRAINING), recovery=checks)
+        report = replace(
+            report, restore=Restore(step=45, source="memory", training=TRAINING), recovery=checks, previous_step=48
+        )
     agents[0].send_report(replace(report, progress=progress))
 
     async def poll() -> Job | None:

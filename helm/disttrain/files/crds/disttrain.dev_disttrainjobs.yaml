@@ -2350,7 +2350,7 @@ spec:
                       stepIsLowerBound:
                         type: boolean
                         description: True if only an earlier report is known, as after the loss of all pods. The real values
-                          of step and lostSteps may then be higher. Stored in status.controller.
+                          of step and lostSteps may then be higher.
                       restoredStep:
                         type: integer
                         description: The step from which training continued.
