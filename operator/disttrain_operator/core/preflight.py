@@ -69,8 +69,7 @@ def _conclude(snapshot: JobSnapshot, status: Status, verdict: Verdict, now: date
     findings = verdict.slow | verdict.faulty
     if findings and not budget.is_hardware_fault_recurring(status, None):
         decision = _replace_pods(snapshot, findings, now)
-        status = set_warning(decision.status, WarningType.PREFLIGHT, _FAILED, _describe_pods(snapshot, findings), now)
-        return replace(decision, status=replace(status, preflight_time=now))
+        return replace(decision, status=replace(decision.status, preflight_time=now))
     if findings:
         message = f"{_describe_pods(snapshot, findings)}; replacing pods has not helped, so training starts anyway"
         status = set_warning(status, WarningType.PREFLIGHT, "SlowNodeKept", message, now)

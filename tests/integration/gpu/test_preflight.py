@@ -25,8 +25,8 @@ def assert_replaced(run, finding):
     status = run.wait(300)["status"]
     assert status["state"] == "Succeeded" and not status.get("attempts")
     assert "PreflightPassed" in [event["reason"] for event in run.events]
-    (message,) = (event["message"] for event in run.events if event["reason"] == "PreflightFailed")
-    assert re.fullmatch(f"pod job-1: {finding}[^;]*", message)
+    (message,) = (event["message"] for event in run.events if "preflight check failed" in event["message"])
+    assert re.match(f"the preflight check failed: pod job-1: {finding}", message) and "; pod " not in message
 
 
 @pytest.fixture

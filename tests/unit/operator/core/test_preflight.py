@@ -84,10 +84,13 @@ def test_only_faulty_pod_is_replaced(result: PreflightResult, group_size: int) -
     for workers in range(group_size + 1, 8):
         for bad in range(workers):
             job = CheckedJob(workers)
-            found = job.check(lambda pods, _, bad=bad: result if bad in pods and len(pods) == group_size else FAST)
+            job.check(lambda pods, _, bad=bad: result if bad in pods and len(pods) == group_size else FAST)
             assert job.status.replacing == (f"uid-{bad}",) and job.status.attempts == 0
             assert [failure.node for failure in job.status.node_failures] == [job.nodes[bad]]
-            assert f"mnist-{bad} on node {job.nodes[bad]}" in found.message
+            (event,) = (event for event in job.events if "preflight check failed" in event.message)
+            assert event.reason == FailureClass.HARDWARE and not job.status.warnings
+            assert event.message.startswith(f"the preflight check failed: pod mnist-{bad} on node {job.nodes[bad]}: ")
+            assert event.message.endswith("; restart 1 begins")
 
 
 def test_faulty_pods_are_replaced_together() -> None:
