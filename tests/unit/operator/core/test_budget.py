@@ -204,9 +204,10 @@ def test_outage_does_not_replace_pod() -> None:
     assert fail_again(without_progress=1, last_recovery=outage, kind=FailureClass.OUTAGE).status.replacing == ()
 
 
-def test_inconclusive_cause_is_not_a_repeated_error() -> None:
+@pytest.mark.parametrize(("message", "flag"), [("cannot start 'python'", True), ("exit code 3", False)])
+def test_inconclusive_cause_is_not_a_repeated_error(message: str, flag: bool) -> None:
     command = make_job(workers=1, status=running(), runs_task=False)
-    reason, seconds = fail_repeatedly(command, "exit code 3", FailureClass.CODE, traceback="", is_inconclusive=True)
+    reason, seconds = fail_repeatedly(command, message, FailureClass.CODE, traceback="", is_inconclusive=flag)
     assert reason == "BudgetExhausted" and seconds > 300
 
 
