@@ -57,6 +57,7 @@ from disttrain_operator.kube.start_burst import RECHECK_INTERVAL, StartBurst
 from disttrain_operator.kube.workloads import Workloads
 from disttrain_operator.manifests import pacing, queue_names, status
 from disttrain_operator.manifests.errors import SpecError
+from disttrain_operator.manifests.old_status import adapt_to_old_crd
 from disttrain_operator.manifests.packing import pack_status
 from disttrain_operator.workqueue import MAX_BACKOFF
 
@@ -375,7 +376,10 @@ class Reconciler:
         job = cached.job
         is_running = is_true(decision.status.conditions, ConditionType.RUNNING)
         eta = pacing.eta_seconds(memory.speed_window, decision.status, now) if is_running else None
-        body = _build_status_update(job, cached.version, status.to_wire(decision.status, eta_seconds=eta))
+        wire = status.to_wire(decision.status, eta_seconds=eta)
+        if not job.can_pack_status and not self.is_local:
+            wire = adapt_to_old_crd(wire)
+        body = _build_status_update(job, cached.version, wire)
         try:
             written = await self.api.replace(JOBS, body, "status")
         except (Conflict, NotFound):

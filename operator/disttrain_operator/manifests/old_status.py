@@ -41,6 +41,20 @@ def convert_old_status(status: dict[str, Any]) -> dict[str, Any]:
     return _convert_conditions(status) | {"recovery": recovery, "instrumentation": instrumentation}
 
 
+def adapt_to_old_crd(status: dict[str, Any]) -> dict[str, Any]:
+    """Record a finished preflight check as a condition. The CRD of 0.3.0 prunes the field, so it would never end."""
+    if status.get("preflight") != PreflightState.FINISHED:
+        return status
+    condition = {
+        "type": "PreflightPassed",
+        "status": "Unknown",
+        "reason": "Finished",
+        "message": "the check has ended, and the job's events have its result",
+        "lastTransitionTime": status["preflightTime"],
+    }
+    return status | {"conditions": [*status.get("conditions", ()), condition]}
+
+
 def _convert_failure(failure: Mapping[str, Any]) -> dict[str, Any]:
     fields = _rename_values(failure, "source", "method")
     if _PLAIN_RESUME in (raw.text(failure, "fallback") or ""):
