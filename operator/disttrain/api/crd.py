@@ -18,7 +18,7 @@ from disttrain.api.runtime import TrainRuntimeSpec
 from disttrain.api.spec import DistTrainJobSpec
 from disttrain.api.status import DistTrainJobStatus
 from disttrain_contract import labels
-from disttrain_operator.manifests.packing import CONTROLLER, PACKED_FIELDS
+from disttrain_operator.manifests.packing import CONTROLLER, PACKED_FIELDS, RESULT_FIELDS
 
 Schema = dict[str, Any]
 
@@ -200,7 +200,8 @@ def _status_schema() -> Schema:
             parent = parent["properties"][name]
         for name in names:
             parent["properties"][name].pop("default", None)
-            parent["properties"][name]["description"] += " Stored in status.controller."
+            until = " until the job has finished" if f"{path}.{name}" in RESULT_FIELDS else ""
+            parent["properties"][name]["description"] += f" Stored in status.controller{until}."
         if required := [name for name in parent.pop("required", ()) if name not in names]:
             parent["required"] = required
     status["properties"][CONTROLLER] = {

@@ -64,11 +64,15 @@ PACKED_FIELDS: Mapping[str, tuple[str, ...]] = {
     "status.goodput": ("current", "since", "lastStepTime", "timeline", *(f"{bucket}Seconds" for bucket in TimeBucket)),
 }
 """The names of the packed fields, by the path of their object."""
+RESULT_FIELDS = frozenset(
+    {"status.startTime", "status.checkpoint.lastCommitted.path", "status.checkpoint.lastCommitted.digest"}
+)
+"""The packed fields that a finished job has at their own path, where the next step of a pipeline can read them."""
 
 
 def pack_status(status: Mapping[str, Any]) -> dict[str, Any]:
     """Return the JSON of a status with its bookkeeping moved into `controller`."""
-    shown, packed = _split(status, "status")
+    shown, packed = _split(status, "status", RESULT_FIELDS if status.get("completionTime") else frozenset())
     members = shown.get("members")
     # Any other group is worth showing, and an older operator needs it after a rollback.
     if members and len(members) == status["workers"]["desired"] and members == list(range(len(members))):
@@ -91,13 +95,13 @@ def unpack_job(job: Mapping[str, Any]) -> dict[str, Any]:
     return {key: unpack_status(value) if key == "status" else value for key, value in job.items()}
 
 
-def _split(fields: Mapping[str, Any], path: str) -> tuple[dict[str, Any], dict[str, Any]]:
+def _split(fields: Mapping[str, Any], path: str, kept: frozenset[str]) -> tuple[dict[str, Any], dict[str, Any]]:
     shown, packed = {}, {}
     for name, value in fields.items():
-        if name in PACKED_FIELDS[path]:
+        if name in PACKED_FIELDS[path] and f"{path}.{name}" not in kept:
             packed[name] = value
         elif f"{path}.{name}" in PACKED_FIELDS and value:
-            inner_shown, inner_packed = _split(value, f"{path}.{name}")
+            inner_shown, inner_packed = _split(value, f"{path}.{name}", kept)
             if inner_shown:
                 shown[name] = inner_shown
             if inner_packed:

@@ -1973,7 +1973,7 @@ spec:
               startTime:
                 format: date-time
                 type: string
-                description: When the job last became active. Stored in status.controller.
+                description: When the job last became active. Stored in status.controller until the job has finished.
               firstRunTime:
                 format: date-time
                 type: string
@@ -2243,14 +2243,15 @@ spec:
                         description: The step after which the state was saved.
                         type: integer
                       digest:
-                        description: SHA-256 digest of the manifest, which lists the digests of all files. Stored in status.controller.
+                        description: SHA-256 digest of the manifest, which lists the digests of all files. Stored in status.controller
+                          until the job has finished.
                         type: string
                       time:
                         type: string
                         description: When the checkpoint was committed. Stored in status.controller.
                       path:
                         type: string
-                        description: Path of the checkpoint on the volume. Stored in status.controller.
+                        description: Path of the checkpoint on the volume. Stored in status.controller until the job has finished.
                       incarnation:
                         type: integer
                         description: The incarnation that wrote the checkpoint. Stored in status.controller.

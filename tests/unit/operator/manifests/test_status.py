@@ -247,3 +247,11 @@ def test_checkpoint_and_replacing_round_trip() -> None:
     )
     assert from_wire(to_wire(Status(checkpoint=saved))).checkpoint == saved
     assert from_wire(to_wire(replace(Status(), replacing=("a", "b")))).replacing == ("a", "b")
+
+
+def test_finished_job_shows_checkpoint_path() -> None:
+    committed = {"step": 4, "path": "/checkpoints/train/step-4", "digest": "sha256:5e"}
+    running = {"startTime": "2030-01-01T00:00:00Z", "checkpoint": {"lastCommitted": committed}}
+    finished = running | {"completionTime": "2030-01-02T00:00:00Z"}
+    assert pack_status(running)["checkpoint"] == {"lastCommitted": {"step": 4}}
+    assert pack_status(finished) == finished | {"controller": "{}"}

@@ -179,7 +179,7 @@ def test_failure_during_stop_is_reported() -> None:
     assert summarize(1, GLOO, signalled=True)[0] is FailureClass.NETWORK
 
 
-def test_failure_says_whether_it_is_inconclusive_or_an_oom_kill() -> None:
+def test_inconclusive_and_oom_kill_fields() -> None:
     def get_flags(status: int, stderr: str = "", oom_kills: int = 0) -> tuple[bool, bool]:
         failure = classify_exit(RankExit(rank=0, local_rank=0, status=status, stderr=stderr, oom_kills=oom_kills))
         assert failure is not None
