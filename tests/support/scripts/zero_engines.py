@@ -18,6 +18,7 @@ from disttrain_runtime.errors import RecoveryError, StateMismatchError
 from disttrain_runtime.integrations.deepspeed.state import ZeroState
 from disttrain_runtime.integrations.deepspeed.support import describe_overridden_settings, find_obstacle
 from disttrain_runtime.recovery.memory.state_file import StateFile
+from disttrain_runtime.recovery.save import write_directly
 from disttrain_runtime.recovery.snapshot.records import CheckedState
 from disttrain_runtime.recovery.snapshot.tracker import StateRoots
 from disttrain_runtime.serialization.digests import digest_state
@@ -113,7 +114,7 @@ def run(name):
             assert checked.optimizers.is_plain, "a checkpoint of the Trainer would have the optimizer twice"
             engine.save_checkpoint(folder / name)
             group = Mock(rank=rank, is_rank_zero=True, broadcast_bytes=bytes, all_reduce_max=list)
-            checked.prepare_save(group)((folder / name).joinpath)
+            write_directly(folder / name, checked.prepare_save(group)())
     else:
         with torch.no_grad():
             engine(torch.ones(8, 9))  # This leaves the small parameters gathered.
