@@ -381,6 +381,8 @@ class Failure:
     """Whether the kernel killed a process for lack of memory. A full GPU has the same failure class."""
     is_inconclusive: bool = False
     """Whether different or passing problems give the same message, as with a bare exit code or a lack of processes."""
+    ended_rank: int | None = None
+    """Another rank of the pod whose program had already ended by itself, without an exception."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -35,7 +35,7 @@ from disttrain_operator.core import (
 from disttrain_operator.core.actions import Event, Plan
 from disttrain_operator.core.conditions import ConditionType, WarningType
 from disttrain_operator.core.failure import MemberFailure
-from disttrain_operator.core.members import member_indices
+from disttrain_operator.core.members import list_current_reports, member_indices
 from disttrain_operator.core.model import (
     MAX_CAUSE_LENGTH,
     MAX_EARLIER_FAILURES,
@@ -155,11 +155,18 @@ def _explain_move(snapshot: JobSnapshot, cause: MemberFailure) -> MemberFailure:
 
 
 def _explain_early_exit(snapshot: JobSnapshot, status: Status, cause: MemberFailure) -> MemberFailure:
-    """Attribute a lost connection to the program if it has already ended on another worker."""
-    if cause.failure_class is not FailureClass.NETWORK or cause.exit_code == ExitCode.STOPPED or not status.finished:
+    """Attribute a lost connection to the program if it has already ended on another rank."""
+    if cause.failure_class is not FailureClass.NETWORK or cause.exit_code == ExitCode.STOPPED:
         return cause
-    pod = pod_name(snapshot.job.name, status.finished[0])
-    message = f"the program on {pod} exited with code 0 before this rank had finished: {cause.message}"
+    failures = (report.failure for report in list_current_reports(snapshot) if report.failure is not None)
+    ended_ranks = [reported.ended_rank for reported in failures if reported.ended_rank is not None]
+    if status.finished:
+        event = f"on {pod_name(snapshot.job.name, status.finished[0])} exited with code 0"
+    elif ended_ranks:
+        event = f"of rank {ended_ranks[0]} ended by itself"
+    else:
+        return cause
+    message = f"the program {event} before this rank had finished: {cause.message}"
     return replace(cause, failure_class=FailureClass.CODE, message=message)
 
 

@@ -49,3 +49,26 @@ def test_peer_prints_no_traceback(tmp_path, client, source):
     assert re.search(r"rank 1.*ValueError: injected fault", run.condition("Failed")["message"])
     assert set(re.findall(r"\[rank (\d)\].*Traceback", run.log)) == {"1"}
     assert run.log.count(LOST_PEER_MESSAGE) <= 1  # The agent may stop the peer before it notices.
+
+
+EARLY_EXIT = """
+import os, sys, torch, torch.distributed as dist
+dist.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2))
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+for step in range(10):
+    model(torch.ones(2)).sum().backward()
+    optimizer.step()
+    if step == 5 and dist.get_rank() == 1:
+        {statement}
+"""
+
+
+@pytest.mark.parametrize("statement", ["sys.exit(0)", "os._exit(0)"])
+def test_own_exit_is_no_network_failure(tmp_path, statement):
+    script = tmp_path / "train.py"
+    script.write_text(EARLY_EXIT.format(statement=statement))
+    recovery = {"rules": [{"onReason": reason, "action": "Fail"} for reason in ("CodeError", "Network")]}
+    with LocalRun(tmp_path, ["python", str(script)], recovery=recovery, **ONE_POD) as run:
+        last = run.wait()["status"]["recovery"]["last"]
+    assert "the program of rank 1 ended by itself" in last["cause"] and last["class"] == "CodeError"

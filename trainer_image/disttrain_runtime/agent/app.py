@@ -609,7 +609,7 @@ class App:
         elif isinstance(body, Failure):
             rank_exit = RankExit(rank=spec.rank, local_rank=spec.local_rank, status=0, reported=body, step=reports.step)
             if (failure := classify_exit(rank_exit)) is not None:
-                self._handle(sm.RankFailed(spec.local_rank, failure))
+                self._handle(sm.RankFailed(spec.local_rank, self._add_ended_rank(failure)))
         # The first step of a group is urgent, because it marks the end of a recovery.
         self._notify_operator(urgent=reports.progress is None or event not in (RankEvent.PROGRESS, RankEvent.METRICS))
         self._record_history(spec, body)
@@ -659,10 +659,20 @@ class App:
         is_last = self._agent.live == {rank.spec.local_rank}
         if self._is_running():
             failure = self._command.judge_exit(failure, is_last=is_last)
+            if failure is None:
+                self._rank_reports = replace(self._rank_reports, finished_rank=None if is_last else rank.spec.rank)
             if failure is None and is_last and self._command.resume_command():
                 self._agent = sm.record_live_ranks(self._agent, frozenset({0}))
                 return
-        self._handle(sm.RankExited(rank.spec.local_rank, failure))
+        self._handle(sm.RankExited(rank.spec.local_rank, failure and self._add_ended_rank(failure)))
+
+    def _add_ended_rank(self, failure: Failure) -> Failure:
+        for rank in self._supervisor.ranks:
+            heartbeat = rank.heartbeat_page.read()
+            has_ended = heartbeat is not None and heartbeat.exit_state == ExitState.ENDED
+            if has_ended and not rank.signalled and rank.spec.rank != failure.rank:
+                return replace(failure, ended_rank=rank.spec.rank)
+        return replace(failure, ended_rank=self._rank_reports.finished_rank)
 
     def _classify_exit(self, rank: RankProcess, status: int) -> Failure | None:
         # The heartbeat's step is exact, or 0 before a group's first step. The reported step may be a second old.
@@ -678,7 +688,7 @@ class App:
                 memory_limit=self._memory.limit_bytes(),
                 signalled=rank.signalled,
                 step=(heartbeat.step if heartbeat is not None else 0) or self._rank_reports.step,
-                program_state=heartbeat.exit_state if heartbeat is not None else ExitState.SUCCEEDED,
+                program_state=heartbeat.exit_state if heartbeat is not None else ExitState.UNKNOWN,
             )
         )
 

@@ -53,6 +53,8 @@ class RankReports:
     """By local rank."""
     failures: dict[int, Failure] = field(default_factory=dict)
     """The first failure that each local rank has reported."""
+    finished_rank: int | None = None
+    """A rank that has exited with code 0 while others of the same launch were running."""
 
     def with_message(self, local_rank: int, body: RankBody) -> RankReports:  # noqa: C901 - one case per message
         """Return a copy that includes one more message."""

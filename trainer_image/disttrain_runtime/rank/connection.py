@@ -106,7 +106,7 @@ class AgentConnection(Connection):
         self.report_fd = report_fd
         self.has_control_socket = has_control_socket
         heartbeat.set_observed(True)
-        record_exit_state(heartbeat)
+        record_exit_state(heartbeat, is_rank=has_control_socket)
         features.add_listener(self._send_instrumentation)
         self._send_instrumentation()
 

@@ -2,6 +2,8 @@
 
 `python train.py | tee log`, or a script that ends with `echo done`, hides the program's exit code. A process that a
 shell has started therefore records in its heartbeat page that it is running, and how it has ended.
+
+Every rank also records a regular end, because its connections close before the agent sees its exit.
 """
 
 from __future__ import annotations
@@ -20,24 +22,31 @@ from disttrain_runtime.rank.heartbeat import ExitState, Heartbeat
 _SHELLS = frozenset({"sh", "bash", "dash", "ash", "zsh"})
 
 
-def record_exit_state(heartbeat: Heartbeat) -> None:
-    """Record this process's end if its parent is a shell. Other parents, such as a pool, may kill it on purpose."""
-    if not _is_child_of_shell():
+def record_exit_state(heartbeat: Heartbeat, *, is_rank: bool) -> None:
+    """Record this process's end. A failure counts only below a shell, since a pool may kill a process on purpose.
+
+    Args:
+        heartbeat: The page of the rank.
+        is_rank: False for a process that the rank has started, whose end need not be that of the program.
+    """
+    is_below_shell = _is_child_of_shell()
+    if not is_below_shell and not is_rank:
         return
     pid = os.getpid()
     exit_now = os._exit
 
     def record(*, has_failed: bool) -> None:
-        if os.getpid() == pid:  # A forked child shares the page.
-            heartbeat.set_exit_state(ExitState.FAILED if has_failed else ExitState.SUCCEEDED)
+        if os.getpid() == pid and (is_below_shell or not has_failed):  # A forked child shares the page.
+            heartbeat.set_exit_state(ExitState.FAILED if has_failed else ExitState.ENDED)
 
     def record_and_exit(status: int) -> NoReturn:
         record(has_failed=status != 0)
         exit_now(status)
 
-    heartbeat.set_exit_state(ExitState.RUNNING)
     atexit.register(lambda: record(has_failed=hasattr(sys, "last_value")))  # An uncaught exception sets it.
-    os._exit = record_and_exit
+    if is_below_shell:
+        heartbeat.set_exit_state(ExitState.RUNNING)
+        os._exit = record_and_exit
 
 
 def _is_child_of_shell() -> bool:

@@ -90,12 +90,15 @@ STEP_LISTENERS: list[Callable[[int, Heartbeat], None]] = []
 
 
 class ExitState(IntEnum):
-    """How a training process that a shell has started has ended. It remains RUNNING if a signal kills the process."""
+    """How a training process has ended."""
 
-    SUCCEEDED = 0
-    """Also the state of a rank that records none."""
+    UNKNOWN = 0
     RUNNING = 1
+    """Recorded only below a shell. It remains if a signal kills the process."""
     FAILED = 2
+    """Recorded only below a shell."""
+    ENDED = 3
+    """The program has returned or called `sys.exit`. The interpreter may still be shutting down."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -116,7 +119,7 @@ class HeartbeatRecord:
     """Whether the stack of an observed rank last showed a wait for other ranks."""
     moves: int = field(default=0, compare=False)
     """A counter that rises while an observed rank works without taking steps, as in an evaluation or a transfer."""
-    exit_state: int = field(default=ExitState.SUCCEEDED, compare=False)
+    exit_state: int = field(default=ExitState.UNKNOWN, compare=False)
     is_new_group: bool = field(default=False, compare=False)
     """Whether the second step in the current group has yet to begin."""
     collective: str | None = field(default=None, compare=False)

@@ -70,14 +70,14 @@ class RankExit:
     """The agent had asked it to stop."""
     step: int | None = None
     """Its last completed step, if known."""
-    program_state: int = ExitState.SUCCEEDED
+    program_state: int = ExitState.UNKNOWN
     """If the rank is a shell, how the last training process that it started has ended."""
 
 
 def classify_exit(rank_exit: RankExit) -> Failure | None:
     """Return the rank's failure, or None if it succeeded or only obeyed the agent's signal."""
     if rank_exit.status == 0 and rank_exit.reported is None:
-        if rank_exit.signalled or rank_exit.program_state == ExitState.SUCCEEDED:
+        if rank_exit.signalled or rank_exit.program_state in (ExitState.UNKNOWN, ExitState.ENDED):
             return None
         return _with_step(rank_exit, _build_hidden_failure(rank_exit))
     if rank_exit.reported is not None:
