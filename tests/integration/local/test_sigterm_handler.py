@@ -28,7 +28,7 @@ runpy.run_path(sys.argv[0], run_name="__main__")
 
 
 def evict_worker(folder, command: list[str], action: str, step_seconds: float = 0.3, **spec) -> LocalRun:
-    """Send SIGTERM to worker 1, and check that only its handler runs and that the job recovers from memory."""
+    """Send SIGTERM to worker 1, and check that its handler runs once and that the job recovers from memory."""
     wrapper = folder / "with_handler.py"
     wrapper.write_text(WITH_HANDLER.format(action=action))
     env = {"STEP_SECONDS": str(step_seconds)}
@@ -36,7 +36,8 @@ def evict_worker(folder, command: list[str], action: str, step_seconds: float = 
         run.wait_for_step(1)
         run.kill_worker(1, number=signal.SIGTERM)
         assert run.wait()["status"]["state"] == "Succeeded"
-    assert re.findall(r"rank (\d) handles signal 15", run.log) == ["1"]
+    # The operator stops worker 0 too, but its rank may have stopped with the group before that signal arrives.
+    assert sorted(re.findall(r"rank (\d) handles signal 15", run.log)) in (["0", "1"], ["1"])
     assert (run.status["recovery"]["last"]["source"], run.status["recovery"]["last"]["lostSteps"]) == ("memory", 0)
     return run
 
