@@ -23,9 +23,7 @@ from support.helm import CHART, Helm
 
 pytestmark = [pytest.mark.server, pytest.mark.timeout(300)]
 
-PREVIOUS = "6f03d2dd422a9a17bd7ac26ca2e1f427f08c3372"
-"""Version 0.2.0."""
-UNPACKED = "123cfcef79d19b741c850fddee49faedfdf8127a"
+PREVIOUS = "123cfcef79d19b741c850fddee49faedfdf8127a"
 """Version 0.3.0, the last one without `status.controller`."""
 OLDEST = "d165d53e0585c43ded1e49c4b4339f17b2136d65"
 """This version has no node scores and no goodput breakdown, and it writes a different status."""
@@ -130,7 +128,7 @@ async def test_chart_upgrade_and_rollback_keep_the_group(older: Path, tmp_path: 
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("older", [UNPACKED], ids=["0.3.0"], indirect=True)
+@pytest.mark.parametrize("older", [PREVIOUS], ids=["0.3.0"], indirect=True)
 @pytest.mark.parametrize("upgrades_crd", [True, False])
 async def test_upgrade_keeps_the_failure_budget(harness: OperatorHarness, older: Path, upgrades_crd: bool) -> None:
     driver = harness.driver
