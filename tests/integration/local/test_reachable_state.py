@@ -41,6 +41,7 @@ def assert_exact(run, expected):
     [
         "optimizer_in_backward",
         "periodic_averaging",
+        *more("pipeline_counter"),
         *more("simulator", "prioritized_replay", "only_in_backward", "optimizer_with_a_method", "second_optimizer"),
     ],
 )
@@ -59,7 +60,7 @@ def test_framework_is_exact(framework, tmp_path):
     ("case", "name"),
     [
         ("second_hook", "the hooks of"),
-        *more(("second_loader", None), ("pipeline_counter", None)),
+        *more(("second_loader", None)),
     ],
 )
 def test_lost_state_is_reported(case, name, tmp_path):
