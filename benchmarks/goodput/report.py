@@ -86,17 +86,18 @@ def plot(results: Results, file: Path) -> None:
     pause = median(snapshot["pauseSeconds"] for snapshot in snapshots)
     costs = {OURS: pause, TUNED: results["tuning"]["save_seconds"], TORCHFT: 0.0}
     rates = [totals[OURS].kills_per_hour * i / 100 for i in range(1, 201)]
-    figure = Figure(figsize=(9, 4.5), layout="constrained")
+    figure = Figure(figsize=(9, 3.6), layout="constrained")
     axis = figure.subplots()
     axis.plot(0, totals[REFERENCE].steps_per_hour, "k*", markersize=11, label=REFERENCE)
+    hollow: dict[str, Any] = {"markersize": 11, "fillstyle": "none", "markeredgewidth": 1.5}  # The points may overlap.
     for arm, style in zip(ARMS, ("C0o", "C1s", "C2^"), strict=True):
         rule = partial(compute_interval if arm == OURS else compute_best_interval, costs[arm])
         curve = [model_steps_per_hour(totals[arm], costs[arm], rule, rate) for rate in rates]
         axis.plot(rates, curve, "--", color=style[:2], linewidth=1.2)
         for counts in list_counts(results, arm):
             axis.plot(counts.kills_per_hour, counts.steps_per_hour, style, markersize=4, alpha=0.5)
-        axis.plot(totals[arm].kills_per_hour, totals[arm].steps_per_hour, style, markersize=9, label=arm)
-    axis.plot([], [], "o", color="gray", markersize=9, label="measured, whole run")
+        axis.plot(totals[arm].kills_per_hour, totals[arm].steps_per_hour, style, label=arm, **hollow)
+    axis.plot([], [], "o", color="gray", label="measured, whole run", **hollow)
     axis.plot([], [], "o", color="gray", markersize=4, alpha=0.5, label="measured, one segment")
     axis.plot([], [], "--", color="gray", label="modelled")
     title = f"A DDP loop with {results['settings']['megabytes']} MB of state on {RANKS} CPU ranks"

@@ -108,6 +108,7 @@ def test_readme_has_the_latest_results() -> None:
             continue  # The README has no figures of older versions.
         cells = f"| {targets[name]['ours']} | {targets[name]['baseline']} |"
         assert cells in (ROOT / "README.md").read_text(), f"copy the result of {name} into the README's table"
+    assert f"made {100 * targets['goodput_under_faults']['value']:.1f} % of" in (ROOT / "README.md").read_text()
 
 
 def test_every_quickstart_command_is_tested() -> None:
