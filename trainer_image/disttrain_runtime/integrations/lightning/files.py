@@ -42,6 +42,7 @@ def make_saves_atomic(package: ModuleType) -> None:
 
 def save_atomically(checkpoint: dict[str, Any], path: Path) -> None:
     """Write a file under another name and rename it. A later save replaces the leftover of a killed one."""
+    # `write_atomically` would overwrite a file in place if it has other links or the volume is nearly full.
     staged = path.with_name(f".{path.name}.{os.environ.get('RANK', '0')}.tmp")
     try:
         with staged.open("wb") as file:

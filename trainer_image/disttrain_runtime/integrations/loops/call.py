@@ -110,7 +110,7 @@ _REPEATABLE_SECONDS = 60.0
 _OWN_RESUME = "whatever the script's own resume leaves out (its checkpoint was the newest)"
 
 
-class _Stage(Enum):
+class _StepPart(Enum):
     """Where a call is, between two tops of its step loop."""
 
     SEEKING = auto()
@@ -162,7 +162,7 @@ class LoopCall(SessionClient):
         self._create_session(loop, objects)
         self._inference = ShapeInference(objects.schedules)
         self._exit = ExitStack()
-        self._stage = _Stage.COMPUTING
+        self._step_part = _StepPart.COMPUTING
         self._step_loop: _OpenLoop | None = None
         self._step_key = ""
         self._outer_keys: set[str] = set()
@@ -420,7 +420,7 @@ class LoopCall(SessionClient):
         if conflict := self._entry.describe_size_conflict(self._earlier_entry):
             raise EntrypointError(conflict)
         self._offset = self._target["offset"]
-        self._stage = _Stage.SEEKING
+        self._step_part = _StepPart.SEEKING
         if self._entry.world_size > self._earlier_entry.world_size:
             seed = session.group.broadcast_bytes(self._entry.seed.encode()).decode()
             if session.group.rank >= self._earlier_entry.world_size and seed != self._entry.seed:
@@ -496,7 +496,7 @@ class LoopCall(SessionClient):
                     f"the script fails with {error!r} after step {self._session.step}, which it has saved before. "
                     "Let it overwrite its checkpoints"
                 ) from error
-        is_seeking = self._stage is _Stage.SEEKING and self._restart is None and not self._is_finished
+        is_seeking = self._step_part is _StepPart.SEEKING and self._restart is None and not self._is_finished
         if is_seeking and fallback.is_script_error(error):
             with self._exit:
                 raise PositionError(
@@ -535,10 +535,12 @@ class LoopCall(SessionClient):
 
     def log_metrics(self, values: Mapping[str, Any]) -> None:
         """Report scalars of the current step."""
-        if self._stage is _Stage.SEEKING:
+        if self._step_part is _StepPart.SEEKING:
             return
         status = self._session.status
-        step = self._session.step + (self._stage is _Stage.COMPUTING and self._backward_passes > self._synced_passes)
+        step = self._session.step + (
+            self._step_part is _StepPart.COMPUTING and self._backward_passes > self._synced_passes
+        )
 
         def report(numbers: dict[str, float]) -> None:
             status.log_metrics(step, numbers)
@@ -573,7 +575,7 @@ class LoopCall(SessionClient):
             try:
                 item = next(items)
             except StopIteration:
-                if current.loop.key == self._step_key and self._stage is not _Stage.SEEKING:
+                if current.loop.key == self._step_key and self._step_part is not _StepPart.SEEKING:
                     epochs = self._loops[-2].cursor if len(self._loops) > 1 else None
                     items.check_length(epochs.count - 1 if epochs else 0)
                 self._session.status.enter_phase(Phase.BETWEEN_STEPS)
@@ -600,14 +602,14 @@ class LoopCall(SessionClient):
         self._depth = 0  # The script may have caught an error of an optimizer.
         self._load_if_passed(current)
         self._raise_if_failed(current)
-        if current is self._step_loop and self._stage in (_Stage.UPDATING, _Stage.UPDATED):
+        if current is self._step_loop and self._step_part in (_StepPart.UPDATING, _StepPart.UPDATED):
             self._run_sync_point(is_inside=False)
-        if self._stage is _Stage.COMPUTING and self._step_key in ("", current.loop.key):
+        if self._step_part is _StepPart.COMPUTING and self._step_key in ("", current.loop.key):
             self._session.begin_step()
 
     def _begin_body(self, current: _OpenLoop, *, is_inside: bool) -> None:
         current.entered.clear()
-        is_resuming = self._stage is _Stage.SEEKING
+        is_resuming = self._step_part is _StepPart.SEEKING
         current.top = {}
         self._end_iteration(current)
         is_outer = current.loop.key in self._outer_keys or all(each.loop.key != self._step_key for each in self._loops)
@@ -629,7 +631,7 @@ class LoopCall(SessionClient):
         step = current.began = self._session.step
         top: dict[str, Any] = {"numbers": read_scalars(current.loop.frame), "rng": capture_rng(), "clock": self._clock}
         length = self._lengths.get(current.loop.key, math.inf) if self._step_key else math.inf
-        if step + length >= self._find_sync_step(step + (self._stage is not _Stage.UPDATED)):
+        if step + length >= self._find_sync_step(step + (self._step_part is not _StepPart.UPDATED)):
             began = time.monotonic()
             if step:
                 self._variables.read(self._list_frames())
@@ -659,15 +661,15 @@ class LoopCall(SessionClient):
     def begin_update(self, optimizer: Optimizer) -> None:
         """Handle the start of an optimizer's step."""
         self._depth += 1
-        if self._depth > 1 or self._stage is _Stage.SEEKING:
+        if self._depth > 1 or self._step_part is _StepPart.SEEKING:
             return
         self._calls += 1
         if (key := _identify(optimizer)) not in self._updates:
             self._watched_until = self._num_steps + _GRADIENT_CHECK_STEPS
         self._updates[key] += 1
         self._choose_step_loop()
-        if self._stage is _Stage.COMPUTING:
-            self._stage = _Stage.UPDATING
+        if self._step_part is _StepPart.COMPUTING:
+            self._step_part = _StepPart.UPDATING
             self._read_layouts()
             self._session.status.enter_phase(Phase.UPDATING)
 
@@ -697,13 +699,13 @@ class LoopCall(SessionClient):
             return
         self._check_gradients(optimizer)  # Its closure may have cleared them.
         self._synced_passes = self._backward_passes
-        if self._calls == self._calls_per_step and self._stage is _Stage.UPDATING:
+        if self._calls == self._calls_per_step and self._step_part is _StepPart.UPDATING:
             self._end_step()
         self._session.status.enter_phase(Phase.BETWEEN_STEPS)
 
     def _end_step(self) -> None:
         self._session.end_step(self._session.step + 1)
-        self._stage = _Stage.UPDATED
+        self._step_part = _StepPart.UPDATED
 
     def _watch_gradients(self) -> None:
         """Find out in each optimizer's first updates whether it uses gradients from before the sync point."""
@@ -745,13 +747,13 @@ class LoopCall(SessionClient):
         return [each.cursor for each in self._loops if each.cursor is not None]
 
     def _run_sync_point(self, *, is_inside: bool) -> None:
-        if self._stage is _Stage.UPDATING:  # This step has had fewer optimizers than the last one.
+        if self._step_part is _StepPart.UPDATING:  # This step has had fewer optimizers than the last one.
             self._end_step()
-        has_step = self._stage is _Stage.UPDATED
+        has_step = self._step_part is _StepPart.UPDATED
         self._calls_per_step = self._calls or self._calls_per_step
         self._calls = 0
         cursor.step_counts.clear()
-        self._stage = _Stage.COMPUTING
+        self._step_part = _StepPart.COMPUTING
         self._synced_passes = self._backward_passes
         self._is_accumulating = False
         if not has_step:
@@ -843,7 +845,7 @@ class LoopCall(SessionClient):
     def _find_position(self, current: _OpenLoop) -> Mapping[str, Any] | None:
         """Return the position of a loop that has just been entered, if it is the next one on the way."""
         depth = len(self._loops) - 1
-        if self._stage is not _Stage.SEEKING or current.is_on_path or depth >= len(self._target["loops"]):
+        if self._step_part is not _StepPart.SEEKING or current.is_on_path or depth >= len(self._target["loops"]):
             return None
         position: Mapping[str, Any] = self._target["loops"][depth]
         current.is_on_path = position["name"] == current.name and all(each.is_on_path for each in self._loops[:-1])
@@ -882,7 +884,7 @@ class LoopCall(SessionClient):
     def _raise_if_failed(self, current: _OpenLoop) -> None:
         if self._failure is not None:
             raise self._failure
-        if self._stage is _Stage.SEEKING and current.is_on_path:
+        if self._step_part is _StepPart.SEEKING and current.is_on_path:
             line = self._target["loops"][len(self._loops)]["line"]
             raise PositionError(
                 f"the script does not enter the loop in line {line} again, in which training had stopped"
@@ -968,7 +970,7 @@ class LoopCall(SessionClient):
         self._restart = None
         self._synced_passes = self._backward_passes
         self._holders.clear()
-        self._stage = _Stage.COMPUTING
+        self._step_part = _StepPart.COMPUTING
         self._session.status.enter_phase(Phase.BETWEEN_STEPS)
 
     def _report_edit(self) -> None:

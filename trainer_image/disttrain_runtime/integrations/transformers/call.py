@@ -51,7 +51,7 @@ from disttrain_runtime.integrations.transformers.loop_state import (
     TRAINED_FIELDS,
     LoopState,
     SavedLoop,
-    StepStage,
+    StepPart,
     encode_trainer_state,
     read_saved_loop,
     write_saved_loop,
@@ -209,7 +209,7 @@ class TrainerCall(SessionClient):
     def capture(self) -> Capture:
         """Return the fields of a `SavedLoop`, and the live weights."""
         position = {
-            "common": self._loop.describe(self._stage),
+            "common": self._loop.describe(self._step_part),
             "local": from_bytes(self._loop.capture_local()),
             "layout": self._layout,
             "trainer_state": encode_trainer_state(self._trainer.state, self._list_state_fields()),
@@ -221,10 +221,10 @@ class TrainerCall(SessionClient):
         return TRAINED_FIELDS
 
     @property
-    def _stage(self) -> StepStage:
+    def _step_part(self) -> StepPart:
         if self._loop.is_epoch_ending:
-            return StepStage.EPOCH
-        return StepStage.STEP if self._is_script_saving else StepStage.CALLBACKS
+            return StepPart.EPOCH
+        return StepPart.STEP if self._is_script_saving else StepPart.CALLBACKS
 
     @override
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -265,21 +265,21 @@ class TrainerCall(SessionClient):
             self._record_metrics({name: value for name, value in logs.items() if name != "step"})
         return control
 
-    def _restore(self, saved: SavedLoop) -> StepStage:
+    def _restore(self, saved: SavedLoop) -> StepPart:
         """Restore and check what the trainer has not loaded, and return how far the last step had come."""
-        stage = self._loop.restore(saved, is_finished=self._is_restored_result)
+        step_part = self._loop.restore(saved, is_finished=self._is_restored_result)
         self._session.restore()  # Not earlier, because the set-up hooks must see the initial weights.
         self._saved = None
         if names := self._loop.compare_schedule(saved.schedule):
             self._session.checks.add_not_restored(f"the learning rate schedule ({summarize_names(names)})")
         self._session.status.enter_phase(Phase.BETWEEN_STEPS)
-        return stage
+        return step_part
 
     def _complete_step(self, saved: SavedLoop, log_save_evaluate: Callable[[], None]) -> None:
         """Run what had not yet followed the restored step, other than the end of its epoch."""
         if saved.lacks_callbacks:
             self._send_event("on_step_end")
-        if saved.stage is StepStage.CALLBACKS:
+        if saved.step_part is StepPart.CALLBACKS:
             log_save_evaluate()
         elif self._trainer.control.should_save:
             self._complete_save()
@@ -719,7 +719,7 @@ class TrainerCall(SessionClient):
             self._loop.grad_norm = float(self._loop.grad_norm)
         if session.group.is_rank_zero and self._trainer.state.global_step:
             with draft.catch_write_errors():
-                write_saved_loop(draft.path, self._loop.describe(self._stage), locals_, self._layout)
+                write_saved_loop(draft.path, self._loop.describe(self._step_part), locals_, self._layout)
                 if self._trainer.is_fsdp_enabled or self._trainer.is_deepspeed_enabled:
                     self._export.write_plan(draft.path)
 

@@ -19,7 +19,7 @@ from typing_extensions import override
 from disttrain_runtime.integrations.transformers import data
 from disttrain_runtime.integrations.transformers.call import Method, TrainerCall
 from disttrain_runtime.integrations.transformers.data import Batching, EpochPosition
-from disttrain_runtime.integrations.transformers.loop_state import SavedLoop, StepStage
+from disttrain_runtime.integrations.transformers.loop_state import SavedLoop, StepPart
 from disttrain_runtime.rank.checks import Check
 from disttrain_runtime.recovery.data.passes import is_stream
 from disttrain_runtime.recovery.session import TrainingSession
@@ -137,7 +137,7 @@ class EpochTrainerCall(TrainerCall):
     def _resume_epoch(self, saved: SavedLoop, run_epoch: Method, loop: dict[str, Any]) -> None:
         """Restore the state, complete the last step and run the rest of its epoch."""
         trainer = self._trainer
-        stage = self._restore(saved)
+        step_part = self._restore(saved)
         batches = self._resume_data()
         self._complete_step(saved, partial(self._log_save_evaluate, loop["start_time"]))
         position = self._loop.position
@@ -145,7 +145,7 @@ class EpochTrainerCall(TrainerCall):
         if is_over or trainer.control.should_epoch_stop or trainer.control.should_training_stop:
             self._loop.is_exhausted = True
             batches = iter(())
-        if stage is StepStage.EPOCH:
+        if step_part is StepPart.EPOCH:
             return
         with ExitStack() as patches:
             patches.enter_context(patch_attribute(self, "_is_repeating", True))

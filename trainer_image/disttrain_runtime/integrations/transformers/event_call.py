@@ -25,7 +25,7 @@ from disttrain_runtime.integrations.requirements import find_mismatch
 from disttrain_runtime.integrations.transformers import data, private_api
 from disttrain_runtime.integrations.transformers.call import Method, TrainerCall
 from disttrain_runtime.integrations.transformers.data import Batching, EpochPosition
-from disttrain_runtime.integrations.transformers.loop_state import SavedLoop, StepStage
+from disttrain_runtime.integrations.transformers.loop_state import SavedLoop, StepPart
 from disttrain_runtime.rank.checks import Check
 from disttrain_runtime.recovery.client import Start
 from disttrain_runtime.recovery.data.recorder import find_length
@@ -130,14 +130,14 @@ class EventTrainerCall(TrainerCall):
         loop = self._loop
         loop.position = EpochPosition(**saved.common["position"])
         self._send_event("on_epoch_begin")
-        stage = self._restore(saved)
+        step_part = self._restore(saved)
         batches = None
         if not trainer.control.should_training_stop and self._check_position(saved):
             batches = data.resume_epoch(
                 self._session, loop.recorder, loop.loader, loop.position.epoch, skip_first_batches
             )
         self._complete_step(saved, self._repeat_logging)
-        if stage < StepStage.EPOCH and (is_epoch_over or trainer.control.should_training_stop):
+        if step_part < StepPart.EPOCH and (is_epoch_over or trainer.control.should_training_stop):
             trainer.control = trainer.callback_handler.on_epoch_end(trainer.args, trainer.state, trainer.control)
             self._repeat_logging()
         control = trainer.control

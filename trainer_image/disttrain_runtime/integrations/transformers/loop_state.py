@@ -2,7 +2,7 @@
 
 Training resumes after a step's `on_step_end` callbacks, from a snapshot or from a checkpoint. What follows them in the
 trainer's loop (logging, evaluation, saving and the end of the epoch) may not have happened yet, and it may draw random
-numbers or change the state. A `StepStage` says how far it had come, and the rest is run before the next step.
+numbers or change the state. A `StepPart` says how far it had come, and the rest is run before the next step.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ _SUMS = struct.Struct("=dd")
 """The loss and the floating-point operations that a rank has accumulated since it last logged them."""
 
 
-class StepStage(IntEnum):
+class StepPart(IntEnum):
     """The last thing that is complete after an optimizer step. While `should_save` is set, `on_save` is still due."""
 
     CALLBACKS = 1
@@ -76,12 +76,12 @@ class SavedLoop:
     @property
     def lacks_callbacks(self) -> bool:
         """Whether this is a checkpoint that version 0.3.0 has written after a failure, before `on_step_end`."""
-        return bool(self.common["stage"] < StepStage.CALLBACKS)
+        return bool(self.common["stage"] < StepPart.CALLBACKS)
 
     @property
-    def stage(self) -> StepStage:
+    def step_part(self) -> StepPart:
         """How far the step had come."""
-        return StepStage.CALLBACKS if self.lacks_callbacks else StepStage(self.common["stage"])
+        return StepPart.CALLBACKS if self.lacks_callbacks else StepPart(self.common["stage"])
 
 
 def read_saved_loop(checkpoint: Path, rank: int) -> dict[str, Any] | None:
@@ -149,14 +149,14 @@ class LoopState:
         sums = _SUMS.pack(float(self.loss), self._trainer.current_flos)
         return join_parts(capture_rng(), self.recorder.capture(), sums)
 
-    def describe(self, stage: StepStage) -> dict[str, Any]:
+    def describe(self, step_part: StepPart) -> dict[str, Any]:
         """Return the state that is equal on all ranks and that the trainer's own checkpoint lacks."""
         trainer = self._trainer
         control = dict(vars(trainer.control))
-        if stage >= StepStage.STEP:
+        if step_part >= StepPart.STEP:
             control.update(should_log=False, should_evaluate=False)
         return {
-            "stage": int(stage),
+            "stage": int(step_part),
             "position": asdict(self.position),
             "batching": asdict(self.batching),
             "is_resized": self.is_resized,
@@ -184,7 +184,7 @@ class LoopState:
         """Return where the live state differs from a result of `get_schedule`, unless that is empty."""
         return find_differences(digest_state(schedule), digest_state(self.get_schedule())) if schedule else []
 
-    def restore(self, saved: SavedLoop, *, is_finished: bool) -> StepStage:
+    def restore(self, saved: SavedLoop, *, is_finished: bool) -> StepPart:
         """Restore all but the position, and return how far the last step had come.
 
         A run that had made its last step continues if it now has more steps, unless `is_finished` is set.
@@ -200,16 +200,16 @@ class LoopState:
         vars(trainer.control).update(common["control"])
         self.grad_norm = common["grad_norm"]
         self.learning_rate = common["learning_rate"]
-        stage = saved.stage
+        step_part = saved.step_part
         if trainer.state.global_step >= trainer.state.max_steps or is_finished:
             trainer.control.should_training_stop = True
         elif trainer.state.global_step >= common["max_steps"]:
             trainer.control.should_training_stop = False
             if self.position.batches < self.batching.batches_per_epoch:
-                stage = min(stage, StepStage.STEP)
+                step_part = min(step_part, StepPart.STEP)
         self.is_exhausted = False
-        self.is_epoch_ending = stage is StepStage.EPOCH
-        return stage
+        self.is_epoch_ending = step_part is StepPart.EPOCH
+        return step_part
 
 
 def _get_attributes(owner: Any, names: Sequence[str]) -> dict[str, Any]:
