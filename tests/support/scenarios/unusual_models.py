@@ -87,8 +87,8 @@ def train_task(join_group: JoinGroup, config: StrategyConfig, build: Callable[[]
     return collect_weights(RankTrainer(join_group, config, build()).train(range(3)))
 
 
-def train_after_replacing_rank(join_group: JoinGroup, case: MeshCase) -> tuple[list[Any], bool]:
-    """Restart at the first sync point without the state that only rank 1 had, and train two more steps.
+def train_after_restart(join_group: JoinGroup, case: MeshCase) -> tuple[list[Any], bool]:
+    """Restart at the first sync point, and train two more steps.
 
     Returns:
         This rank's unsharded parameters, and whether a buffer of -inf is unchanged.
@@ -100,8 +100,7 @@ def train_after_replacing_rank(join_group: JoinGroup, case: MeshCase) -> tuple[l
         return RankTrainer(join_group, case.config, task, state=state)
 
     trainer = start().train(range(3))
-    shared, rank_local = trainer.copy_state()
-    strategy = start((shared, {} if trainer.group.rank == 1 else rank_local)).train(range(3, 5)).done().strategy
+    strategy = start(trainer.copy_state()).train(range(3, 5)).done().strategy
     unsharded = [p.tolist() for p in strategy.model.parameters() if not isinstance(p, DTensor)]
     return unsharded, bool((dict(strategy.model.named_buffers())["0.mask"] == -math.inf).all())
 

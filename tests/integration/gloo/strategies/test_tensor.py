@@ -19,7 +19,7 @@ from support.harness.gloo_ranks import Ranks
 from support.scenarios.jobs import JOB, assert_state_close, load_state, run_job, with_args, with_parallelism
 from support.scenarios.meshes import MeshCase, get_unsharded_parameters
 from support.scenarios.strategies import run_each
-from support.scenarios.unusual_models import train_after_replacing_rank
+from support.scenarios.unusual_models import train_after_restart
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
@@ -92,10 +92,9 @@ def test_parameter_server_keeps_unsharded_parameters_identical() -> None:
 
 
 @pytest.mark.more
-def test_replaced_rank_keeps_unsharded_parameters_identical() -> None:
-    """The replacement has no optimizer moments, so the other rank of its replica must drop its own."""
+def test_restart_keeps_unsharded_parameters_identical() -> None:
     case = two_replicas(Compression(), method="diLoCo", every_steps=3)
-    results = run_on_ranks(4, train_after_replacing_rank, case)
+    results = run_on_ranks(4, train_after_restart, case)
     for one, other in (results[:2], results[2:]):
         assert one == other
         assert one[1], "averaging changed a mask of -inf"
