@@ -84,6 +84,8 @@ class MemberFailure:
     is_inconclusive: bool = False
     """See `Failure.is_inconclusive`. It includes an init container's output, which no agent has checked for outages."""
     is_volume_full: bool = False
+    has_peer_ended: bool = False
+    """The program had already ended on another rank, so this member is not at fault."""
 
     @property
     def is_secondary(self) -> bool:

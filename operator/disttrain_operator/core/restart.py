@@ -167,7 +167,7 @@ def _explain_early_exit(snapshot: JobSnapshot, status: Status, cause: MemberFail
     else:
         return cause
     message = f"the program {event} before this rank had finished: {cause.message}"
-    return replace(cause, failure_class=FailureClass.CODE, message=message)
+    return replace(cause, failure_class=FailureClass.CODE, message=message, has_peer_ended=True)
 
 
 def _is_repeated_error(job: Job, status: Status, cause: MemberFailure, now: datetime) -> bool:
@@ -376,7 +376,7 @@ def _find_suspect_pod(snapshot: JobSnapshot, previous: Recovery, cause: MemberFa
     has_only_copy = has_unsaved_steps and len(member_indices(snapshot.job)) == 1
     if previous.pod != cause.pod or has_only_copy:
         return None
-    if not cause.is_own or cause.failure_class is FailureClass.OUTAGE:
+    if not cause.is_own or cause.has_peer_ended or cause.failure_class is FailureClass.OUTAGE:
         return None
     return next(
         (p.uid for p in snapshot.pods if p.uid == cause.pod_uid and p.incarnation <= previous.incarnation), None

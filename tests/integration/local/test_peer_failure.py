@@ -72,3 +72,34 @@ def test_own_exit_is_no_network_failure(tmp_path, statement):
     with LocalRun(tmp_path, ["python", str(script)], recovery=recovery, **ONE_POD) as run:
         last = run.wait()["status"]["recovery"]["last"]
     assert "the program of rank 1 ended by itself" in last["cause"] and last["class"] == "CodeError"
+
+
+CAUGHT_ERROR = """
+import sys, time, traceback, torch, torch.distributed as dist
+class SlowStream:
+    def flush(self):
+        time.sleep(60)
+dist.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2))
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+try:
+    model(torch.ones(2)).sum().backward()
+    optimizer.step()
+    raise dist.DistNetworkError("Connection reset by peer")
+except RuntimeError:
+    traceback.print_exc()
+    if dist.get_rank() == 1:  # It runs its exit handlers first, but exits last.
+        sys.stdout = SlowStream()
+    else:
+        time.sleep(2)
+    sys.exit(1)
+"""
+
+
+@pytest.mark.more
+def test_caught_network_error_stays_network_failure(tmp_path):
+    script = tmp_path / "train.py"
+    script.write_text(CAUGHT_ERROR)
+    recovery = {"rules": [{"onReason": reason, "action": "Fail"} for reason in ("CodeError", "Network")]}
+    with LocalRun(tmp_path, ["python", str(script)], recovery=recovery, **ONE_POD) as run:
+        assert run.wait()["status"]["recovery"]["last"]["class"] == "Network"

@@ -111,6 +111,11 @@ class PodPaths:
         )
 
 
+def _has_ended(rank: RankProcess) -> bool:
+    heartbeat = rank.heartbeat_page.read()
+    return heartbeat is not None and heartbeat.exit_state == ExitState.ENDED
+
+
 def _read_step(rank: RankProcess) -> int:
     heartbeat = rank.heartbeat_page.read()
     return heartbeat.step if heartbeat is not None else 0
@@ -664,13 +669,14 @@ class App:
             if failure is None and is_last and self._command.resume_command():
                 self._agent = sm.record_live_ranks(self._agent, frozenset({0}))
                 return
-        self._handle(sm.RankExited(rank.spec.local_rank, failure and self._add_ended_rank(failure)))
+        # If this rank has caught its error and called `sys.exit`, the others have probably ended for the same reason.
+        if failure is not None and not _has_ended(rank):
+            failure = self._add_ended_rank(failure)
+        self._handle(sm.RankExited(rank.spec.local_rank, failure))
 
     def _add_ended_rank(self, failure: Failure) -> Failure:
         for rank in self._supervisor.ranks:
-            heartbeat = rank.heartbeat_page.read()
-            has_ended = heartbeat is not None and heartbeat.exit_state == ExitState.ENDED
-            if has_ended and not rank.signalled and rank.spec.rank != failure.rank:
+            if _has_ended(rank) and rank.spec.rank != failure.rank:
                 return replace(failure, ended_rank=rank.spec.rank)
         return replace(failure, ended_rank=self._rank_reports.finished_rank)
 

@@ -81,3 +81,12 @@ def test_replacement_is_no_resize_and_no_standby() -> None:
     decision = run_plan(make_job(status=starting(2, replacing=("uid-1",))), idle(0, 2), blocked, idle(2, 2))
     assert decision.reason == "pod mnist-3 takes the place of mnist-1"
     assert decision.status.state != "Resizing" and "Resized" not in [event.reason for event in decision.events]
+
+
+def test_early_exit_blames_no_pod() -> None:
+    closed = replace(failed("Connection closed by peer", FailureClass.NETWORK), seconds_ago=2, ended_rank=1)
+    status = running(1)
+    for incarnation in (1, 2):
+        decision = run_plan(make_job(workers=1, status=status), crashed(0, incarnation, failure=closed))
+        status = replace(decision.status, restart_after=None)
+    assert (status.recoveries, status.replacing, status.node_failures) == (2, (), ())
