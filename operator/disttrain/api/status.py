@@ -21,8 +21,8 @@ class Condition(ApiModel):
 
     type: Annotated[str, Field(max_length=316)] = Field(
         description="Admitted, WorkersReady, Running, Recoverable, RecoveryExact, Suspended, Succeeded or Failed. "
-        "Degraded is True while there is a warning. For Helm and Flux, Reconciling is True until the job has finished, "
-        "and Stalled is True once it has failed."
+        "Degraded is True while there is a warning or RecoveryExact is False. For Helm and Flux, Reconciling is True "
+        "until the job has finished, and Stalled is True once it has failed."
     )
     status: Literal["True", "False", "Unknown"] = Field(description="True, False or Unknown.")
     observed_generation: int | None = Field(

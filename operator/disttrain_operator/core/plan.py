@@ -315,12 +315,12 @@ def _update_derived_fields(snapshot: JobSnapshot, status: Status, now: datetime)
         status = update_committed(snapshot, status, now)
     if not is_untouched:
         status = queueing.update_queue_warning(snapshot, status, now)
+        status = exactness.update_exactness(snapshot, status, now)
     status = update_summary(snapshot, status, now)
     if status.incarnation != job.status.incarnation:
         status = replace(status, finished=())
     if is_untouched:
         return status
-    status = exactness.update_exactness(snapshot, status, now)
     status = recoverable.update_recoverable(snapshot, status, now)
     # `kubectl wait` ignores a condition whose observedGeneration is older than the spec.
     status = replace(

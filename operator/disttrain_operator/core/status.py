@@ -146,10 +146,15 @@ def _clear_ended_warnings(status: Status) -> Status:
 
 
 def _update_degraded(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
-    if not status.warnings:
-        return replace(status, conditions=remove_condition(status.conditions, ConditionType.DEGRADED))
     reasons = [warning.reason for warning in status.warnings]
-    message = f"see status.warnings: {', '.join(reasons)}"
+    sources = [f"status.warnings: {', '.join(reasons)}"] if reasons else []
+    exact = find(status.conditions, ConditionType.RECOVERY_EXACT)
+    if exact is not None and exact.status == "False":
+        reasons.insert(0, exact.reason)
+        sources.insert(0, f"the condition {ConditionType.RECOVERY_EXACT}")
+    if not reasons:
+        return replace(status, conditions=remove_condition(status.conditions, ConditionType.DEGRADED))
+    message = f"see {' and '.join(sources)}"
     return set_job_condition(snapshot, status, ConditionType.DEGRADED, True, reasons[0], message, now)
 
 
@@ -728,8 +733,9 @@ def _update_restore_source(snapshot: JobSnapshot, status: Status, now: datetime)
         return set_warning(replace(status, restore_reason=None, restore_message=None), kind, reason, message, now)
     status = replace(status, restore_reason=reason, restore_message=message)
     current = find_warning(status, kind)
-    # All later states derive from the one that may have been modified.
-    return status if current is not None and current.reason == "DigestMismatch" else clear_warnings(status, kind)
+    # All later states derive from the one that could not be verified.
+    is_lasting = current is not None and current.reason in ("DigestMismatch", "NothingVerified")
+    return status if is_lasting else clear_warnings(status, kind)
 
 
 # Training health

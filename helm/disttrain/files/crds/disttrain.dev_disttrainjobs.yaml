@@ -1903,8 +1903,8 @@ spec:
                   properties:
                     type:
                       description: Admitted, WorkersReady, Running, Recoverable, RecoveryExact, Suspended, Succeeded or Failed.
-                        Degraded is True while there is a warning. For Helm and Flux, Reconciling is True until the job has
-                        finished, and Stalled is True once it has failed.
+                        Degraded is True while there is a warning or RecoveryExact is False. For Helm and Flux, Reconciling
+                        is True until the job has finished, and Stalled is True once it has failed.
                       maxLength: 316
                       type: string
                     status:

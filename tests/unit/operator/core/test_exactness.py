@@ -152,3 +152,12 @@ def test_lost_state_is_not_checked_by_a_later_recovery() -> None:
     report = replace(EXACT, checked=("replicas",), not_restored=("each rank's own weights",))
     first = plan_report(running(2), restore=RESTORE, recovery=report)
     assert plan_report(restart(first), restore=RESTORE, recovery=EXACT).status.checks.checked == ("replicas",)
+
+
+@pytest.mark.parametrize("state", [AgentState.RUNNING, AgentState.FINISHED])
+@pytest.mark.parametrize(("not_restored", "reason"), [((), None), (("ema",), "StateNotRestored")])
+def test_inexact_recovery_sets_degraded(state: AgentState, not_restored: tuple[str, ...], reason: str | None) -> None:
+    report = replace(EXACT, not_restored=not_restored)
+    decision = plan_report(running(2), state=state, step=10, restore=RESTORE, recovery=report)
+    degraded = find(decision.status.conditions, ConditionType.DEGRADED)
+    assert (degraded and degraded.reason) == reason

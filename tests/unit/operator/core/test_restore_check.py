@@ -98,3 +98,12 @@ def test_mismatch_causes_warning_event() -> None:
         ("DigestMismatch", True)
     ]
     assert find(decision.status.conditions, ConditionType.FAILED) is None, "training continues"
+
+
+def test_unverified_restore_outlasts_next_recovery() -> None:
+    job = make_job(workers=1, status=running(2))
+    unverified = Restore(step=10, source="script", skipped=("step 10: torn",))
+    status = run_plan(job, make_pod(0, make_report(2, step=11, restore=unverified))).status
+    job = replace(job, status=replace(status, incarnation=3))
+    decision = run_plan(job, make_pod(0, make_report(3, step=21, restore=Restore(step=20, source="memory"))))
+    assert warning(decision, WarningType.RESTORE).reason == "NothingVerified"
