@@ -130,4 +130,5 @@ def _describe_repeated_steps(checks: CheckResults) -> str:
     if not checks.repeated_steps:
         return ""
     rounding = f", up to rounding (relative difference {checks.rounding:.1e})" if checks.rounding else ""
-    return f"{checks.repeated_steps} repeated steps had the same losses as before{rounding}"
+    total = "in total, " if 0 < (checks.last_repeated_steps or 0) < checks.repeated_steps else ""
+    return f"{total}{checks.repeated_steps} repeated steps had the same losses as before{rounding}"

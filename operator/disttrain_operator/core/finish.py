@@ -53,6 +53,8 @@ def succeed(snapshot: JobSnapshot, status: Status, now: datetime) -> Plan:
     elif last is not None and last.ended is not None:
         reason = last.ended.reason if _is_valid_reason(last.ended.reason) else reason
         message = f"{message}: {last.ended.message}"
+    if status.checks.difference or status.checks.not_restored:
+        message += f"; the result may differ from that of an undisturbed run (see {ConditionType.RECOVERY_EXACT})"
     status = set_job_condition(snapshot, status, ConditionType.SUCCEEDED, True, reason, message, now)
     return _complete(snapshot, status, now, message)
 

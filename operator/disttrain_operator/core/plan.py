@@ -193,7 +193,7 @@ def _reconcile_group(snapshot: JobSnapshot, now: datetime, *, observe_only: bool
     status = gang.update_timeout(snapshot, update_conditions(snapshot, status, now), now)
 
     if len(status.finished) == len(member_indices(job)):
-        return finish.succeed(snapshot, status, now)
+        return finish.succeed(snapshot, exactness.update_exactness(snapshot, status, now), now)
     if not observe_only and (verdict := preflight.find_verdict(snapshot, now)) is not None:
         return preflight.continue_check(snapshot, status, verdict, now)
     startup_deadline = None if progress.has_run(status) else timing.startup_deadline(job)

@@ -420,5 +420,5 @@ def _list_node_avoided_events(snapshot: JobSnapshot, status: Status, now: dateti
         if score.node not in before:
             failures = format_count(score.failures, "recent failure")
             minutes = max(1, round(score.avoided_for.total_seconds() / 60))
-            message = f"{failures} on node {score.node}: for the next {minutes} min new worker pods prefer other nodes"
-            yield Event("NodeAvoided", message, warning=True)
+            effect = f"for the next {minutes} min new worker pods prefer other nodes"
+            yield Event("NodeAvoided", f"{failures} on node {score.node}, counting all jobs: {effect}", warning=True)

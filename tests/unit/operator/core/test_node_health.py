@@ -183,7 +183,7 @@ def test_event_is_recorded_once_at_threshold() -> None:
     second = plan_with_pod(broken, make_job(status=known))
     events = [e for e in second.events if e.reason == "NodeAvoided"]
     assert [e.message for e in events] == [
-        "2 recent failures on node bad: for the next 41 min new worker pods prefer other nodes"
+        "2 recent failures on node bad, counting all jobs: for the next 41 min new worker pods prefer other nodes"
     ] and events[0].warning
     third = plan_with_pod(broken, make_job(status=replace(known, node_failures=second.status.node_failures)))
     assert "NodeAvoided" not in [e.reason for e in third.events] and len(third.status.node_failures) == 3
