@@ -98,8 +98,8 @@ CASES = {
     "bf16-gradients": compressed("bf16"),
     "power-sgd": compressed("powerSGD", rank=2),
     "top-k": compressed("topK", ratio=0.05),
-    "parameter-server": method("parameterServer", 15, workers=2, processes=1),
-    "parameter-server-late": method("parameterServer", 15, "stalenessMean", "stalenessMax", servers=1, maxStaleness=2),
+    "parameter-server": method("parameterServer", 16, workers=2, processes=1),
+    "parameter-server-late": method("parameterServer", 16, "stalenessMean", "stalenessMax", servers=1, maxStaleness=2),
     "post-local-sgd": method("modelAveraging", 8, everySteps=8, synchronousSteps=30),
     "diloco": method("diLoCo", 10, everySteps=10, fragments=2),
     "round-robin": method("roundRobin", 4, everySteps=4),
@@ -132,21 +132,21 @@ CASES = {
         method("gossip", 10, globalSyncEverySteps=10), 10, compression={"method": "topK", "ratio": 0.1}
     ),
     "private-servers": replace(
-        with_strategy(method("parameterServer", 15), 15, privacy=SAMPLE_PRIVACY, activationCheckpointing=True),
+        with_strategy(method("parameterServer", 16), 16, privacy=SAMPLE_PRIVACY, activationCheckpointing=True),
         workload=PRIVATE_DIGITS,
         metrics=("epsilon",),
     ),
     "servers-pipeline": replace(
         with_strategy(
             sharded(workers=2, pipeline=stages("1f1b")),
-            15,
+            16,
             synchronization={"method": "parameterServer", "maxStaleness": 1},
         ),
         metrics=("stalenessMax",),
     ),
     "servers-tensor-top-k": with_strategy(
         sharded(workers=2, workload=LANGUAGE, tensor=2),
-        15,
+        16,
         synchronization={"method": "parameterServer"},
         compression={"method": "topK", "ratio": 0.1},
     ),
@@ -196,7 +196,7 @@ CASES = {
         metrics=("epsilon",),
     ),
     "servers-fp16-top-k": with_strategy(
-        method("parameterServer", 15, servers=1), 15, precision="fp16", compression={"method": "topK", "ratio": 0.1}
+        method("parameterServer", 16, servers=1), 16, precision="fp16", compression={"method": "topK", "ratio": 0.1}
     ),
     "async-ring-top-k": with_strategy(
         method("asyncRing", 10, processes=3, globalSyncEverySteps=10), 10, compression={"method": "topK", "ratio": 0.1}
