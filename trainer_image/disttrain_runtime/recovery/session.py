@@ -119,8 +119,9 @@ def _create_repeat_check(runtime: RankRuntime, group: Group, call: TrainingCall,
     if call.compares_steps:
         memory = StepHistory(Path(get_pod_memory(runtime).history_path), MEMORY_ROWS)
     if call.compares_steps and config.job_dir is not None:
-        directory = Path(str(config.job_dir).removesuffix(config.run.stage), paths.LOGS, paths.SAVE_RECORDS)
-        volume = BackgroundHistory(directory / f"steps-rank-{group.rank}", VOLUME_ROWS)
+        job_dir = Path(str(config.job_dir).removesuffix(config.run.stage))
+        name = Path(paths.LOGS, paths.SAVE_RECORDS, f"steps-rank-{group.rank}")
+        volume = BackgroundHistory(job_dir, name, VOLUME_ROWS)
     # A later job may run another version of the script.
     scope = f"{config.identity.job_uid} {group.rank}/{group.world_size}"
     return RepeatCheck(runtime.checks, memory, volume, attempt, scope)

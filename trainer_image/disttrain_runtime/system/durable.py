@@ -122,3 +122,9 @@ def _write_direct(fd: int, view: memoryview) -> int:
 def _write_all(fd: int, chunk: memoryview) -> None:
     while chunk:
         chunk = chunk[os.write(fd, chunk[:CHUNK]) :]
+
+
+def create_parents(path: Path, root: Path) -> None:
+    """Create the directories between `root` and a file, but never `root`, which is missing if its volume is gone."""
+    for parent in reversed(path.relative_to(root).parents[:-1]):
+        (root / parent).mkdir(exist_ok=True)

@@ -17,6 +17,7 @@ import xxhash
 from typing_extensions import override
 
 from disttrain_contract.losses import Precision, StepOutcome
+from disttrain_runtime.system.durable import create_parents
 
 _ROW_BYTES = 512
 _CHECKSUM_BYTES = 8
@@ -75,8 +76,9 @@ class StepHistory:
 class BackgroundHistory(StepHistory):
     """A history on a volume, for which no step may wait."""
 
-    def __init__(self, path: Path, num_rows: int) -> None:
-        super().__init__(path, num_rows)
+    def __init__(self, job_dir: Path, name: Path, num_rows: int) -> None:
+        super().__init__(job_dir / name, num_rows)
+        self._job_dir = job_dir
         self._queue: deque[tuple[str, StepOutcome]] = deque(maxlen=num_rows)
         self._lock = threading.Lock()
         self._is_writing = False
@@ -92,7 +94,7 @@ class BackgroundHistory(StepHistory):
 
     def _write_queue(self) -> None:
         with suppress(OSError):
-            self._path.parent.mkdir(parents=True, exist_ok=True)
+            create_parents(self._path, self._job_dir)
         while True:
             with self._lock:
                 self._is_writing = bool(self._queue)
