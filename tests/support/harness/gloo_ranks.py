@@ -114,6 +114,7 @@ class Ranks:
         env: dict[str, str] | None = None,
         network: FaultyNetwork | None = None,
         has_default_snapshots: bool = False,
+        rank_env: dict[int, dict[str, str]] | None = None,
     ):
         """Start the ranks.
 
@@ -121,7 +122,7 @@ class Ranks:
         `env` has LOCAL_WORLD_SIZE, a pod has that many ranks, and `kill` takes only the victim's part of its memory.
         With `network`, each runs in its own namespace of that network instead of on loopback.
         Supervised ranks take a snapshot in every step, so that the restored step is known, unless `run` has another
-        interval or `has_default_snapshots` is set.
+        interval or `has_default_snapshots` is set. `rank_env` has further variables for the first start of some ranks.
         """
         if supervised and run.snapshot_every_steps is None and not has_default_snapshots:
             run = replace(run, snapshot_every_steps=1)
@@ -139,7 +140,10 @@ class Ranks:
         if job_dir is not None:
             env[contract.JOB_DIR] = str(job_dir)
         self._env, self._network = env, network
-        self.processes = [self._start(rank, self._environment(rank, rank, leader=0)) for rank in range(world)]
+        self.processes = [
+            self._start(rank, self._environment(rank, rank, leader=0) | (rank_env or {}).get(rank, {}))
+            for rank in range(world)
+        ]
 
     def __enter__(self) -> Ranks:
         return self

@@ -190,19 +190,18 @@ async def test_stacks_of_waiting_pods_are_saved(start: StartAgent, rig: Rig, tmp
 
 
 @pytest.mark.more
-async def test_rank_that_ignores_abort_is_blamed(start: StartAgent, rig: Rig) -> None:
-    """All three seem to wait in their backward pass, but one does not react to the abort."""
+async def test_restart_ends_rank_that_holds_gil(start: StartAgent, rig: Rig) -> None:
+    """All three seem to wait in their backward pass, but one can no longer run a signal handler."""
     agent = start_connected(start, rig, "--fault=backward_deadlock")
     assert (await wait_for_stall(rig)).step == 30
     rig.hub.assign(UID, assignment(2))
     await until(lambda: latest_report(rig, 2), "the next incarnation")
     report = latest_report(rig, 2)
     assert report is not None and report.stall is None and not report.waiting, "the stall belonged to the old group"
-    await until(lambda: (r := latest_report(rig, 2)) and r.failure, "the failure", seconds=60)
+    await until(lambda: (r := latest_report(rig, 2)) and r.restore, "the next group", seconds=60)
     report = latest_report(rig, 2)
-    assert report is not None and report.failure is not None
-    assert report.failure.failure_class is FailureClass.HANG and report.failure.rank == 1
-    rig.hub.assign(UID, assignment(3))
+    assert report is not None and report.restore is not None
+    assert (report.restore.source, report.restore.step) == ("memory", 30)
     await until(lambda: "exiting: " in agent.output, "the end", seconds=60)
     assert await agent.wait_for_exit() == 0, agent.output
 

@@ -5,19 +5,21 @@ from __future__ import annotations
 import signal
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 pytest.importorskip("torch")
 
-from disttrain_contract.env import CheckpointConfig, RunConfig
+from disttrain_contract.env import HEARTBEAT_FILE, CheckpointConfig, RunConfig
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Checkpoint, CheckpointProblem, Failure
 from disttrain_runtime.checkpoint.fence import LOCK, file_lock, read_holder
 from disttrain_runtime.checkpoint.volume import Volume
+from disttrain_runtime.rank.heartbeat import HeartbeatPage
 from support.cases import more
 from support.harness.gloo_ranks import DEADLINE, Ranks, StepGate, checkpoint_digests
 from support.scenarios.jobs import list_restores, with_args, with_gates
@@ -32,10 +34,13 @@ SAVING = replace(
 
 
 @contextmanager
-def block_saves(folder: Path, config: RunConfig) -> Iterator[tuple[Ranks, StepGate, ExitStack]]:
+def block_saves(folder: Path, config: RunConfig, **options: Any) -> Iterator[tuple[Ranks, StepGate, ExitStack]]:
     """Start a job, and take the lock at its gate 1. Closing the stack releases the lock."""
     gate = StepGate(folder, 1)
-    with Ranks(folder / "logs", config, WORLD, job_dir=folder / "job", supervised=True) as ranks, ExitStack() as lock:
+    with (
+        Ranks(folder / "logs", config, WORLD, job_dir=folder / "job", supervised=True, **options) as ranks,
+        ExitStack() as lock,
+    ):
         with gate:
             lock.enter_context(file_lock(folder / "job" / LOCK))
         yield ranks, gate, lock
@@ -45,9 +50,11 @@ def block_saves(folder: Path, config: RunConfig) -> Iterator[tuple[Ranks, StepGa
 def test_next_group_repeats_interrupted_save(tmp_path: Path, victim: int, number: int) -> None:
     """The group trains on and recovers while the save of step 10 waits. The next one does not wait for step 20."""
     dying, volume = StepGate(tmp_path, 13), Volume(tmp_path / "job")
-    config = replace(SAVING, grace_seconds=4) if number == signal.SIGTERM else SAVING
-    with block_saves(tmp_path, with_gates(config, tmp_path, [1, 13], rank=1)) as (ranks, gate, lock):
+    config, page = with_gates(SAVING, tmp_path, [1, 13], rank=1), HeartbeatPage()
+    rank_env = {victim: {HEARTBEAT_FILE: page.path}}
+    with closing(page), block_saves(tmp_path, config, rank_env=rank_env) as (ranks, gate, lock):
         with dying:
+            page.set_deadline(time.monotonic() + 4)  # The agent of a drained pod does this before SIGTERM.
             ranks.kill(victim, number)
         ranks.wait_for_failure(2)
         ranks.restart(incarnation=2)

@@ -107,7 +107,11 @@ def test_recovery_does_not_wait_for_hanging_volume(tmp_path: Path, disk: Hanging
     second = StepGate(tmp_path, step=9)
     with freeze_during_training(tmp_path, disk, 9) as ranks:
         with second:
+            disk.thaw()  # The ranks cannot exit while the records of their losses wait for the disk.
             ranks.kill(1)
+            ranks.processes[0].kill()
+            ranks.processes[0].join()
+            disk.freeze()
         second.remove()
         ranks.restart(incarnation=2)
         with (gate := StepGate(tmp_path, step=7)):
