@@ -122,7 +122,9 @@ def test_ranks_that_wait_in_another_group_are_restarted(tmp_path: Path) -> None:
 
 @pytest.mark.more
 def test_rejecting_the_only_state_starts_over(tmp_path: Path) -> None:
-    with start(tmp_path, {(1, 0, 3): "kill", (2, 0, 3): "raise", (3, 0, 3): "raise"}, **ONE_POD) as run:
+    """The snapshot gets two attempts, and a third without the loop's position."""
+    faults = {(1, 0, 3): "kill", (2, 0, 3): "raise", (3, 0, 3): "raise", (4, 0, 3): "raise"}
+    with start(tmp_path, faults, **ONE_POD) as run:
         (last,) = wait_for_recoveries(run)
     assert (last["method"], last["lostSteps"]) == ("Restart", 3)
 
