@@ -734,8 +734,8 @@ def _update_restore_source(snapshot: JobSnapshot, status: Status, now: datetime)
     status = replace(status, restore_reason=reason, restore_message=message)
     current = find_warning(status, kind)
     # All later states derive from the one that could not be verified.
-    is_lasting = current is not None and current.reason in ("DigestMismatch", "NothingVerified")
-    return status if is_lasting else clear_warnings(status, kind)
+    is_kept = current is not None and current.reason in ("DigestMismatch", "NothingVerified")
+    return status if is_kept else clear_warnings(status, kind)
 
 
 # Training health

@@ -161,6 +161,6 @@ def test_inexact_recovery_sets_degraded(state: AgentState, not_restored: tuple[s
     decision = plan_report(running(2), state=state, step=10, restore=RESTORE, recovery=report)
     degraded = find(decision.status.conditions, ConditionType.DEGRADED)
     assert (degraded and degraded.reason) == reason
-    says_so = any("the result may differ" in event.message for event in decision.events)
-    assert says_so == (state is AgentState.FINISHED and reason is not None)
+    has_note = any("the result may differ" in event.message for event in decision.events)
+    assert has_note == (state is AgentState.FINISHED and reason is not None)
     assert decision.status.checks.repeated_steps == EXACT.repeated_steps
