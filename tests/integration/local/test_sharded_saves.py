@@ -125,7 +125,8 @@ def test_write_error_of_script_is_storage_failure(tmp_path: Path, script: str, s
         last = run.wait()["status"]["recovery"]["last"]
     assert last["class"] == "Storage"
     assert "No space left on device" in last["cause"]
-    assert ("a failure is expected every 120 min (1 so far)" in run.log) == (sharding == "zero2")
+    if sharding == "zero2":  # A failure that needs a checkpoint shortens the default interval.
+        assert '"failures": 1,' in (tmp_path / "job/logs/saves/interval.json").read_text()
     assert run.digests == reference_digests(script, *sharding.split(), env=env)
 
 

@@ -39,9 +39,11 @@ def inject_fault():
         if fault.endswith("block"):
             torch.futures.Future().wait()
         if fault.endswith("damage"):
-            with open(os.environ["DISTTRAIN_SHARD_FILES"].split(":")[0], "r+b") as file:
-                file.seek(os.sysconf("SC_PAGE_SIZE"))
-                file.write(bytes(64))
+            for path in os.environ["DISTTRAIN_SHARD_FILES"].split(":")[:2]:  # A small part has two generations.
+                with open(path, "r+b") as file:
+                    size = file.seek(0, os.SEEK_END)
+                    file.seek(size // 4)  # The position comes before the weights, and the index after them.
+                    file.write(bytes(size // 4))
         if fault.endswith("pods"):
             while any(Path(options.output_dir).parent.glob("checkpoints/*/.writing-*")):
                 time.sleep(0.02)
