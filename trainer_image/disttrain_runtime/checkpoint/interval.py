@@ -12,7 +12,6 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 from disttrain_contract import paths
-from disttrain_runtime.system.durable import create_parents
 
 PRIOR_SECONDS = 4 * 3600.0
 PRIOR_FAILURES = 1 / 6
@@ -74,6 +73,6 @@ def write_history(job_dir: Path, history: FailureHistory) -> None:
     """Store the history. It only improves an estimate, so errors of the volume are ignored."""
     path = job_dir / _HISTORY_FILE
     with suppress(OSError):
-        create_parents(path, job_dir)
+        path.parent.mkdir(parents=True, exist_ok=True)
         path.with_suffix(".tmp").write_text(json.dumps(asdict(history)))
         path.with_suffix(".tmp").replace(path)
