@@ -1,8 +1,8 @@
 """`first_test_04`: the README's two commands from a bare clone, against version 0.3.0 (`make bench NAME=first-run`).
 
 Each commit is cloned into a new folder and runs with an empty HOME, so no download or build is cached. Debian packages
-that are already installed stay installed. Run this as root on an idle machine with no local cluster. It takes about
-20 minutes. `make test` follows `make demo`, as in the README, and its time is the result.
+that are already installed stay installed. Run this as root on an idle machine with no local cluster. It takes up to
+30 minutes. `make test` follows `make demo`, as in the README, and its time is the result.
 """
 
 from __future__ import annotations

@@ -16,7 +16,8 @@ from dev.overlays import NATIVE_LIBRARIES, ensure_overlay
 from disttrain_contract.verification import PlannedFault
 
 SCRIPTS = Path(__file__).parent / "recipes"
-RUN_SECONDS = 240
+RUN_SECONDS = 900
+"""One run includes four recoveries, and may have to compile its model."""
 
 
 @dataclass(frozen=True)
