@@ -33,8 +33,10 @@ Each cell also names the method of the recovery, and fails if the condition
 
 `verify` places each kill so that about three steps are lost and repeated.
 
-**Four recipes exceeded a limit of 240 s on an overloaded machine, and have not been repeated.** LLaMA-Factory, ms-swift
-and Axolotl therefore have failed or inconclusive cells, and the row for `torch.compile` is still from version 0.3.0.
+**ms-swift ended with other weights, and the status did not report it.** The cause is not yet known.
+
+Two recipes exceeded a limit of 240 s on an overloaded machine, and have not been repeated. Axolotl therefore has
+failed or inconclusive cells, and the row for `torch.compile` is still from version 0.3.0.
 """
 _TOOLS = """
 ## Training tools
