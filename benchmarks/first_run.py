@@ -96,8 +96,8 @@ def main() -> None:
         ours=format_elapsed(ours["make test"]),
         baseline=f"{format_elapsed(baseline['make test'])} ({BASELINE})",
         note=f"It followed `make demo`, which took {format_elapsed(ours['make demo'])} against "
-        f"{format_elapsed(baseline['make demo'])}. Both download from a nearby package cache, and the host's Debian "
-        "packages were already installed.",
+        f"{format_elapsed(baseline['make demo'])}. Both download from a nearby package cache. The baseline runs "
+        "first, and installs any Debian packages that the host lacks.",
         n=1,
         commit=results["ours"]["commit"],
         command="make bench NAME=first-run",
