@@ -247,7 +247,8 @@ def main() -> int:
         f"\n==> [{time.strftime('%H:%M:%S')}] {', '.join(names)} (logs are in {settings.logs.relative_to(REPOSITORY)})",
         flush=True,
     )
-    results = run_parts({name: known[name] for name in names}, settings, level.concurrency)
+    results = run_parts({name: known[name] for name in names if name in level.concurrent}, settings, len(names))
+    results |= run_parts({name: known[name] for name in names if name not in level.concurrent}, settings, 1)
     print(f"\n==> [{time.strftime('%H:%M:%S')}] summary")
     for name, result in results.items():
         print(f"{name:20}{result.outcome:8}{result.seconds / 60:5.1f} min  " + "\n    ".join(result.lines))

@@ -222,16 +222,16 @@ ALL_PARTS = {
 
 @dataclass(frozen=True)
 class Level:
-    """The parts of one make target, and how many of them run at the same time."""
+    """The parts of one make target, and the names of those that run at the same time, before the others."""
 
     parts: Mapping[str, Part]
-    concurrency: int
+    concurrent: frozenset[str] = frozenset()
 
 
 LEVELS = {
-    "quick": Level(QUICK_PARTS, len(QUICK_PARTS)),
-    # Beside both other parts, pods get so little CPU time that the cluster's tests come close to their timeouts.
-    "integration": Level(INTEGRATION_PARTS, 2),
+    "quick": Level(QUICK_PARTS, frozenset(QUICK_PARTS)),
+    # Local jobs and pods both need the CPU. Together on two slow cores, they take minutes to import their libraries.
+    "integration": Level(INTEGRATION_PARTS, frozenset({"server", "cluster"})),
     # These parts replace the cluster and the second virtual environment.
-    "all": Level(ALL_PARTS, 1),
+    "all": Level(ALL_PARTS),
 }

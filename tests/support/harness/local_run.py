@@ -40,6 +40,8 @@ OUT = "$(DISTTRAIN_JOB_DIR)/out"
 ONE_POD = {"workers": 1, "processesPerWorker": 2}
 """Two ranks for a test that is not about pods. Each pod imports the script's libraries once."""
 CLI = (sys.executable, "-m", "disttrain.cli.main")
+WAIT_SECONDS = 360.0
+"""Ends a test that hangs. On a slow and busy machine, each new pod needs a minute to import a framework."""
 _FINAL_LINE = re.compile(r"final rank=(\d+) world=\d+ step=\d+ digest=(\w+)")
 
 Raw = dict[str, Any]
@@ -184,7 +186,7 @@ class LocalRun:
 
     # Waiting
 
-    def wait_until(self, condition: Callable[[], T], timeout: float = 120.0) -> T:
+    def wait_until(self, condition: Callable[[], T], timeout: float = WAIT_SECONDS) -> T:
         """Return the first true result of `condition`. Fail if the run ends or the time passes first."""
         deadline = time.monotonic() + timeout
         while True:
@@ -196,15 +198,15 @@ class LocalRun:
                 raise AssertionError(f"{cause} before the condition held\n{self.status}\n{self.log[-6000:]}")
             time.sleep(0.05)
 
-    def wait_for_log(self, pattern: str, timeout: float = 120.0) -> re.Match[str]:
+    def wait_for_log(self, pattern: str, timeout: float = WAIT_SECONDS) -> re.Match[str]:
         """Wait until the log matches a regular expression."""
         return self.wait_until(lambda: re.search(pattern, self.log), timeout)
 
-    def wait_for_step(self, step: int, timeout: float = 120.0) -> None:
+    def wait_for_step(self, step: int, timeout: float = WAIT_SECONDS) -> None:
         """Wait until the status shows this step or a later one. It is updated about every two seconds."""
         self.wait_until(lambda: self.status.get("progress", {}).get("step", -1) >= step, timeout)
 
-    def wait(self, timeout: float = 180.0) -> Raw:
+    def wait(self, timeout: float = WAIT_SECONDS) -> Raw:
         """Wait until the run has ended, and return the final job object. The exit code is in `exit_code`."""
         self.wait_until(lambda: self.process.poll() is not None, timeout)
         printed = (self._files / "stdout").read_text()
@@ -275,7 +277,8 @@ def run_reference(script: str | Path, *arguments: str, ranks: int = 2, env: Mapp
             launcher = [sys.executable, "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={ranks}"]
             result = subprocess.run(
                 [*launcher, str(path), "--output-dir", f"{folder}/out", *arguments],
-                env=build_environment(env), cwd=folder, capture_output=True, text=True, timeout=200, check=False,
+                env=build_environment(env), cwd=folder, capture_output=True, text=True, timeout=WAIT_SECONDS,
+                check=False,
             )  # fmt: skip
         assert result.returncode == 0, result.stdout + result.stderr
         file.write(result.stdout)
