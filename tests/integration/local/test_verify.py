@@ -121,3 +121,11 @@ def test_recipe_is_exact(tmp_path: Path, recipe: Recipe) -> None:
     (file,) = tmp_path.glob("disttrain-runs/*/baseline/logs/verify/rank-0.jsonl")
     first, *_, end = decode_records(file.read_bytes())
     assert first.batches and end.kind is RecordKind.END and end.weights
+
+
+@pytest.mark.more
+def test_fabric_loop_with_own_saves_is_identical(tmp_path: Path) -> None:
+    shutil.copy(SCRIPTS / "fabric_saves.py", tmp_path)
+    arguments = ("--processes-per-worker=2", "--baseline", "--resume-loops", "-o", "json")
+    report = json.loads(run_verify(tmp_path, *arguments, "--", "python", "fabric_saves.py", code=0).stdout)
+    assert {row["verdict"] for row in report["faults"]} == {"Identical"}

@@ -42,6 +42,8 @@ _EVENTS = frozenset({"open", "os.rename", "os.remove", "os.mkdir", "os.link", "o
 _NO_FILE = re.compile(r"/(dev/|proc/|sys/|tmp/tmp\w{8}\b)")
 _WRITERS = frozenset({*sys.stdlib_module_names, "torch", "safetensors"})
 """The packages that write files for their callers."""
+_REPLACED_WRITER = "disttrain_runtime.integrations.lightning.files"
+"""The module that writes in place of a function of Lightning, also for `Fabric.save`."""
 
 
 @dataclass(slots=True)
@@ -334,9 +336,12 @@ def _count_ranks() -> int:
 
 def _is_script(frame: FrameType | None) -> bool:
     """Return whether a call is made for the script, and not for the runtime."""
-    while frame is not None and (package := str(frame.f_globals.get("__name__")).partition(".")[0]) in _WRITERS:
+    while frame is not None:
+        module = str(frame.f_globals.get("__name__"))
+        if (package := module.partition(".")[0]) not in _WRITERS and module != _REPLACED_WRITER:
+            return package != "disttrain_runtime"
         frame = frame.f_back
-    return frame is None or package != "disttrain_runtime"
+    return True
 
 
 RECORDER = SaveRecorder()
