@@ -136,6 +136,21 @@ def hook_iterators(find: Callable[[Any, bool], IteratorHooks | None]) -> None:
     base._next_index, base.__next__ = next_index_with_hooks, next_with_hooks
 
 
+def add_pass_listener(listener: Callable[[], None]) -> None:
+    """Call a function when any loader begins a pass, even one that does not use `DataLoader.__iter__`."""
+
+    def wrap(original: Any) -> Any:
+        @functools.wraps(original)
+        def call(*args: Any, **kwargs: Any) -> Any:
+            listener()
+            return original(*args, **kwargs)
+
+        return call
+
+    base: Any = _BaseDataLoaderIter
+    base.__init__, base._reset = wrap(base.__init__), wrap(base._reset)
+
+
 def get_hooks(iterator: object) -> Any:
     """Return the hooks of an iterator's current pass, or None."""
     return getattr(iterator, _HOOKS, None)

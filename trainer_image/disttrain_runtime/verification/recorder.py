@@ -22,7 +22,6 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
-from torch.utils.data import DataLoader
 from torch.utils.weak import WeakIdKeyDictionary
 
 from disttrain_contract.losses import StepOutcome
@@ -35,6 +34,7 @@ from disttrain_runtime.recovery.repeats.recorder import OutcomeRecorder
 from disttrain_runtime.serialization.digests import digest_tensor, list_dense_parts
 from disttrain_runtime.torch_compat.autograd import add_backward_listener, is_backward_running, is_capturing_graph
 from disttrain_runtime.torch_compat.compiler import disable_dynamo
+from disttrain_runtime.torch_compat.data import add_pass_listener
 from disttrain_runtime.torch_compat.modules import get_non_persistent_names
 from disttrain_runtime.verification.faults import FaultTrigger, report_step
 from disttrain_runtime.verification.files import RecordFiles
@@ -104,7 +104,6 @@ class StepRecorder:
     def attach(self) -> None:
         """Register the hooks."""
         call_module = nn.Module.__call__
-        iterate = DataLoader.__iter__
         state = threading.local()
         begin_forward = _exclude_from_compilation(self._begin_forward)
 
@@ -120,12 +119,7 @@ class StepRecorder:
             finally:
                 state.is_nested = False
 
-        @functools.wraps(iterate)
-        def begin_pass(loader: DataLoader[Any]) -> Any:
-            self._has_new_iterator = self._thread is not None
-            return iterate(loader)
-
-        DataLoader.__iter__ = begin_pass  # type: ignore[method-assign]
+        add_pass_listener(self._begin_pass)
         nn.Module.__call__ = call  # type: ignore[method-assign]
         register_optimizer_step_pre_hook(_exclude_from_compilation(self._begin_update))
         add_backward_listener(self._begin_backward)
@@ -140,6 +134,9 @@ class StepRecorder:
         # Activation checkpointing calls layers again in the backward pass. On a GPU, that happens in another thread, so
         # their inputs would count as batches only in the first step of each process.
         return self._thread in (None, (os.getpid(), threading.get_ident())) and not is_backward_running()
+
+    def _begin_pass(self) -> None:
+        self._has_new_iterator = self._thread is not None
 
     def _begin_forward(self, module: nn.Module, inputs: object) -> None:
         """Note the call of an outermost module."""
