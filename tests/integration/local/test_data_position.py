@@ -85,8 +85,13 @@ def test_failures_do_not_change_the_batches(tmp_path, arguments):
 @pytest.mark.parametrize(
     "arguments",
     [
-        "trainer generators --loader-workers 2 --persistent",
-        "lightning generators --loader-workers 2 --persistent --plain",
+        "trainer generators --loader-workers 2 --persistent --plain --evaluate",
+        "trainer table --loader-workers 1 --persistent --subclass",
+        "lightning generators --loader-workers 2 --persistent --plain --evaluate",
+        *more("lightning generators --loader-workers 2 --persistent --plain"),
+        *more("trainer table --loader-workers 1 --persistent --subclass --own-skip"),
+        *more("trainer generators --loader-workers 2 --persistent --subclass"),
+        *more("loop generators --loader-workers 2 --persistent --plain --evaluate"),
         *more("loop generators --loader-workers 2 --persistent --plain"),
         *more("loop rows --loader-workers 2"),
         *more("lightning rows --loader-workers 2"),

@@ -31,12 +31,16 @@ RANK = int(os.environ["RANK"])
 parser = argparse.ArgumentParser()
 parser.add_argument("loop", choices=["loop", "lightning", "trainer"])
 parser.add_argument(
-    "source", choices=["generators", "rows", "passes", "clock", "shrinking", "webdataset", "datasets", "litdata"]
+    "source",
+    choices=["generators", "table", "rows", "passes", "clock", "shrinking", "webdataset", "datasets", "litdata"],
 )
 parser.add_argument("--output-dir", type=Path, required=True)
 parser.add_argument("--loader-workers", type=int, default=0)
 parser.add_argument("--plain", action="store_true", help="use torch's DataLoader")
 parser.add_argument("--persistent", action="store_true")
+parser.add_argument("--subclass", action="store_true", help="train on a subclass of DataLoader")
+parser.add_argument("--own-skip", action="store_true", help="override the Trainer's get_resumed_dataloader")
+parser.add_argument("--evaluate", action="store_true", help="read further loaders every eight steps")
 args = parser.parse_args()
 # The Trainer reads a stream on rank zero, and deals out the batches.
 PART, PARTS = (0, 1) if args.loop == "trainer" else (RANK, 2)
@@ -130,11 +134,21 @@ def open_dataset():
 
         data = load_dataset("json", data_files=files, split="train", streaming=True)
         return split_dataset_by_node(data, PART, PARTS).shuffle(seed=1, buffer_size=24)
+    if args.source == "table":
+        return [{"ids": index} for index in range(RANK, SAMPLES, 2)]
     return {"generators": Augmented, "rows": Rows}.get(args.source, Shuffled)()
 
 
+class DeviceLoader(DataLoader):
+    def __iter__(self):
+        for batch in super().__iter__():
+            yield {name: value.to("cpu") for name, value in batch.items()}
+
+
 def open_loader():
-    if args.plain:
+    if args.subclass:
+        kind = DeviceLoader
+    elif args.plain:
         kind = DataLoader
     elif args.source == "litdata":
         from litdata import StreamingDataLoader as kind
@@ -158,10 +172,14 @@ class Tally(torch.nn.Module):
     def __init__(self):
         super().__init__()
         self.steps = torch.nn.Parameter(torch.zeros(SAMPLES))
+        self.validation = open_loader() if args.evaluate else ()
+        self.score = 0.0
 
     def forward(self, step, ids, scale=1.0, **_):
         inject_fault(step)
-        return -((step + torch.rand(())) * scale * self.steps[ids]).sum().float()
+        if step % 8 == 0:
+            self.score += sum(batch["scale"].mean().item() for batch in self.validation)
+        return -((step + self.score + torch.rand(())) * scale * self.steps[ids]).sum().float()
 
 
 def train_with_loop(tally):
@@ -188,9 +206,10 @@ def train_with_lightning(tally):
         def __init__(self):
             super().__init__()
             self.tally = tally
+            self.loader = open_loader() if args.evaluate else None
 
         def train_dataloader(self):
-            return open_loader()
+            return self.loader or open_loader()
 
         def training_step(self, batch, _):
             return self.tally(self.global_step, **batch)
@@ -214,14 +233,23 @@ def train_with_trainer(tally):
         def compute_loss(self, model, inputs, **_):
             return model(self.state.global_step, **inputs)
 
+        def get_train_dataloader(self):
+            return open_loader() if args.subclass else super().get_train_dataloader()
+
+        def prediction_step(self, model, inputs, *_, **__):
+            tally.score += inputs["scale"].mean().item()
+            return None, None, None
+
+    if args.own_skip:
+        TallyTrainer.get_resumed_dataloader = lambda *arguments: Trainer.get_resumed_dataloader(*arguments)
     arguments = TrainingArguments(
         str(args.output_dir), max_steps=48, per_device_train_batch_size=BATCH, use_cpu=True, ddp_backend="gloo",
         optim="sgd", save_strategy="no", report_to=[], disable_tqdm=True, dataloader_num_workers=args.loader_workers,
-        dataloader_persistent_workers=args.persistent,
+        dataloader_persistent_workers=args.persistent, eval_strategy="steps" if args.evaluate else "no", eval_steps=8,
         # See findings/accelerate-dispatcher-raises-on-an-empty-epoch.sh.
         accelerator_config={"dispatch_batches": False} if args.source == "shrinking" else None,
     )  # fmt: skip
-    return TallyTrainer(tally, arguments, train_dataset=open_dataset()).train().global_step
+    return TallyTrainer(tally, arguments, train_dataset=open_dataset(), eval_dataset=Augmented()).train().global_step
 
 
 FOLDER = args.output_dir / "data"

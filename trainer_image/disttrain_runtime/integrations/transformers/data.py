@@ -90,13 +90,7 @@ def resume_epoch(
     signal_progress()
     recorder.watch(loader)
     first = recorder.first_repeated
-    methods = [Method.STATE, Method.READ]
-    if is_standard := is_standard_class(type(unwrap_loader(loader))):
-        methods.append(Method.SKIP)
-    # The default `skip` reads a stream without showing progress, and does not restore the workers.
-    is_overridden = not str(getattr(skip, "__module__", "")).startswith(("transformers.", "accelerate."))
-    if first and (is_overridden or not (is_standard or is_stream(loader))):
-        methods.append(Method.CUSTOM)
+    methods = _list_methods(loader, skip if first else None, can_verify=recorder.can_verify)
     custom = first, partial(open_at, first)
     source = EpochSource(partial(open_at, 0), methods, custom, on_batch=signal_progress, on_skip=signal_progress)
     resumed = recorder.resume(session.group, loader, source)
@@ -104,6 +98,18 @@ def resume_epoch(
     restore_rng(rng)
     session.status.enter_phase(Phase.BETWEEN_STEPS)
     return resumed.iterator
+
+
+def _list_methods(loader: Any, skip: Callable[[Any, int], Any] | None, *, can_verify: bool) -> list[Method]:
+    inner = unwrap_loader(loader)
+    # A subclass may not yield one batch for each that its sampler gives, which only a recorded batch can show.
+    can_skip = is_standard_class(type(inner)) or (can_verify and not is_stream(loader))
+    # The default `skip` reads a stream without showing progress, drops a subclass, and does not restore the workers.
+    is_overridden = not str(getattr(skip, "__module__", "")).startswith(("transformers.", "accelerate."))
+    is_custom = skip is not None and (is_overridden or not (can_skip or is_stream(loader)))
+    # `skip` returns another loader. The next epoch would start this one's workers, and so draw a random number.
+    is_custom &= not (can_verify and getattr(inner, "persistent_workers", False))
+    return [Method.STATE, Method.READ] + [Method.SKIP] * can_skip + [Method.CUSTOM] * is_custom
 
 
 def set_epoch(loader: Any, epoch: int) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sys
 import weakref
-from collections.abc import Callable, Iterator, MutableMapping
+from collections.abc import Callable, Iterator, Mapping, MutableMapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 from torch.utils.data import DataLoader, IterableDataset
 from torch.utils.weak import WeakIdKeyDictionary
+from typing_extensions import override
 
 from disttrain_contract.compat import IntEnum
 from disttrain_runtime.recovery.data.attributes import Values
@@ -30,6 +31,7 @@ from disttrain_runtime.recovery.data.workers import (
     find_attributes,
     rewind_dataset,
 )
+from disttrain_runtime.recovery.snapshot.kinds import Adapter
 from disttrain_runtime.torch_compat import data as compat
 
 _MAX_POINTS = 1024
@@ -404,6 +406,54 @@ class IdleWorkers:
 
     def _identify_position(self) -> object:
         return _get_tracker(self._loader), compat.count_yielded(vars(self._loader).get(compat.LOADER_ITERATOR))
+
+
+class PersistentWorkers(Adapter):
+    """The persistent workers of the loaders that a framework does not train on, such as those of an evaluation.
+
+    Starting them draws a seed from the rank's generator. A new process must not draw it a second time.
+
+    Args:
+        expects_loaders: Whether training may create such loaders.
+    """
+
+    def __init__(self, *, expects_loaders: bool = False) -> None:
+        self._expects_loaders = expects_loaders
+        self._workers: dict[str, IdleWorkers] = {}
+        self._pending: dict[str, bytes] = {}
+        """The restored states of the loaders that this process has not created yet."""
+
+    def add(self, loaders: Mapping[str, Any]) -> None:
+        """Follow the loaders that have persistent workers, by names that are the same in every process."""
+        for name, outer in loaders.items():
+            loader = unwrap_loader(outer)
+            if (
+                name in self._workers
+                or not isinstance(loader, DataLoader)
+                or not vars(loader).get("persistent_workers")
+            ):
+                continue
+            self._workers[name] = IdleWorkers(loader)
+            if name in self._pending:
+                self._workers[name].restore(self._pending.pop(name))
+            elif vars(loader).get(compat.LOADER_ITERATOR) is None and loader not in _expected:
+                PassTracker()._expect(loader)
+
+    def track(self, loaders: Mapping[str, Any]) -> dict[str, object]:
+        """Add loaders, and return this object as a root of the tracked state if it may have any."""
+        self.add(loaders)
+        return {"the persistent workers": self} if self._workers or self._expects_loaders else {}
+
+    @override
+    def read(self) -> Any:
+        states = self._pending | {name: workers.capture() for name, workers in self._workers.items()}
+        return [[name, state] for name, state in sorted(states.items()) if state]
+
+    @override
+    def write(self, state: Any) -> None:
+        self._pending = dict(state)
+        for name in self._pending.keys() & self._workers.keys():
+            self._workers[name].restore(self._pending.pop(name))
 
 
 def has_unknown_workers(loader: Any) -> bool:

@@ -237,6 +237,11 @@ class DataRecorder:
             del self._states[index]
 
     @property
+    def can_verify(self) -> bool:
+        """Whether there is a recorded batch with which `resume` can compare the position."""
+        return bool(self._loads and self._loads[-1].read_digests())
+
+    @property
     def first_repeated(self) -> int:
         """The index of the first batch that `resume` has to load."""
         return max(0, self._loads[-2:][0].first - self._reads_ahead if self._loads else self.batches - 1)

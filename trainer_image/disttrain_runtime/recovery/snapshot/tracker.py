@@ -19,6 +19,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
+from torch.utils.data import DataLoader
 
 from disttrain_runtime.recovery.dtensors import describe_shard
 from disttrain_runtime.recovery.snapshot import kinds
@@ -103,6 +104,7 @@ class StateRoots:
         is_restored: Returns whether the client restores an iterator.
         get_live: Returns objects that each process creates during training and must keep, such as one with a thread,
             by names that are the same in every process. Their contents are loaded in place.
+        track_loaders: Returns further objects to search, given the data loaders that were found, by their paths.
         is_tracked: Whether `models` and the optimizers are given. Otherwise the client saves all of its state,
             and sets `is_opaque`.
         omits_frozen: Whether snapshots may leave out frozen weights, for which tracking must precede the restore.
@@ -123,6 +125,7 @@ class StateRoots:
     finds_optimizers: bool = False
     is_restored: Callable[[object], bool] = lambda _: False
     get_live: Callable[[], Mapping[str, object]] = dict
+    track_loaders: Callable[[Mapping[str, Any]], Mapping[str, object]] = lambda _: {}
     is_tracked: bool = True
     omits_frozen: bool = True
     read_state: Callable[[], Mapping[str, Any]] = dict
@@ -196,6 +199,8 @@ class StateTracker:
         self.roots = roots
         self._device = device
         self._graph = build_graph(roots)
+        resources = self._graph.by_kind[Kind.RESOURCE].items()
+        self._graph.add(roots.track_loaders({path: v for path, v in resources if issubclass(type(v), DataLoader)}))
         self._entries: dict[str, tuple[Scope, str] | None] = {}
         """The scope and the name of each variable, or None for an object whose key is its path."""
         self._resource_reviews: dict[tuple[Scope, str], int] = {}
