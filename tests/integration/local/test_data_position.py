@@ -91,6 +91,7 @@ def test_failures_do_not_change_the_batches(tmp_path, arguments):
         *more("lightning generators --loader-workers 2 --persistent --plain"),
         *more("trainer table --loader-workers 1 --persistent --subclass --own-skip"),
         *more("trainer generators --loader-workers 2 --persistent --subclass"),
+        *more("lightning generators --loader-workers 1 --persistent --plain --evaluate --generator"),
         *more("loop generators --loader-workers 2 --persistent --plain --evaluate"),
         *more("loop generators --loader-workers 2 --persistent --plain"),
         *more("loop rows --loader-workers 2"),
@@ -104,6 +105,15 @@ def test_workers_continue_without_reading_again(tmp_path, arguments):
     assert re.findall(r"resuming at step (\d+)", run.log) == ["25", "30"]
     assert "batches again" not in run.log
     assert run.condition("RecoveryExact")["status"] == "True"
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("loop", ["trainer", "lightning"])
+def test_workers_of_an_unfinished_evaluation_are_reported(tmp_path, loop):
+    arguments = f"{loop} generators --loader-workers 1 --persistent --plain --evaluate --evaluation-batches 1"
+    condition = run_with_faults(tmp_path, arguments, "1:23", interval=5).condition("RecoveryExact")
+    assert condition["status"] == "Unknown"
+    assert re.search(r"the persistent workers of \S+validation", condition["message"])
 
 
 def test_stream_that_the_script_has_resumed_goes_to_the_snapshot(tmp_path):

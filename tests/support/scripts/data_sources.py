@@ -14,6 +14,7 @@ import signal
 import tarfile
 import tempfile
 import time
+from itertools import islice
 from pathlib import Path
 from unittest.mock import patch
 
@@ -41,6 +42,8 @@ parser.add_argument("--persistent", action="store_true")
 parser.add_argument("--subclass", action="store_true", help="train on a subclass of DataLoader")
 parser.add_argument("--own-skip", action="store_true", help="override the Trainer's get_resumed_dataloader")
 parser.add_argument("--evaluate", action="store_true", help="read further loaders every eight steps")
+parser.add_argument("--evaluation-batches", type=int, help="end the passes of the model's loader early")
+parser.add_argument("--generator", action="store_true", help="shuffle with a generator that only the loader holds")
 args = parser.parse_args()
 # The Trainer reads a stream on rank zero, and deals out the batches.
 PART, PARTS = (0, 1) if args.loop == "trainer" else (RANK, 2)
@@ -154,7 +157,10 @@ def open_loader():
         from litdata import StreamingDataLoader as kind
     else:
         from torchdata.stateful_dataloader import StatefulDataLoader as kind
-    return kind(open_dataset(), batch_size=BATCH, num_workers=args.loader_workers, persistent_workers=args.persistent)
+    options = {"num_workers": args.loader_workers, "persistent_workers": args.persistent}
+    if args.subclass or args.evaluate:
+        options |= {"shuffle": True, "generator": torch.Generator() if args.generator else None}
+    return kind(open_dataset(), batch_size=BATCH, **options)
 
 
 def inject_fault(step):
@@ -178,7 +184,8 @@ class Tally(torch.nn.Module):
     def forward(self, step, ids, scale=1.0, **_):
         inject_fault(step)
         if step % 8 == 0:
-            self.score += sum(batch["scale"].mean().item() for batch in self.validation)
+            batches = islice(self.validation, args.evaluation_batches)
+            self.score += sum((batch["scale"] * batch["ids"]).mean().item() for batch in batches) / SAMPLES
         return -((step + self.score + torch.rand(())) * scale * self.steps[ids]).sum().float()
 
 
@@ -221,6 +228,7 @@ def train_with_lightning(tally):
     trainer = lightning.Trainer(
         accelerator="cpu", strategy="ddp", devices=devices, num_nodes=2 // devices, max_epochs=EPOCHS, logger=False,
         enable_progress_bar=False, enable_model_summary=False, enable_checkpointing=False,
+        use_distributed_sampler=not args.evaluate,
     )  # fmt: skip
     trainer.fit(Module())
     return trainer.global_step

@@ -20,6 +20,7 @@ import math
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext, redirect_stdout, suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from types import ModuleType
@@ -37,6 +38,7 @@ from disttrain_runtime.integrations.lightning.roots import InitialObjects, find_
 from disttrain_runtime.rank.checks import Check
 from disttrain_runtime.rank.features import guard, switch_off
 from disttrain_runtime.recovery.client import Capture, SaveReason, SessionClient, Start, TrainingCall
+from disttrain_runtime.recovery.data.passes import OtherLoaders
 from disttrain_runtime.recovery.dtensors import get_local_tensor
 from disttrain_runtime.recovery.load import convert_to_recovery_error
 from disttrain_runtime.recovery.rank_state import (
@@ -120,6 +122,7 @@ class FitCall(SessionClient):
         self._options = options
         self._model = trainer.lightning_module
         self._data = DataTracker(package, trainer, session)
+        self._other_loaders = OtherLoaders(partial(_list_loaders, trainer))
         self._is_finished = False
         self._point: ResumePoint | None = None
         """Where to resume, until that is done."""
@@ -322,7 +325,8 @@ class FitCall(SessionClient):
         on_run_start()
         self._has_started = True
         numbers = {"the numbers from the set-up hooks": self._initial.find_assigned_numbers()}
-        session.track_state(find_state_roots(package, trainer, **numbers))
+        roots = find_state_roots(package, trainer, **numbers)
+        session.track_state(replace(roots, track_loaders=self._other_loaders.track))
         if point is None:
             session.restore()
         elif point.file is None:
@@ -505,6 +509,7 @@ class FitCall(SessionClient):
         trainer.fit_loop.epoch_loop.batch_progress.is_last_batch = is_last_batch
         self._data.finish_resume()
         self._start_validation_workers()
+        self._other_loaders.report_unknown(self._session.checks)
         recomputed = ", ".join(str(name) for name in outputs if name not in point.own.outputs)
         if recomputed and support.has_script_hook(self._package, trainer, "on_train_batch_end"):
             self._session.checks.add_unchecked(
@@ -579,3 +584,9 @@ def _run_closure(optimizer: Any, closure: Callable[[], Any], *_: Any, **__: Any)
 
 def _skip(*_: Any, **__: Any) -> None:
     pass
+
+
+def _list_loaders(trainer: Any) -> list[Any]:
+    """Return the loaders whose workers Lightning starts, and stops at the end of `fit`."""
+    combined = [loop._combined_loader for loop in (trainer.fit_loop, trainer.fit_loop.epoch_loop.val_loop)]
+    return [loader for each in combined if each is not None for loader in each.flattened]

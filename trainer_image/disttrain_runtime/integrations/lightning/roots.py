@@ -13,7 +13,6 @@ from typing import Any
 from typing_extensions import override
 
 from disttrain_runtime.integrations.lightning.support import is_model_parallel
-from disttrain_runtime.recovery.data.passes import PersistentWorkers
 from disttrain_runtime.recovery.snapshot.graph import Scope, list_assigned_attributes
 from disttrain_runtime.recovery.snapshot.kinds import Adapter
 from disttrain_runtime.recovery.snapshot.tracker import StateRoots, build_graph
@@ -54,7 +53,6 @@ def find_state_roots(package: ModuleType, trainer: Any, **objects: object) -> St
         excluded=excluded,
         ignored=ignored,
         finds_optimizers=True,
-        track_loaders=PersistentWorkers().track,
         is_sharded=is_sharded,
         is_opaque=is_sharded and not (is_model_parallel(package, strategy) or is_fully_sharded(model)),
     )

@@ -56,10 +56,10 @@ from disttrain_runtime.integrations.transformers.loop_state import (
     read_saved_loop,
     write_saved_loop,
 )
-from disttrain_runtime.integrations.transformers.roots import find_state_roots, is_custom
+from disttrain_runtime.integrations.transformers.roots import find_state_roots, follow_evaluation_loaders, is_custom
 from disttrain_runtime.rank.checks import Check
 from disttrain_runtime.recovery.client import Capture, SaveReason, SessionClient, Start
-from disttrain_runtime.recovery.data.passes import PersistentWorkers
+from disttrain_runtime.recovery.data.passes import OtherLoaders
 from disttrain_runtime.recovery.data.recorder import DataRecorder, find_length
 from disttrain_runtime.recovery.rank_state import capture_rng, from_bytes, restore_rng
 from disttrain_runtime.recovery.save import Draft
@@ -116,8 +116,8 @@ class TrainerCall(SessionClient):
         self._start = Start(step=0)
         self._step_loss: Tensor | None = None
         self._has_finished = False
-        self._loop = LoopState(trainer, DataRecorder(session.checks))
-        self._workers = PersistentWorkers(expects_loaders=trainer.args.dataloader_persistent_workers)
+        self._loop = LoopState(trainer, DataRecorder(session.checks, opens_lazily=True))
+        self._other_loaders = OtherLoaders(lambda: [trainer.callback_handler.train_dataloader])
         self._saved: SavedLoop | None = None
         self._learning_rate: float | None = None
         self._has_begun = False
@@ -151,7 +151,6 @@ class TrainerCall(SessionClient):
             (trainer, "_get_learning_rate", self._record_learning_rate),
             (handler, "on_step_end", self._on_step_end),
             (handler, "on_epoch_end", self._on_epoch_end),
-            (trainer, "get_eval_dataloader", self._get_eval_loader),
             (handler, "on_log", self._on_log),
             (trainer, "_save_checkpoint", self._save_for_script),
             (trainer, "_load_from_checkpoint", self._load_weights),
@@ -259,7 +258,7 @@ class TrainerCall(SessionClient):
     def _on_train_begin(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         control = original(*args, **kwargs)
         roots = find_state_roots(self._trainer, is_sharded=self._is_sharded)
-        roots = replace(roots, track_loaders=self._workers.track)
+        roots = replace(roots, track_loaders=self._other_loaders.track)
         checkpoint = self._start.checkpoint
         if checkpoint is not None and checkpoint.path is not None and not weights.has_adapters(self._trainer.model):
             roots = replace(roots, omits_frozen=False)  # The trainer has replaced what the set-up builds.
@@ -269,16 +268,14 @@ class TrainerCall(SessionClient):
             self._record_metrics({name: value for name, value in logs.items() if name != "step"})
         return control
 
-    def _get_eval_loader(self, original: Method, *args: Any, **kwargs: Any) -> Any:
-        loader = original(*args, **kwargs)
-        self._workers.add(getattr(self._trainer, "_eval_dataloaders", {}))  # Only these serve several evaluations.
-        return loader
-
     def _restore(self, saved: SavedLoop) -> StepPart:
         """Restore and check what the trainer has not loaded, and return how far the last step had come."""
         step_part = self._loop.restore(saved, is_finished=self._is_restored_result)
         self._session.restore()  # Not earlier, because the set-up hooks must see the initial weights.
         self._saved = None
+        for loaders in (self._other_loaders, follow_evaluation_loaders(self._trainer)):
+            if loaders is not None and not self._is_restored_result:
+                loaders.report_unknown(self._session.checks)
         if names := self._loop.compare_schedule(saved.schedule):
             self._session.checks.add_not_restored(f"the learning rate schedule ({summarize_names(names)})")
         self._session.status.enter_phase(Phase.BETWEEN_STEPS)

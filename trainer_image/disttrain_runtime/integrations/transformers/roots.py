@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any
 
 from transformers import Trainer, trainer_callback
+from typing_extensions import override
 
 from disttrain_runtime.integrations.transformers.live_state import is_sharded_at_load
+from disttrain_runtime.recovery.data.passes import OtherLoaders
 from disttrain_runtime.recovery.snapshot.graph import list_assigned_attributes
 from disttrain_runtime.recovery.snapshot.tracker import StateRoots
 from disttrain_runtime.torch_compat.fsdp import is_fully_sharded
@@ -14,6 +17,33 @@ from disttrain_runtime.torch_compat.fsdp import is_fully_sharded
 _BASE_ATTRIBUTES = frozenset(list_assigned_attributes(Trainer) - {"compute_loss_func", "compute_metrics"})
 """What the base class keeps. The integration restores that itself, whereas the attributes of a subclass are tracked."""
 _EXCLUDED = ("lr_scheduler", "args", "train_dataset", "eval_dataset", "data_collator", "processing_class")
+
+
+class _EvaluationLoaders(dict[str, Any]):
+    """Replaces the dict in which a trainer keeps the loaders with persistent workers, also between its calls."""
+
+    def __init__(self, loaders: Mapping[str, Any]) -> None:
+        self.state = OtherLoaders()
+        for name, loader in loaders.items():
+            self[name] = loader
+
+    @override
+    def __setitem__(self, name: str, loader: Any) -> None:
+        super().__setitem__(name, loader)
+        self.state.add(f"the evaluation dataset {name!r}", loader)
+
+    @override
+    def __reduce__(self) -> tuple[Any, ...]:
+        return dict, (dict(self),)
+
+
+def follow_evaluation_loaders(trainer: Any) -> OtherLoaders | None:
+    """Return the state of a trainer's evaluation loaders, or None if each evaluation starts new workers."""
+    if not trainer.args.dataloader_persistent_workers:
+        return None
+    if not isinstance(loaders := getattr(trainer, "_eval_dataloaders", {}), _EvaluationLoaders):
+        loaders = trainer._eval_dataloaders = _EvaluationLoaders(loaders)
+    return loaders.state
 
 
 def find_state_roots(trainer: Any, *, is_sharded: bool) -> StateRoots:
@@ -25,6 +55,8 @@ def find_state_roots(trainer: Any, *, is_sharded: bool) -> StateRoots:
             while name in objects:
                 name += "'"
             objects[name] = callback
+    if (evaluation := follow_evaluation_loaders(trainer)) is not None:
+        objects["the evaluation's workers"] = evaluation
     excluded = {f"trainer.{name}": getattr(trainer, name, None) for name in _EXCLUDED}
     if trainer.model_wrapped is not trainer.model:
         excluded["trainer.model_wrapped"] = trainer.model_wrapped

@@ -8,17 +8,19 @@ from __future__ import annotations
 
 import sys
 import weakref
-from collections.abc import Callable, Iterator, Mapping, MutableMapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from typing import Any, NamedTuple
 
+from torch import Generator
 from torch.utils.data import DataLoader, IterableDataset
 from torch.utils.weak import WeakIdKeyDictionary
 from typing_extensions import override
 
 from disttrain_contract.compat import IntEnum
+from disttrain_runtime.rank.checks import RecoveryChecks
 from disttrain_runtime.recovery.data.attributes import Values
 from disttrain_runtime.recovery.data.states import decode_state, encode_state, has_collective_state, has_state
 from disttrain_runtime.recovery.data.workers import (
@@ -408,50 +410,59 @@ class IdleWorkers:
         return _get_tracker(self._loader), compat.count_yielded(vars(self._loader).get(compat.LOADER_ITERATOR))
 
 
-class PersistentWorkers(Adapter):
-    """The persistent workers of the loaders that a framework does not train on, such as those of an evaluation.
+class OtherLoaders(Adapter):
+    """The state between two passes of the loaders that a framework does not train on, such as those of a callback.
 
-    Starting them draws a seed from the rank's generator. A new process must not draw it a second time.
+    Starting persistent workers draws a seed from the rank's generator. A new process must not draw it a second time.
 
     Args:
-        expects_loaders: Whether training may create such loaders.
+        list_excluded: Returns the loaders whose workers the client restores itself.
     """
 
-    def __init__(self, *, expects_loaders: bool = False) -> None:
-        self._expects_loaders = expects_loaders
+    def __init__(self, list_excluded: Callable[[], Iterable[Any]] = tuple) -> None:
+        self._list_excluded = list_excluded
         self._workers: dict[str, IdleWorkers] = {}
         self._pending: dict[str, bytes] = {}
         """The restored states of the loaders that this process has not created yet."""
+        self._unknown: list[str] = []
 
-    def add(self, loaders: Mapping[str, Any]) -> None:
-        """Follow the loaders that have persistent workers, by names that are the same in every process."""
-        for name, outer in loaders.items():
-            loader = unwrap_loader(outer)
-            if (
-                name in self._workers
-                or not isinstance(loader, DataLoader)
-                or not vars(loader).get("persistent_workers")
-            ):
-                continue
-            self._workers[name] = IdleWorkers(loader)
-            if name in self._pending:
-                self._workers[name].restore(self._pending.pop(name))
-            elif vars(loader).get(compat.LOADER_ITERATOR) is None and loader not in _expected:
-                PassTracker()._expect(loader)
+    def add(self, name: str, loader: Any) -> None:
+        """Follow a loader if it has persistent workers. Its name must be the same in every process."""
+        loader = unwrap_loader(loader)
+        if not isinstance(loader, DataLoader) or not vars(loader).get("persistent_workers"):
+            return
+        self._workers[name] = IdleWorkers(loader)
+        if name in self._pending:
+            self._workers[name].restore(self._pending.pop(name))
+        elif vars(loader).get(compat.LOADER_ITERATOR) is None and loader not in _expected:
+            PassTracker()._expect(loader)
 
     def track(self, loaders: Mapping[str, Any]) -> dict[str, object]:
-        """Add loaders, and return this object as a root of the tracked state if it may have any."""
-        self.add(loaders)
-        return {"the persistent workers": self} if self._workers or self._expects_loaders else {}
+        """Add loaders, and return the objects that hold their state, as in `StateRoots.track_loaders`."""
+        objects: dict[str, object] = {}
+        for path, loader in loaders.items():
+            self.add(path, loader)
+            attributes = vars(unwrap_loader(loader))
+            objects[f"{path}.generator"] = attributes.get("generator")
+            objects[f"{path}.sampler.generator"] = getattr(attributes.get("sampler"), "generator", None)
+        generators: dict[str, object] = {path: v for path, v in objects.items() if isinstance(v, Generator)}
+        return generators | ({"the persistent workers": self} if self._workers else {})
+
+    def report_unknown(self, checks: RecoveryChecks) -> None:
+        """Report the workers whose random state the last `write` has lacked, as after a pass that has ended early."""
+        while self._unknown:
+            checks.add_unchecked(f"the random state of the persistent workers of {self._unknown.pop()}")
 
     @override
     def read(self) -> Any:
-        states = self._pending | {name: workers.capture() for name, workers in self._workers.items()}
-        return [[name, state] for name, state in sorted(states.items()) if state]
+        excluded = {id(unwrap_loader(loader)) for loader in self._list_excluded()}
+        live = {name: each.capture() for name, each in self._workers.items() if id(each._loader) not in excluded}
+        return [[name, state] for name, state in sorted((self._pending | live).items()) if state]
 
     @override
     def write(self, state: Any) -> None:
         self._pending = dict(state)
+        self._unknown = [name for name, saved in state if not PassTracker.load(decode_state(saved)).origin.is_known]
         for name in self._pending.keys() & self._workers.keys():
             self._workers[name].restore(self._pending.pop(name))
 

@@ -125,13 +125,16 @@ class DataRecorder:
     Args:
         checks: Receives the outcomes.
         excluded: Objects that a loader may refer to, and whose state is restored by other means.
+        opens_lazily: Whether a loader may create its iterator only for its first batch. One more batch is then loaded
+            again, so that the sampler draws its order from the generators of the start of the epoch.
 
     Attributes:
         batches: How many batches of the current epoch have been loaded.
     """
 
-    def __init__(self, checks: RecoveryChecks, *, excluded: Sequence[object] = ()) -> None:
+    def __init__(self, checks: RecoveryChecks, *, excluded: Sequence[object] = (), opens_lazily: bool = False) -> None:
         self._checks = checks
+        self._opens_lazily = opens_lazily
         self._attributes = LoaderAttributes(excluded)
         self.batches = 0
         self._loader: object = None
@@ -244,7 +247,8 @@ class DataRecorder:
     @property
     def first_repeated(self) -> int:
         """The index of the first batch that `resume` has to load."""
-        return max(0, self._loads[-2:][0].first - self._reads_ahead if self._loads else self.batches - 1)
+        extra = self._reads_ahead or self._opens_lazily
+        return max(0, self._loads[-2:][0].first - extra if self._loads else self.batches - 1)
 
     @contextmanager
     def record_load(self, iterator: Iterator[Any]) -> Iterator[Iterator[Any]]:
