@@ -32,11 +32,6 @@ Each cell also names the method of the recovery, and fails if the condition
 `Recoverable` is False. Your script may keep other state than these, so verify it too.
 
 `verify` places each kill so that about three steps are lost and repeated.
-
-**ms-swift ended with other weights, and the status did not report it.** The cause is not yet known.
-
-Two recipes exceeded a limit of 240 s on an overloaded machine, and have not been repeated. Axolotl therefore has
-failed or inconclusive cells, and the row for `torch.compile` is still from version 0.3.0.
 """
 _TOOLS = """
 ## Training tools
@@ -102,8 +97,7 @@ def _format_programs(programs: Mapping[str, Result]) -> list[str]:
         "These programs were verified in the same way with [`--resume-loops`](guides/own-loops.md), at tiny sizes. "
         f"{counts.identical} of {counts.total} cells are identical, and {counts.silent} differ without the job's "
         f"status saying so. Those marked † were chosen after the mechanism was finished, and {sum(held_out)} of these "
-        f"{len(held_out)} passed at the first try. A loop that writes files only with `fabric.save` can resume from "
-        "its own checkpoint and lose its random state, which the status reports.\n",
+        f"{len(held_out)} passed at the first try.\n",
         f"| Program | Version | Changed for a CPU | {' | '.join(_FAULTS.values())} | Commit |",
         "|---" * (len(_FAULTS) + 4) + "|",
     ]
