@@ -21,7 +21,7 @@ OTHER_NAMES = {
     "_last_checkpoint_saved _last_global_step_saved _latest_update_epoch _latest_update_step _run "
     "_broadcast_sigterm_tensor",
     "multiprocessing": "_multiprocessing _pid _posixshmem _rebuild _resource_tracker _stop",
-    "transformers": "_auto_class _checkpoint_conversion_mapping _commit_hash _from_model_config "
+    "transformers": "_auto_class _checkpoint_conversion_mapping _commit_hash _eval_dataloaders _from_model_config "
     "_hf_peft_config_loaded _init_weights _initial_global_step _inner_training_loop _is_hf_initialized "
     "_keys_to_ignore_on_save _peft_config _pp_plan _tp_plan _weight_conversions",
     "datasets, DeepSpeed, h5py and Opacus": "_indices _load_checkpoint _hl _current_grad_sample",
