@@ -485,7 +485,8 @@ def _from_silent_pod(pod: Pod) -> MemberFailure:
         pod_uid=pod.uid,
         node=pod.node,
         failure_class=FailureClass.NODE,
-        message=f"no heartbeat from pod {pod.name} for {seconds:.0f} s: node {pod.node or '?'} is down or unreachable",
+        message=f"no heartbeat from pod {pod.name} for {seconds:.0f} s: it is frozen, or node {pod.node or '?'} is "
+        "down or unreachable",
         step=_get_step(pod),
         node_at_fault=not pod.deleting,
         silent_seconds=seconds,

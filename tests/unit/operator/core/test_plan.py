@@ -252,7 +252,7 @@ def test_silent_member_is_lost_when_all_others_wait() -> None:
     then = run_plan(job, active(0, waiting=True), silent, active(2, waiting=True))
     assert (then.status.incarnation, then.status.attempts, then.status.replacing) == (2, 0, ("uid-1",))
     assert then.status.last_recovery.failure_class is FailureClass.NODE
-    assert "no heartbeat from pod mnist-1 for 7 s" in then.status.last_recovery.cause
+    assert "no heartbeat from pod mnist-1 for 7 s: it is frozen, or node" in then.status.last_recovery.cause
 
 
 def test_members_on_a_lost_node_are_replaced_together() -> None:
