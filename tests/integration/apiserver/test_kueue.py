@@ -189,7 +189,7 @@ async def test_preempted_job_saves_before_it_releases_quota(queues: Queues) -> N
 async def test_quota_follows_elastic_job(queues: Queues) -> None:
     queues.server.apply(*make_queue("elastic", "team", 2))
     await queues.queue_job("train", queueName="elastic", workers=3, elastic={"minWorkers": 1, "maxWorkers": 4})
-    await queues.run("train")
+    agents = await queues.run("train")
     await queues.wait_admitted("train", "Accepted", "for 2 of 3 pods: couldn't assign flavors")
     before = {pod["metadata"]["uid"] for pod in await queues.wait_pods("train", 2)}
 
@@ -201,7 +201,11 @@ async def test_quota_follows_elastic_job(queues: Queues) -> None:
     await queues.wait_usage("elastic", 4)
 
     queues.patch("dtj", "train", spec={"workers": 1})
-    await queues.wait_pods("train", 2, deleting=1)  # The pods without a node are gone at once.
+    await queues.driver.until(lambda: agents[1].assignment.incarnation == 2)
+    await queues.wait_pods("train", 2)  # The pods without a node are gone at once. This one takes its last snapshot.
+    await queues.wait_usage("elastic", 2)
+    agents[1].send_report(Report(incarnation=2, state=AgentState.IDLE))
+    await queues.wait_pods("train", 2, deleting=1)
     await queues.wait_usage("elastic", 2)
     await queues.remove_pods("train", 1)
     await queues.wait_usage("elastic", 1)
@@ -271,7 +275,13 @@ async def test_default_queue_counts_each_pod_once(queues: Queues) -> None:
 async def test_evicted_job_returns_to_its_queue(queues: Queues) -> None:
     queues.server.apply(*make_queue("slow", "team", 3))
     await queues.queue_job("train", queueName="slow")  # Its pods never start.
+    evicted = {pod["metadata"]["uid"] for pod in await queues.wait_pods("train", 2)}
     await queues.wait_admitted("train", "Evicted", "PodsReady timeout")
+    await queues.wait(
+        "removal of the evicted pods",
+        lambda: queues.driver.pods("train"),
+        lambda pods: evicted.isdisjoint(pod["metadata"]["uid"] for pod in pods),
+    )
     await queues.run("train", incarnation=2)
 
     name = (await queues.workloads("train"))[0]["metadata"]["name"]
