@@ -85,9 +85,11 @@ def test_failures_do_not_change_the_batches(tmp_path, arguments):
 @pytest.mark.parametrize(
     "arguments",
     [
-        "trainer generators --loader-workers 2 --persistent --plain --evaluate",
+        "trainer generators --loader-workers 2 --persistent --plain --evaluate --evaluate-first",
         "trainer table --loader-workers 1 --persistent --subclass",
-        "lightning generators --loader-workers 2 --persistent --plain --evaluate",
+        "lightning generators --loader-workers 2 --persistent --plain --evaluate --evaluate-first",
+        *more("trainer generators --loader-workers 2 --persistent --plain --evaluate"),
+        *more("lightning generators --loader-workers 1 --persistent --plain --evaluate --reload 1"),
         *more("lightning generators --loader-workers 2 --persistent --plain"),
         *more("trainer table --loader-workers 1 --persistent --subclass --own-skip"),
         *more("trainer generators --loader-workers 2 --persistent --subclass"),
@@ -108,12 +110,23 @@ def test_workers_continue_without_reading_again(tmp_path, arguments):
 
 
 @pytest.mark.more
+@pytest.mark.parametrize("options", ["", "--generator"])
+def test_recovery_in_an_epoch_without_validation(tmp_path, options):
+    arguments = "lightning generators --loader-workers 1 --persistent --plain --evaluate"
+    arguments += f" --epochs 4 --validation-epochs 2 {options}"
+    run = run_with_faults(tmp_path, arguments, "1:37 0:72 pod:83", interval=5)
+    assert run.digests == reference_digests(SCRIPT, *arguments.split())
+    assert_restored(run.job)
+
+
+@pytest.mark.more
 @pytest.mark.parametrize("loop", ["trainer", "lightning"])
 def test_workers_of_an_unfinished_evaluation_are_reported(tmp_path, loop):
     arguments = f"{loop} generators --loader-workers 1 --persistent --plain --evaluate --evaluation-batches 1"
     condition = run_with_faults(tmp_path, arguments, "1:23", interval=5).condition("RecoveryExact")
     assert condition["status"] == "Unknown"
     assert re.search(r"the persistent workers of \S+validation", condition["message"])
+    assert ("val_dataloaders[0]" in condition["message"]) == (loop == "lightning")
 
 
 def test_stream_that_the_script_has_resumed_goes_to_the_snapshot(tmp_path):

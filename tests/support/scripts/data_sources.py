@@ -26,7 +26,6 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset, get_worker_in
 SAMPLES = 128
 SHARDS = 8
 BATCH = 4
-EPOCHS = 3
 RANK = int(os.environ["RANK"])
 
 parser = argparse.ArgumentParser()
@@ -36,6 +35,7 @@ parser.add_argument(
     choices=["generators", "table", "rows", "passes", "clock", "shrinking", "webdataset", "datasets", "litdata"],
 )
 parser.add_argument("--output-dir", type=Path, required=True)
+parser.add_argument("--epochs", type=int, default=3)
 parser.add_argument("--loader-workers", type=int, default=0)
 parser.add_argument("--plain", action="store_true", help="use torch's DataLoader")
 parser.add_argument("--persistent", action="store_true")
@@ -43,6 +43,9 @@ parser.add_argument("--subclass", action="store_true", help="train on a subclass
 parser.add_argument("--own-skip", action="store_true", help="override the Trainer's get_resumed_dataloader")
 parser.add_argument("--evaluate", action="store_true", help="read further loaders every eight steps")
 parser.add_argument("--evaluation-batches", type=int, help="end the passes of the model's loader early")
+parser.add_argument("--evaluate-first", action="store_true", help="also evaluate before training")
+parser.add_argument("--validation-epochs", type=int, default=1, help="Lightning's check_val_every_n_epoch")
+parser.add_argument("--reload", type=int, default=0, help="Lightning's reload_dataloaders_every_n_epochs")
 parser.add_argument("--generator", action="store_true", help="shuffle with a generator that only the loader holds")
 args = parser.parse_args()
 # The Trainer reads a stream on rank zero, and deals out the batches.
@@ -54,12 +57,13 @@ class Augmented(Dataset):
 
     def __init__(self):
         self.generator = np.random.default_rng(RANK)
+        self.offset = 0
 
     def __len__(self):
         return SAMPLES
 
     def __getitem__(self, index):
-        return {"ids": index, "scale": self.generator.random() + torch.rand(()).item()}
+        return {"ids": index, "scale": self.offset + self.generator.random() + torch.rand(()).item()}
 
 
 class Shuffled(IterableDataset):
@@ -75,7 +79,7 @@ class Shuffled(IterableDataset):
         order = list(self.order)
         if args.source == "clock":
             random.Random(time.time_ns()).shuffle(order)
-        if args.source != "shrinking" or self.passes < EPOCHS:
+        if args.source != "shrinking" or self.passes < args.epochs:
             yield from ({"ids": index} for index in order)
 
 
@@ -195,7 +199,7 @@ def train_with_loop(tally):
     model = torch.nn.parallel.DistributedDataParallel(tally)
     optimizer = torch.optim.SGD(model.parameters(), lr=1)
     step = 0
-    for epoch in range(EPOCHS):
+    for epoch in range(args.epochs):
         if args.source == "datasets":
             loader.dataset.set_epoch(epoch)
         for batch in loader:
@@ -209,6 +213,8 @@ def train_with_loop(tally):
 def train_with_lightning(tally):
     import lightning
 
+    validation = open_loader() if args.evaluate else None
+
     class Module(lightning.LightningModule):
         def __init__(self):
             super().__init__()
@@ -221,16 +227,32 @@ def train_with_lightning(tally):
         def training_step(self, batch, _):
             return self.tally(self.global_step, **batch)
 
+        def val_dataloader(self):
+            return open_loader() if args.reload else validation
+
+        def on_validation_start(self):
+            if args.evaluate_first and self.global_step > 24:  # Running workers do not see this.
+                validation.dataset.offset = 1
+
+        def validation_step(self, batch, _):
+            tally.score += (batch["scale"] * batch["ids"]).mean().item() / SAMPLES
+
         def configure_optimizers(self):
             return torch.optim.SGD(self.parameters(), lr=1)
 
     devices = int(os.environ["LOCAL_WORLD_SIZE"])
     trainer = lightning.Trainer(
-        accelerator="cpu", strategy="ddp", devices=devices, num_nodes=2 // devices, max_epochs=EPOCHS, logger=False,
-        enable_progress_bar=False, enable_model_summary=False, enable_checkpointing=False,
-        use_distributed_sampler=not args.evaluate,
+        accelerator="cpu", strategy="ddp", devices=devices, num_nodes=2 // devices, max_epochs=args.epochs,
+        logger=False, enable_progress_bar=False, enable_model_summary=False, enable_checkpointing=False,
+        use_distributed_sampler=not args.evaluate, num_sanity_val_steps=2 * args.evaluate_first,
+        limit_val_batches=args.evaluation_batches if args.evaluate else 0,
+        val_check_interval=8 if args.evaluate else None,
+        check_val_every_n_epoch=args.validation_epochs, reload_dataloaders_every_n_epochs=args.reload,
     )  # fmt: skip
-    trainer.fit(Module())
+    trainer.fit(module := Module())
+    if args.evaluate:
+        trainer.validate(module, verbose=False)
+        tally.steps.data += tally.score
     return trainer.global_step
 
 
@@ -257,7 +279,10 @@ def train_with_trainer(tally):
         # See findings/accelerate-dispatcher-raises-on-an-empty-epoch.sh.
         accelerator_config={"dispatch_batches": False} if args.source == "shrinking" else None,
     )  # fmt: skip
-    return TallyTrainer(tally, arguments, train_dataset=open_dataset(), eval_dataset=Augmented()).train().global_step
+    trainer = TallyTrainer(tally, arguments, train_dataset=open_dataset(), eval_dataset=Augmented())
+    if args.evaluate_first:  # After `evaluate()`, this release of the Trainer would train without DDP.
+        list(trainer.get_eval_dataloader())
+    return trainer.train().global_step
 
 
 FOLDER = args.output_dir / "data"

@@ -6,6 +6,7 @@ or None, a script can call `install` itself. Outside a job it changes nothing.
 - `fit`: drives a `TrainingSession` from Lightning's loops, and resumes them after a restart.
 - `roots`: the module and the callbacks, whose state the session tracks.
 - `snapshot`, `data`: the state of the loops and of the data loader after an optimizer step.
+- `validation`: the workers and generators of the validation loaders.
 - `resume`: that state in a checkpoint, and in a snapshot.
 - `shards`: one rank's part of the state under `ModelParallelStrategy`.
 - `files`: the checkpoints that the script itself saves.

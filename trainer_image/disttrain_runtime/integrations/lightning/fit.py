@@ -35,6 +35,7 @@ from disttrain_runtime.integrations.lightning import files, resume, shards, snap
 from disttrain_runtime.integrations.lightning.data import DataTracker
 from disttrain_runtime.integrations.lightning.resume import ResumePoint
 from disttrain_runtime.integrations.lightning.roots import InitialObjects, find_state_roots
+from disttrain_runtime.integrations.lightning.validation import ValidationLoaders, list_loaders
 from disttrain_runtime.rank.checks import Check
 from disttrain_runtime.rank.features import guard, switch_off
 from disttrain_runtime.recovery.client import Capture, SaveReason, SessionClient, Start, TrainingCall
@@ -52,7 +53,6 @@ from disttrain_runtime.recovery.rank_state import (
 from disttrain_runtime.recovery.save import Draft
 from disttrain_runtime.recovery.session import TrainingSession, connect_for_training
 from disttrain_runtime.system.patching import patch_attribute
-from disttrain_runtime.torch_compat.data import LOADER_ITERATOR
 from disttrain_runtime.torch_compat.fsdp import list_sharded_parameters
 from disttrain_runtime.torch_compat.optimizers import HAS_STEPPED
 from disttrain_runtime.torch_compat.pytree import tree_leaves, tree_map_only
@@ -122,7 +122,10 @@ class FitCall(SessionClient):
         self._options = options
         self._model = trainer.lightning_module
         self._data = DataTracker(package, trainer, session)
-        self._other_loaders = OtherLoaders(partial(_list_loaders, trainer))
+        self._other_loaders = OtherLoaders(
+            partial(list_loaders, trainer.fit_loop, trainer.fit_loop.epoch_loop.val_loop)
+        )
+        self._validation_loaders = ValidationLoaders(trainer)
         self._is_finished = False
         self._point: ResumePoint | None = None
         """Where to resume, until that is done."""
@@ -272,6 +275,7 @@ class FitCall(SessionClient):
             _hook(patches, trainer.fit_loop, "on_run_start", partial(self._start_training, point))
             _hook(patches, loop, "on_run_start", self._start_epoch)
             _hook(patches, loop, "advance", self._advance)
+            _hook(patches, loop.val_loop, "setup_data", self._validation_loaders.setup_data)
             _hook(patches, loop.automatic_optimization, "run", self._run_batch)
             _hook(patches, loop.manual_optimization, "run", self._run_batch)
             _hook(patches, trainer, "save_checkpoint", self._save_script_checkpoint)
@@ -310,6 +314,7 @@ class FitCall(SessionClient):
         if session.step != trainer.global_step:  # A hook has stepped, or only Lightning could read the checkpoint.
             session.end_step(trainer.global_step)
         self._is_training = False
+        self._validation_loaders.release()  # Lightning stops their workers, so the result must not continue them.
         self._update_status()
         if not self._is_finished:
             self._data.check_step_count()
@@ -324,8 +329,11 @@ class FitCall(SessionClient):
         session = self._session
         on_run_start()
         self._has_started = True
-        numbers = {"the numbers from the set-up hooks": self._initial.find_assigned_numbers()}
-        roots = find_state_roots(package, trainer, **numbers)
+        objects = {
+            "the numbers from the set-up hooks": self._initial.find_assigned_numbers(),
+            "the validation loaders": self._validation_loaders,
+        }
+        roots = find_state_roots(package, trainer, **objects)
         session.track_state(replace(roots, track_loaders=self._other_loaders.track))
         if point is None:
             session.restore()
@@ -508,7 +516,7 @@ class FitCall(SessionClient):
         point.gradients.clear()  # They may be as large as the model, and `point` lives as long as `fit`.
         trainer.fit_loop.epoch_loop.batch_progress.is_last_batch = is_last_batch
         self._data.finish_resume()
-        self._start_validation_workers()
+        self._validation_loaders.report_unknown(self._session.checks)
         self._other_loaders.report_unknown(self._session.checks)
         recomputed = ", ".join(str(name) for name in outputs if name not in point.own.outputs)
         if recomputed and support.has_script_hook(self._package, trainer, "on_train_batch_end"):
@@ -527,15 +535,6 @@ class FitCall(SessionClient):
         self._session.restore()
         self._packed = self._saved_weights = {}
         self._trainer._checkpoint_connector._ckpt_path = self._ckpt_path  # This is what `trainer.ckpt_path` returns.
-
-    def _start_validation_workers(self) -> None:
-        """Start the persistent workers that an earlier validation had started, which draws a random number."""
-        loop = self._trainer.fit_loop.epoch_loop.val_loop
-        if loop._has_run and loop._combined_loader is not None:
-            for loader in loop._combined_loader.flattened:
-                if getattr(loader, "persistent_workers", False) and getattr(loader, LOADER_ITERATOR, None) is None:
-                    with _preserve_rng():
-                        iter(loader)
 
     # The script's checkpoints
 
@@ -584,9 +583,3 @@ def _run_closure(optimizer: Any, closure: Callable[[], Any], *_: Any, **__: Any)
 
 def _skip(*_: Any, **__: Any) -> None:
     pass
-
-
-def _list_loaders(trainer: Any) -> list[Any]:
-    """Return the loaders whose workers Lightning starts, and stops at the end of `fit`."""
-    combined = [loop._combined_loader for loop in (trainer.fit_loop, trainer.fit_loop.epoch_loop.val_loop)]
-    return [loader for each in combined if each is not None for loader in each.flattened]

@@ -43,6 +43,7 @@ _TRAINER: Requirements = {
     "fit_loop.epoch_loop.val_loop._combined_loader": None,
     "fit_loop.epoch_loop.val_loop._has_run": None,
     "fit_loop.epoch_loop.val_loop._last_val_dl_reload_epoch": None,
+    "fit_loop.epoch_loop.val_loop.setup_data": "",
     "strategy._lightning_optimizers": None,
 }
 _PACKAGE = ("loops.fetchers._DataFetcher", "loops.fit_loop._set_sampler_epoch")

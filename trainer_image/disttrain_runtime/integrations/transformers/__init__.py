@@ -17,8 +17,10 @@ from __future__ import annotations
 import functools
 import importlib
 import inspect
+from collections.abc import Callable
 from typing import Any
 
+from disttrain_runtime.integrations.transformers.roots import follow_evaluation_loaders
 from disttrain_runtime.integrations.transformers.support import plan_call
 from disttrain_runtime.rank.features import guard
 from disttrain_runtime.recovery import script_group
@@ -55,7 +57,21 @@ def install() -> None:
         return client(trainer, TrainingSession(call), original, arguments).run()
 
     trainer_class.train = train
+    trainer_class.get_eval_dataloader = _wrap_eval_dataloader(trainer_class.get_eval_dataloader)
     script_group.install()
+
+
+def _wrap_eval_dataloader(original: Callable[..., Any]) -> Callable[..., Any]:
+    """Follow persistent workers from their start, because an evaluation before `train` leaves them running."""
+
+    @functools.wraps(original)
+    def get_eval_dataloader(trainer: Any, *args: Any, **kwargs: Any) -> Any:
+        with guard(FEATURE):
+            if trainer.args.dataloader_persistent_workers and connect_for_training(trainer.args.world_size):
+                follow_evaluation_loaders(trainer)
+        return original(trainer, *args, **kwargs)
+
+    return get_eval_dataloader
 
 
 def _name_arguments(signature: inspect.Signature, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:

@@ -126,8 +126,9 @@ def has_loader_state(loader: Any) -> bool:
     return has_state(loader) and unwrap_loader(loader) is loader
 
 
-def _list_nested_loaders(dataset: object) -> list[Any]:
-    return [value for value in getattr(dataset, "__dict__", {}).values() if issubclass(type(value), DataLoader)]
+def list_nested_loaders(owner: object) -> list[Any]:
+    """Return the loaders among the attributes of a dataset or a wrapper."""
+    return [value for value in getattr(owner, "__dict__", {}).values() if issubclass(type(value), DataLoader)]
 
 
 def _find_tracker(loader: Any, is_required: bool) -> PassTracker | None:
@@ -181,7 +182,7 @@ class PassTracker:
         self._expect(loader)
         self.origin.is_copy = batches > 0
         # Asking a nested loader for its state would start its pass early, with another seed.
-        is_nested = any(map(compat.is_torchdata_loader, _list_nested_loaders(inner.dataset)))
+        is_nested = any(map(compat.is_torchdata_loader, list_nested_loaders(inner.dataset)))
         self.origin.dataset = b"" if inner.num_workers or is_nested else capture_dataset(inner.dataset)
         self._count = 0 if is_stream(inner) else batches * self.stride
 
@@ -375,6 +376,8 @@ class IdleWorkers:
     def __init__(self, loader: Any) -> None:
         self._loader = loader
         self._restored: tuple[object, bytes] = None, b""
+        self._numbers: Values = {}
+        """The dataset's numbers in the dropped workers. The original ones had started at the same point."""
 
     def capture(self) -> bytes:
         """Return their state, or nothing if none have started."""
@@ -401,10 +404,18 @@ class IdleWorkers:
         if not is_started or (last and not last._is_resumed and last.is_complete(loader)):
             vars(loader)[compat.LOADER_ITERATOR] = None
             idle._point, idle._is_idle = idle._start, True
+            idle.origin.numbers = self._numbers | idle.origin.numbers
             idle._expect(loader)
         elif last and not last._is_resumed:
             last.origin.is_known = idle.origin.is_known and not last._is_random
         self._restored = self._identify_position(), state
+
+    def reset(self) -> None:
+        """Drop the running workers, whose unfinished pass would prevent `restore`, and follow the next ones."""
+        if last := _get_tracker(self._loader):
+            self._numbers = last._numbers
+        vars(self._loader)[compat.LOADER_ITERATOR] = None
+        PassTracker()._expect(self._loader)
 
     def _identify_position(self) -> object:
         return _get_tracker(self._loader), compat.count_yielded(vars(self._loader).get(compat.LOADER_ITERATOR))
@@ -431,6 +442,8 @@ class OtherLoaders(Adapter):
         loader = unwrap_loader(loader)
         if not isinstance(loader, DataLoader) or not vars(loader).get("persistent_workers"):
             return
+        if name in self._workers and self._workers[name]._loader is loader:
+            return
         self._workers[name] = IdleWorkers(loader)
         if name in self._pending:
             self._workers[name].restore(self._pending.pop(name))
@@ -439,14 +452,15 @@ class OtherLoaders(Adapter):
 
     def track(self, loaders: Mapping[str, Any]) -> dict[str, object]:
         """Add loaders, and return the objects that hold their state, as in `StateRoots.track_loaders`."""
-        objects: dict[str, object] = {}
         for path, loader in loaders.items():
             self.add(path, loader)
-            attributes = vars(unwrap_loader(loader))
-            objects[f"{path}.generator"] = attributes.get("generator")
-            objects[f"{path}.sampler.generator"] = getattr(attributes.get("sampler"), "generator", None)
-        generators: dict[str, object] = {path: v for path, v in objects.items() if isinstance(v, Generator)}
-        return generators | ({"the persistent workers": self} if self._workers else {})
+        return find_generators(loaders) | ({"the persistent workers": self} if self._workers else {})
+
+    def release(self) -> None:
+        """Stop following the loaders, and drop the restored states that no pass has used."""
+        for workers in self._workers.values():
+            _expected.pop(workers._loader, None)
+        self._workers, self._pending = {}, {}
 
     def report_unknown(self, checks: RecoveryChecks) -> None:
         """Report the workers whose random state the last `write` has lacked, as after a pass that has ended early."""
@@ -465,6 +479,16 @@ class OtherLoaders(Adapter):
         self._unknown = [name for name, saved in state if not PassTracker.load(decode_state(saved)).origin.is_known]
         for name in self._pending.keys() & self._workers.keys():
             self._workers[name].restore(self._pending.pop(name))
+
+
+def find_generators(loaders: Mapping[str, Any]) -> dict[str, object]:
+    """Return the generators of loaders and of their samplers, by their paths."""
+    objects: dict[str, object] = {}
+    for path, loader in loaders.items():
+        attributes = getattr(unwrap_loader(loader), "__dict__", {})
+        objects[f"{path}.generator"] = attributes.get("generator")
+        objects[f"{path}.sampler.generator"] = getattr(attributes.get("sampler"), "generator", None)
+    return {path: value for path, value in objects.items() if isinstance(value, Generator)}
 
 
 def has_unknown_workers(loader: Any) -> bool:
