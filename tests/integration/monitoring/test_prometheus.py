@@ -250,7 +250,11 @@ async def test_each_alert_responds_to_its_fault(
 
     simulator.faults = {step: delete_pod_fault(1) for step in range(5, 93, 8)}
     await simulator.until(lambda s: s.status.recoveries == 11, rounds=1000)
-    assert float((await expect_alert("DisttrainManyLostPods")).split()[0]) >= 11  # `increase` extrapolates.
+
+    async def counts_all_pods() -> bool:
+        return float((await expect_alert("DisttrainManyLostPods")).split()[0]) >= 11
+
+    await wait_until_equal(counts_all_pods, True)  # `increase` extrapolates, so the tenth pod may start the alert.
 
     for number in range(30):
         simulator.kube.put(JOBS, make_raw_job(f"job-{number}", uid=f"uid-{number}"))
