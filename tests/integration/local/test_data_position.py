@@ -115,6 +115,8 @@ def test_recovery_in_an_epoch_without_validation(tmp_path, options):
     arguments = "lightning generators --loader-workers 1 --persistent --plain --evaluate"
     arguments += f" --epochs 4 --validation-epochs 2 {options}"
     run = run_with_faults(tmp_path, arguments, "1:37 0:72 pod:83", interval=5)
+    assert re.findall(r"resuming at step (\d+) from a snapshot", run.log) == ["35", "70"]
+    assert re.findall(r"restored from step (\d+)", run.log) == ["80"]
     assert run.digests == reference_digests(SCRIPT, *arguments.split())
     assert_restored(run.job)
 
